@@ -102,6 +102,15 @@ class Events:
         """Return whether the event is logged or has a listener."""
         return name in self._listeners or _log.isEnabledFor(CATALOGUE[name].level or -1)
 
+    def has_listeners(self, name: str) -> bool:
+        """Return whether the event has a listener."""
+        return name in self._listeners
+
+    @property
+    def is_congested(self) -> bool:
+        """Whether bulk operations should slow down so that no events are dropped."""
+        return self._pending.qsize() > BACKLOG // 5
+
     def _enqueue(self, notice: Notice) -> None:
         if self._closed or self._pending.qsize() >= BACKLOG:
             self.dropped += 1

@@ -23,6 +23,7 @@ from embedq.broker.dead_letters import (
 )
 from embedq.broker.deletion import delete_queue
 from embedq.broker.dispositions import BY_ID, parse_disposition
+from embedq.broker.expiry import set_expiry
 from embedq.broker.features import Feature
 from embedq.broker.idle import IdleState, IdleWait, Target
 from embedq.broker.jobs import schedules, tasks as job_tasks
@@ -58,7 +59,7 @@ from embedq.broker.state import GroupState, QueueState, Waiter
 from embedq.broker.successors import KeyHead, claim_successors, settle_successors
 from embedq.errors import InvalidOption
 from embedq.policy import QueuePolicy
-from embedq.storage.ops import MarkJobQueue, SaveProgress, SaveStep, SetExpiry
+from embedq.storage.ops import MarkJobQueue, SaveProgress, SaveStep
 from embedq.storage.read import browse, jobs as job_queries, scan
 from embedq.storage.read.jobs import (
     JOB_GROUP,
@@ -263,10 +264,7 @@ class Admin:
 
     def set_expiry(self, queue: str, seq: int, expires_at_ms: int | None) -> bool:
         """Set a message's expiry time, or clear it with None. Returns whether it exists."""
-        op = SetExpiry(self._queue(queue).id, seq, expires_at_ms)
-        with self._engine.prefetched.recalled(self._queue(queue), [seq]):
-            self._engine.writer.run(StoreOnlyTask(op))
-        return op.found
+        return set_expiry(self._engine, self._queue(queue), seq, expires_at_ms)
 
     # Statistics
 
@@ -365,7 +363,13 @@ class Admin:
     ) -> list[JobRecord]:
         """Return a page of jobs, newest first."""
         with self._engine.prefetched.recalled(self._engine.queues.get(queue or "")):
-            return self._engine.reader.job_list(state, name, queue, before, limit)
+            return self._engine.reader.job_list(
+                state, name, queue, before, limit, live_spans=self._spans
+            )
+
+    def _spans(self, queue: str) -> list[tuple[int, int]]:
+        state = self._engine.queues.get(queue)
+        return [] if state is None else state.spans()
 
     @requires(Feature.JOBS)
     def job_wait(self, seq: int, timeout: float) -> None:

@@ -187,8 +187,8 @@ async def _acommit_claim(request: ClaimRequest) -> list[Lease]:
         if claim.leases and claim.messages is None:
             return await _in_executor(deliverable_leases, engine, claim)
         good, bad = check_messages(engine, claim)
-        for lease, message in bad:
-            await _in_executor(settle_undeliverable, engine, lease, message)
+        if bad:
+            await _in_executor(settle_undeliverable, engine, bad)
         return good
     except BaseException:
         abandon_claim(engine, request.group, claim)

@@ -11,6 +11,7 @@ from embedq.broker.core import CompositeTask, Core, emit_message_event
 from embedq.broker.crash_reports import host_crash_error, host_crash_summary
 from embedq.broker.dead_letters import record_dead_letter
 from embedq.broker.encoding import checksum
+from embedq.broker.expiry import EXPIRED_DETAIL, expire_ahead
 from embedq.broker.ready import Entry, LimiterHooks, Timeline
 from embedq.broker.refill import rebuild_index, refill_index
 from embedq.broker.settle import Settlement, SettlePairs
@@ -23,6 +24,8 @@ from embedq.storage.writer import Task
 
 #: After one body exceeds this size, the queue's bodies are read outside the writer lock.
 LARGE_BODY_BYTES = 64 * 1024
+#: After claims have found this many expired messages, the next ones are expired in one batch.
+_EXPIRE_AHEAD_AFTER = 24
 
 
 class ClaimResult(NamedTuple):
@@ -354,6 +357,8 @@ class ClaimRequest:
     def exhausted(self) -> bool:
         """Whether an empty claim is final: there is no reason to retry, refill or wait."""
         claim = self.claim
+        if claim.leases and self.deadline is not None:  # all of them were undeliverable
+            return self.engine.monotonic() >= self.deadline
         return not (claim.should_retry or claim.enqueued) and claim.needs_refill is None
 
     def after_wait(self, waiter: Waiter, *, woken: bool) -> list[Lease]:
@@ -461,8 +466,8 @@ class ReleaseAbandonedTask(ReleaseTask):
 def deliverable_leases(engine: Core, claim: ClaimTask) -> list[Lease]:
     """Return the claim's deliverable leases and settle the others."""
     good, bad = check_messages(engine, claim)
-    for lease, message in bad:
-        settle_undeliverable(engine, lease, message)
+    if bad:
+        settle_undeliverable(engine, bad)
     return good
 
 
@@ -509,15 +514,27 @@ def _is_corrupt(message: Stored) -> bool:
         return True
 
 
-def settle_undeliverable(engine: Core, lease: Lease, message: Stored | None) -> None:
-    """Settle the lease of a deleted, corrupt or expired message."""
-    group = lease.group
-    if message is None:  # cancelled after it was indexed
-        engine.writer.run(DropLeasesTask(engine, group, [lease]))
-        return
-    if _is_corrupt(message):
-        emit_message_event(engine, "corrupt", group, lease.seq)
-        reason, detail = Reason.CORRUPT, "the stored checksum does not match the body"
-    else:
-        reason, detail = Reason.EXPIRED, "its time to live expired"
-    engine.writer.run(RejectTask(engine, group, [lease], reason, detail, "host"))
+def settle_undeliverable(engine: Core, bad: list[tuple[Lease, Stored | None]]) -> None:
+    """Settle the leases of deleted, corrupt or expired messages of one group in one commit."""
+    group = bad[0][0].group
+    deleted, corrupt, expired = [], [], []
+    for lease, message in bad:
+        if message is None:
+            deleted.append(lease)
+        elif _is_corrupt(message):
+            emit_message_event(engine, "corrupt", group, lease.seq)
+            corrupt.append(lease)
+        else:
+            emit_message_event(engine, "expired", group, lease.seq)
+            expired.append(lease)
+    mismatch = "the stored checksum does not match the body"
+    tasks = [
+        DropLeasesTask(engine, group, deleted),
+        RejectTask(engine, group, corrupt, Reason.CORRUPT, mismatch, "host"),
+        RejectTask(engine, group, expired, Reason.EXPIRED, EXPIRED_DETAIL, "host"),
+    ]
+    engine.writer.run(CompositeTask(tasks))
+    group.expired_claims += len(expired)
+    if expired and group.expired_claims >= _EXPIRE_AHEAD_AFTER:
+        # After a large batch, the next expired message starts another batch immediately.
+        group.expired_claims = expire_ahead(engine, group, expired[-1].seq)

@@ -26,10 +26,21 @@ from embedq.storage.writer import Task, Writer
 Progress = Callable[[int, int], object]
 
 
+class ExpiryHooks(Protocol):
+    """The part of `ExpiryScanner` that other modules call."""
+
+    def rescan(self, since_ms: int = ...) -> None:
+        """Include expiry times from `since_ms` in the next scan. Requires the writer lock."""
+
+
 class MaintenanceHooks(Protocol):
     """The part of `Maintenance` that other modules call."""
 
     last_error: Exception | None
+
+    @property
+    def expiry(self) -> ExpiryHooks:
+        """The scanner for expired messages."""
 
     def wake_at(self, due: int | None) -> None:
         """Wake the maintenance thread by `due` (ms). Requires the writer lock."""

@@ -26,7 +26,8 @@ class _DeleteQueueTask(Task):
         self._queue = queue
 
     def prepare(self) -> Sequence[Op]:
-        self.op = DeleteQueue(self._queue.id, *self._queue.bounds())
+        spans = self._queue.spans() or [(0, 0)]
+        self.op = DeleteQueue(self._queue.id, spans[0][0], spans[-1][1])
         return (self.op,)
 
     def apply(self) -> None:
@@ -41,6 +42,7 @@ def delete_queue(engine: Core, queue: QueueState, progress: Progress | None = No
     """
     count = purge_queue(engine, queue, progress)
     purge_dead_letters(engine, queue, DeadLetterFilter(), None)
+    queue.first_put_at(engine.store, 0)  # raises the floor past the purged messages
     task = _DeleteQueueTask(engine, queue)
     engine.writer.run(task)
     count += task.op.removed

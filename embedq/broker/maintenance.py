@@ -7,27 +7,25 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from embedq.broker.core import Core, ExclusiveOpsTask, emit_message_event
-from embedq.broker.dead_letters import record_dead_letter
+from embedq.broker.core import Core, ExclusiveOpsTask
+from embedq.broker.expiry import ExpiryScanner
+from embedq.broker.gaps import GapScanner, gaps_to_save
 from embedq.broker.jobs.cleanup import JobCleanup
 from embedq.broker.offsets import enforce_max_hold, expire_read_messages
 from embedq.broker.purge import collect_settled
 from embedq.broker.retries import expire_leases
 from embedq.broker.staging import sweep_staged
-from embedq.broker.state import GroupState, QueueState
+from embedq.broker.state import GroupState
 from embedq.errors import EmbedqError, StorageError, StoreCorrupt, StoreFailed
-from embedq.lifecycle import Outcome, Reason
 from embedq.storage.ops import (
-    Cancel,
     CloseSession,
-    MoveToDead,
     Op,
     PruneDedup,
     PruneRetained,
     PruneSinks,
     PruneUsage,
     RemoveSessions,
-    SaveFloors,
+    SaveGaps,
     SaveState,
 )
 from embedq.storage.rows import Tally
@@ -62,6 +60,8 @@ class Maintenance:
         #: The wall-clock time at which the thread next checks for due messages.
         self._next_wake_ms = 0
         self._swept_at = self._saved_at
+        self._gap_scanner = GapScanner(engine)
+        self.expiry = ExpiryScanner(engine)
         self._session_sweeper = SessionSweeper(engine)
         self._job_cleanup = JobCleanup(engine)
         self._last_activity = self._saved_activity = (-1, -1)
@@ -110,10 +110,14 @@ class Maintenance:
             else:
                 self._run_step(engine.pending_releases.retry)
                 self._run_step(self._expire_leases)
+                if self.expiry.is_behind:
+                    self._run_step(self._expire_messages)
                 self._run_step(self.wake_due)
             self._run_step(self.recount_when_due)
             if self.verifier is not None:
                 self._run_step(self.verify)
+            if self.expiry.is_behind:
+                continue
             self._wake.wait(_VERIFY_PAUSE_S if self.verifier is not None else self._sleep_time())
             self._wake.clear()
 
@@ -185,6 +189,7 @@ class Maintenance:
             self._job_cleanup.wake_waiters,
             self._job_cleanup.delete_expired,
             self._sweep,
+            self._gap_scanner.find_gaps,
             self._save_or_compact,
             self.wake_due,
         ):
@@ -228,15 +233,7 @@ class Maintenance:
         expire_leases(self._engine)
 
     def _expire_messages(self) -> None:
-        engine = self._engine
-        by_id = {queue.id: queue for queue in list(engine.queues.values())}
-        expired = [
-            (by_id[queue], seq)
-            for seq, queue in engine.store.expired(engine.now_ms(), _BATCH_SIZE)
-            if queue in by_id
-        ]
-        if expired:
-            engine.writer.run(ExpireMessagesTask(engine, expired))
+        self.expiry.run()
 
     def _collect_settled(self) -> None:
         for queue in list(self._engine.queues.values()):
@@ -391,59 +388,14 @@ class SaveCounts(Task):
                 floor = group.current_floor() if group.hold_ms is None else group.floor
                 groups.append((group.id, floor, group.settled))
         self._op = SaveState(queues, groups, self._exact)
-        floors = SaveFloors({queue.id: queue.floor for queue in self._engine.queues.values()})
         close = [CloseSession(self._engine.session)] if self._close_session else []
-        return [*close, floors, self._op]
+        return [*close, SaveGaps(gaps_to_save(self._engine)), self._op]
 
     def apply(self) -> None:
         """Update the floors in memory."""
         floors = {id_: floor for id_, floor, _ in self._op.groups}
         for group in self._engine.groups():
             group.floor = max(group.floor, floors.get(group.id, 0))
-
-
-class ExpireMessagesTask(Task):
-    """Dead-letter expired messages in every group that has not settled them."""
-
-    __slots__ = ("_cancels", "_dead_letters", "_engine", "_expired")
-
-    exclusive = True  # `prepare` reads the settlements from the store
-
-    def __init__(self, engine: Core, expired: Sequence[tuple[QueueState, int]]) -> None:
-        super().__init__(64 * len(expired))
-        self._engine = engine
-        self._expired = expired
-
-    def prepare(self) -> Sequence[Op]:
-        """Return the operations. Leased messages are skipped, so that consumers can finish."""
-        now = self._engine.now_ms()
-        self._cancels: list[tuple[QueueState, Cancel]] = []
-        self._dead_letters: list[tuple[GroupState, MoveToDead]] = []
-        for queue, seq in self._expired:
-            if not queue.groups:  # a dead letter needs a group, so delete the message
-                self._cancels.append((queue, Cancel(queue.id, [seq])))
-                continue
-            waiting = set(self._engine.store.unsettled(seq))
-            for group in queue.groups:
-                if group.hold_ms is not None:
-                    continue  # a reader must get the same rows each time it reads a range
-                if group.id in waiting and seq not in group.leases:
-                    op = MoveToDead(group.id, seq, now, Reason.EXPIRED, "its time to live expired")
-                    op.moved_by = "host"
-                    op.outcome = Outcome.EXPIRED
-                    self._dead_letters.append((group, op))
-        return [op for _, op in (*self._cancels, *self._dead_letters)]
-
-    def apply(self) -> None:
-        """Update the counts and unblock ordering keys."""
-        for queue, cancel in self._cancels:
-            queue.stored -= len(cancel.removed)
-            queue.blocked_puts.wake(len(cancel.removed))
-            queue.joiners.wake_all()
-        for group, op in self._dead_letters:
-            emit_message_event(self._engine, "expired", group, op.seq)
-            entry = group.index.entries.get(op.seq)
-            record_dead_letter(self._engine, group, op, None if entry is None else entry.key)
 
 
 class RetentionTask(Task):

@@ -187,7 +187,7 @@ class SeekTask(Task):
 
     def prepare(self) -> Sequence[Op]:
         """Return the operation."""
-        self._op.bounds = self._group.queue.bounds()
+        self._op.spans = self._group.queue.spans()
         return (self._op,)
 
     def apply(self) -> None:
@@ -197,6 +197,7 @@ class SeekTask(Task):
             group.floor = min(group.floor, max(self._op.seq - 1, 0))
             group.settled -= self._op.restored
             group.rescan_keys = True
+            self._engine.maintenance.expiry.rescan()
             rebuild_index(self._engine, group)
 
 

@@ -234,6 +234,9 @@ def remove_group(engine: Core, group: GroupState) -> None:
     """Remove a group, then delete the messages that only this group had not settled."""
     with engine.prefetched.recalled(group.queue):
         engine.writer.run(RemoveGroupTask(group))
+    with engine.writer.entry, engine.writer.lock:
+        if not group.queue.groups:
+            engine.maintenance.expiry.rescan()  # settled messages can now expire
     engine.recalls.recall(group.queue.id)
     collect_settled(engine, group.queue)
 
@@ -247,12 +250,10 @@ def collect_settled(engine: Core, queue: QueueState) -> None:
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
         queue.needs_collect = False
-        _, upto = queue.bounds()
     if queue.policy.retain_ms is not None or not queue.groups:
         return
-    first = queue.read(engine.store, 0, 1)
-    after = first[0].seq - 1 if first else upto
-    while after < upto:
-        until = min(after + COLLECT_RANGE, upto)
-        engine.writer.run(RemoveSettledTask(queue, PruneSettled(queue.id, after, until)))
-        after = until
+    queue.first_put_at(engine.store, 0)  # raises the floor to the first message
+    for low, high in queue.spans():
+        for after in range(low, high, COLLECT_RANGE):
+            op = PruneSettled(queue.id, after, min(after + COLLECT_RANGE, high))
+            engine.writer.run(RemoveSettledTask(queue, op))

@@ -287,6 +287,8 @@ class RowsPut(PutTask):
             handed = {group: frozenset(each) for group, each in self._deliver_handoffs().items()}
         if op.stored:
             queue.count_stored(len(op.stored), op.seqs[op.stored[0]], op.seqs[op.stored[-1]])
+            if expiries := [row.expires for row in op.rows if row.expires is not None]:
+                self._engine.maintenance.expiry.rescan(min(expiries))
             if priority := max([row.priority for row in op.rows]):
                 self._engine.recalls.recall(queue.id, below=priority)
         for position in op.stored:
@@ -413,6 +415,8 @@ def oldest_unleased(engine: Core, queue: QueueState, count: int) -> list[int]:
     sole = len(queue.groups) < 2 and queue.policy.retain_ms is None  # noqa: PLR2004
     found: list[int] = []
     after = queue.floor
+    if not sole:  # skip the settled messages that are retained
+        after = min((group.current_floor() for group in queue.groups), default=after)
     while len(found) < count:
         rows = queue.read(engine.store, after, count + len(leased))
         if not rows:

@@ -45,8 +45,10 @@ def _refill_stream(engine: Core, group: GroupState, level: int, limit: int) -> N
         generation = index.generation
         index.begin_load()
         last = group.queue.last
-        low, high = group.queue.bounds()
-        request = Load(group.id, level, max(stream.after, low), high, engine.load_chunk)
+        spans = group.queue.spans(stream.after) or [(max(stream.after, last), last)]
+        high = spans[-1][1]
+        upto = high if level else spans[0][1]  # only plain messages need a table scan
+        request = Load(group.id, level, spans[0][0], upto, engine.load_chunk)
     chunk = engine.store.load(request)
     if high <= chunk.after < last:
         chunk = chunk._replace(after=last)

@@ -12,7 +12,7 @@ from embedq.limits import Limits
 from embedq.names import check_group_name, check_queue_name
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import DeclareGroup, DeclareQueue, Op, Pause
-from embedq.storage.read.ranges import stored_floors
+from embedq.storage.read.ranges import stored_gaps
 from embedq.storage.rows import QueueRow
 from embedq.storage.store import Store
 from embedq.storage.writer import Task
@@ -64,7 +64,7 @@ class DeclareGroupTask(Task):
         others = any(group.hold_ms is None for group in self._queue.groups)
         at_end = self._start == "end" or (self._start == "auto" and others)
         self._op.floor = self._engine.store.last_seq if at_end else 0
-        self._op.bounds = self._queue.bounds()
+        self._op.spans = self._queue.spans()
         return (self._op,)
 
     def apply(self) -> None:
@@ -77,19 +77,22 @@ class DeclareGroupTask(Task):
                 events, count = self._engine.events, queue.stored
                 events.emit("stranded", queue=queue.name, group=row.name, count=count)
             queue.groups.append(GroupState(row, queue, store, head_max))
+            if not row.floor and queue.stored:
+                self._engine.maintenance.expiry.rescan()
             queue.joiners.wake_all()
 
 
 def load_queues(store: Store, limits: Limits) -> dict[str, QueueState]:
     """Read all queues and their groups from the store."""
     queues, groups = store.catalogue()
-    floors = store.query(stored_floors)
+    gaps = store.query(lambda db: {row.id: stored_gaps(db, row.id) for row in queues})
     by_id: dict[int, QueueState] = {}
     for row in queues:
         if not store.clean:  # the saved value may predate the last put
             row.last = max(row.last, store.last_seq)
         queue = by_id[row.id] = QueueState(row)
-        queue.floor = min(floors.get(row.id, 0), store.last_seq)
+        for low, high in gaps[row.id]:
+            queue.add_gap(low, min(high, store.last_seq))
     for group in groups:
         queue = by_id[group.queue]
         queue.groups.append(GroupState(group, queue, store, limits.head_max))

@@ -235,6 +235,8 @@ class PublishTask(Task):
         added: list[PublishedRow | tuple[int, int]] = [*op.runs, *op.others]
         added.sort(key=_first_seq)  # the index requires seq order
         queue.count_stored(op.stored, _first_seq(added[0]), op.last)
+        if op.expiries:
+            self._engine.maintenance.expiry.rescan(min(op.expiries))
         self._engine.recalls.recall(queue.id, max((row.priority for row in op.others), default=0))
         for group in queue.groups:
             index = group.index

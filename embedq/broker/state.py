@@ -16,7 +16,7 @@ from embedq.errors import QueueNotFound
 from embedq.policy import QueuePolicy
 from embedq.storage import reentry
 from embedq.storage.ops import PutPlain
-from embedq.storage.read.ranges import first_between, messages_between
+from embedq.storage.read import ranges
 from embedq.storage.rows import GroupRow, QueueRow, Stored
 from embedq.storage.store import Store, Tally
 from embedq.support.locks import new_lock
@@ -33,6 +33,12 @@ class ProgressSource(Protocol):
         It is called on any thread, and may be called under the writer lock. Without `results`,
         the ack of a job may lack its result and must not be committed.
         """
+
+
+#: Shorter gaps are not recorded, because scanning them takes only microseconds.
+GAP_MIN = 512
+#: A queue keeps at least this many of its longest gaps, and at most twice as many.
+GAPS_MAX = 256
 
 
 class Lease:
@@ -243,7 +249,7 @@ class QueueState:
         "dead",
         "discard_put",
         "floor",
-        "gap",
+        "gaps",
         "groups",
         "has_large_bodies",
         "has_waiters",
@@ -270,8 +276,8 @@ class QueueState:
         #: The queue has no message at or below this seq. Messages are not indexed by queue, so
         #: a scan from 0 would read the messages of all other queues.
         self.floor = 0
-        #: The queue has no message in (low, high]. After a crash, `last` is far too high.
-        self.gap = (0, 0)
+        #: Sorted ranges without messages of this queue. The list is replaced, never modified.
+        self.gaps: list[ranges.Range] = []
         #: If true, claims read bodies outside the writer lock so that other calls are not delayed.
         self.has_large_bodies = False
         self.groups: list[GroupState] = []
@@ -293,31 +299,43 @@ class QueueState:
         if self.discard_put is not None:
             raise QueueNotFound(f"queue {self.name!r} was deleted", hint="declare it again")
 
-    def bounds(self) -> tuple[int, int]:
-        """Return (low, high] such that it contains all stored seqs. Does not require the lock."""
-        last, (low, high) = self.last, self.gap
-        return self.floor, min(last, low) if last <= high else last
+    def spans(self, after: int = 0) -> list[ranges.Range]:
+        """Return ranges that contain all stored seqs above `after`. Does not require the lock."""
+        last = self.last
+        return ranges.spans_between(self.gaps, max(after, self.floor), last)
+
+    def add_gap(self, low: int, high: int) -> None:
+        """Record that the queue has no message in (low, high].
+
+        Does not require the lock, because a lost update only makes reads slower.
+        """
+        gaps = self.gaps
+        is_last = low < high and (not gaps or gaps[-1][1] < low)
+        gaps = [*gaps, (low, high)] if is_last else ranges.merged([*gaps, (low, high)])
+        while gaps and gaps[0][0] <= self.floor:
+            self.floor = max(self.floor, gaps.pop(0)[1])
+        self.gaps = ranges.longest(gaps, GAPS_MAX) if len(gaps) > 2 * GAPS_MAX else gaps
 
     def narrow_bounds(self, tally: Tally, last_seq: int) -> None:
         """Apply a count of all messages that was taken when the store was at `last_seq`."""
-        self.gap = (tally.last.get(self.id, 0), last_seq)
+        self.add_gap(tally.last.get(self.id, 0), last_seq)
         if tally.first is not None:
-            self.floor = max(self.floor, tally.first.get(self.id, last_seq + 1) - 1)
+            self.add_gap(0, tally.first.get(self.id, last_seq + 1) - 1)
 
     def read(self, store: Store, after: int, limit: int) -> list[Stored]:
         """Return the first messages with seqs above `after`. Does not require the lock."""
-        low, high = self.bounds()
-        rows = store.query(lambda db: messages_between(db, self.id, max(after, low), high, limit))
-        if after <= low < high and limit:
-            self.floor = rows[0].seq - 1 if rows else high  # stays valid, as seqs only increase
+        from_start, spans = after <= self.floor, self.spans(after)
+        rows = store.query(lambda db: ranges.messages_within(db, self.id, spans, limit))
+        if from_start and spans and limit:
+            self.floor = rows[0].seq - 1 if rows else spans[-1][1]  # seqs only increase
         return rows
 
     def first_put_at(self, store: Store, after: int) -> int | None:
         """Return the put time of the message that `read` returns first, without its body."""
-        low, high = self.bounds()
-        row = store.query(lambda db: first_between(db, self.id, max(after, low), high))
-        if after <= low < high:
-            self.floor = row[0] - 1 if row else high
+        from_start, spans = after <= self.floor, self.spans(after)
+        row = store.query(lambda db: ranges.first_within(db, self.id, spans))
+        if from_start and spans:
+            self.floor = row[0] - 1 if row else spans[-1][1]
         return row[1] if row else None
 
     def event_counts(self) -> dict[str, int]:
@@ -337,12 +355,14 @@ class QueueState:
                 self.discard_put(first)
                 return
             self.floor = first - 1
+        elif first - self.last > GAP_MIN:
+            self.add_gap(self.last, first - 1)
         self.last = last
 
     def put_applied(self, op: PutPlain) -> None:
         """Count newly stored plain messages and add them to every group's index."""
         count, first = op.count, op.first
-        if self.last:  # `count_stored`, inlined for the hot path
+        if self.last and first - self.last <= GAP_MIN:  # `count_stored`, inlined for the hot path
             self.stored += count
             self.puts += count
             self.last = first + count - 1
@@ -368,6 +388,7 @@ class GroupState:
     __slots__ = (
         "acked",
         "delivered",
+        "expired_claims",
         "floor",
         "hold_ms",
         "id",
@@ -407,6 +428,7 @@ class GroupState:
         self.last_put_commit = 0
         self.delivered = 0  # since the host opened
         self.acked = 0
+        self.expired_claims = 0  # a hint for `settle_undeliverable`; needs no lock
         #: After a seek, a key may have unsettled messages before the one that is leased.
         self.rescan_keys = False
         #: Held during a refill, so that only one thread reads each chunk.

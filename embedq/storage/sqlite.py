@@ -68,7 +68,7 @@ from embedq.storage.ops import (
     Transaction,
     execute_acks,
 )
-from embedq.storage.read import queries
+from embedq.storage.read import expiry, queries
 from embedq.storage.rows import (
     Chunk,
     CrashReport,
@@ -428,9 +428,11 @@ class SqlStore(ABC):
         """Implement `Store.messages`."""
         return self._read(lambda db: queries.messages(db, seqs))
 
-    def expired(self, now: int, limit: int) -> list[tuple[int, int]]:
+    def expired(
+        self, now: int, limit: int, after: expiry.Position = expiry.START
+    ) -> list[tuple[int, int]]:
         """Implement `Store.expired`."""
-        return self._read(lambda db: db.execute(sql.EXPIRED, (now, limit)).fetchall())
+        return self._read(lambda db: expiry.expired(db, now, limit, after))
 
     def unsettled(self, seq: int) -> list[int]:
         """Implement `Store.unsettled`."""

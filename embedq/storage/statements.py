@@ -184,10 +184,12 @@ DELIVERIES_OF = f"SELECT {DELIVERY_COLUMNS} FROM delivery WHERE seq=? AND grp=? 
 _AWAITED = f"{UNSETTLED[:-1]} AND NOT EXISTS (SELECT 1 FROM meta WHERE key='held:'||g.id))"
 #: Uses msg_expires.
 EXPIRED = (
-    "SELECT seq,queue FROM msg WHERE expires IS NOT NULL AND expires<=? "
+    "SELECT expires,seq,queue FROM msg WHERE expires>? AND expires<=? "
     f"AND ({_AWAITED} OR NOT EXISTS (SELECT 1 FROM consumer_group g WHERE g.queue=msg.queue)) "
     "ORDER BY expires,seq LIMIT ?"
 )
+#: Uses msg_expires.
+EXPIRED_AT = EXPIRED.replace("expires>? AND ", "expires=? AND seq>? AND +")
 UNSETTLED_GROUPS = (
     "SELECT g.id FROM msg JOIN consumer_group g ON g.queue=msg.queue AND g.floor<msg.seq "
     "WHERE msg.seq=? AND NOT EXISTS (SELECT 1 FROM delivery d "

@@ -14,6 +14,7 @@ from typing import Protocol, TypeVar, runtime_checkable
 from embedq.errors import EmbedqError, StorageError
 from embedq.storage.backup import BackupReport, Lock
 from embedq.storage.ops import Op, PutPlain
+from embedq.storage.read import expiry
 from embedq.storage.rows import (
     Chunk,
     CrashReport,
@@ -129,11 +130,10 @@ class Store(Protocol):
         """Return the messages that exist, in any order, without verifying checksums."""
         ...
 
-    def expired(self, now: int, limit: int) -> list[tuple[int, int]]:
-        """Return (seq, queue) of expired messages, oldest first.
-
-        Settled messages are excluded, because retained ones would be returned on every call.
-        """
+    def expired(
+        self, now: int, limit: int, after: expiry.Position = expiry.START
+    ) -> list[tuple[int, int]]:
+        """Return (seq, queue) of unsettled, expired messages after a position, oldest first."""
         ...
 
     def unsettled(self, seq: int) -> list[int]:

@@ -1,7 +1,10 @@
 """Cancelled, dropped, expired and retained messages do not slow other calls down."""
 
+import asyncio
+
 import pytest
 
+from embedq.broker import expiry
 from embedq.message import draft
 from embedq.policy import QueuePolicy
 from tests.broker.support import seqs
@@ -56,3 +59,134 @@ def test_claims_do_not_commit_for_dropped_messages(engine, commits, options):
     commits.clear()
     assert all(engine.claim(group)[0].seq in latest for group in groups)
     assert len(commits) == len(groups)
+
+
+def put_expired(engine, queue, count, options=OPTIONS["plain"]):
+    return put(engine, queue, count, options, expires_at_ms=engine.now_ms() - 5)
+
+
+def sqlite_steps(engine, call):
+    steps = []
+    engine.store.connection.set_progress_handler(lambda: steps.append(None), 1)
+    call()
+    engine.store.connection.set_progress_handler(None, 0)
+    return len(steps)
+
+
+@each_kind
+@pytest.mark.parametrize("limit", [1, 100])
+def test_claim_expires_messages_in_batches(engine, queue, group, commits, options, limit):
+    put_expired(engine, queue, 1_000, options)
+    fresh = put(engine, queue, 1, options)
+    assert seqs(engine.claim(group, limit)) == fresh
+    assert len(commits) < 60
+    assert queue.dead == engine.events.count("dead") == engine.events.count("expired") == 1_000
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_timeout_holds_behind_expired_messages(engine, queue, group, clock, monkeypatch, is_async):
+    put_expired(engine, queue, 100)
+    fresh = put(engine, queue, 1)
+    commit = engine.store.commit
+    monkeypatch.setattr(engine.store, "commit", lambda ops: (clock.advance(1), commit(ops)))
+    if is_async:
+        assert asyncio.run(engine.await_claim(group, timeout=3)) == []
+    else:
+        assert engine.wait_claim(group, timeout=3) == []
+    assert queue.dead == 2
+    assert seqs(engine.claim(group)) == fresh
+
+
+@pytest.mark.parametrize("retain_ms", [None, 60_000])
+@pytest.mark.parametrize("names", ["", "a", "ab"])
+def test_one_maintenance_pass_expires_a_backlog(engine, commits, monkeypatch, names, retain_ms):
+    monkeypatch.setattr(expiry, "BATCH_SIZE", 250)
+    queue = engine.queue("prices", QueuePolicy(retain_ms=retain_ms))
+    groups = [engine.group(queue, name) for name in names]
+    for group in groups:
+        engine.claim(group)
+    put_expired(engine, queue, 1_500)
+    statements = []
+    engine.store.connection.set_trace_callback(statements.append)
+    engine.maintenance.run_once()
+    assert len(statements) < 300
+    assert queue.dead == len(engine.store.dead(queue.id, 0, 9_999)) == 1_500 * len(groups)
+    assert queue.stored == len(engine.peek(queue, 9_999)) == (1_500 if retain_ms and names else 0)
+    commits.clear()
+    assert not any(group.waiting or engine.claim(group) for group in groups)
+    assert commits == []
+
+
+def test_large_bodies_expire_in_several_commits(engine, queue, group, commits, monkeypatch):
+    monkeypatch.setattr(expiry, "_BATCH_BYTES", 5)
+    put_expired(engine, queue, 20)
+    commits.clear()
+    engine.maintenance.expiry.run()
+    assert queue.dead == 20
+    assert max(len(op.moved) for (op,) in commits) == 5
+
+
+@pytest.mark.parametrize("listens", [False, True])
+def test_batch_is_logged_once_but_listeners_get_each_message(
+    engine, queue, group, caplog, listens
+):
+    notices = []
+    if listens:
+        engine.events.on("dead", notices.append)
+    stored = put_expired(engine, queue, 150)
+    engine.maintenance.run_once()
+    engine.events.flush(None)
+    if listens:
+        assert [notice.fields["seq"] for notice in notices] == stored
+    else:
+        assert ["149 more" in text for text in caplog.messages] == [True]
+
+
+@pytest.fixture
+def retained(engine, clock):
+    """A group whose 200 acknowledged, retained messages have passed their expiry time."""
+    policy = QueuePolicy(retain_ms=600_000, max_length=200, when_full="drop_oldest")
+    group = engine.group(engine.queue("events", policy))
+    put(engine, group.queue, 200, expires_at_ms=engine.now_ms() + 1)
+    engine.ack(*engine.claim(group, 200))
+    clock.advance(1)
+    engine.maintenance.run_once()
+    return group
+
+
+def test_idle_pass_does_not_read_retained_messages(engine, retained):
+    assert sqlite_steps(engine, engine.maintenance.run_once) < 600
+
+
+def test_drop_oldest_does_not_read_retained_messages(engine, retained):
+    waiting = put(engine, retained.queue, 200)
+    assert sqlite_steps(engine, lambda: put(engine, retained.queue, 1)) < 600
+    assert seqs(engine.claim(retained)) == waiting[1:2]
+
+
+@pytest.mark.parametrize(
+    ("change", "stored", "dead"),
+    [
+        (lambda e, q: e.admin.seek(q.name, "default", 191), 200, 10),
+        (lambda e, q: e.group(q, "audit", "beginning"), 200, 200),
+        (lambda e, q: e.admin.remove_group(q.name, "default"), 0, 0),
+        (lambda e, q: put_expired(e, q, 2), 202, 2),
+        (lambda e, q: e.admin.set_expiry(q.name, e.put(q, b"x"), 5), 201, 1),
+    ],
+)
+def test_messages_behind_the_scan_position_expire(engine, retained, change, stored, dead):
+    change(engine, retained.queue)
+    engine.maintenance.run_once()
+    assert (retained.queue.stored, retained.queue.dead) == (stored, dead)
+
+
+def test_message_that_was_leased_at_its_expiry_time_expires_later(engine, queue, group, clock):
+    audit = engine.group(queue, "audit")
+    put(engine, queue, 1, expires_at_ms=engine.now_ms() + 1)
+    leases = engine.claim(group) + engine.claim(audit)
+    clock.advance(1)
+    engine.maintenance.run_once()
+    for dead, lease in enumerate(leases, 1):
+        engine.fail(lease, delay_s=3600)
+        engine.maintenance.run_once()
+        assert queue.dead == dead

@@ -7,7 +7,8 @@ import pytest
 from embedq.broker.claim import ClaimTask, ReleaseAbandonedTask
 from embedq.broker.dispositions import RELEASED
 from embedq.broker.engine import Engine
-from embedq.broker.maintenance import ExpireMessagesTask, SaveCounts
+from embedq.broker.expiry import ExpireMessagesTask
+from embedq.broker.maintenance import SaveCounts
 from embedq.broker.registry import DeclareGroupTask
 from embedq.broker.state import GroupState, QueueState
 from embedq.clock import VirtualClock

@@ -28,6 +28,7 @@ from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage import ops, staged, tail
 from embedq.storage.backup import BackupReport, Lock
 from embedq.storage.ops import Op, PutPlain, RemoveSessions, SaveState, SetExpiry, ToTail
+from embedq.storage.read import expiry
 from embedq.storage.rows import (
     REDRIVEN_FROM,
     Chunk,
@@ -972,12 +973,15 @@ class OracleStore:
             if row.group == group and row.epoch == state.epoch and row.ended is None
         }
 
-    def expired(self, now: int, limit: int) -> list[tuple[int, int]]:
+    def expired(
+        self, now: int, limit: int, after: expiry.Position = expiry.START
+    ) -> list[tuple[int, int]]:
         state = self._open_state()
         over = [
             (message.expires, message.seq, message.queue)
             for message in state.messages.values()
             if message.expires is not None and message.expires <= now
+            if (message.expires, message.seq) > after
             if state.is_awaited(message.seq) or not state.groups_of(message.queue)
         ]
         return [(seq, queue) for _, seq, queue in sorted(over)[:limit]]

@@ -14,8 +14,9 @@ import pytest
 
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.engine import Engine
+from embedq.broker.expiry import ExpireMessagesTask
 from embedq.broker.host import open_engine
-from embedq.broker.maintenance import ExpireMessagesTask, SaveCounts
+from embedq.broker.maintenance import SaveCounts
 from embedq.broker.retries import LeaseExpiryTask
 from embedq.clock import VirtualClock
 from embedq.errors import StaleLease

@@ -19,7 +19,7 @@ ORACLE_KINDS = [
     kind
     for kind in KINDS
     if kind.__module__.rpartition(".")[2] not in {"jobs", "limits", "schedules"}
-    and kind.__name__ not in {"DeleteQueue", "SaveFloors"}
+    and kind.__name__ not in {"DeleteQueue", "Expire", "SaveGaps"}
 ]
 
 

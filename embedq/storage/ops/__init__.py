@@ -4,7 +4,7 @@ A batch of operations is atomic. All times are wall-clock milliseconds since the
 """
 
 from embedq.storage.ops.base import Op, Transaction
-from embedq.storage.ops.dead_letters import MoveToDead, PurgeDead, Redrive
+from embedq.storage.ops.dead_letters import Expire, MoveToDead, PurgeDead, Redrive
 from embedq.storage.ops.deliveries import (
     Ack,
     Fail,
@@ -33,7 +33,7 @@ from embedq.storage.ops.jobs import (
 )
 from embedq.storage.ops.limits import PruneUsage, RecordUsage, SaveLimits
 from embedq.storage.ops.messages import Cancel, PruneDedup, PutPlain, PutRows, SetExpiry
-from embedq.storage.ops.queues import DeclareQueue, DeleteQueue, Pause, SaveFloors, SaveState
+from embedq.storage.ops.queues import DeclareQueue, DeleteQueue, Pause, SaveGaps, SaveState
 from embedq.storage.ops.retention import PruneRetained, PruneScanned, PruneSettled
 from embedq.storage.ops.schedules import DeleteSchedule, SaveSchedule
 from embedq.storage.ops.sessions import (
@@ -63,6 +63,7 @@ __all__ = [
     "DeleteJobs",
     "DeleteQueue",
     "DeleteSchedule",
+    "Expire",
     "Fail",
     "MarkJobQueue",
     "MarkOffsetGroup",
@@ -91,7 +92,7 @@ __all__ = [
     "RemoveSessions",
     "Rewind",
     "SaveCancellation",
-    "SaveFloors",
+    "SaveGaps",
     "SaveLimits",
     "SaveProgress",
     "SavePutResults",

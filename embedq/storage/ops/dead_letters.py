@@ -90,6 +90,72 @@ class MoveToDead(Op, msgspec.Struct):
             self.removed = delete_settled(tx, [self.seq])
 
 
+_LISTED = "FROM json_each(:seqs) j CROSS JOIN msg m ON m.seq=j.value"
+#: Splits a group's unsettled messages into those without and with a history.
+_SPLIT_BY_HISTORY = f"""
+SELECT json_group_array(seq) FILTER (WHERE history IS NULL),
+  json_group_array(seq) FILTER (WHERE history<{FINAL:d})
+FROM (SELECT m.seq, ifnull(
+    (SELECT max(ifnull(outcome,0)) FROM delivery WHERE seq=m.seq AND grp=:grp),
+    (SELECT 0 FROM dead WHERE seq=m.seq AND grp=:grp)) AS history
+  {_LISTED} WHERE m.seq>:floor LIMIT -1)
+"""
+_ADD_EXPIRED = (
+    f"{DEAD_ADD.partition('VALUES')[0]} SELECT seq,:grp,queue,:now,'expired',:detail,'host',"
+    f":attempts,put_at,kind,crc,priority,okey,max_attempts,headers,body {_LISTED}"
+)
+_SETTLE_EXPIRED = (
+    f"{SETTLED_UNDELIVERED.partition('VALUES')[0]} "
+    "SELECT value,:grp,0,:epoch,0,:now,:now,11,:closing FROM json_each(:seqs)"
+)
+
+
+class Expire(Op, msgspec.Struct):
+    """Dead-letter expired messages like `MoveToDead`, but with a few statements for all of them.
+
+    Result: `moved`, the seqs of the new dead letters; the totals of `removed` and `replaced`.
+    """
+
+    group: int
+    seqs: list[int]
+    ended: int
+    detail: str
+    moved: list[int] = msgspec.field(default_factory=list)
+    removed: int = 0
+    replaced: int = 0
+
+    @property
+    def pages(self) -> int:
+        """The estimated number of WAL pages written."""
+        return 2 + (len(self.moved) >> 2)
+
+    def execute(self, tx: Transaction) -> None:
+        self.moved, self.removed, self.replaced = [], 0, 0
+        group = tx.catalogue.groups.get(self.group)
+        if group is None:
+            return
+        values = {"grp": group.id, "floor": group.floor, "seqs": str(self.seqs)}
+        fresh, others = map(msgspec.json.decode, tx.execute(_SPLIT_BY_HISTORY, values).fetchone())
+        for seq in others:
+            op = MoveToDead(group.id, seq, self.ended, Reason.EXPIRED, self.detail, "host")
+            op.outcome = Outcome.EXPIRED
+            op.execute(tx)
+            self.removed += op.removed
+            self.replaced += op.replaced
+        if fresh:
+            self.removed += self._move_fresh(tx, fresh)
+        self.moved = others + fresh
+
+    def _move_fresh(self, tx: Transaction, seqs: list[int]) -> int:
+        values = {"grp": self.group, "seqs": str(seqs), "now": self.ended, "detail": self.detail}
+        tx.execute(_ADD_EXPIRED, {**values, "attempts": msgspec.msgpack.encode([])})
+        if self.group in tx.catalogue.sole:
+            return delete_messages(tx, seqs)
+        closing = tx.closing_of(self.group)
+        tx.execute(_SETTLE_EXPIRED, {**values, "epoch": tx.epoch, "closing": closing})
+        return delete_settled(tx, seqs) if closing is None else 0
+
+
 def _dead_letter_values(
     connection: sqlite3.Connection, op: MoveToDead, message: Stored, rows: list[DeliveryRow]
 ) -> tuple[object, ...]:

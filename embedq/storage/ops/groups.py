@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 import msgspec
 
 from embedq.storage import statements as sql
 from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.read.ranges import Range, count_within
 from embedq.storage.rows import GroupRow
 
 GROUP_ADD = "INSERT INTO consumer_group(queue,name,floor,settled) VALUES (?,?,?,?)"
@@ -20,17 +22,14 @@ class DeclareGroup(Op, msgspec.Struct):
     name: str
     floor: int
     row: GroupRow | None = None
-    bounds: tuple[int, int] = (0, 1 << 62)  # the queue's messages are in (low, high]
+    spans: Sequence[Range] = ((0, 1 << 62),)  # contain all messages of the queue
 
     def execute(self, tx: Transaction) -> None:
         row = tx.catalogue.find_group(self.queue, self.name)
         if row is not None:
             self.row = replace(row)
             return
-        settled = 0
-        if self.floor:
-            below = (self.bounds[0], min(self.floor, self.bounds[1]), self.queue)
-            settled = tx.execute(sql.TALLY_FLOOR, below).fetchone()[0]
+        settled = count_within(tx.connection, self.queue, self.spans, 0, self.floor)
         id_ = tx.execute(GROUP_ADD, (self.queue, self.name, self.floor, settled)).lastrowid
         assert id_ is not None  # noqa: S101  # an INSERT has a rowid
         row = GroupRow(id_, self.queue, self.name, self.floor, settled)
@@ -85,7 +84,7 @@ class Rewind(Op, msgspec.Struct):
     group: int
     seq: int
     restored: int = 0
-    bounds: tuple[int, int] = (0, 1 << 62)  # the queue's messages are in (low, high]
+    spans: Sequence[Range] = ((0, 1 << 62),)  # contain all messages of the queue
 
     def execute(self, tx: Transaction) -> None:
         self.restored = 0
@@ -93,8 +92,7 @@ class Rewind(Op, msgspec.Struct):
         if group is None:
             return
         after = max(self.seq - 1, 0)
-        bounds = (max(after, self.bounds[0]), min(group.floor, self.bounds[1]))
-        (below,) = tx.execute(sql.TALLY_FLOOR, (*bounds, group.queue)).fetchone()
+        below = count_within(tx.connection, group.queue, self.spans, after, group.floor)
         window = (max(after, group.floor), group.id)
         self.restored = below + tx.execute(GROUP_SETTLED_ABOVE, window).fetchone()[0]
         tx.execute(GROUP_REWIND, {"seq": self.seq, "grp": group.id, "floor": group.floor})

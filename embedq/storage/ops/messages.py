@@ -125,10 +125,12 @@ class Cancel(Op, msgspec.Struct):
     removed: list[int] = msgspec.field(default_factory=list)
 
     def execute(self, tx: Transaction) -> None:
-        self.removed = []
-        for seq in self.seqs:
-            if tx.execute(sql.PRESENT, (seq, self.queue)).fetchone() is not None:
-                self.removed.append(seq)
+        (found,) = tx.execute(
+            "SELECT json_group_array(seq) FROM json_each(?) CROSS JOIN msg ON seq=value "
+            "WHERE +queue=?",
+            (str(self.seqs), self.queue),
+        ).fetchone()
+        self.removed = msgspec.json.decode(found)
         if self.removed:
             delete_messages(tx, self.removed)
 

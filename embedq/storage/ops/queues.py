@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from zlib import crc32
 
 import msgspec
 
@@ -12,7 +11,7 @@ from embedq.storage import statements as sql
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.groups import delete_group
 from embedq.storage.ops.jobs import delete_jobs_of_queue
-from embedq.storage.read.ranges import FLOORS_KEY
+from embedq.storage.read.ranges import Range, encode_gaps
 from embedq.storage.rows import QueueRow
 
 #: Does not reuse the id of a deleted queue.
@@ -122,14 +121,17 @@ class SaveState(Op, msgspec.Struct):
             group.settled = settled
 
 
-class SaveFloors(Op, msgspec.Struct):
-    """Store, by queue id, a seq at or below which the queue has no messages.
+class SaveGaps(Op, msgspec.Struct):
+    """Store, by queue id, ranges of seqs in which the queue has no messages."""
 
-    Seqs only increase, so the values stay valid under hosts that do not update them.
-    """
-
-    floors: dict[int, int]
+    gaps: dict[int, list[Range]]
 
     def execute(self, tx: Transaction) -> None:
-        data = msgspec.msgpack.encode(self.floors)
-        tx.execute(sql.META_SET, (FLOORS_KEY, crc32(data).to_bytes(4) + data))
+        # A failed commit can take seqs beyond the reserved ones, which the next host uses again.
+        (reserved,) = tx.execute(sql.META_GET, ("seq_reserved",)).fetchone()
+        for queue, gaps in self.gaps.items():
+            value = encode_gaps(
+                [(low, min(high, reserved)) for low, high in gaps if low < reserved]
+            )
+            tx.execute("UPDATE queue SET gaps=? WHERE id=?", (value, queue))
+        tx.execute(sql.META_DELETE, ("queue_floors",))  # written by release 0.2.0

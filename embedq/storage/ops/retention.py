@@ -71,6 +71,9 @@ class PruneRetained(Op, msgspec.Struct):
 
     def execute(self, tx: Transaction) -> None:
         self.removed, self.reached = 0, None
+        oldest = tx.execute(RETIRABLE, (self.group, self.after, 1)).fetchall()
+        if all(ended >= self.cutoff for _, _, ended, _ in oldest):
+            return
         rows = tx.execute(RETIRABLE, (self.group, self.after, self.limit)).fetchall()
         if len(rows) == self.limit:
             # Deliveries closed by one commit share a closing number and are processed together.

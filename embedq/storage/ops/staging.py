@@ -79,7 +79,8 @@ class Publish(Op, msgspec.Struct):
     `parts`. A missing or damaged chunk raises StageLost and aborts the commit.
 
     Result: the `stored` count, the `last` seq, the total chunk `size`, and the new messages in seq
-    order as `runs` of plain messages (first seq, count) and `others`.
+    order as `runs` of plain messages (first seq, count) and `others`. `expiries` has their
+    distinct expiry times.
     """
 
     record: SinkRow
@@ -89,12 +90,13 @@ class Publish(Op, msgspec.Struct):
     last: int = 0
     runs: list[tuple[int, int]] = msgspec.field(default_factory=list)
     others: list[Published] = msgspec.field(default_factory=list)
+    expiries: set[int] = msgspec.field(default_factory=set)
     size: int = 0
 
     def reset(self) -> None:
         """Reset the result fields before the store applies this operation."""
         self.stored = self.last = self.size = 0
-        self.runs, self.others = [], []
+        self.runs, self.others, self.expiries = [], [], set()
 
     def to_put(self, data: bytes, crc: int, token: str) -> PutPlain | PutRows:
         """Decode a chunk into a put operation."""
@@ -116,6 +118,8 @@ class Publish(Op, msgspec.Struct):
         for position in put.stored:
             row = put.rows[position]
             seq = put.seqs[position]
+            if row.expires is not None:
+                self.expiries.add(row.expires)
             self.others.append(Published(seq, row.priority, row.due, row.key, row.max_attempts))
             self.last = seq
         self.stored += len(put.stored)

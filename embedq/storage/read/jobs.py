@@ -6,7 +6,7 @@ Times are wall-clock milliseconds since the Unix epoch.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final, Literal, get_args
 from zlib import crc32
@@ -15,6 +15,7 @@ import msgspec
 
 from embedq.errors import InvalidOption, InvalidPayload, short_repr
 from embedq.message import AttemptRecord, Draft, ErrorInfo
+from embedq.storage.read import ranges
 from embedq.support.serializable import Serializable
 
 JobState = Literal["delayed", "queued", "running", "retrying", "succeeded", "failed", "cancelled"]
@@ -190,10 +191,12 @@ def list_jobs(
     before: int | None = None,
     limit: int = 50,
     candidates: Sequence[int] | None = None,
+    live_spans: Callable[[str], list[ranges.Range]] | None = None,
 ) -> list[JobRecord]:
     """Return jobs with seqs below `before`, newest first, without their steps and results.
 
     `candidates` can list the seqs of all unfinished jobs, which avoids a scan of all messages.
+    `live_spans` returns the current spans of a queue. By default, the saved ones are used.
     """
     if state is not None and state not in STATES:
         message = f"state must be one of {', '.join(STATES)}, got {short_repr(state)}"
@@ -203,20 +206,40 @@ def list_jobs(
         raise InvalidOption(message, argument="limit")
     filters = {"state": state, "name": name, "queue": queue}
     where = "".join(f" AND {key}=:{key}" for key, value in filters.items() if value is not None)
-    values = {"now": now, "size": _LISTED_BYTES, "before": before or _UNLIMITED, **filters}
-    rows = []
+    values = {"now": now, "size": _LISTED_BYTES, **filters}
+    newest = (before or _UNLIMITED) - 1
+    rows: list[Any] = []
     for source in _SOURCES if state is None else (_SOURCE_BY_STATE.get(state, _PENDING),):
         seqs = None
         if source not in (_FINISHED, _CANCELLED):
             seqs = _few_failed_jobs(db) if source is _FAILED else candidates
         among = "" if seqs is None else "AND m.seq IN (SELECT value FROM json_each(:seqs))"
-        rows += db.execute(
-            f"SELECT * FROM ({source} {among}) WHERE seq<:before{where} "
-            "ORDER BY seq DESC LIMIT :limit",
-            {**values, "limit": limit, "seqs": str(list(seqs or ()))},
-        ).fetchall()
+        is_scan = source is _PENDING and seqs is None
+        spans = _job_spans(db, queue, live_spans) if is_scan else [(0, newest)]
+        wanted = len(rows) + limit
+        for low, high in reversed(spans):
+            window = {"low": low, "high": min(high, newest), "limit": wanted - len(rows)}
+            rows += db.execute(
+                f"SELECT * FROM ({source} {among}) WHERE seq>:low AND seq<=:high{where} "
+                "ORDER BY seq DESC LIMIT :limit",
+                {**values, **window, "seqs": str(list(seqs or ()))},
+            ).fetchall()
+            if len(rows) == wanted:
+                break
     rows.sort(key=lambda row: row[0], reverse=True)
     return [_record(db, row) for row in rows[:limit]]
+
+
+def _job_spans(
+    db: sqlite3.Connection, queue: str | None, live: Callable[[str], list[ranges.Range]] | None
+) -> list[ranges.Range]:
+    """Return the ranges that contain the unfinished jobs of one queue or of all queues."""
+    query = "SELECT id,name FROM queue WHERE is_job AND name=ifnull(?,name)"
+    return ranges.merged(
+        span
+        for id_, name in db.execute(query, (queue,)).fetchall()
+        for span in (live(name) if live else ranges.stored_spans(db, id_))
+    )
 
 
 def _few_failed_jobs(db: sqlite3.Connection) -> list[int] | None:

@@ -8,6 +8,7 @@ from itertools import repeat
 
 from embedq.limits import LIMITS
 from embedq.storage import statements as sql
+from embedq.storage.read import ranges
 from embedq.storage.rows import (
     Chunk,
     DeadRow,
@@ -234,7 +235,9 @@ def message_range(
     connection: sqlite3.Connection, queue: int, after: int, limit: int
 ) -> list[Stored]:
     """Implement `Store.range`."""
-    return [Stored._make(row) for row in connection.execute(sql.RANGE, (queue, after, limit))]
+    return ranges.messages_within(
+        connection, queue, ranges.stored_spans(connection, queue, after), limit
+    )
 
 
 def deliveries(connection: sqlite3.Connection, seq: int) -> list[DeliveryRow]:

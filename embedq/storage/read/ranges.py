@@ -1,11 +1,16 @@
-"""Bounded reads of one queue's messages, and storage of each queue's lower bound.
+"""Read one queue's messages without scanning those of other queues.
 
-Messages are not indexed by queue, so a read without bounds scans the messages of other queues.
+Messages are not indexed by queue, because every put and ack would write an extra page. Instead,
+each queue records its gaps: ranges of seqs in which it has no messages. Seqs are never reused, so
+a gap stays valid, and a missing gap only makes a read slower. Spans are the ranges between gaps.
 """
 
 from __future__ import annotations
 
-import sqlite3
+import json
+from collections.abc import Iterable, Sequence
+from sqlite3 import Connection
+from typing import Any, Final
 from zlib import crc32
 
 import msgspec
@@ -13,28 +18,99 @@ import msgspec
 from embedq.storage import statements as sql
 from embedq.storage.rows import Stored
 
-FLOORS_KEY = "queue_floors"
-_BETWEEN = sql.RANGE.replace("ORDER", "AND seq<=? ORDER")
-_FIRST = sql.FIRST_IN_RANGE.replace("SELECT seq", "SELECT seq,put_at")
+#: The seqs above the first value, up to and including the second.
+Range = tuple[int, int]
+
+_SEQ_MAX: Final = (1 << 63) - 1
+_WITHIN: Final = "FROM msg NOT INDEXED WHERE queue=? AND seq>? AND seq<=? ORDER BY seq LIMIT ?"
+MESSAGES_WITHIN: Final = sql.RANGE.replace("ORDER", "AND seq<=? ORDER")
 
 
-def stored_floors(connection: sqlite3.Connection) -> dict[int, int]:
-    """Return the saved floors, or none if they are damaged: a wrong floor would hide messages."""
-    (value,) = connection.execute(sql.META_GET, (FLOORS_KEY,)).fetchone() or (None,)
-    if isinstance(value, bytes) and value[4:] and value[:4] == crc32(value[4:]).to_bytes(4):
-        return msgspec.msgpack.decode(value[4:], type=dict[int, int])
-    return {}
+def merged(ranges: Iterable[Range]) -> list[Range]:
+    """Sort ranges, join those that touch and drop empty ones."""
+    result: list[Range] = []
+    for low, high in sorted(ranges):
+        if result and low <= result[-1][1]:
+            result[-1] = (result[-1][0], max(result[-1][1], high))
+        elif low < high:
+            result.append((low, high))
+    return result
 
 
-def messages_between(
-    connection: sqlite3.Connection, queue: int, after: int, upto: int, limit: int
+def longest(ranges: Iterable[Range], count: int) -> list[Range]:
+    """Return the `count` longest ranges in seq order."""
+    return sorted(sorted(ranges, key=lambda each: each[0] - each[1])[:count])
+
+
+def spans_between(gaps: Sequence[Range], after: int, upto: int) -> list[Range]:
+    """Return the parts of (after, upto] that are outside the sorted gaps."""
+    spans = []
+    for low, high in (*gaps, (upto, upto)):
+        if after < high:
+            if after < low and after < upto:
+                spans.append((after, min(low, upto)))
+            after = high
+    return spans
+
+
+def encode_gaps(gaps: Sequence[Range]) -> bytes:
+    """Return the value of the column `queue.gaps`."""
+    data = msgspec.msgpack.encode(gaps)
+    return crc32(data).to_bytes(4) + data
+
+
+def stored_gaps(db: Connection, queue: int) -> list[Range]:
+    """Return a queue's saved gaps, or none if they are damaged: a wrong gap hides messages."""
+    query = "SELECT CAST(gaps AS BLOB) FROM queue WHERE id=?"
+    (value,) = db.execute(query, (queue,)).fetchone() or (None,)
+    if value and value[4:] and value[:4] == crc32(value[4:]).to_bytes(4):
+        return msgspec.msgpack.decode(value[4:], type=list[Range])
+    return []
+
+
+def stored_spans(db: Connection, queue: int, after: int = 0, upto: int = _SEQ_MAX) -> list[Range]:
+    """Return the parts of (after, upto] that are outside a queue's saved gaps."""
+    return spans_between(stored_gaps(db, queue), after, upto)
+
+
+def _rows(db: Connection, query: str, queue: int, spans: Iterable[Range], limit: int) -> list[Any]:
+    rows: list[Any] = []
+    for span in spans:
+        rows += db.execute(query, (queue, *span, limit - len(rows)))
+        if len(rows) == limit:
+            break
+    return rows
+
+
+def messages_within(
+    db: Connection, queue: int, spans: Iterable[Range], limit: int
 ) -> list[Stored]:
-    """Return a queue's first messages in (after, upto]."""
-    return list(map(Stored._make, connection.execute(_BETWEEN, (queue, after, upto, limit))))
+    """Return a queue's first messages in the spans."""
+    return list(map(Stored._make, _rows(db, MESSAGES_WITHIN, queue, spans, limit)))
 
 
-def first_between(
-    connection: sqlite3.Connection, queue: int, after: int, upto: int
-) -> tuple[int, int] | None:
-    """Return the seq and put time of a queue's first message in (after, upto]."""
-    return next(iter(connection.execute(_FIRST, (queue, after, upto)).fetchall()), None)
+def first_within(db: Connection, queue: int, spans: Iterable[Range]) -> tuple[int, int] | None:
+    """Return the seq and put time of a queue's first message in the spans."""
+    return next(iter(_rows(db, f"SELECT seq,put_at {_WITHIN}", queue, spans, 1)), None)
+
+
+def seqs_within(db: Connection, queue: int, spans: Iterable[Range], limit: int) -> list[int]:
+    """Return the seqs of a queue's first messages in the spans."""
+    query = f"SELECT json_group_array(seq) FROM (SELECT seq {_WITHIN})"
+    seqs: list[int] = []
+    for span in spans:
+        seqs += json.loads(db.execute(query, (queue, *span, limit - len(seqs))).fetchone()[0])
+    return sorted(seqs)
+
+
+def count_within(db: Connection, queue: int, spans: Iterable[Range], after: int, upto: int) -> int:
+    """Count a queue's messages that are both in the spans and in (after, upto]."""
+    parts = [(max(low, after), min(high, upto), queue) for low, high in spans]
+    return sum(db.execute(sql.TALLY_FLOOR, part).fetchone()[0] for part in parts)
+
+
+def scan_end(db: Connection, after: int, upto: int, rows: int) -> int:
+    """Return the end of the first part of (after, upto] that has `rows` messages of any queue."""
+    query = "SELECT seq FROM msg WHERE seq>? AND seq<=? ORDER BY seq LIMIT 1 OFFSET ?"
+    row = db.execute(query, (after, upto, rows - 1)).fetchone()
+    return upto if row is None else int(row[0])

@@ -11,7 +11,7 @@ from embedq.errors import QueueNotFound, short_repr
 from embedq.ids import MessageIds
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
-from embedq.storage.read import browse, jobs, queries
+from embedq.storage.read import browse, jobs, queries, ranges
 from embedq.storage.rows import DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
 
 P = ParamSpec("P")
@@ -107,6 +107,7 @@ class DatabaseReader:
         limit: int,
         *,
         candidates: list[int] | None = None,
+        live_spans: Callable[[str], list[ranges.Range]] | None = None,
     ) -> list[jobs.JobRecord]:
         """Return a page of jobs, newest first. See `jobs.list_jobs`."""
         return self.read(
@@ -118,6 +119,7 @@ class DatabaseReader:
             before=before,
             limit=limit,
             candidates=candidates,
+            live_spans=live_spans,
         )
 
     def schedule_list(self) -> list[jobs.ScheduleRecord]:
@@ -126,7 +128,13 @@ class DatabaseReader:
 
     def iter_messages(self, queue: int) -> Iterator[Stored]:
         """Yield the stored messages of a queue in put order."""
-        return map(Stored._make, self._paginate(sql.RANGE, queue, (0,), browse.LAST_SEQ))
+        last = self.read(lambda db: db.execute(browse.LAST_SEQ).fetchone()[0]) or 0
+        query, size = ranges.MESSAGES_WITHIN, browse.PAGE_ROWS
+        for low, high in self.read(ranges.stored_spans, queue, 0, last):
+            after = low
+            while page := self.read(browse.read_page, query, queue, after, high, size):
+                yield from map(Stored._make, page)
+                after = page[-1][0]
 
     def iter_dead_letters(self, queue: int) -> Iterator[DeadRow]:
         """Yield the dead letters of a queue, oldest first."""

@@ -1,0 +1,195 @@
+"""Expiry of messages whose time to live has passed, in batches."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from embedq.broker.core import Core, StoreOnlyTask, emit_message_event
+from embedq.broker.refill import discard_messages
+from embedq.broker.state import GroupState, QueueState
+from embedq.lifecycle import Reason
+from embedq.storage.ops import Cancel, Expire, Op, SetExpiry
+from embedq.storage.read import expiry, ranges
+from embedq.storage.writer import Task
+
+EXPIRED_DETAIL: Final = "its time to live expired"
+#: The messages and body bytes of one commit.
+BATCH_SIZE: Final = 2_000
+_BATCH_BYTES: Final = 8 << 20
+#: The messages per maintenance pass while event listeners are behind.
+_CONGESTED_SIZE: Final = 500
+#: A larger batch is logged as one record.
+_LOGGED_MAX: Final = 100
+#: How long one scan may delay the other maintenance steps.
+_SLICE_S: Final = 0.1
+
+
+class ExpireMessagesTask(Task):
+    """Dead-letter those of the given messages that have expired, in every consumer group.
+
+    Leased messages are skipped, so that consumers can finish, and are listed in `leased`.
+    """
+
+    __slots__ = ("_by_queue", "_cancels", "_engine", "_expiries", "leased")
+
+    exclusive = True  # `prepare` reads the expiry times from the store
+
+    def __init__(self, engine: Core, expired: Sequence[tuple[QueueState, int]]) -> None:
+        super().__init__(64 * len(expired))
+        self._engine = engine
+        self._by_queue: dict[QueueState, list[int]] = defaultdict(list)
+        for queue, seq in expired:
+            self._by_queue[queue].append(seq)
+
+    def prepare(self) -> Sequence[Op]:
+        """Return one operation per group."""
+        now = self._engine.now_ms()
+        self._cancels: list[tuple[QueueState, Cancel]] = []
+        self._expiries: list[tuple[GroupState, Expire]] = []
+        self.leased: set[tuple[GroupState, int]] = set()
+        for queue, candidates in self._by_queue.items():
+            seqs = self._engine.store.query(partial(expiry.among, seqs=candidates, now=now))
+            if seqs and not queue.groups:  # a dead letter needs a group, so delete the messages
+                self._cancels.append((queue, Cancel(queue.id, seqs)))
+            for group in queue.groups:
+                if group.hold_ms is not None:
+                    continue  # a reader must get the same rows each time it reads a range
+                self.leased.update((group, seq) for seq in group.leases.keys() & seqs)
+                if waiting := [seq for seq in seqs if seq not in group.leases]:
+                    self._expiries.append((group, Expire(group.id, waiting, now, EXPIRED_DETAIL)))
+        return [op for _, op in (*self._cancels, *self._expiries)]
+
+    def apply(self) -> None:
+        """Update the counts and the ready indexes."""
+        engine = self._engine
+        for queue, cancel in self._cancels:
+            queue.count_removed(len(cancel.removed))
+            queue.joiners.wake_all()
+        for group, op in self._expiries:
+            group.queue.dead += len(op.moved) - op.replaced
+            group.count_settled(len(op.moved), op.removed)
+            discard_messages(engine, group, op.moved)
+            engine.job_waiters.wake(op.moved)
+            self._emit("expired", group, op.moved)
+            self._emit("dead", group, op.moved, reason=str(Reason.EXPIRED), detail=op.detail)
+
+    def _emit(self, name: str, group: GroupState, seqs: list[int], **fields: str) -> None:
+        events = self._engine.events
+        if len(seqs) > _LOGGED_MAX and not events.has_listeners(name):
+            events.add(name, group.queue.name, len(seqs) - 1)
+            if "detail" in fields:
+                fields["detail"] += f"; {len(seqs) - 1} more messages also expired"
+            seqs = seqs[:1]
+        for seq in seqs:
+            emit_message_event(self._engine, name, group, seq, **fields)
+
+
+class ExpiryScanner:
+    """Expires messages in the order of their expiry times.
+
+    The scan resumes where it ended, so it reads a settled, retained message only once.
+    """
+
+    def __init__(self, engine: Core) -> None:
+        self._engine = engine
+        self._position = expiry.START
+        self._interruptions = 0
+        self._rescan_from: int | None = None
+        #: Messages before the position that were leased when they expired.
+        self._leased: set[tuple[GroupState, int]] = set()
+        #: Whether the latest `run` ran out of time.
+        self.is_behind = False
+
+    def rescan(self, since_ms: int = expiry.START[0]) -> None:
+        """Include expiry times from `since_ms` in the next scan. Requires the writer lock."""
+        if self._rescan_from is None or since_ms < self._rescan_from:
+            self._rescan_from = since_ms
+
+    def run(self) -> None:
+        """Expire messages until none are left or the time slice ends."""
+        engine = self._engine
+        self.is_behind = False
+        with engine.writer.entry, engine.writer.lock:
+            if self._interruptions != engine.interruptions:  # a call of `rescan` may be lost
+                self._interruptions = engine.interruptions
+                self.rescan()
+            if self._rescan_from is not None:
+                self._position = min(self._position, (self._rescan_from, 0))
+                self._rescan_from = None
+            ended = {(group, seq) for group, seq in self._leased if seq not in group.leases}
+        leased = self._expire(list({(group.queue, seq) for group, seq in ended}))
+        self._leased = self._leased - ended | leased
+        deadline = engine.monotonic() + _SLICE_S
+        while not engine.events.is_congested:
+            if not self._expire_batch(BATCH_SIZE):
+                return
+            if engine.monotonic() >= deadline:
+                self.is_behind = True
+                return
+        self._expire_batch(_CONGESTED_SIZE)
+
+    def _expire_batch(self, limit: int) -> bool:
+        """Advance the scan by one batch and return whether more messages may have expired."""
+        engine, after, now = self._engine, self._position, self._engine.now_ms()
+        until = engine.store.query(lambda db: expiry.window_end(db, after, now, 5 * limit))
+        found = engine.store.expired(until, limit, after)
+        count = _fitting_count(engine, [seq for seq, _ in found])
+        is_complete = count == len(found) < limit
+        position = (until + 1, 0)
+        if not is_complete:
+            last = engine.store.query(lambda db: expiry.position_of(db, found[count - 1][0]))
+            position = last or after
+        queues = {queue.id: queue for queue in list(engine.queues.values())}
+        self._leased |= self._expire(
+            [(queues[id_], seq) for seq, id_ in found[:count] if id_ in queues]
+        )
+        self._position = min(position, (until + 1, 0))
+        return not is_complete or until < now
+
+    def _expire(self, messages: list[tuple[QueueState, int]]) -> set[tuple[GroupState, int]]:
+        """Expire messages and return those that were skipped because they are leased."""
+        if messages:
+            task = ExpireMessagesTask(self._engine, messages)
+            self._engine.writer.run(task)
+            return task.leased
+        return set()
+
+
+def set_expiry(engine: Core, queue: QueueState, seq: int, expires_ms: int | None) -> bool:
+    """Set or clear a message's expiry time, and return whether the message exists."""
+    op = SetExpiry(queue.id, seq, expires_ms)
+    engine.writer.run(StoreOnlyTask(op))
+    if expires_ms is not None:
+        with engine.writer.entry, engine.writer.lock:
+            engine.maintenance.expiry.rescan(expires_ms)
+    return op.found
+
+
+def expire_ahead(engine: Core, group: GroupState, after: int) -> int:
+    """Expire a batch of the messages that the group would claim next; return their number.
+
+    These are the first messages in its index, and those that follow the seq `after`.
+    """
+    if engine.events.is_congested:
+        return 0
+    queue, store = group.queue, engine.store
+    with engine.writer.entry, engine.writer.lock:
+        indexed = set(islice(group.index.pending(retries=False), BATCH_SIZE))
+    spans = queue.spans(after)
+    following = store.query(lambda db: ranges.seqs_within(db, queue.id, spans, BATCH_SIZE))
+    candidates = sorted(indexed.union(following))
+    seqs = store.query(lambda db: expiry.among(db, candidates, engine.now_ms()))
+    seqs = seqs[: _fitting_count(engine, seqs)]
+    engine.writer.run(ExpireMessagesTask(engine, [(queue, seq) for seq in seqs]))
+    return len(seqs)
+
+
+def _fitting_count(engine: Core, seqs: list[int]) -> int:
+    """Return how many of the first messages fit in one commit."""
+    while seqs[1:] and engine.store.query(partial(expiry.body_bytes, seqs=seqs)) > _BATCH_BYTES:
+        seqs = seqs[: len(seqs) // 2]
+    return len(seqs)
