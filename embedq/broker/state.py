@@ -17,8 +17,8 @@ from embedq.policy import QueuePolicy
 from embedq.storage import reentry
 from embedq.storage.ops import PutPlain
 from embedq.storage.read import ranges
-from embedq.storage.rows import GroupRow, QueueRow, Stored
-from embedq.storage.store import Store, Tally
+from embedq.storage.rows import GroupRow, QueueRow, Stored, Tally
+from embedq.storage.store import Store
 from embedq.support.locks import new_lock
 
 

@@ -120,8 +120,7 @@ def removed_get_ms(how: str, run: Run) -> float:
         for _ in range(5 if how else 0):
             receipts = queue.put_many([BODY] * 1000)
             if how == "cancelled":
-                state = broker.backend.existing_queue("bench")
-                broker.backend.cancel(state, *[receipt.seq for receipt in receipts])
+                queue.cancel(*[receipt.id for receipt in receipts])
         queue.put_many([BODY] * 1000)
         return _elapsed_ms(partial(_drain, queue, run.count(100)))
 
