@@ -61,10 +61,34 @@ def path(tmp_path):
 
 
 @pytest.fixture
-def broker():
-    """A running in-memory broker on the system clock."""
-    with Broker(":memory:") as running:
+def broker(request, clock):
+    """A running broker, by default in memory and on the system clock.
+
+    The `broker` mark takes `file=True`, `virtual_time=True` and the options of `Broker`.
+    """
+    options = dict(_mark(request, "broker").kwargs)
+    location = request.getfixturevalue("path") if options.pop("file", False) else ":memory:"
+    if options.pop("virtual_time", False):
+        options["clock"] = clock
+    with Broker(location, **options) as running:
         yield running
+
+
+@pytest.fixture
+def queue(request, broker):
+    """An existing queue. The `queue` mark takes its name ("q"), type (bytes) and options."""
+
+    def create(name="q", body_type=bytes, **options):
+        created = broker.queue(name, body_type, **options)
+        created.stats()
+        return created
+
+    mark = _mark(request, "queue")
+    return create(*mark.args, **mark.kwargs)
+
+
+def _mark(request, name):
+    return request.node.get_closest_marker(name, getattr(pytest.mark, name).mark)
 
 
 @pytest.fixture

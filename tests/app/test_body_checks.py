@@ -7,8 +7,10 @@ import pydantic
 import pytest
 from pydantic import BaseModel, Field, SecretBytes, SecretStr
 
-from embedq import Broker, InvalidOption, InvalidPayload
+from embedq import InvalidOption, InvalidPayload
 from embedq.app.body_sampler import INITIAL_CHECKS, SAMPLE_INTERVAL
+
+pytestmark = pytest.mark.broker(redact=lambda text: text.replace("s3cret", "hidden"))
 
 
 @dataclass
@@ -25,12 +27,6 @@ class Crate(Box):
 
 class Login(BaseModel):
     token: SecretStr | None = Field(None, exclude=True)
-
-
-@pytest.fixture
-def broker():
-    with Broker(":memory:", redact=lambda text: text.replace("s3cret", "hidden")) as broker:
-        yield broker
 
 
 def logged_fields(caplog):

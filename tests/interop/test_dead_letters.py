@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -13,7 +13,6 @@ import pytest
 
 from embedq import Broker, DeadLetter, Empty, Queue
 from embedq.app.listeners import BrokerListener
-from embedq.clock import VirtualClock
 from embedq.net import NetLimits
 from tests.interop.adapters import ADAPTERS, CHANNEL, QUEUE, TIMEOUT_S
 from tests.interop.mmqp_client import Poller
@@ -24,18 +23,7 @@ from tests.polling import wait_until
 
 NAME = QUEUE.encode()
 
-
-@pytest.fixture
-def broker(clock: VirtualClock) -> Iterator[Broker]:
-    with Broker(":memory:", clock=clock) as broker:
-        yield broker
-
-
-@pytest.fixture
-def queue(broker: Broker) -> Queue[bytes]:
-    queue = broker.queue(QUEUE, bytes)
-    queue.stats()
-    return queue
+pytestmark = [pytest.mark.broker(virtual_time=True), pytest.mark.queue(QUEUE, bytes)]
 
 
 @pytest.fixture

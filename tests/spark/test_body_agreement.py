@@ -15,13 +15,15 @@ import pydantic
 import pytest
 
 import embedq.spark as eq
-from embedq import Broker, InvalidPayload
+from embedq import InvalidPayload
 from embedq.payload import JSON, decode
 
 ZONES = ("Asia/Shanghai", "America/New_York", "UTC")
 LIBRARIES = ("msgspec", "pydantic", "dataclass", "strict")
 SEEDS = range(16 if os.environ.get("EMBEDQ_TEST_LONG") else 2)
 ID = "12345678-1234-5678-9abc-567812345678"
+
+pytestmark = pytest.mark.broker(file=True)
 
 
 class Level(enum.IntEnum):
@@ -71,12 +73,6 @@ OTHER = [
     *("P1.5DT1H", "1 day, 2:00:00", ID[:-1], f"{ID}\n", f"{{{ID}}}"),
 ]
 VALUES = [*OTHER, *(value for values in VALID.values() for value in values)]
-
-
-@pytest.fixture
-def broker(path):
-    with Broker(path) as running:
-        yield running
 
 
 @pytest.fixture

@@ -13,11 +13,13 @@ import pydantic
 import pytest
 
 import embedq.spark as eq
-from embedq import Broker, InvalidOption, InvalidPayload
+from embedq import InvalidOption, InvalidPayload
 
 WHEN = datetime(2026, 3, 1, 8, 0, 1, 123456, tzinfo=UTC)
 PRICE = Decimal("12345678901234567.000000000000000019")
 BINARY = bytes(range(256))
+
+pytestmark = pytest.mark.broker(file=True)
 
 
 class Size(enum.Enum):
@@ -83,12 +85,6 @@ INVOICES = [
     Invoice(total=PRICE, text="ü".encode(), sent=WHEN, files=[Attachment(data=BINARY)]),
     Invoice(total=0, text=b"", sent=None),
 ]
-
-
-@pytest.fixture
-def broker(path):
-    with Broker(path) as running:
-        yield running
 
 
 def received(queue):

@@ -14,7 +14,7 @@ from embedq.policy import QueuePolicy
 from embedq.spark.dependencies import spark_version
 from tests.spark import direct
 
-pytestmark = pytest.mark.spark
+pytestmark = [pytest.mark.spark, pytest.mark.broker(file=True)]
 
 
 admission_control = pytest.mark.parametrize("api", [(4, 2)], ids=["api-4.2"], indirect=True)
@@ -55,12 +55,6 @@ def api(request, monkeypatch):
     if spark_version() < request.param:
         pytest.skip("only on PySpark 4.2 and later")
     monkeypatch.setattr("embedq.spark.datasource.reader.spark_version", lambda: request.param)
-
-
-@pytest.fixture
-def broker(path):
-    with Broker(path) as running:
-        yield running
 
 
 @pytest.fixture

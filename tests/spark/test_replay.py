@@ -16,6 +16,8 @@ from embedq.support.fingerprints import fingerprint
 FRAME = 'File "/srv/app.py", line 7, in ship\n'
 BODIES = [b"acked", b"\xff\x00\xfe", b"failed once", b"", "dead ü".encode(), b"waits"]
 
+pytestmark = pytest.mark.broker(file=True)
+
 
 @pytest.fixture
 def path(tmp_path):
@@ -37,12 +39,6 @@ def path(tmp_path):
         engine.reject(dying, "no", ErrorInfo("ValueError", "order 4", FRAME))
         engine.put(state, BODIES[5])
     return path
-
-
-@pytest.fixture
-def broker(path):
-    with Broker(path) as broker:
-        yield broker
 
 
 def target(broker, name="again"):

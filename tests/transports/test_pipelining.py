@@ -33,13 +33,6 @@ def broker(path, monkeypatch):
         yield broker
 
 
-@pytest.fixture
-def queue(broker):
-    queue = broker.queue("q", bytes)
-    queue.stats()  # creates the queue
-    return queue
-
-
 def exchange(listener, data):
     """Send data and EOF, and return everything that the server sends."""
     with dial(listener) as sock, ThreadPoolExecutor(1) as pool:

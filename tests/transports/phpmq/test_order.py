@@ -18,10 +18,7 @@ from tests.polling import wait_until
 
 URL = "phpmq://127.0.0.1:0"
 
-
-@pytest.fixture
-def queue(broker):
-    return broker.queue("Q", bytes)
+pytestmark = pytest.mark.queue("Q")
 
 
 @pytest.fixture

@@ -12,18 +12,14 @@ from tests.interop.tmq_client import SERVER, Frame
 from tests.polling import wait_until
 from tests.transports.tmq.test_queues import OK
 
+pytestmark = pytest.mark.queue("mine/1", max_length=1)
+
 
 @pytest.fixture
 def broker() -> Iterator[Broker]:
     """A broker on the system clock, because detecting a blocked put uses a timer."""
     with Broker(":memory:") as broker:
         yield broker
-
-
-@pytest.fixture
-def queue(broker):
-    """A queue with a capacity of one message."""
-    return broker.queue("mine/1", bytes, max_length=1)
 
 
 def command(client, content: int, body: bytes = b"") -> bytes:

@@ -10,6 +10,8 @@ PUSH = ("1150 020204 2c01 03", b"m1 c1 ch-1 one")
 PULL = ("1190 020204 2c01 00", b"g1 c2 ch-1")
 FORWARDED_ACK = ("930f 020204 2c01 00", b"m1 c2 ch-1")
 
+pytestmark = pytest.mark.queue("ch-1/300", max_attempts=3)
+
 
 def encode(header, fields):
     return bytes.fromhex(header) + fields.replace(b" ", b"")
@@ -27,11 +29,6 @@ def assert_no_more(client):
     """Complete a round trip, which also waits for the client's pushes to be stored."""
     assert client.leave("missing") == 404
     assert not client.inbox
-
-
-@pytest.fixture
-def queue(broker):
-    return broker.queue("ch-1/300", bytes, max_attempts=3)
 
 
 @pytest.fixture

@@ -42,3 +42,10 @@ def ws(listener, open_clients) -> Callable[[], Ws]:
         return end
 
     return ws
+
+
+@pytest.fixture
+def queue(broker, ws):
+    """The queue "q" with the channel "c", created by a client."""
+    ws().invoke(cmd="create", mq="q", channel="c")
+    return broker.queue("q")

@@ -12,12 +12,6 @@ from tests.conformance.transport_suite import reset
 from tests.polling import wait_until
 
 
-@pytest.fixture
-def queue(broker, ws):
-    ws().invoke(cmd="create", mq="q", channel="c")
-    return broker.queue("q")
-
-
 def subscribed(client, **headers: object):
     reported = client.invoke(cmd="sub", mq="q", channel="c", acknowledge=True, **headers)
     assert reported["status"] == 200

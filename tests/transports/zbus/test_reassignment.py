@@ -17,12 +17,6 @@ from tests.transports.zbus.conftest import URL
 COUNT = 4
 
 
-@pytest.fixture
-def queue(broker, ws):
-    ws().invoke(cmd="create", mq="q", channel="c")
-    return broker.queue("q")
-
-
 @pytest.fixture(params=["in order", "by a reset"])
 def leave(request) -> Callable[[Any], None]:
     return reset if request.param == "by a reset" else Ws.close

@@ -15,12 +15,6 @@ from tests.transports.zbus.clients import Ws
 from tests.transports.zbus.conftest import URL
 
 
-@pytest.fixture
-def queue(broker, ws):
-    ws().invoke(cmd="create", mq="q", channel="c")
-    return broker.queue("q")
-
-
 def subscribe(client, **headers: object):
     answer = client.invoke(cmd="sub", mq="q", **{"channel": "c", **headers})
     assert answer["status"] == 200, answer
