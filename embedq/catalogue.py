@@ -381,6 +381,7 @@ FIELDS: Final[Mapping[str, str]] = {
     "attempt": "attempt number, starting at 1",
     "crashes": "worker and host crashes during this message",
     "count": "number of messages, files or clients",
+    "max_length": "the queue's maximum number of unsettled messages",
     "upto": "last affected sequence number",
     "sink": "the Spark `sinkId`",
     "error": "exception type and message, or a worker's traceback",

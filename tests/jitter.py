@@ -3,6 +3,7 @@
 Enable it with `python3 tools/dev.py test -p tests.jitter`. Subprocesses are not affected.
 """
 
+import asyncio
 import os
 import random
 import sys
@@ -54,3 +55,13 @@ def pytest_pyfunc_call():
         return (yield)
     finally:
         sys.setprofile(None)
+
+
+def delayed(function, seconds):
+    """Return a coroutine function that starts `function` late, to widen a race."""
+
+    async def call(*args):
+        await asyncio.sleep(seconds)
+        return await function(*args)
+
+    return call

@@ -129,6 +129,13 @@ def drop(scenario: Scenario) -> None:
     small.put("y")
 
 
+def reach_default_bound(scenario: Scenario) -> None:
+    defaults = {"max_length": 1, "when_full": "drop_oldest", "protocol_defaults": True}
+    state = scenario.backend.declare("small", defaults)
+    for body in (b"x", b"y"):
+        scenario.backend.put(state, body)
+
+
 def stage(scenario: Scenario) -> None:
     scenario.orders.put("x")
     chunk = encode_messages(PlainBodies(0, [b"1"]))
@@ -273,6 +280,7 @@ SCENARIOS: dict[str, Callable[[Scenario], object]] = {
     "corrupt": damage,
     "redriven": redrive,
     "dropped": drop,
+    "default_bound_reached": reach_default_bound,
     "stage_swept": stage,
     "purged": lambda scenario: scenario.orders.group(start="beginning").purge(),
     "queue_deleted": lambda scenario: scenario.orders.delete(),

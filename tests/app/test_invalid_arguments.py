@@ -119,6 +119,7 @@ INVALID: dict[str, tuple[Call, dict[str, list[Any]]]] = {
             "dedup_window": [*_DURATIONS, "400d", None],
             "max_length": [0, -1, "5", True, 1 << 60],
             "when_full": ["panic", None, 3, [1]],
+            "strict": ["yes", 1, None],
             "nonsense": [1],
         },
     ),
@@ -158,6 +159,10 @@ INVALID: dict[str, tuple[Call, dict[str, list[Any]]]] = {
     "Broker.run": (
         lambda sample, **kwargs: sample.broker.run(**kwargs),
         {"grace": _DURATIONS, "burst": ["yes", 1, None]},
+    ),
+    "Broker.backup": (
+        lambda sample, **kwargs: sample.broker.backup(**{"path": "copy.db", **kwargs}),
+        {"path": ["", 3, None, b"copy.db", "a\0b"], "overwrite": ["yes", 1, None]},
     ),
     "Broker.join": (lambda sample, timeout: sample.broker.join(timeout), {"timeout": _DURATIONS}),
     "Queue.join": (lambda sample, timeout: sample.orders.join(timeout), {"timeout": _DURATIONS}),
@@ -387,7 +392,7 @@ def test_every_argument_of_every_public_call_is_in_the_table() -> None:
     for cls in (Broker, Queue, Group, DeadLetters, Delivery):
         members = dict(inspect.getmembers(cls, inspect.isfunction))
         for name, member in members.items():
-            if member.__module__.startswith("embedq.jobs") or name == "redrive_edited":
+            if name in {"job", "schedule", "get_job", "redrive_edited"}:
                 continue  # covered in tests/jobs and tests/broker
             if not name.startswith("_") and not (name[0] == "a" and name[1:] in members):
                 calls[f"{cls.__name__}.{name}"] = member

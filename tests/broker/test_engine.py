@@ -317,7 +317,7 @@ def test_forked_engine_refuses_calls(engine: Engine, queue: QueueState) -> None:
     engine.forked_in_child()
     with pytest.raises(ForkedBroker, match="belongs to the parent") as caught:
         engine.put(queue, b"body")
-    assert "spawn" in (caught.value.hint or "")
+    assert "Broker or Queue" in (caught.value.hint or "")
     engine.store.close(clean=False)  # an engine that believes it was forked skips this
 
 

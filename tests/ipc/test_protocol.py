@@ -25,6 +25,7 @@ from embedq.ipc.protocol import (
     error_from_wire,
     error_to_wire,
 )
+from embedq.ipc.rows import Row as WireRow
 from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS
 from embedq.message import ErrorInfo
@@ -32,7 +33,7 @@ from embedq.storage.rows import Row, Stored
 from tests.ipc.samples import queue, wire_lease
 
 INTS = st.integers(-(1 << 63), (1 << 63) - 1)
-ROW = Row(0, 1 << 31, 9, 1, None, "key", None, b"\x80", b"body", "dedup", 1 << 50)
+ROW = WireRow(0, 1 << 31, 9, 1, None, "key", None, b"\x80", b"body", "dedup", 1 << 50)
 STORED = Stored(1, 2, 3, 4, 5, 6, None, 8, "key", None, None, bytes(range(256)))
 LEASE = protocol.WireLease(1, 2, -1, 30_000, 0, suspect=True, message=STORED)
 DISPOSITION = protocol.WireDisposition(

@@ -23,7 +23,8 @@ async def count_loops():
 
 
 def runs_its_own_loop():
-    return asyncio.run(asyncio.sleep(0, "done"))
+    asyncio.run(asyncio.sleep(0))
+    return "done"
 
 
 def outlasts_other_timeouts():

@@ -268,7 +268,8 @@ def test_prune_retained_respects_the_limit(harness: Harness) -> None:
     first = PruneRetained(1, 10, 0, 4)
     statements = harness.apply(first)
     assert first.removed == 4
-    assert "LIMIT 4" in next(text for text in statements if "closed>" in text)
+    limits = [text.rpartition("LIMIT ")[2] for text in statements if "closed>" in text]
+    assert limits == ["1", "4"]
     second = PruneRetained(1, 10, first.reached or 0, 4)
     harness.apply(second)
     assert (second.removed, len(harness.fetch_all("SELECT seq FROM msg"))) == (4, 1)

@@ -36,7 +36,7 @@ def fail_once(monkeypatch, caplog):
         (asyncio.BaseEventLoop, "_run_once"),
         (task_pool.TaskPool, "_free_slots"),
         (task_pool.TaskPool, "_settle_and_claim"),
-        (task_pool, "Invocation"),
+        (Runner, "new_invocation"),
     ],
 )
 def test_async_consumer_recovers(broker, fail_once, owner, name):

@@ -10,8 +10,8 @@ import pytest
 from embedq.broker.host import open_engine
 from embedq.ipc import protocol
 from embedq.ipc.host.server import Server
+from embedq.ipc.rows import Row
 from embedq.ipc.runtime_dir import find_host
-from embedq.storage.rows import Row
 from tests.ipc.conftest import Host
 from tests.ipc.peer import Peer, done, released
 from tests.polling import wait_until

@@ -1,6 +1,5 @@
 """Bursts of messages and calls, and commands that directly follow a `take`."""
 
-import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -9,6 +8,7 @@ from embedq import Broker
 from embedq.broker.admin import Admin
 from embedq.broker.engine import Engine
 from embedq.net import pacing
+from tests import jitter
 from tests.transports.zbus.clients import Ws
 from tests.transports.zbus.conftest import URL
 from tests.transports.zbus.websocket_frames import message
@@ -82,13 +82,7 @@ def test_root_queue_serves_every_path_without_a_longer_match(ws):
 
 @pytest.fixture
 def slow_acks(monkeypatch):
-    settle = Engine.asettle
-
-    async def delayed(*args):
-        await asyncio.sleep(0.1)
-        return await settle(*args)
-
-    monkeypatch.setattr(Engine, "asettle", delayed)
+    monkeypatch.setattr(Engine, "asettle", jitter.delayed(Engine.asettle, 0.1))
 
 
 @pytest.mark.parametrize("pipelined", [False, True])
