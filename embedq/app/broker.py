@@ -416,6 +416,8 @@ class Broker:
             retry: The `RetryPolicy` for failed attempts.
             priority: The default priority, from 0 to 9.
             result_ttl: How long a successful job and its result are kept (default 1 day).
+            retain: How long the job's queue keeps finished calls and their history, including
+                step durations. It is stored like the option of `Broker.queue`.
             store_result: If false, the return value is discarded and the result is None.
             rate: The maximum rate of starts across all processes, such as "10/s".
             rate_per_key: The maximum rate of starts for each limit key.

@@ -59,7 +59,7 @@ from embedq.broker.state import GroupState, QueueState, Waiter
 from embedq.broker.successors import KeyHead, claim_successors, settle_successors
 from embedq.errors import InvalidOption
 from embedq.policy import QueuePolicy
-from embedq.storage.ops import MarkJobQueue, SaveProgress, SaveStep
+from embedq.storage.ops import EndStep, MarkJobQueue, SaveProgress, SaveStep
 from embedq.storage.read import browse, jobs as job_queries, scan
 from embedq.storage.read.jobs import (
     JOB_GROUP,
@@ -400,6 +400,17 @@ class Admin:
     def job_save_step(self, queue: str, seq: int, token: int, name: str, result: bytes) -> None:
         """Store a step's result. Raises StaleLease unless `token` is the job's current lease."""
         op = SaveStep(seq, name, self._engine.now_ms(), result)
+        job_tasks.commit_fenced(self._engine, queue, seq, token, op)
+
+    @requires(Feature.STEP_HISTORY)
+    def job_start_step(self, queue: str, seq: int, token: int, name: str) -> bool:
+        """Record the start of a step, or return False if the queue keeps no history."""
+        return job_tasks.start_step(self._engine, queue, seq, token, name)
+
+    @requires(Feature.STEP_HISTORY)
+    def job_fail_step(self, queue: str, seq: int, token: int, name: str) -> None:
+        """Record that a started step has raised an exception."""
+        op = EndStep(seq, name, self._engine.now_ms(), failed=True)
         job_tasks.commit_fenced(self._engine, queue, seq, token, op)
 
     @requires(Feature.JOBS)

@@ -55,7 +55,7 @@ def consumer_spec(
 
     It can run all `jobs`, so calls that were enqueued before a job changed queues still run.
     """
-    options = _pool_options(queue, members)
+    options = _shared_options(queue, {job.name: job.consumer_options for job in members})
     if options.get("pool") == "process":
         for job in members:
             reference_to(job.function, queue, JOB_GROUP, job.name)
@@ -77,15 +77,20 @@ def consumer_spec(
     return spec
 
 
-def _pool_options(queue: str, members: Sequence[AnyJob]) -> dict[str, Any]:
+def queue_options(queue: str, members: Sequence[AnyJob]) -> dict[str, Any]:
+    """Return the options of `Broker.queue` that the jobs `members` declare."""
+    return _shared_options(queue, {job.name: job.queue_options for job in members})
+
+
+def _shared_options(queue: str, by_job: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
     merged: dict[str, Any] = {}
     owners: dict[str, str] = {}
-    for job in members:
-        for key, value in job.consumer_options.items():
-            owner = owners.setdefault(key, job.name)
+    for name, options in by_job.items():
+        for key, value in options.items():
+            owner = owners.setdefault(key, name)
             if merged.setdefault(key, value) != value:
                 raise InvalidOption(
-                    f"jobs {owner!r} and {job.name!r} share queue {queue!r} but have different "
+                    f"jobs {owner!r} and {name!r} share queue {queue!r} but have different "
                     f"values for {key}: {short_repr(merged[key])} and {short_repr(value)}",
                     hint="use the same value, or give each job its own queue",
                     argument=key,

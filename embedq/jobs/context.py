@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from datetime import datetime
 from typing import Any, Final, ParamSpec, TypeVar, cast
@@ -12,10 +13,18 @@ from typing import Any, Final, ParamSpec, TypeVar, cast
 from embedq.broker.async_variant import async_variant
 from embedq.broker.delivery import CancelToken, Delivery
 from embedq.broker.encoding import truncate_text
+from embedq.broker.features import Feature
 from embedq.broker.jobs.schedules import TICK_HEADER
 from embedq.clock import SystemClock
 from embedq.decisions import Reject
-from embedq.errors import InvalidOption, InvalidPayload, StaleLease, UsageError, short_repr
+from embedq.errors import (
+    EmbedqError,
+    InvalidOption,
+    InvalidPayload,
+    StaleLease,
+    UsageError,
+    short_repr,
+)
 from embedq.jobs.codec import result_codec
 from embedq.jobs.status import to_datetime
 from embedq.names import check_key
@@ -55,12 +64,13 @@ class _LeaseCancelToken(CancelToken):
 class JobContext:
     """The running attempt of a job. Outside a job, it has no id and stores nothing."""
 
-    __slots__ = ("_delivery", "_stored", "_used")
+    __slots__ = ("_delivery", "_has_history", "_stored", "_used")
 
     def __init__(self, delivery: Delivery[Any] | None) -> None:
         self._delivery = delivery
         self._stored: set[str] | None = None  # steps that earlier attempts finished
         self._used: set[str] = set()
+        self._has_history: bool | None = None  # unknown until the first step runs
 
     @property
     def id(self) -> str | None:
@@ -106,8 +116,10 @@ class JobContext:
             value = self._load(name, function)
             if value is _MISSING:
                 value = self._save(name, function, function(*args, **kwargs))
-        except BaseException:
+        except BaseException as error:
             self._used.discard(name)
+            if self._is_step_failure(error):
+                self._record_failure(name)
             raise
         return cast("R", value)
 
@@ -125,8 +137,10 @@ class JobContext:
                 if inspect.isawaitable(value):  # A plain function has already done its work.
                     value = await value
                 value = await asyncio.to_thread(self._save, name, function, value)
-        except BaseException:
+        except BaseException as error:
             self._used.discard(name)
+            if self._is_step_failure(error):
+                await asyncio.to_thread(self._record_failure, name)
             raise
         return cast("R", value)
 
@@ -146,6 +160,7 @@ class JobContext:
         self._used.add(name)
 
     def _load(self, name: str, function: Callable[..., object]) -> object:
+        """Return the stored result of a step, or record its start and return `_MISSING`."""
         delivery = self._delivery
         if delivery is None:
             return _MISSING
@@ -156,9 +171,22 @@ class JobContext:
         if self._stored is None:
             self._stored = set(admin.job_steps(delivery.seq))
         if name not in self._stored:
+            if self._has_history is not False and delivery.backend.supports(Feature.STEP_HISTORY):
+                self._has_history = _write(delivery, admin.job_start_step, name)
             return _MISSING
         data = admin.job_step_result(delivery.seq, name)
         return result_codec(function).decode(data, f"the result of step {name!r}")
+
+    def _is_step_failure(self, error: BaseException) -> bool:
+        """Return whether the history should show the step as failed instead of interrupted."""
+        if self._delivery is None or not self._has_history:
+            return False
+        return not (self._delivery.cancelled or isinstance(error, GeneratorExit))
+
+    def _record_failure(self, name: str) -> None:
+        if self._delivery is not None:
+            with suppress(EmbedqError):  # the job must see the step's own exception
+                _write(self._delivery, self._delivery.backend.admin.job_fail_step, name)
 
     def _save(self, name: str, function: Callable[..., object], value: object) -> object:
         if inspect.iscoroutine(value):
@@ -193,7 +221,7 @@ def _check_timeout(delivery: Delivery[Any]) -> None:
         raise _attempt_ended(delivery)
 
 
-def _write(delivery: Delivery[Any], method: Callable[..., None], *args: object) -> None:
+def _write(delivery: Delivery[Any], method: Callable[..., R], *args: object) -> R:
     """Call an RPC method that is fenced by the delivery's lease."""
     lease = delivery.lease
     while True:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Protocol
 
 from embedq.broker.backend import Backend
+from embedq.policy import Duration
 from embedq.workers.spec import ConsumerSpec, Service
 
 
@@ -17,7 +18,7 @@ class JobBroker(Protocol):
     def backend(self) -> Backend:
         """The local or remote engine."""
 
-    def queue(self, name: str) -> Any:  # noqa: ANN401
+    def queue(self, name: str, *, retain: Duration | None = ...) -> Any:  # noqa: ANN401
         """Declare a queue."""
 
     def add_consumer(self, spec: ConsumerSpec) -> None:

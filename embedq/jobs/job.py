@@ -69,6 +69,7 @@ class JobOptions(QueueWideOptions, total=False):
     timeout: Duration | None
     priority: int
     result_ttl: Duration
+    retain: Duration | None
     store_result: bool
     rate: str | None
     rate_per_key: str | None
@@ -134,6 +135,7 @@ class Job(Generic[P, C, R]):
             for key, value in options.items()
             if key in QueueWideOptions.__annotations__ and value is not None
         }
+        self.queue_options = {"retain": options["retain"]} if "retain" in options else {}
         self.limits = parse_limits(
             rate=options.get("rate"),
             rate_per_key=options.get("rate_per_key"),

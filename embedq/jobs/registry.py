@@ -14,7 +14,7 @@ import msgspec
 from embedq.broker.async_variant import async_variant
 from embedq.errors import EmbedqError, InvalidOption, short_repr
 from embedq.jobs.codec import UNTYPED, ValueCodec
-from embedq.jobs.consumer import consumer_spec
+from embedq.jobs.consumer import consumer_spec, queue_options
 from embedq.jobs.handle import JobHandle, job_seq
 from embedq.jobs.host import JobBroker
 from embedq.jobs.job import AnyJob, Job, JobOptions
@@ -125,11 +125,13 @@ class Jobs:
                 )
             members = {**self._members.get(job.queue, {}), job.name: job}
             spec = consumer_spec(job.queue, tuple(members.values()), self._jobs)
+            declared = queue_options(job.queue, tuple(members.values()))
+            queue = self._broker.queue(job.queue, **declared)
             self._jobs[job.name] = job  # before a running consumer can receive a call
             self._broker.add_consumer(spec)
             self._members[job.queue] = members
             is_first = not self._queues
-            self._queues[job.queue] = self._broker.queue(job.queue)
+            self._queues[job.queue] = queue
             if is_first:
                 self._broker.add_service(self.scheduler)
             if previous is not None:

@@ -229,9 +229,6 @@ ALTER TABLE queue ADD COLUMN gaps BLOB;
 ALTER TABLE consumer_group ADD COLUMN limits TEXT;
 -- The id of the Spark query that published the batch.
 ALTER TABLE sink ADD COLUMN query TEXT;
--- How long the step ran, in microseconds, and in which attempt.
-ALTER TABLE job_step ADD COLUMN duration INTEGER;
-ALTER TABLE job_step ADD COLUMN attempt INTEGER;
 -- 1: created at run time instead of being declared in code.
 ALTER TABLE schedule ADD COLUMN dynamic INTEGER NOT NULL DEFAULT 0;
 -- 1: removed, although an application may still declare it.
@@ -246,6 +243,19 @@ CREATE TABLE job_key (
   until_start INTEGER NOT NULL DEFAULT 0   -- 1: a running job does not hold the key
 );
 CREATE INDEX job_key_lookup ON job_key (queue, key);
+
+-- Each run of a job's step, in queues that keep their delivery history.
+CREATE TABLE step_run (
+  id      INTEGER PRIMARY KEY,
+  seq     INTEGER NOT NULL,
+  grp     INTEGER NOT NULL,
+  attempt INTEGER NOT NULL,
+  name    TEXT NOT NULL,
+  started INTEGER NOT NULL,                -- ms
+  ended   INTEGER,                         -- ms; NULL: running, or the attempt ended first
+  failed  INTEGER NOT NULL DEFAULT 0       -- 1: the step raised an exception
+);
+CREATE INDEX step_run_name ON step_run (seq, name);
 
 -- Recent deliveries that count against the rate limits of a group.
 CREATE TABLE rate_usage (
@@ -336,7 +346,7 @@ FIRST_TABLES = ("meta", "queue", "consumer_group", "msg", "delivery", "dead", "d
 
 _SECOND_TABLES = (*FIRST_TABLES, "stage", "sink")
 TABLES = tuple(dict.fromkeys([*_SECOND_TABLES, *(each.table for each in _ADDITIONS)]))
-JOB_TABLES = ("job", "job_step", "job_progress", "job_key", "schedule")
+JOB_TABLES = ("job", "job_step", "job_progress", "job_key", "step_run", "schedule")
 #: The job tables that have a result and its checksum.
 RESULT_TABLES = JOB_TABLES[:2]
 

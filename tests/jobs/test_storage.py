@@ -26,7 +26,7 @@ def work(n: int) -> str:
 
 def populate(path, backup=None):
     with Broker(path, durability="normal") as broker:
-        job = broker.schedule("0 0 29 2 *", args=[0])(broker.job(work, name="work"))
+        job = broker.schedule("0 0 29 2 *", args=[0])(broker.job(work, name="work", retain="1d"))
         handles = [job.using(unique_key=str(n)).enqueue(n) for n in range(3)]
         broker.jobs.run_schedule("work").result(TIMEOUT_S)
         job.using(delay="1h").enqueue(3).cancel()

@@ -9,7 +9,7 @@ from embedq.broker.purge import PurgeTask
 from embedq.broker.registry import get_group, get_queue
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import StaleLease
-from embedq.storage.ops import Op, SaveCancellation
+from embedq.storage.ops import Op, SaveCancellation, StartStep
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.jobs import (
     FINAL_STATES,
@@ -52,6 +52,16 @@ def commit_fenced(engine: Core, queue: str, seq: int, token: int, op: Op) -> Non
             f"this attempt of job {engine.ids.encode(seq)} no longer holds its lease",
             hint="the job was cancelled, timed out or moved to another worker; let it end",
         )
+
+
+def start_step(engine: Core, queue: str, seq: int, token: int, name: str) -> bool:
+    """Implement `Admin.job_start_step`."""
+    state = get_queue(engine, queue)
+    if state.policy.retain_ms is None:
+        return False
+    op = StartStep(get_group(state, JOB_GROUP).id, seq, name, engine.now_ms())
+    commit_fenced(engine, queue, seq, token, op)
+    return True
 
 
 class FencedTask(StoreOnlyTask):

@@ -49,6 +49,7 @@ from embedq.storage.ops.sessions import (
     rows_put_result,
 )
 from embedq.storage.ops.staging import PUT_OPS, PruneSinks, Publish, Published, Stage, Unstage
+from embedq.storage.ops.step_runs import EndStep, StartStep
 
 __all__ = [
     "PUT_OPS",
@@ -63,6 +64,7 @@ __all__ = [
     "DeleteJobs",
     "DeleteQueue",
     "DeleteSchedule",
+    "EndStep",
     "Expire",
     "Fail",
     "MarkJobQueue",
@@ -103,6 +105,7 @@ __all__ = [
     "SetExpiry",
     "Stage",
     "Start",
+    "StartStep",
     "ToTail",
     "Transaction",
     "Unstage",

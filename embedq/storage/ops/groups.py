@@ -62,6 +62,7 @@ def delete_group(tx: Transaction, group: int) -> None:
     """Delete all rows of a group except its deliveries and dead letters."""
     tx.execute(GROUP_REMOVE, (group,))
     tx.execute("DELETE FROM rate_usage WHERE grp=?", (group,))
+    tx.execute("DELETE FROM step_run WHERE grp=?", (group,))
     for prefix in (sql.HELD, "deleted:history:"):
         tx.execute(sql.META_DELETE, (f"{prefix}{group}",))
 
@@ -96,6 +97,11 @@ class Rewind(Op, msgspec.Struct):
         window = (max(after, group.floor), group.id)
         self.restored = below + tx.execute(GROUP_SETTLED_ABOVE, window).fetchone()[0]
         tx.execute(GROUP_REWIND, {"seq": self.seq, "grp": group.id, "floor": group.floor})
+        tx.execute(
+            "DELETE FROM step_run AS r WHERE seq>=? AND grp=? "
+            "AND NOT EXISTS (SELECT 1 FROM delivery WHERE seq=r.seq AND grp=r.grp)",
+            (self.seq, group.id),
+        )
         group.floor = min(group.floor, after)
         tx.execute(SET_FLOOR, (group.floor, group.id))
 

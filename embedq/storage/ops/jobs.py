@@ -14,6 +14,7 @@ import msgspec
 
 from embedq.storage import statements as sql
 from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.ops.step_runs import EndStep, delete_orphaned_step_runs
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.jobs import DETAIL_TABLES, JOB_NAME
 
@@ -81,7 +82,7 @@ class SaveCancellation(Op, msgspec.Struct):
 
 
 class SaveStep(Op, msgspec.Struct):
-    """Store the result of a step. An existing result is kept."""
+    """Store the result of a step and end its run. An existing result is kept."""
 
     seq: int
     name: str
@@ -93,6 +94,7 @@ class SaveStep(Op, msgspec.Struct):
             "INSERT OR IGNORE INTO job_step(seq,name,finished,crc,result) VALUES (?,?,?,?,?)",
             (self.seq, self.name, self.finished, crc32(self.result), self.result),
         )
+        EndStep(self.seq, self.name, self.finished, failed=False).execute(tx)
 
 
 class SaveProgress(Op, msgspec.Struct):
@@ -107,7 +109,7 @@ class SaveProgress(Op, msgspec.Struct):
 
 
 class DeleteJobs(Op, msgspec.Struct):
-    """Delete the results, steps, progress and unique keys of jobs."""
+    """Delete the results, steps, progress and unique keys of jobs. Retained history is kept."""
 
     seqs: list[int]
 
@@ -115,6 +117,7 @@ class DeleteJobs(Op, msgspec.Struct):
         for size, part in sql.in_chunks(self.seqs):
             for table in ("job", *DETAIL_TABLES):
                 tx.execute(f"DELETE FROM {table} WHERE seq IN ({','.join('?' * size)})", part)
+            delete_orphaned_step_runs(tx, part)
 
 
 def delete_jobs_of_queue(tx: Transaction, queue: int) -> None:

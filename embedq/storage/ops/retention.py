@@ -9,6 +9,7 @@ import msgspec
 from embedq.lifecycle import FINAL
 from embedq.storage import statements as sql
 from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.ops.step_runs import delete_orphaned_step_runs
 from embedq.storage.statements import UNSETTLED, placeholders
 
 
@@ -95,6 +96,7 @@ class PruneRetained(Op, msgspec.Struct):
             if deleted:
                 _record_pruned(tx, tx.catalogue.groups[self.group].queue, part)
                 tx.execute(sql.delete_orphaned_deliveries(size), part)
+                delete_orphaned_step_runs(tx, part)
             self.removed += deleted
 
 

@@ -55,6 +55,7 @@ _CONSEQUENCES: Final = {
     "job": "some job results are lost",
     "job_step": "some finished steps will run again",
     "job_key": "a unique job may be enqueued twice",
+    "step_run": "the history lacks some steps",
     "rate_usage": "a rate limit may be exceeded for one period",
     "schedule": "some schedules will not catch up on missed ticks",
 }
