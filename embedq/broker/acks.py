@@ -13,8 +13,7 @@ from embedq.broker.redaction import safe_redactor
 from embedq.broker.refill import advance_key
 from embedq.broker.state import GroupState, Lease
 from embedq.lifecycle import Outcome, Reason
-from embedq.storage.job_ops import SaveResults
-from embedq.storage.ops import Ack as AckOp, MoveToDead, Op, Release, ToTail
+from embedq.storage.ops import Ack as AckOp, MoveToDead, Op, Release, SaveResults, ToTail
 from embedq.storage.writer import Task
 
 

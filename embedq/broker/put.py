@@ -18,8 +18,7 @@ from embedq.broker.ready import Entry
 from embedq.broker.state import GroupState, Lease, QueueState, Waiter
 from embedq.errors import QueueFull
 from embedq.message import Draft, Receipt
-from embedq.storage.deletion import DeleteQueue
-from embedq.storage.ops import Op, PutPlain, PutRows, Start
+from embedq.storage.ops import DeleteQueue, Op, PutPlain, PutRows, Start
 from embedq.storage.rows import Row, Stored
 from embedq.storage.writer import Task
 

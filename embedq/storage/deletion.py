@@ -1,5 +1,0 @@
-"""Moved to `embedq.storage.ops`."""
-
-from embedq.storage.ops import DeleteQueue
-
-__all__ = ["DeleteQueue"]
