@@ -3,16 +3,22 @@
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
+import msgspec
 import pytest
 
 from embedq.broker import deletion
+from embedq.broker.dead_letters import DeadLetterFilter
+from embedq.broker.dispositions import AckWithResult
 from embedq.broker.join import join
 from embedq.broker.limits.options import parse_limits
 from embedq.broker.registry import DeclareGroupTask
+from embedq.broker.staging import PlainBodies
 from embedq.errors import GroupNotFound, QueueNotFound, StaleLease
-from embedq.message import draft
+from embedq.message import Draft, draft
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import PutPlain
+from embedq.storage.read.jobs import JobProgress, ScheduleDefinition
+from embedq.storage.staged import Part
 from tests.broker.support import TIMEOUT_S, die, open_test_engine, plain, rows
 from tests.polling import wait_until
 
@@ -32,7 +38,6 @@ def test_deletes_all_rows_of_the_queue_and_no_others(engine, queue, group):
     assert engine.admin.delete_queue("orders") == 3
     expected = {"queue": 1, "consumer_group": 1, "msg": 2, "delivery": 1, "dead": 1, "dedup": 3}
     assert {table: count(engine, table) for table in expected} == expected
-    assert count(engine, "meta WHERE key LIKE 'held:%' OR key LIKE 'limits:%'") == 0
     with pytest.raises(StaleLease):
         engine.ack(*held)
     engine.ack(*kept)
@@ -122,3 +127,72 @@ def test_interruption_after_the_commit(engine, queue, group, monkeypatch):
         engine.admin.delete_queue("orders")
     engine.queue("other")
     assert engine.admin.queues() == ["other"]
+
+
+def all_rows(engine):
+    """Return the rows of every table in the database, and the keys of `meta`."""
+    execute = engine.store.connection.execute
+    tables = execute("SELECT name FROM sqlite_schema WHERE type='table'").fetchall()
+    rows = {name: execute(f"SELECT * FROM {name}").fetchall() for (name,) in tables}
+    return rows | {"meta": [key for key, _ in rows["meta"]]}
+
+
+def use_every_table(engine, clock, name):
+    admin = engine.admin
+    queue = engine.queue(name, QueuePolicy(retain_ms=60_000))
+    admin.job_register(name)
+    group = engine.group(queue)
+    engine.put(queue, b"pruned")
+    engine.ack(*engine.claim(group))
+    clock.advance(61)
+    engine.maintenance.run_once()  # records in `meta` what retention has deleted
+    admin.feed_register(name, "spark")
+    admin.set_limits(name, "default", parse_limits(rate="100/h", rate_per_key="100/h"))
+    engine.put_drafts(queue, [Draft(b"{}", dedup_key=key, unique_key=key) for key in "abcdefg"])
+    leases = engine.claim(group, 6, 3600)
+    for lease in leases:
+        admin.job_save_step(name, lease.seq, lease.counter, "step", b"1")
+        admin.job_save_progress(name, lease.seq, lease.counter, JobProgress(1))
+    succeeded, redriven, failed, cancelled, retried, _ = leases
+    engine.settle([(succeeded, AckWithResult(("job", b"1", engine.now_ms(), 3_600_000)))])
+    engine.reject(redriven)
+    admin.redrive(name, DeadLetterFilter(), "test")
+    engine.reject(failed)
+    admin.job_cancel(cancelled.seq, force=True)
+    engine.fail(retried, delay_s=3600)
+    definition = ScheduleDefinition("job", name, "@daily", "UTC", "latest", "allow", draft(b"{}"))
+    admin.schedule_declare(name, definition, engine.now_ms(), None)
+    admin.schedule_run(name, "request")
+    chunk = msgspec.msgpack.encode(PlainBodies(0, [b"{}"]))
+    admin.stage_put(name, name, "published", 0, chunk)
+    admin.stage_publish(name, name, 0, [Part("published", 1, 1)])
+    admin.stage_put(name, name, "staged", 0, chunk)
+
+
+def test_no_table_keeps_a_row_of_the_queue(engine, clock):
+    use_every_table(engine, clock, "other")
+    before = all_rows(engine)
+    use_every_table(engine, clock, "orders")
+    used = all_rows(engine)
+    # A new table must be filled by `use_every_table` or listed here.
+    shared = {"session", "sqlite_sequence"}
+    assert {table for table in used if len(used[table]) == len(before[table])} <= shared
+    engine.admin.delete_queue("orders")
+    after = all_rows(engine)
+    assert set(after.pop("meta")) ^ set(before["meta"]) == {"deleted:queue"}  # reserves its id
+    assert after.pop("schedule") == used["schedule"]  # its next tick creates the queue again
+    assert {table: len(rows) for table, rows in after.items()} == {
+        table: len(before[table]) for table in after
+    }
+    for table in after.keys() - shared - {"queue", "consumer_group"}:  # these store counts
+        assert after[table] == before[table], table
+
+
+def test_recreated_queue_has_no_jobs_limits_or_keys(engine, clock):
+    use_every_table(engine, clock, "orders")
+    engine.admin.delete_queue("orders")
+    queue = engine.group(engine.queue("orders")).queue
+    (receipt,) = engine.put_drafts(queue, [Draft(b"text", dedup_key="g", unique_key="g")])
+    assert not receipt.duplicate
+    assert engine.admin.job_list(None, None, None, None, 9) == []
+    assert engine.admin.limits("orders", "default") == []
