@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Final
 
 from embedq.broker.core import Core, StoreOnlyTask, emit_message_event
-from embedq.broker.refill import discard_messages
+from embedq.broker.refill import discard_messages, recover_leases
 from embedq.broker.state import GroupState, QueueState
 from embedq.lifecycle import Reason
 from embedq.storage.ops import Cancel, Expire, Op, SetExpiry
@@ -58,6 +58,7 @@ class ExpireMessagesTask(Task):
             for group in queue.groups:
                 if group.hold_ms is not None:
                     continue  # a reader must get the same rows each time it reads a range
+                recover_leases(self._engine, group)  # clients of the previous host may be running
                 self.leased.update((group, seq) for seq in group.leases.keys() & seqs)
                 if waiting := [seq for seq in seqs if seq not in group.leases]:
                     self._expiries.append((group, Expire(group.id, waiting, now, EXPIRED_DETAIL)))
@@ -162,7 +163,8 @@ class ExpiryScanner:
 def set_expiry(engine: Core, queue: QueueState, seq: int, expires_ms: int | None) -> bool:
     """Set or clear a message's expiry time, and return whether the message exists."""
     op = SetExpiry(queue.id, seq, expires_ms)
-    engine.writer.run(StoreOnlyTask(op))
+    with engine.prefetched.recalled(queue, [seq]):
+        engine.writer.run(StoreOnlyTask(op))
     if expires_ms is not None:
         with engine.writer.entry, engine.writer.lock:
             engine.maintenance.expiry.rescan(expires_ms)

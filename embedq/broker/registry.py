@@ -77,7 +77,7 @@ class DeclareGroupTask(Task):
                 events, count = self._engine.events, queue.stored
                 events.emit("stranded", queue=queue.name, group=row.name, count=count)
             queue.groups.append(GroupState(row, queue, store, head_max))
-            if not row.floor and queue.stored:
+            if not row.floor and (queue.stored or not self._engine.counts_exact):
                 self._engine.maintenance.expiry.rescan()
             queue.joiners.wake_all()
 

@@ -6,6 +6,8 @@ import pytest
 
 from embedq.broker import gaps, state
 from embedq.storage.connection import ReaderPool
+from embedq.storage.ops import SaveGaps
+from embedq.storage.salvage import salvage
 from tests.broker.support import die, open_test_engine, seqs
 
 OPERATIONS = {
@@ -130,3 +132,23 @@ def test_gaps_never_hide_a_message(path, clock, monkeypatch, seed):
     with open_test_engine(path, clock) as engine:
         for name, expected in stored.items():
             assert seqs(engine.claim(engine.group(engine.queue(name)), 999)) == expected
+
+
+@pytest.mark.parametrize("copy", ["backup", "salvage"])
+def test_copy_of_a_database_with_gaps_has_every_message(path, tmp_path, clock, copy):
+    with open_test_engine(path, clock) as engine:
+        expected = [fill(engine), engine.put(engine.queue("small"), b"x")]
+    with open_test_engine(path, clock) as engine:
+        small = engine.queue("small")
+        expected.append(engine.put(small, b"x"))
+        if copy == "backup":
+            engine.backup(tmp_path / "copy.db")
+        else:  # a valid gap around the messages, as around rows that salvage finds on free pages
+            engine.store.commit([SaveGaps({small.id: [(0, expected[-1])]})])
+        die(engine)
+    if copy == "salvage":
+        salvage(path, tmp_path / "copy.db")
+    with open_test_engine(tmp_path / "copy.db", clock) as engine:
+        small = engine.queue("small")
+        expected.append(engine.put(small, b"x"))
+        assert seqs(engine.claim(engine.group(small), 9)) == expected

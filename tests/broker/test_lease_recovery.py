@@ -296,3 +296,16 @@ def test_all_hosts_share_the_listener_session(hosts: Hosts) -> None:
     assert hosts.engine.store.session_names([hosts.engine.listener_session]) == {
         before[0]: "listeners"
     }
+
+
+@pytest.mark.parametrize("survives", [True, False])
+def test_expiry_skips_a_message_whose_client_may_reconnect(reopen, survives):
+    engine, group = reopen()
+    session, seq = session_of(engine), engine.put(group.queue, b"x")
+    (lease,) = engine.claim(group, session=session)
+    engine.admin.set_expiry("q", seq, 1)
+    engine, group = reopen(TOKEN if survives else bytes(16))
+    engine.maintenance.run_once()
+    assert len(engine.store.dead(group.queue.id, 0, 9)) == (not survives)
+    task = reissue(engine, session, [PresentedLease(group.id, seq, lease.counter)])
+    assert len(task.leases) == survives

@@ -5,9 +5,12 @@ import asyncio
 import pytest
 
 from embedq.broker import expiry
+from embedq.broker.dead_letters import DeadLetterFilter
+from embedq.broker.dispositions import UNSTARTED
+from embedq.broker.engine import Engine
 from embedq.message import draft
 from embedq.policy import QueuePolicy
-from tests.broker.support import seqs
+from tests.broker.support import die, open_test_engine, seqs
 
 OPTIONS = {
     "plain": lambda _: {},
@@ -190,3 +193,62 @@ def test_message_that_was_leased_at_its_expiry_time_expires_later(engine, queue,
         engine.fail(lease, delay_s=3600)
         engine.maintenance.run_once()
         assert queue.dead == dead
+
+
+def test_group_that_is_added_before_the_recount_expires_retained_messages(path, clock):
+    first = open_test_engine(path, clock)
+    group = first.group(first.queue("events", QueuePolicy(retain_ms=600_000)))
+    put(first, group.queue, 3, expires_at_ms=first.now_ms() + 1)
+    first.ack(*first.claim(group, 3))
+    die(first)
+    clock.advance(1)
+    with open_test_engine(path, clock) as second:
+        second.maintenance.run_once()
+        queue = second.group(second.queue("events"), "audit", "beginning").queue
+        second.maintenance.run_once()
+        assert len(second.store.dead(queue.id, 0, 9)) == 3
+
+
+class NothingStarted:
+    """The progress of a consumer that has not started its prefetched messages."""
+
+    def outcomes(self, leases, *, results=True):
+        return [(lease, UNSTARTED) for lease in leases]
+
+
+def test_new_expiry_time_applies_to_a_prefetched_message(engine, queue, group):
+    _, second = put(engine, queue, 2)
+    leases = engine.settle_and_claim(group, limit=2, prefetch=NothingStarted()).leases
+    assert len(leases) == 2
+    engine.admin.set_expiry("orders", second, 5)
+    engine.maintenance.run_once()
+    assert seqs(engine.store.dead(queue.id, 0, 9)) == [second]
+
+
+@pytest.mark.parametrize("stop", [die, Engine.close])
+def test_expiry_resumes_after_a_restart_and_spares_redriven_messages(
+    path, clock, monkeypatch, stop
+):
+    monkeypatch.setattr(expiry, "BATCH_SIZE", 10)
+    monkeypatch.setattr(expiry, "_SLICE_S", 0)
+    first = open_test_engine(path, clock)
+    queue = first.queue("orders")
+    left, _ = first.group(queue, "left"), first.group(queue, "right")
+    stored = put(first, queue, 30, expires_at_ms=first.now_ms() + 1)
+    first.ack(*first.claim(left, 15))
+    clock.advance(1)
+    first.maintenance.expiry.run()
+    assert (queue.dead, first.maintenance.expiry.is_behind) == (10, True)
+    stop(first)
+    with open_test_engine(path, clock) as second:
+        queue = second.queue("orders")
+        second.maintenance.recount()
+        for _ in range(3):
+            second.maintenance.expiry.run()
+        letters = second.store.dead(queue.id, 0, 99)
+        assert sorted(seqs(letters)) == sorted(stored + stored[15:])
+        assert (queue.stored, queue.dead) == (0, 45)
+        redriven = second.admin.redrive("orders", DeadLetterFilter(), "test")
+        second.maintenance.run_once()
+        assert redriven
+        assert seqs(second.peek(queue, 99)) == redriven
