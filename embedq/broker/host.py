@@ -24,7 +24,7 @@ def open_engine(
     clock: Clock | None = None,
     limits: Limits = LIMITS,
     maintenance: bool = True,
-    survivors: Collection[bytes] = (),
+    survivors: Collection[bytes] | None = None,
     upkeep: bool = True,  # Compatibility alias (0.1.0).
 ) -> Engine:
     """Open a database as its host.
@@ -37,8 +37,9 @@ def open_engine(
         limits: The size and time limits.
         maintenance: Whether to start the maintenance thread. If false, the caller must call
             `engine.maintenance.run_once()`.
-        survivors: Tokens of client sessions that may have outlived the previous host. Their open
-            deliveries stay leased until the IPC server resolves them.
+        survivors: Tokens of local client sessions that may have outlived the previous host. Their
+            open deliveries, and those of remote clients, stay leased until the IPC server resolves
+            them. None if there will be no IPC server.
         upkeep: The former name of `maintenance`. The thread starts only if both are true.
 
     Returns:
@@ -54,8 +55,12 @@ def open_engine(
         engine = Engine(MemoryStore(), clock=clock, limits=limits)
     else:
         engine = _open_file(path, durability, clock, limits)
-    if survivors:
-        expect_sessions(engine, survivors)
+    if survivors is not None:
+        try:
+            expect_sessions(engine, survivors)
+        except BaseException:
+            engine.close()  # otherwise the file lock would block every other process
+            raise
     if maintenance and upkeep:
         engine.maintenance.start()
     return engine

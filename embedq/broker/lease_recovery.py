@@ -6,7 +6,7 @@ its message is loaded or the client presents it. Otherwise it counts as a failed
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from embedq.broker.core import Core
@@ -15,6 +15,7 @@ from embedq.broker.ready import Entry
 from embedq.broker.state import GroupState, Lease
 from embedq.lifecycle import Outcome
 from embedq.storage.ops import Op, Reissue
+from embedq.storage.read.sessions import awaited_sessions
 from embedq.storage.rows import DeliveryRow, LastDelivery
 from embedq.storage.writer import Task
 
@@ -27,10 +28,15 @@ class PresentedLease(NamedTuple):
     counter: int
 
 
-def expect_sessions(engine: Core, tokens: Iterable[bytes]) -> None:
-    """Preserve the open deliveries of these sessions. Must be called before the first claim."""
-    found = engine.store.find_sessions(tokens)
-    engine.recovered_leases = RecoveredLeases({id_: token for token, id_ in found.items()})
+def expect_sessions(engine: Core, tokens: Collection[bytes]) -> None:
+    """Preserve the open deliveries of these sessions and of the awaited ones in the store.
+
+    Must be called before the first claim.
+    """
+    awaited = engine.store.query(awaited_sessions)
+    if tokens or awaited:
+        found = {id_: token for token, id_ in engine.store.find_sessions(tokens).items()}
+        engine.recovered_leases = RecoveredLeases(found | awaited, awaited)
 
 
 def adopt_delivery(engine: Core, group: GroupState, seq: int, entry: Entry) -> bool:

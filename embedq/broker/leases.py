@@ -163,9 +163,11 @@ class RecoveredLease(NamedTuple):
 class RecoveredLeases:
     """The sessions of previous hosts that may reconnect. Guarded by the writer lock."""
 
-    def __init__(self, sessions: Mapping[int, bytes]) -> None:
+    def __init__(self, sessions: Mapping[int, bytes], awaited: Iterable[int] = ()) -> None:
         #: Maps session ids to their tokens.
         self.sessions = dict(sessions)
+        #: The ids of the sessions that have no progress table.
+        self.awaited = frozenset(awaited)
         self._buffered: list[RecoveredLease] = []
         self._callback: Callable[[RecoveredLease], object] = self._buffered.append
         #: The fencing tokens of all leases recovered so far.

@@ -229,6 +229,8 @@ ALTER TABLE queue ADD COLUMN gaps BLOB;
 ALTER TABLE consumer_group ADD COLUMN limits TEXT;
 -- The id of the Spark query that published the batch.
 ALTER TABLE sink ADD COLUMN query TEXT;
+-- 1: the client has no progress table, and the next host waits for it to reconnect.
+ALTER TABLE session ADD COLUMN awaited INTEGER NOT NULL DEFAULT 0;
 -- 1: created at run time instead of being declared in code.
 ALTER TABLE schedule ADD COLUMN dynamic INTEGER NOT NULL DEFAULT 0;
 -- 1: removed, although an application may still declare it.

@@ -14,11 +14,12 @@ from typing import Any
 
 import pytest
 
-from embedq import Broker, Empty, InvalidOption, Queue
+from embedq import Broker, Empty, InvalidOption, Queue, RetryPolicy, current_job
 from embedq.errors import EmbedqError, KeyRefused, NoHost
 from embedq.ipc import keys
 from tests.app.harness import Hosts, all_messages, spawn, wait_until
 from tests.ipc.tcp import free_port, make_keys
+from tests.processes import TIMEOUT_S, line_of
 
 HOST = """
 import sys
@@ -306,3 +307,65 @@ def test_host_with_missing_keys_does_not_create_the_database(
             "x"
         )
     assert not remote.path.exists()
+
+
+def end_host(process: subprocess.Popen[str], how: str) -> None:
+    if how == "stopped":
+        process.communicate(timeout=TIMEOUT_S)
+        assert process.returncode == 0
+    Hosts.end(process)
+
+
+@pytest.mark.reliability
+@pytest.mark.parametrize("how", ["stopped", "killed"])
+def test_running_job_keeps_its_lease_across_host_restarts(
+    remote: RemoteSetup, how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("embedq.app.roles.CONNECT_TIMEOUT_S", TIMEOUT_S)
+    host = remote.host()
+    broker, starts, finish = remote.broker(), [], threading.Event()
+
+    @broker.job(
+        name="charge", retry=RetryPolicy(max_attempts=1), concurrency=2, concurrency_per_key=1
+    )
+    def charge(number: int) -> int:
+        starts.append((number, current_job().attempt))
+        assert finish.wait(4 * TIMEOUT_S)
+        return number
+
+    with broker:
+        try:
+            calls = [charge.enqueue(number) for number in (1, 2)]
+            wait_until(lambda: starts)
+            end_host(host, how)
+            # A script without the endpoint is the host in between.
+            with Broker(remote.path) as script, pytest.raises(Empty):
+                script.queue("charge").get(0)
+            host = remote.host()
+            assert calls[0].status().state == "running"
+            end_host(host, how)
+            assert starts == [(1, 1)]
+        finally:
+            finish.set()  # the job ends while there is no host
+        remote.host()
+        assert [call.result(TIMEOUT_S) for call in calls] == [1, 2]
+    assert starts == [(1, 1), (2, 1)]
+
+
+@pytest.mark.reliability
+@pytest.mark.parametrize("how", ["stopped", "killed"])
+def test_client_that_dies_between_hosts_costs_one_attempt_and_is_awaited_once(
+    remote: RemoteSetup, how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("embedq.ipc.host.session_manager.AWAITED_GRACE_S", 0.2)
+    host = remote.host()
+    with remote.broker() as producer:
+        producer.queue("orders", int).put(-1)
+    client = remote.run(CONSUMER, remote.endpoint, remote.keys)
+    assert line_of(client) == "-1\n"
+    end_host(host, how)
+    Hosts.end(client)
+    with Broker(remote.path) as broker, broker.queue("orders", int).get(TIMEOUT_S) as delivery:
+        assert delivery.attempt == 2
+    with Broker(remote.path) as broker:
+        assert broker.backend.recovered_leases is None

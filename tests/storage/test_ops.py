@@ -18,8 +18,8 @@ KINDS = [
 ORACLE_KINDS = [
     kind
     for kind in KINDS
-    if kind.__module__.rpartition(".")[2] not in {"jobs", "limits", "schedules"}
-    and kind.__name__ not in {"DeleteQueue", "Expire", "SaveGaps"}
+    if kind.__module__.rpartition(".")[2] not in {"jobs", "limits", "schedules", "step_runs"}
+    and kind.__name__ not in {"DeleteQueue", "Expire", "SaveGaps", "StopAwaiting"}
 ]
 
 

@@ -26,7 +26,7 @@ from embedq.ipc.progress.table import SUFFIX, Progress, owner_pid
 from embedq.ipc.protocol import KILLED_FOR_TIMEOUT, WorkerExit
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
-from embedq.storage.ops import CloseSession
+from embedq.storage.ops import CloseSession, StopAwaiting
 from embedq.storage.rows import CrashReport
 
 if TYPE_CHECKING:
@@ -214,6 +214,11 @@ class SessionCleanup:
             released=orphans.released,
         )
 
+    async def stop_awaiting(self, session: Session) -> None:
+        """Record that later hosts need not wait for a session that this host has ended."""
+        if session.table_path is None:
+            await self._engine.arun(ExclusiveOpsTask([StopAwaiting(session.id)]))
+
     async def settle_late(self, session: Session) -> None:
         """Settle a recovered lease that was loaded after its session ended."""
         cause = session.cause or ErrorInfo.capped("ClientLost", f"{session} has disconnected")
@@ -294,8 +299,10 @@ class RecoveredSessions:
             return []
         names = self._engine.store.session_names(recovered.sessions)
         for id_, token in recovered.sessions.items():
-            table_path = str(runtime_dir.progress_path(self._cleanup.progress_dirs, token))
-            pid = owner_pid(table_path) or 0
+            table_path, pid = None, 0
+            if id_ not in recovered.awaited:
+                table_path = str(runtime_dir.progress_path(self._cleanup.progress_dirs, token))
+                pid = owner_pid(table_path) or 0
             hello = protocol.Hello([], token, names.get(id_, ""), pid, marks=table_path)
             self._by_id[id_] = Session(hello, RequestLog(id_), 0, recovering=True)
         return list(self._by_id.values())

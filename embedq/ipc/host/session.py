@@ -104,7 +104,7 @@ class Session:
         self.supervisor = hello.boss
 
     def __str__(self) -> str:
-        return f"{self.name} (process {self.pid})"
+        return f"{self.name} (process {self.pid})" if self.pid else self.name
 
     def is_alive(self) -> bool:
         """Return whether to keep renewing leases. Called with the writer lock held."""

@@ -33,6 +33,9 @@ _log = logging.getLogger("embedq.ipc")
 
 #: Seconds for which a disconnected client keeps its leases.
 RECONNECT_GRACE_S: Final = 1.0
+#: Seconds for which a new host waits for a client without a progress table, such as a remote one.
+#: If the host's address was unreachable, the client's current attempt must first time out.
+AWAITED_GRACE_S: Final = 5.0
 
 #: Seconds to wait for a connection to close after its process has exited.
 _LINGER_S: Final = 0.1
@@ -84,11 +87,7 @@ class SessionManager:
         """End all sessions, and return the leases that clients can present to the next host."""
         held = set()
         for session in list(self.by_token.values()):
-            if (
-                session.table_path is not None
-                and not session.ended
-                and _owner_is_alive(session.table_path)
-            ):
+            if session.table_path is None or _owner_is_alive(session.table_path):
                 held |= {each.lease for each in session.leases.values()}
             self._remove(session)
         self.cleanup.close()
@@ -115,6 +114,8 @@ class SessionManager:
         elif is_open:
             session = self.by_token.get(hello.session)
             if session is None or session.recovering:
+                if session is not None:
+                    self._stop_timer(session)  # a slow commit must not cost the client its leases
                 self.opening[address] = []
                 self.cleanup.spawn(self._open(address, fd, hello, version, on_open))
             else:
@@ -135,16 +136,18 @@ class SessionManager:
         version: int,
         on_open: Callable[[Session], object],
     ) -> None:
-        op = OpenSession(hello.name, self._engine.now_ms(), hello.session)
+        now = self._engine.now_ms()
+        op = OpenSession(hello.name, now, hello.session, awaited=hello.marks is None)
         try:
             await self._engine.arun(ExclusiveOpsTask([op]))
         except EmbedqError as error:
             self.opening.pop(address, None)
             self.refuse(address, error.code, error.message)
-            return
-        if address not in self.opening:
-            return  # the client has disconnected
         session = self.by_token.get(hello.session)
+        if address not in self.opening:  # the client was refused or has disconnected
+            if session is not None:
+                self._start_grace_period(session)
+            return
         if session is None or session.recovering:
             slots = _slot_count(hello.marks)
             request_log = RequestLog(op.id, decode_put_results(op.requests))
@@ -224,8 +227,15 @@ class SessionManager:
         self._recovered.subscribe()
 
     def _start_grace_period(self, session: Session) -> None:
+        """Wait for a session's client to reconnect, unless it already has."""
+        if session.address is not None:
+            return
+        self._stop_timer(session)
+        grace_s = self._grace_s
+        if session.recovering and session.table_path is None:
+            grace_s = max(grace_s, AWAITED_GRACE_S)
         self._timers[session] = self._loop.call_later(
-            self._grace_s, self._on_grace_expired, session
+            grace_s, self._on_grace_expired, session, grace_s
         )
 
     def _watch(self, session: Session, fd: int) -> None:
@@ -289,6 +299,7 @@ class SessionManager:
             self.refuse(session.address, code, text)
         if not session.ended:
             self._remove(session)
+            self.cleanup.spawn(self.cleanup.stop_awaiting(session))
             self.cleanup.spawn(self.cleanup.after_drop(session, text))
             self._notify_if_empty()
 
@@ -305,10 +316,11 @@ class SessionManager:
             self.cleanup.spawn(self.cleanup.after_exit(session))
             self._notify_if_empty()
 
-    def _on_grace_expired(self, session: Session) -> None:
+    def _on_grace_expired(self, session: Session, grace_s: float) -> None:
         if not session.ended:
             self._remove(session)
-            self.cleanup.spawn(self.cleanup.after_timeout(session, self._grace_s))
+            self.cleanup.spawn(self.cleanup.stop_awaiting(session))
+            self.cleanup.spawn(self.cleanup.after_timeout(session, grace_s))
             self._notify_if_empty()
 
     def _remove(self, session: Session) -> None:

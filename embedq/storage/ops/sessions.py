@@ -14,10 +14,10 @@ from embedq.storage.ops.messages import PutPlain, PutRows
 #: How long the session tokens of earlier hosts remain valid: one week.
 SESSION_TTL_MS: Final = 7 * 24 * 3600 * 1000
 SESSION_ADD = (
-    "INSERT INTO session(id,name,epoch,opened,token) "
-    "VALUES (max(?,(SELECT ifnull(max(id),0) FROM session))+1,?,?,?,?)"
+    "INSERT INTO session(id,name,epoch,opened,awaited,token) "
+    "VALUES (max(?,(SELECT ifnull(max(id),0) FROM session))+1,?,?,?,?,?)"
 )
-SESSION_RESUME = "UPDATE session SET name=?,epoch=?,opened=? WHERE id=?"
+SESSION_RESUME = "UPDATE session SET name=?,epoch=?,opened=?,awaited=? WHERE id=?"
 SESSION_EXPIRE_TOKENS = (
     "UPDATE session SET token=NULL,requests=NULL WHERE token IS NOT NULL AND epoch<? AND opened<?"
 )
@@ -26,8 +26,9 @@ SESSION_EXPIRE_TOKENS = (
 class OpenSession(Op, msgspec.Struct):
     """Register a worker or client session, or resume the one with the same `token`.
 
-    Expired tokens are cleared first. Result: the session `id`, and the `requests` that
-    `SavePutResults` last stored.
+    `awaited` makes the next host wait for the client, which has no progress table by which that
+    host could find it. Expired tokens are cleared first. Result: the session `id`, and the
+    `requests` that `SavePutResults` last stored.
     """
 
     name: str
@@ -35,22 +36,36 @@ class OpenSession(Op, msgspec.Struct):
     token: bytes | None = None
     id: int = 0
     requests: bytes = b""
+    awaited: bool = False
 
     def execute(self, tx: Transaction) -> None:
         self.requests = b""
+        values = (self.name, tx.epoch, self.opened, self.awaited)
         if self.token is not None:
             tx.execute(SESSION_EXPIRE_TOKENS, (tx.epoch - 1, self.opened - SESSION_TTL_MS))
             found = tx.execute(sql.SESSION_FIND, (self.token,)).fetchone()
             if found is not None:
                 self.id, self.requests = found[0], found[1] or b""
-                tx.execute(SESSION_RESUME, (self.name, tx.epoch, self.opened, self.id))
+                tx.execute(SESSION_RESUME, (*values, self.id))
                 return
-        row = (tx.last_session, self.name, tx.epoch, self.opened, self.token)
+        row = (tx.last_session, *values, self.token)
         self.id = tx.last_session = tx.execute(SESSION_ADD, row).lastrowid or 0
         tx.unused_sessions.add(self.id)
 
 
-SESSION_CLOSE = "UPDATE session SET token=NULL,requests=NULL,epoch=0 WHERE id=?"
+SESSION_STOP_AWAITING = "UPDATE session SET awaited=0 WHERE id=?"
+
+
+class StopAwaiting(Op, msgspec.Struct):
+    """Record that later hosts need not wait for a session. Its client can still resume it."""
+
+    session: int
+
+    def execute(self, tx: Transaction) -> None:
+        tx.execute(SESSION_STOP_AWAITING, (self.session,))
+
+
+SESSION_CLOSE = "UPDATE session SET token=NULL,requests=NULL,epoch=0,awaited=0 WHERE id=?"
 SESSION_REMOVE = "DELETE FROM session WHERE id=?"
 
 
