@@ -2,9 +2,11 @@
 
 import os
 import random
+from itertools import pairwise
 
 import pytest
 
+from tests.reliability.harness import job_workload
 from tests.reliability.harness.engine_kills import memory_folder
 from tests.reliability.harness.events import Opened
 from tests.reliability.harness.fork_server import Job
@@ -17,7 +19,10 @@ from tests.reliability.harness.power_loss import (
     Unlink,
     Write,
     check,
+    distinct_images,
+    lay_out,
     record,
+    sync_boundaries,
 )
 from tests.reliability.harness.syscall_faults import needs_strace
 
@@ -80,6 +85,58 @@ def test_store_that_never_syncs_is_detected(tmp_path, folder):
     report = check(recording, 60, folder, seed="off")
     assert report.bad > 20
     assert report.unreadable
+
+
+@pytest.fixture(scope="module")
+def job_states(tmp_path_factory):
+    """The job and limit state after each call of the job workload."""
+    path, states = tmp_path_factory.mktemp("jobs") / "q.db", []
+    job_workload.run(path, lambda _: states.append(job_workload.read_state(path)))
+    return states
+
+
+def job_problems(tmp_path, folder, states, planted=""):
+    """Yield the wrong tables of each image that is in neither the confirmed nor the next state."""
+    (tmp_path / "recorded").mkdir(mode=0o700)
+    job = Job(path=str(tmp_path / "recorded" / "q.db"), kind="jobs", planted=planted)
+    recording = record(job, tmp_path / "trace")
+    logged = [step.begin for step in recording.steps if isinstance(step, Logged)]
+    assert len(logged) == len(states)
+    disk, rng = Disk(recording), random.Random(planted)
+    for cut in sync_boundaries(recording):
+        disk.advance(cut)
+        if confirmed := sum(begin <= cut for begin in logged):
+            allowed = states[confirmed - 1 : confirmed + 1]
+            for image in distinct_images(disk, rng, IMAGES // 30):
+                lay_out(image, folder, job.path)
+                found = job_workload.read_state(folder / "q.db")
+                if found not in allowed:
+                    yield {name for name in found for each in allowed if found[name] != each[name]}
+
+
+def test_each_call_of_the_job_workload_changes_the_state(job_states):
+    assert all(before != after for before, after in pairwise(job_states))
+    assert all(any(state[table] for state in job_states) for table in job_workload.COLUMNS)
+
+
+@needs_strace
+def test_job_and_limit_state_is_atomic_and_durable(tmp_path, folder, job_states):
+    assert list(job_problems(tmp_path, folder, job_states)) == []
+
+
+@needs_strace
+@pytest.mark.parametrize(
+    ("planted", "table"),
+    [
+        ("separate SaveResults", "job"),
+        ("separate SaveSchedule", "schedule"),
+        ("separate RecordUsage", "rate_usage"),
+        ("unsynced SaveStep", "job_step"),
+        ("unsynced PutRows", "job_key"),
+    ],
+)
+def test_planted_fault_in_job_state_is_detected(tmp_path, folder, job_states, planted, table):
+    assert any(table in tables for tables in job_problems(tmp_path, folder, job_states, planted))
 
 
 def disk_of(*steps):

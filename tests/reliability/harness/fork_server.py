@@ -16,6 +16,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -24,10 +25,12 @@ import msgspec
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.limits import LIMITS
+from embedq.storage import schema
 from embedq.storage.connection import Durability
 from embedq.storage.ops import Op
-from embedq.storage.sqlite import SqliteStore
+from embedq.storage.sqlite import SqliteStore, open_store
 from embedq.storage.writer import Task
+from tests.reliability.harness import job_workload
 from tests.reliability.harness.engine_workload import RecordedCalls, mix, script
 from tests.reliability.harness.events import Call, Closed, Elapsed, Event, Result, line_of
 
@@ -45,8 +48,8 @@ _PRELOAD = (
 class Job(msgspec.Struct, frozen=True, kw_only=True):
     """A child's task.
 
-    `kind` is "mix" or "script" (engine_workload), "mixed" or "mixed drain" (broker_host), or the
-    name of a single operation (single_operation).
+    `kind` is "mix" or "script" (engine_workload), "mixed" or "mixed drain" (broker_host), "jobs"
+    (job_workload), "migrate", or the name of a single operation (single_operation).
     """
 
     path: str
@@ -170,7 +173,21 @@ def calls_of(job: Job, engine: Engine, log: Callable[[Event], object]) -> Record
     return (ContendedCalls if job.contended else RecordedCalls)(engine, log, job.first)
 
 
+def migrate(job: Job) -> None:
+    """Open and close the store, and write nothing else."""
+    if job.planted == "no-transaction":
+        schema._transaction = lambda connection: nullcontext()
+    pad(job, job.pad)
+    open_store(job.path, durability=job.durability).close(clean=True)
+
+
 def work(job: Job, log: Callable[[Event], object]) -> None:
+    if job.kind == "migrate":
+        migrate(job)
+        return
+    if job.kind == "jobs":
+        job_workload.run(job.path, log, job.planted)
+        return
     if job.kind.startswith("mixed"):
         from tests.reliability.harness.broker_host import BrokerHost
 

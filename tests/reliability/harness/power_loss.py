@@ -92,7 +92,14 @@ class Recording:
 
 
 def record(job: Job, trace: Path) -> Recording:
-    """Run a job under strace, using `trace` as a temporary output file."""
+    """Run a job under strace, using `trace` as a temporary output file.
+
+    The database and its WAL may exist. Their contents count as durable.
+    """
+    initial: list[Step] = []
+    for path in (job.path, f"{job.path}-wal"):
+        if Path(path).exists():
+            initial += [Write(-2, -2, path, 0, Path(path).read_bytes()), Sync(-1, -1, path)]
     command = [
         "strace",
         "-f",
@@ -112,7 +119,16 @@ def record(job: Job, trace: Path) -> Recording:
     with trace.open("rb") as lines:
         steps = sorted(_steps(lines), key=lambda step: step.begin)
     trace.unlink()
-    return Recording(steps, job.path)
+    return Recording(initial + steps, job.path)
+
+
+def sync_boundaries(recording: Recording) -> list[int]:
+    """Return the points before and after each sync, and those at which an event was logged."""
+    cuts = {recording.last}
+    for step in recording.steps:
+        if isinstance(step, Sync | Logged) and step.begin > 0:
+            cuts |= {step.begin - 1, step.end} if isinstance(step, Sync) else {step.end}
+    return sorted(cuts)
 
 
 _LINE = re.compile(rb"(\d+) +(?:<\.\.\. \w+ (resumed)>|(\w+)\()(.*)", re.DOTALL)
@@ -349,9 +365,9 @@ def check(
         disk.advance(cut)
         checker = history.until(cut, sure=disk.log_synced if window else cut)
         share = -(-(number - report.images) // (len(cuts) - passed))
-        for image in _different(disk, rng, share):
+        for image in distinct_images(disk, rng, share):
             report.images += 1
-            _lay_out(image, folder, recording.path)
+            lay_out(image, folder, recording.path)
             deep = report.images % _DEEP == 0
             report.deep += deep
             problems = list(_problems(folder / Path(recording.path).name, checker, deep=deep))
@@ -362,7 +378,7 @@ def check(
     return report
 
 
-def _different(disk: Disk, rng: random.Random, limit: int) -> Iterator[dict[str, bytes]]:
+def distinct_images(disk: Disk, rng: random.Random, limit: int) -> Iterator[dict[str, bytes]]:
     """Yield up to `limit` distinct images."""
     seen: set[object] = set()
     for _ in range(2 * limit):
@@ -397,7 +413,8 @@ class _History:
         return checker
 
 
-def _lay_out(image: dict[str, bytes], folder: Path, database: str) -> None:
+def lay_out(image: dict[str, bytes], folder: Path, database: str) -> None:
+    """Replace the files of the database in `folder` with an image."""
     name = Path(database).name
     for suffix in ("", "-wal", "-journal", "-shm", ".lock", ".ballast"):
         (folder / f"{name}{suffix}").unlink(missing_ok=True)
