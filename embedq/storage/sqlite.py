@@ -33,7 +33,7 @@ from embedq.errors import (
 from embedq.ids import new_store_key
 from embedq.limits import LIMITS, Limits
 from embedq.policy import QueuePolicy
-from embedq.storage import schema, statements as sql
+from embedq.storage import format2, schema, statements as sql
 from embedq.storage.backup import BackupReport, Lock, backup
 from embedq.storage.catalogue import Catalogue
 from embedq.storage.connection import (
@@ -145,6 +145,9 @@ def open_store(
         raise
     try:
         version = schema.version_of(connection, str(files.path))
+        if version > format2.VERSION and owner.previous_version in format2.RELEASES:
+            # That process refused the file, but it had already replaced the last host's record.
+            previous = previous._replace(pid=None, same_boot=None)
         owner.protect_wal()
         schema.migrate(connection, version)
         store = SqliteStore(connection, files, owner, previous, clock, limits)

@@ -2,12 +2,15 @@
 
 import json
 import os
+import signal
 import subprocess
 import sys
 from contextlib import ExitStack
 
 import pytest
 
+from embedq.broker.host import open_engine
+from tests.polling import wait_until
 from tests.processes import line_of
 from tests.released import COMMITS, ROOT
 
@@ -88,3 +91,96 @@ def test_host_redelivers_after_a_client_of_the_other_version_is_killed(start, fi
     client("jobs.put('x'), (d := jobs.get(20)).body")
     client.kill()
     assert host("jobs.get(20).attempt") == 2
+
+
+#: Declares jobs. The process that runs this also consumes them.
+JOBS = """
+import os
+
+@broker.job(name="double", rate="100/h")
+def double(n: int) -> int:
+    embedq.current_job().progress(1, 2)
+    return embedq.step("multiply", lambda: 2 * n)
+
+@broker.schedule(every="100ms", name="often", overlap="skip")
+@broker.job(name="tick")
+def tick() -> int:
+    return os.getpid()
+
+@broker.job(name="limited", rate_per_key="1/h", limit_key=lambda key: key)
+def limited(key: str) -> str:
+    return key
+"""
+
+
+@BOTH_WAYS
+@pytest.mark.parametrize("start", ["0.2.0"], indirect=True)
+def test_jobs_limits_and_schedules_work_with_a_host_of_the_other_version(start, first, second):
+    host, client = start(first, "host"), start(second, "client")
+    client(f"exec({JOBS!r}), broker.start()")
+    id_ = client("(h := double.enqueue(21)).id")
+    assert client("h.result(60)") == host(f"broker.get_job({id_!r}).result(60)") == 42
+    assert host(f"[each.name for each in broker.get_job({id_!r}).status().steps]") == ["multiply"]
+
+    client("(later := double.using(unique_key='k', delay='1h'))")
+    assert client("(h := later.enqueue(1)).duplicate, later.enqueue(2).id == h.id") == [0, 1]
+    assert client("h.cancel(), later.enqueue(3).duplicate") == [True, False]
+
+    client("(handles := [limited.enqueue(key) for key in 'aab'])")
+    assert client("handles[2].result(60), handles[1].status().state") == ["b", "queued"]
+    assert host("broker.queue('limited').get_many(1)") == []
+
+    wait_until(lambda: host("len(broker.jobs.list(name='tick', state='succeeded'))") >= 2)
+    client("broker.jobs.pause_schedule('often')")
+    assert host("[each.paused for each in broker.jobs.schedules()]") == [True]
+    assert host("broker.jobs.run_schedule('often').result(60)") == client.pid
+    assert client("jobs.put('x'), jobs.delete()")[1] == 1
+
+
+@pytest.mark.parametrize("start", ["0.2.0"], indirect=True)
+def test_job_state_survives_a_failover_that_migrates_the_file(start):
+    host, old, new = start("old", "host"), start("old", "client"), start("new", "auto")
+    old(f"exec({JOBS!r}), broker.start()")
+    new(f"exec({JOBS!r})")
+    enqueue = "double.using(unique_key='k', delay='1h').enqueue(1).id"
+    held, finished = old(enqueue), old("(h := limited.enqueue('a')).id")
+    old("h.result(60)")
+    host.kill()
+    assert old(enqueue) == new(enqueue) == held
+    assert new(f"broker.get_job({finished!r}).result(60)") == "a"
+    old("(handles := [limited.enqueue(key) for key in 'ab'])")
+    assert old("handles[1].result(60), handles[0].status().state") == ["b", "queued"]
+    ticks = "len(broker.jobs.list(name='tick', limit=1000))"
+    before = new(ticks)
+    wait_until(lambda: new(ticks) > before)
+
+
+def await_refused_takeover(process, host, number=signal.SIGKILL):
+    """Kill the host, and wait until the released process has tried to replace it."""
+    process("broker.on('not_hosted', events.put)")
+    host.send_signal(number)
+    assert "schema version 3" in process("events.get(timeout=60).fields['detail']")
+
+
+def test_refused_takeover_keeps_leases_and_messages(start):
+    host, old = start("new", "host"), start("old", "auto")
+    host("jobs.put_many(['held', 'waiting'])")
+    old("(d := jobs.get(20)).body")
+    await_refused_takeover(old, host)
+    new = start("new", "auto")
+    assert new("(d := jobs.get(20)).body, d.attempt, d.ack()") == ["waiting", 1, None]
+    old("d.ack()")
+    assert old("broker.stats().epoch, jobs.stats().stored") == [2, 0]
+
+
+def test_refused_takeover_hides_neither_the_crash_nor_a_reboot(start, tmp_path):
+    host, old = start("new", "host"), start("old", "auto")
+    host("exec('from resource import *; setrlimit(RLIMIT_CORE, (0, 0))')")
+    host("broker.backend.store.record_crashes()")
+    await_refused_takeover(old, host, signal.SIGABRT)
+    old.kill()
+    old.wait()
+    with open_engine(tmp_path / "q.db", maintenance=False) as engine:
+        assert "Aborted" in engine.store.deaths[1].fatal
+        # The attempt replaced the boot id in the lock file, so a power loss cannot be ruled out.
+        assert engine.maintenance.verifier is not None

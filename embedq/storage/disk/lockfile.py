@@ -108,6 +108,8 @@ class OwnerLock:
         self._pid = 0
         self._record = _Record(pid=1, started_ms=0, clean=False)
         self.previous = UNKNOWN
+        #: The version of embedq that wrote the record in `previous`.
+        self.previous_version = ""
 
     @property
     def held(self) -> bool:
@@ -295,6 +297,7 @@ class OwnerLock:
         last, boot = _read(fd), _boot_id()
         previous = UNKNOWN
         if last is not None:
+            self.previous_version = last.version
             known = last.boot_id is not None and boot is not None
             same = last.boot_id == boot if known else None
             previous = PreviousOwner(last.clean, same, last.epoch, last.pid, last.crash_log)
