@@ -19,6 +19,7 @@ def test_ratios_are_computed_within_each_round():
         ("consumers", "2 worker processes"),
         ("scaling", "stats ms, 300 queues"),
         ("listeners", "TMQ"),
+        ("migration", "migration with unique keys ms"),
     ],
 )
 def test_case_prints_a_row(suite, case, tmp_path, capsys):

@@ -23,7 +23,7 @@ from benchmarks.measure import TIMEOUT_S, Run
 
 PACKAGE = Path(__file__).resolve().parent
 DEFAULT_SUITES = ("producers", "bodies", "consumers", "scaling", "listeners", "jobs", "web")
-SUITES = (*DEFAULT_SUITES, "spark")
+SUITES = (*DEFAULT_SUITES, "migration", "spark")
 BASELINE = " [baseline]"
 
 Samples = dict[str, list[float]]
