@@ -14,6 +14,8 @@ COMMITS = {
     "0.1.0": "64d084c91ede97d9bf6ac35e361dbdb3c1ed4eca",
     "0.2.0": "30eeb01aa6bcf2bc7243bf4bb0430fbf1f767430",
 }
+#: The last commit that wrote file format 1, before the first release.
+FORMAT_1_COMMIT = "4fe19b3f616033183e60c90a2b70a7f731b75332"
 
 
 def environment(folder: Path, version: str) -> dict[str, str]:
@@ -29,15 +31,16 @@ def examples(folder: Path, version: str) -> Path:
 
 
 def extract(folder: Path, version: str, *paths: str) -> None:
-    """Unpack some directories of a release into `folder`."""
+    """Unpack some directories of a release or a commit into `folder`."""
+    commit = COMMITS.get(version, version)
     if shutil.which("git") is None:
         pytest.skip("git is not installed")
     archive = subprocess.run(
-        ["git", "archive", "--format=zip", COMMITS[version], *paths],
+        ["git", "archive", "--format=zip", commit, *paths],
         cwd=ROOT,
         capture_output=True,
         check=False,
     )
     if archive.returncode:
-        pytest.skip(f"only on a clone whose history contains commit {COMMITS[version][:7]}")
+        pytest.skip(f"only on a clone whose history contains commit {commit[:7]}")
     zipfile.ZipFile(io.BytesIO(archive.stdout)).extractall(folder)

@@ -1,0 +1,79 @@
+"""An application that fills a database. The tests run it with earlier versions of embedq.
+
+The arguments are the path and the features to use. It prints its message ids as JSON.
+"""
+
+import json
+import os
+import signal
+import sys
+import time
+
+import embedq
+
+path, *features = sys.argv[1:]
+broker = embedq.Broker(path, durability="normal")
+ids = {}
+
+
+def use_messages():
+    orders = broker.queue("orders", dedup_window="1d")
+    ids["dead"] = orders.put("dead").id
+    orders.get(60).reject("invalid")
+    orders.put("retry")
+    orders.get(60).nack(delay=0.001)
+    ids["waiting"] = orders.put("waiting", headers={"k": "v"}, dedup_key="once").id
+
+
+def use_limits():
+    limited = broker.queue("limited")
+    limited.put_many(["a", "b", "c"])
+    limited.consumer(rate="2/1d")(lambda body: None)
+    while limited.stats().stored > 1:
+        time.sleep(0.01)
+
+
+def use_jobs():
+    @broker.schedule("0 0 29 2 *", args=[7], name="leap")
+    @broker.job(name="double", retry=embedq.RetryPolicy(max_attempts=1))
+    def double(n: int) -> int:
+        embedq.current_job().progress(1, 2)
+        result = embedq.step("multiply", lambda: 2 * n)
+        if n < 0:
+            raise ValueError("negative")
+        return result
+
+    handles = {
+        "succeeded": double.using(unique_key="free").enqueue(21),
+        "failed": double.using(unique_key="failed").enqueue(-1),
+        "delayed": double.using(unique_key="held", delay="1d").enqueue(1),
+        "cancelled": double.using(delay="1d").enqueue(2),
+    }
+    handles["cancelled"].cancel()
+    while not broker.jobs.schedules():
+        time.sleep(0.01)
+    handles["scheduled"] = broker.jobs.run_schedule("leap")
+    handles["scheduled"].result(60)
+    broker.jobs.pause_schedule("leap")
+    ids.update({name: handle.id for name, handle in handles.items()})
+
+
+def use_deletion():
+    """Delete the newest queue, which leaves a placeholder."""
+    temporary = broker.queue("temporary")
+    temporary.put("x")
+    ids["deleted queue"] = broker.backend.existing_queue("temporary").id
+    temporary.delete()
+
+
+with broker:
+    use_messages()
+    if "limits" in features:
+        use_limits()
+    if "jobs" in features:
+        use_jobs()
+    if "deletion" in features:
+        use_deletion()
+    os.write(1, json.dumps(ids).encode())
+    if "kill" in features:
+        os.kill(os.getpid(), signal.SIGKILL)

@@ -1,0 +1,139 @@
+"""Databases that earlier versions wrote, and the checks that nothing in them was lost."""
+
+import json
+import shutil
+import signal
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from embedq import Broker, Empty, JobCancelled, step
+from tests.processes import TIMEOUT_S
+
+APPLICATION = Path(__file__).with_name("old_application.py")
+#: By name: the version that writes the file, its format, and the features that it uses.
+KINDS = {
+    "format 1": ("format 1", 1, ()),
+    "0.1.0": ("0.1.0", 2, ()),
+    "0.2.0 without job tables": ("0.2.0", 2, ("limits", "deletion")),
+    "0.2.0": ("0.2.0", 2, ("limits", "jobs", "deletion")),
+    "0.2.0 killed": ("0.2.0", 2, ("limits", "jobs", "deletion", "kill")),
+}
+#: The keys of `meta` that each host changes.
+_PER_HOST = ("epoch", "clean", "seq_reserved", "death:")
+
+
+class OldFile(NamedTuple):
+    """A database that tests copy. `env` imports the version that wrote it."""
+
+    path: Path
+    format: int
+    features: tuple[str, ...]
+    ids: dict[str, object]
+    env: dict[str, str]
+
+    def copy_to(self, path):
+        """Replace the database at `path` with a copy."""
+        for suffix in ("", "-wal", "-shm", ".lock"):
+            Path(f"{path}{suffix}").unlink(missing_ok=True)
+            if suffix != "-shm" and Path(f"{self.path}{suffix}").exists():
+                shutil.copy(f"{self.path}{suffix}", f"{path}{suffix}")
+        return path
+
+    def assert_whole(self, path):
+        """Host the database at `path`, and use everything that the application stored."""
+        with Broker(path, durability="normal") as broker:
+            _assert_messages(broker, self.ids)
+            if "deletion" in self.features:
+                assert not [name for name in broker.backend.admin.queues() if "." in name]
+                broker.queue("new").put("x")
+                assert broker.backend.existing_queue("new").id > self.ids["deleted queue"]
+            if "limits" in self.features:
+                _assert_limits(broker)
+            if "jobs" in self.features:
+                _assert_jobs(broker, self.ids)
+
+
+def write(folder, kind, environments):
+    """Run the application with the version that `kind` names."""
+    version, number, features = KINDS[kind]
+    path, env = folder / "q.db", environments[version]
+    command = [sys.executable, APPLICATION, path, *features]
+    done = subprocess.run(
+        command, cwd=folder, env=env, capture_output=True, timeout=120, check=False
+    )
+    assert done.returncode == (-signal.SIGKILL if "kill" in features else 0), done.stderr.decode()
+    return OldFile(path, number, features, json.loads(done.stdout), env)
+
+
+def dump(path):
+    """Return the format version, the schema and all rows, except what each host changes."""
+    with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as db:
+        assert db.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+        objects = db.execute("SELECT type,name,sql FROM sqlite_schema ORDER BY name").fetchall()
+        rows = {
+            name: db.execute(f"SELECT * FROM {name}").fetchall()
+            for type_, name, _ in objects
+            if type_ == "table"
+        }
+        rows["meta"] = [row for row in rows["meta"] if not row[0].startswith(_PER_HOST)]
+        return {"format": db.execute("PRAGMA user_version").fetchone()[0], "": objects, **rows}
+
+
+def _assert_messages(broker, ids):
+    orders = broker.queue("orders")
+    again = orders.put("again", dedup_key="once")
+    assert (again.id, again.duplicate) == (ids["waiting"], True)
+    received = {
+        (each.body, each.attempt, *each.headers.items())
+        for each in (orders.get(TIMEOUT_S), orders.get(TIMEOUT_S))
+    }
+    assert received == {("retry", 2), ("waiting", 1, ("k", "v"))}
+    (letter,) = orders.dead.list()
+    assert (letter.id, letter.reason, letter.detail) == (ids["dead"], "rejected", "invalid")
+
+
+def _assert_limits(broker):
+    limited, admin = broker.queue("limited"), broker.backend.admin
+    (limit,) = admin.limits("limited", "default")
+    assert limit.rate.count == 2
+    with pytest.raises(Empty):  # both deliveries of the period are used
+        limited.get(0)
+    admin.set_limits("limited", "default", [])
+    assert limited.get(0).body == "c"
+
+
+def _assert_jobs(broker, ids):
+    states = {job.id: job.state for job in broker.jobs.list()}
+    expected = {ids[state]: state for state in ("succeeded", "failed", "delayed", "cancelled")}
+    assert states == expected | {ids["scheduled"]: "succeeded"}
+    assert [broker.get_job(ids[name]).result(0) for name in ("succeeded", "scheduled")] == [42, 14]
+    with pytest.raises(JobCancelled):
+        broker.get_job(ids["cancelled"]).result(0)
+    failed = broker.get_job(ids["failed"]).status()
+    assert ([each.name for each in failed.steps], failed.progress.done) == (["multiply"], 1)
+    (schedule,) = broker.jobs.schedules()
+    assert (schedule.name, schedule.paused, schedule.last_job_id) == (
+        "leap",
+        True,
+        ids["scheduled"],
+    )
+
+    @broker.job(name="double")
+    def double(n: int) -> int:
+        return step("multiply", lambda: 3 * n)
+
+    held = double.using(unique_key="held").enqueue(1)
+    assert (held.id, held.duplicate) == (ids["delayed"], True)
+    assert double.using(unique_key="free").enqueue(1).result(TIMEOUT_S) == 3
+    assert broker.jobs.run_schedule("leap").result(TIMEOUT_S) == 21
+    broker.queue("double").pause()
+    broker.queue("double").dead.redrive()
+    assert double.using(unique_key="failed").enqueue(1).duplicate
+    broker.queue("double").resume()
+    assert broker.get_job(ids["failed"]).result(TIMEOUT_S) == -2  # the stored step
