@@ -1,136 +1,53 @@
-"""Encode job calls and results as JSON, and decode them by annotation."""
+"""Encode job calls as JSON, and decode their arguments by annotation."""
 
 from __future__ import annotations
 
 import inspect
-import typing
 from collections.abc import Callable, Mapping, Sequence
-from functools import cached_property, lru_cache, partial
-from types import NoneType
-from typing import Any, Final
+from contextlib import suppress
+from functools import cached_property, lru_cache
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from embedq.errors import InvalidPayload
-from embedq.payload import JSON, decode, encode, resolve_alias, unsupported_type
+from embedq.jobs.values import ValueCodec, annotation_codec, result_codec
+from embedq.jobs.wrappers import POSITIONAL, Supplied, supplied_parameters
 from embedq.workers.signature import inspect_signature
 
-#: The maximum encoded size of the result of a job or a step.
-RESULT_BYTES_MAX: Final = 1 << 20
-_SCALARS: Final = (int, bool, NoneType)
+_PLAIN_MAX: Final = 64
 
 
-class Call(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The body of a job's message. The arguments remain encoded until their types are known."""
+class Call(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+    """The body of a job's message. The arguments remain encoded until their types are known.
+
+    Attributes:
+        instance: Which of the objects that share the job's name runs the call, starting at 1.
+            0 means the last one.
+        imported_as: For a script inside a package, the job's name when the script is imported.
+        offset: The number of leading parameters that a decorator is assumed to supply.
+    """
 
     job: str
     args: list[msgspec.Raw] = []
     kwargs: dict[str, msgspec.Raw] = {}
+    instance: int = 0
+    imported_as: str = ""
+    offset: int = 0
 
 
 parse_call = msgspec.json.Decoder(Call).decode
+_encode = msgspec.json.Encoder().encode
+_new_call: Callable[..., Call] = Call  # also takes arguments that are not encoded yet
 
 
-class ValueCodec:
-    """Converts the values of one annotation. Types that JSON cannot represent count as `Any`."""
+class _Plan(NamedTuple):
+    """How to convert calls with one number of positional arguments and one set of keywords."""
 
-    def __init__(self, annotation: Any = Any) -> None:  # noqa: ANN401
-        if annotation is object or unsupported_type(list[annotation]) is not None:
-            annotation = Any
-        self._annotation = annotation
-        # `payload` stores a top-level str or bytes verbatim. Inside a list, both become JSON.
-        self._list_type = list[annotation]
-        self._is_plain = annotation in (Any, str, float, *_SCALARS)
-        self._decode_plain = msgspec.json.Decoder(annotation if self._is_plain else Any).decode
-
-    def encode(self, value: object, what: str, *, exact: bool = True) -> bytes:
-        """Return `value` as JSON, or raise InvalidPayload if it would be decoded differently.
-
-        Unless `exact` is set, a value of type `Any` may change, as from a tuple to a list.
-        """
-        untyped = self._annotation is Any
-        if type(value) in _SCALARS and (untyped or type(value) is self._annotation):
-            return msgspec.json.encode(value)
-        try:
-            list_type = None if untyped and not exact else self._list_type
-            return encode([value], list_type, exact=exact)[1][1:-1]
-        except InvalidPayload as error:
-            hint = "use JSON values, or annotate the exact type, such as a dataclass"
-            if not untyped:
-                hint = f"the value must be a valid {inspect.formatannotation(self._annotation)}"
-            raise InvalidPayload(f"cannot encode {what}: {_reason(error)}", hint=hint) from None
-
-    def encode_result(self, value: object, what: str) -> bytes:
-        """Encode the return value of a job or step and check its size."""
-        data = self.encode(value, what, exact=False)
-        if len(data) > RESULT_BYTES_MAX:
-            raise InvalidPayload(
-                f"{what} is {len(data)} bytes; the limit is {RESULT_BYTES_MAX}",
-                hint="write the data to a file or a database and return its location",
-            )
-        return data
-
-    def decode(self, data: bytes | msgspec.Raw, what: str) -> Any:  # noqa: ANN401
-        """Return the value in `data`, or raise InvalidPayload."""
-        try:
-            if self._is_plain:
-                return self._decode_plain(data)
-            values: Any = decode(JSON, b"[%b]" % data, self._list_type)
-        except (InvalidPayload, msgspec.DecodeError) as error:
-            raise InvalidPayload(
-                f"cannot decode {what}: {_reason(error)}",
-                hint="check that the annotation still matches the stored value",
-            ) from None
-        return values[0]
-
-
-def _reason(error: Exception) -> str:
-    """Describe an error without the list that `ValueCodec` wraps around the value."""
-    if not isinstance(error, InvalidPayload):
-        return str(error)
-    reason = error.message.partition(": ")[2] or error.message
-    path = str(error.details.get("field", "")).removeprefix("$").removeprefix("[0]")
-    return reason.replace(" - at `$[0]`", "").replace("`$[0]", "`$") + (path and f" (at `{path}`)")
-
-
-UNTYPED: Final = ValueCodec()
-
-
-def _codec(
-    annotation: object, function: Callable[..., object], *, optional: bool = False
-) -> ValueCodec:
-    """Return the codec for one of a function's annotations, which may be a string."""
-    if annotation is inspect.Parameter.empty:
-        return UNTYPED
-    while isinstance(function, partial):
-        function = function.func
-    namespace = getattr(inspect.unwrap(function), "__globals__", {})
-    holder = type("holder", (), {"__annotations__": {"value": annotation}})
-    try:
-        hints = typing.get_type_hints(holder, namespace, {}, include_extras=True)
-        hint = resolve_alias(hints["value"])
-        return ValueCodec(hint | None if optional and hint not in (Any, object) else hint)
-    except (NameError, AttributeError, TypeError, SyntaxError):  # such as TYPE_CHECKING imports
-        return UNTYPED
-
-
-def result_codec(function: Callable[..., object]) -> ValueCodec:
-    """Return the codec for a function's return annotation."""
-    function = getattr(function, "__func__", function)
-    # Caching a closure or a partial would keep the objects that it refers to alive.
-    if inspect.isfunction(function) and function.__closure__ is None:
-        return _result_codec(function)
-    return _result_codec.__wrapped__(function)
-
-
-@lru_cache(maxsize=512)
-def _result_codec(function: Callable[..., object]) -> ValueCodec:
-    if isinstance(function, type):
-        return ValueCodec(function)
-    try:
-        return _codec(inspect_signature(function).return_annotation, function)
-    except ValueError:  # Some built-in functions have no signature.
-        return UNTYPED
+    #: The codec of each position and keyword, and its name in errors.
+    codecs: dict[int | str, tuple[ValueCodec, str]]
+    #: Combinations of argument classes that are known to need no conversion.
+    plain: set[tuple[type, ...]]
 
 
 class CallCodec:
@@ -142,19 +59,36 @@ class CallCodec:
     def __init__(self, name: str, function: Callable[..., object], injected: str | None) -> None:
         self._name = name
         self._function = function
-        parameters = inspect_signature(function).parameters.values()
-        self.signature = inspect.Signature([each for each in parameters if each.name != injected])
+        self._injected = injected
         self._plan = lru_cache(maxsize=64)(self._make_plan)
+        #: The fields of `Call` that identify the function together with its name.
+        self.instance = 0
+        self.imported_as = ""
+
+    @cached_property
+    def _supplied(self) -> Supplied:
+        return supplied_parameters(self._function)
+
+    @cached_property
+    def signature(self) -> inspect.Signature:
+        """The parameters that the caller provides."""
+        omitted = {self._injected, *self._supplied.names}
+        parameters = inspect_signature(self._function).parameters.values()
+        return inspect.Signature([each for each in parameters if each.name not in omitted])
 
     @cached_property
     def result(self) -> ValueCodec:
         """The codec for the return value."""
-        return result_codec(self._function)
+        return result_codec(self._function, is_job=True)
 
-    def _make_plan(self, count: int, *keywords: str) -> dict[int | str, tuple[ValueCodec, str]]:
-        """Map each position and keyword of a call to its codec and its name in errors."""
+    def _parameter_codec(self, parameter: inspect.Parameter) -> ValueCodec:
+        return annotation_codec(
+            parameter.annotation, self._function, optional=parameter.default is None
+        )
+
+    def _make_plan(self, offset: int, count: int, *keywords: str) -> _Plan:
         try:
-            bound = self.signature.bind(*range(count), **{key: key for key in keywords})
+            bound = self.signature.bind(*range(-offset, count), **{key: key for key in keywords})
         except TypeError as error:
             text = f"invalid arguments for job {self._name!r}: {error}"
             if hasattr(self._function, "__wrapped__"):
@@ -163,36 +97,76 @@ class CallCodec:
                     "that calls the decorated one"
                 )
             raise TypeError(text) from None
-        plan = {}
+        codecs = {}
         for name, keys in bound.arguments.items():
-            parameter = self.signature.parameters[name]
-            codec = _codec(
-                parameter.annotation, self._function, optional=parameter.default is None
-            )
+            codec = self._parameter_codec(self.signature.parameters[name])
             for key in keys if isinstance(keys, tuple | dict) else (keys,):
-                plan[key] = (codec, f"argument {name!r} of job {self._name!r}")
-        return plan
+                codecs[key] = (codec, f"argument {name!r} of job {self._name!r}")
+        return _Plan(codecs, set())
 
     def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
         """Return the message body for a call. Raises TypeError or InvalidPayload."""
-        plan = self._plan(len(args), *kwargs)
+        plan = self._plan(0, len(args), *kwargs)
+        classes = (
+            (*map(type, args), *map(type, kwargs.values())) if kwargs else (*map(type, args),)
+        )
+        if classes in plan.plain:
+            try:
+                return _encode(
+                    _new_call(self._name, [*args], kwargs, self.instance, self.imported_as)
+                )
+            except UnicodeEncodeError:
+                pass  # reported below, with the name of the argument
+        call = self._call(0, args, kwargs)
+        keys = (*range(len(args)), *kwargs)
+        if all(cls in plan.codecs[key][0].scalars for key, cls in zip(keys, classes, strict=True)):
+            if len(plan.plain) < _PLAIN_MAX:
+                plan.plain.add(classes)
+        elif self._offsets and self._changes(call, args):
+            for offset in self._offsets:
+                with suppress(TypeError, InvalidPayload):
+                    shifted = self._call(offset, args, kwargs)
+                    if not self._changes(shifted, args):
+                        return _encode(shifted)
+        return _encode(call)
+
+    @cached_property
+    def _offsets(self) -> range:
+        """How many leading arguments a decorator may supply without its source code showing it.
+
+        Only parameters without a JSON type are candidates, such as a database session.
+        """
+        count = 0
+        for each in () if self._supplied.is_complete else self.signature.parameters.values():
+            if each.kind not in POSITIONAL or self._parameter_codec(each).is_typed:
+                break
+            count += 1
+        return range(1, count + 1)
+
+    def _changes(self, call: Call, args: Sequence[object]) -> bool:
+        """Return whether a positional argument would arrive as another class."""
+        return [*map(type, self.decode(call)[0])] != [*map(type, args)]
+
+    def _call(self, offset: int, args: Sequence[object], kwargs: Mapping[str, object]) -> Call:
+        codecs = self._plan(offset, len(args), *kwargs).codecs
 
         def raw(key: int | str, value: object) -> msgspec.Raw:
-            codec, what = plan[key]
+            codec, what = codecs[key]
             return msgspec.Raw(codec.encode(value, what))
 
         positional = [raw(index, value) for index, value in enumerate(args)]
         named = {key: raw(key, value) for key, value in kwargs.items()}
-        return msgspec.json.encode(Call(self._name, positional, named))
+        return Call(self._name, positional, named, self.instance, self.imported_as, offset)
 
     def decode(self, call: Call) -> tuple[list[Any], dict[str, Any]]:
         """Return the arguments of a call. Raises TypeError or InvalidPayload."""
         args, kwargs = [], {}
-        plan = self._plan(len(call.args), *call.kwargs)
+        offset = call.offset if call.offset and call.offset in self._offsets else 0
+        codecs = self._plan(offset, len(call.args), *call.kwargs).codecs
         for index, data in enumerate(call.args):
-            codec, what = plan[index]
+            codec, what = codecs[index]
             args.append(codec.decode(data, what))
         for key, data in call.kwargs.items():
-            codec, what = plan[key]
+            codec, what = codecs[key]
             kwargs[key] = codec.decode(data, what)
         return args, kwargs

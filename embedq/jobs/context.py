@@ -25,8 +25,8 @@ from embedq.errors import (
     UsageError,
     short_repr,
 )
-from embedq.jobs.codec import result_codec
 from embedq.jobs.status import to_datetime
+from embedq.jobs.values import step_codec
 from embedq.names import check_key
 from embedq.storage.read.jobs import JobProgress
 
@@ -175,7 +175,7 @@ class JobContext:
                 self._has_history = _write(delivery, admin.job_start_step, name)
             return _MISSING
         data = admin.job_step_result(delivery.seq, name)
-        return result_codec(function).decode(data, f"the result of step {name!r}")
+        return step_codec(function).decode(data, f"the result of step {name!r}")
 
     def _is_step_failure(self, error: BaseException) -> bool:
         """Return whether the history should show the step as failed instead of interrupted."""
@@ -196,9 +196,9 @@ class JobContext:
             )
         if self._delivery is not None:
             _check_timeout(self._delivery)  # the function may have caught it and given a fallback
-        codec, what = result_codec(function), f"the result of step {name!r}"
+        codec, what = step_codec(function), f"the result of step {name!r}"
         try:
-            data = codec.encode_result(value, what)
+            data = codec.encode_step_result(value, what)
         except InvalidPayload as error:
             if self._delivery is None:
                 raise

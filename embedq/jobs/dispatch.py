@@ -10,9 +10,10 @@ from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import AckWithResult
 from embedq.decisions import DeliveryOutcome, Reject, Retry
 from embedq.errors import InvalidPayload, StaleLease, UnknownJob, short_repr
-from embedq.jobs.codec import parse_call
+from embedq.jobs.codec import Call, parse_call
 from embedq.jobs.context import CURRENT_JOB, JobContext
 from embedq.jobs.job import AnyJob
+from embedq.jobs.naming import is_same_function
 
 #: The delay before an unknown job is tried again, which gives a deploy time to finish.
 UNKNOWN_JOB_DELAY_S: Final = 60.0
@@ -22,13 +23,13 @@ def make_handler(jobs: Mapping[str, AnyJob], *, is_async: bool) -> Callable[...,
     """Return a `def` or `async def` handler that can run all `jobs`."""
 
     def run(body: bytes, delivery: Delivery[bytes], spark: object = None) -> object:
-        job, args, kwargs = _decode(jobs, body)
+        job, function, args, kwargs = _decode(jobs, body)
         if job.takes_spark:
             job.bind_spark(spark, args, kwargs)
         started = delivery.backend.now_ms()
         token = CURRENT_JOB.set(JobContext(delivery))
         try:
-            value = job.function(*args, **kwargs)
+            value = function(*args, **kwargs)
             if inspect.iscoroutine(value):
                 import asyncio  # noqa: PLC0415  # lazy import
 
@@ -40,12 +41,12 @@ def make_handler(jobs: Mapping[str, AnyJob], *, is_async: bool) -> Callable[...,
     async def arun(body: bytes, delivery: Delivery[bytes]) -> object:
         import asyncio  # noqa: PLC0415  # lazy import
 
-        job, args, kwargs = _decode(jobs, body)
+        job, function, args, kwargs = _decode(jobs, body)
         if not job.is_async:
             return await asyncio.to_thread(run, body, delivery)
         started = delivery.backend.now_ms()
         CURRENT_JOB.set(JobContext(delivery))  # the task has its own context
-        return _disposition(job, delivery, await job.function(*args, **kwargs), started)
+        return _disposition(job, delivery, await function(*args, **kwargs), started)
 
     handler: Callable[..., object] = arun if is_async else run
     # With a fixed name, each new consumer of the queue replaces the previous one, and a worker
@@ -54,13 +55,17 @@ def make_handler(jobs: Mapping[str, AnyJob], *, is_async: bool) -> Callable[...,
     return handler
 
 
-def _decode(jobs: Mapping[str, AnyJob], body: bytes) -> tuple[AnyJob, list[Any], dict[str, Any]]:
+def _decode(
+    jobs: Mapping[str, AnyJob], body: bytes
+) -> tuple[AnyJob, Callable[..., Any], list[Any], dict[str, Any]]:
     try:
         call = parse_call(body)
     except (ValueError, RecursionError) as error:
         expected = '{"job": NAME, "args": [...], "kwargs": {...}}'
         raise Reject(f"the message is not a job call; expected {expected}") from error
     job = jobs.get(call.job)
+    if job is not None and job.alias_of:
+        job = _resolve_alias(jobs, job, call)
     if job is None:
         raise Retry(UNKNOWN_JOB_DELAY_S) from UnknownJob(
             f"this worker has no job named {short_repr(call.job, 255)}",
@@ -70,7 +75,20 @@ def _decode(jobs: Mapping[str, AnyJob], body: bytes) -> tuple[AnyJob, list[Any],
         args, kwargs = job.codec.decode(call)
     except (TypeError, InvalidPayload) as error:
         raise Reject("the arguments do not match the job's signature") from error
-    return job, args, kwargs
+    function = job.function
+    if call.instance and job.instances:
+        # A producer may have repeated its declarations, as an application factory does.
+        function = job.instances[(call.instance - 1) % len(job.instances)]
+    return job, function, args, kwargs
+
+
+def _resolve_alias(jobs: Mapping[str, AnyJob], alias: AnyJob, call: Call) -> AnyJob | None:
+    """Return the job for a script's call. Scripts in different packages can share a name."""
+    if not call.imported_as:
+        return alias if len(alias.alias_of) == 1 else None
+    if is_same_function(call.imported_as, alias.alias_of[0]):
+        return alias
+    return jobs.get(call.imported_as)
 
 
 def _disposition(

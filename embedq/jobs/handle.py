@@ -20,9 +20,9 @@ from embedq.errors import (
     UsageError,
 )
 from embedq.ids import MessageIds
-from embedq.jobs.codec import ValueCodec
 from embedq.jobs.host import JobBroker
 from embedq.jobs.status import JobStatus, job_status
+from embedq.jobs.values import ValueCodec
 from embedq.policy import Duration
 from embedq.storage.read.jobs import FINAL_STATES, JobRecord
 from embedq.support.serializable import Serializable
@@ -45,24 +45,33 @@ class JobHandle(Serializable, Generic[R]):
     Every method raises `JobNotFound` once the job's result has expired or the job was purged.
 
     Attributes:
-        id: The job id. `Broker.get_job` accepts it in any process.
         duplicate: Whether `enqueue` found this job by its key instead of creating it.
     """
 
-    __slots__ = ("_broker", "_codec_for", "duplicate", "id")
+    __slots__ = ("_broker", "_codec_for", "_origin", "_seq", "duplicate")
 
     def __init__(
         self,
         broker: JobBroker,
-        id: str,
         codec_for: Callable[[str], ValueCodec],
-        *,
-        duplicate: bool = False,
+        origin: MessageIds | str,
+        seq: int = 0,
+        duplicate: bool = False,  # noqa: FBT001, FBT002  # a keyword slows down `enqueue_many`
     ) -> None:
         self._broker = broker
         self._codec_for = codec_for
-        self.id = id
+        self._origin = origin  # the id, or what computes it from `seq`, which is slow
+        self._seq = seq
         self.duplicate = duplicate
+
+    @property
+    def id(self) -> str:
+        """The job id. `Broker.get_job` accepts it in any process."""
+        origin = self._origin
+        if not isinstance(origin, MessageIds):
+            return origin
+        self._origin = found = origin.encode(self._seq)
+        return found
 
     def status(self) -> JobStatus:
         """Return the job's state, timestamps, attempts, progress and steps."""

@@ -5,12 +5,10 @@ from __future__ import annotations
 import copy
 import functools
 import inspect
-import sys
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from datetime import datetime
 from difflib import get_close_matches
 from hashlib import blake2b
-from pathlib import Path
 from typing import (
     Any,
     Final,
@@ -29,8 +27,10 @@ import msgspec
 from embedq.broker.limits.options import KEY_HEADER, parse_limits
 from embedq.clock import parse_duration, to_ms
 from embedq.errors import InvalidOption, short_repr
+from embedq.jobs.call import JobCall
 from embedq.jobs.codec import CallCodec
 from embedq.jobs.handle import JobHandle
+from embedq.jobs.naming import default_name, name_when_imported
 from embedq.message import UniqueKey, draft
 from embedq.names import check_key
 from embedq.policy import Duration, RetryPolicy
@@ -122,7 +122,7 @@ class Job(Generic[P, C, R]):
         functools.update_wrapper(self, function)
         self.producer = producer
         self.function = function
-        self.name = options["name"] if "name" in options else _default_name(function)
+        self.name = options["name"] if "name" in options else default_name(function)
         check_key(self.name, "job name")
         self.queue = options.get("queue", self.name)
         self.is_async = is_async(function)
@@ -147,6 +147,11 @@ class Job(Generic[P, C, R]):
         self._signature = inspect_signature(function)
         self.takes_spark = _SPARK in self.consumer_options and _SPARK in self._signature.parameters
         self.codec = CallCodec(self.name, function, _SPARK if self.takes_spark else None)
+        self.codec.imported_as = "" if "name" in options else name_when_imported(function)
+        #: The functions that share this job's name. See `methods.number_instances`.
+        self.instances: list[Callable[..., Any]] = []
+        #: If `name` is the name of a script's job: the imported jobs that it may refer to.
+        self.alias_of: list[str] = []
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> C:
         """Call the function directly."""
@@ -160,13 +165,22 @@ class Job(Generic[P, C, R]):
             InvalidPayload: An argument does not match its annotation or cannot be encoded.
             UnsupportedOption: The host runs a version of embedq without jobs.
         """
-        body = msgspec.Raw(self.codec.encode(args, kwargs))
+        body = msgspec.Raw(self.encode(args, kwargs))
         return self.producer.put(self.queue, body, self.put_options(args, kwargs))
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> JobHandle[R]:
         """Async variant of `enqueue`."""
-        body = msgspec.Raw(self.codec.encode(args, kwargs))
+        body = msgspec.Raw(self.encode(args, kwargs))
         return await self.producer.aput(self.queue, body, self.put_options(args, kwargs))
+
+    def call(self, /, *args: P.args, **kwargs: P.kwargs) -> JobCall[R]:
+        """Return a `JobCall` for `Jobs.enqueue_many`. Nothing is stored or run.
+
+        Raises:
+            TypeError: The arguments do not match the function's parameters.
+            InvalidPayload: An argument does not match its annotation or cannot be encoded.
+        """
+        return JobCall(self, self.encode(args, kwargs), self.put_options(args, kwargs))
 
     def using(self, **options: Unpack[EnqueueOptions]) -> Self:
         """Return a copy of the job that enqueues with the given options.
@@ -187,13 +201,16 @@ class Job(Generic[P, C, R]):
             if options.get("dedup_key") is not None:
                 message = "unique_key and dedup_key cannot be used together"
                 raise InvalidOption(message, hint="pass only one", argument="unique_key")
-            digest = blake2b(f"{self.name}\0{key}".encode(), digest_size=16).hexdigest()
-            inherited["unique_key"] = UniqueKey(digest)
+            inherited["unique_key"] = UniqueKey(key_digest(self.name, key, self.codec.instance))
         changed = copy.copy(self)
         if (limit_key := options.pop("limit_key", None)) is not None:
             changed._limit_key = lambda *_, **__: limit_key  # noqa: SLF001
         changed._options = {**inherited, **options}  # noqa: SLF001
         return changed
+
+    def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
+        """Return the message body for a call."""
+        return self.codec.encode(args, kwargs)
 
     def put_options(
         self, args: Sequence[object], kwargs: Mapping[str, object]
@@ -230,6 +247,12 @@ class Job(Generic[P, C, R]):
         return f"<Job {self.name!r} on queue {self.queue!r}>"
 
 
+def key_digest(name: str, key: str, instance: int = 0) -> str:
+    """Return the stored form of a unique key, which is separate for each job and object."""
+    scope = f"{name}\1{instance}" if instance > 1 else name
+    return blake2b(f"{scope}\0{key}".encode(), digest_size=16).hexdigest()
+
+
 def _check_function(function: object) -> None:
     generates = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
     if generates or not callable(function) or isinstance(function, type | Job):
@@ -257,19 +280,6 @@ def _check_known(call: str, options: Mapping[str, object], known: type) -> None:
         similar = get_close_matches(name, names, 1)
         hint = f"did you mean {similar[0]}=?" if similar else f"valid options: {', '.join(names)}"
         raise InvalidOption(f"{call} has no option {name!r}", hint=hint, argument=name)
-
-
-def _default_name(function: Callable[..., object]) -> str:
-    """Return "module.function", which is the same whether the module is run or imported."""
-    name = getattr(function, "__qualname__", "<lambda>").rpartition("<locals>.")[2]
-    if name == "<lambda>":
-        raise InvalidOption("the job function has no name", hint="pass name=", argument="name")
-    module = function.__module__
-    if module in {"__main__", "__mp_main__"}:
-        namespace = getattr(inspect.unwrap(function), "__globals__", vars(sys.modules["__main__"]))
-        spec = namespace.get("__spec__")
-        module = spec.name if spec else Path(namespace.get("__file__", "main")).stem
-    return f"{module}.{name}"
 
 
 def _result_ttl_ms(value: Duration) -> int:

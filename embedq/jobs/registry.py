@@ -13,14 +13,16 @@ import msgspec
 
 from embedq.broker.async_variant import async_variant
 from embedq.errors import EmbedqError, InvalidOption, short_repr
-from embedq.jobs.codec import UNTYPED, ValueCodec
+from embedq.jobs.aliases import ScriptAliases
 from embedq.jobs.consumer import consumer_spec, queue_options
 from embedq.jobs.handle import JobHandle, job_seq
 from embedq.jobs.host import JobBroker
 from embedq.jobs.job import AnyJob, Job, JobOptions
+from embedq.jobs.methods import MethodJob, is_unbound_method, number_instances
 from embedq.jobs.scheduler import Schedule, Scheduler
 from embedq.jobs.status import JobStatus, ScheduleStatus, job_status, schedule_status
-from embedq.message import draft
+from embedq.jobs.values import UNTYPED, ValueCodec
+from embedq.message import Receipt, draft
 from embedq.names import check_key
 from embedq.payload import JSON
 from embedq.storage.read.jobs import JobState, ScheduleDefinition
@@ -45,6 +47,7 @@ class Jobs:
         self._queues: dict[str, Any] = {}
         #: For each queue, the backend and host process with which it was last registered.
         self._registered: dict[str, tuple[object, object]] = {}
+        self._aliases = ScriptAliases(self._jobs, self._add_alias)
         self.scheduler = Scheduler(broker, self._register_queues)
 
     # Inspection
@@ -114,15 +117,36 @@ class Jobs:
 
     def add(self, function: Callable[..., Any], options: JobOptions) -> AnyJob:
         """Declare a job and update the consumer of its queue. See `Broker.job`."""
-        job: AnyJob = Job(self, function, options)
+        job = self._make_job(function, options)
+        self._add(job)
+        if "name" not in options:
+            with self._lock:
+                self._aliases.offer(job, options)
+        return job
+
+    def _make_job(self, function: Callable[..., Any], options: JobOptions) -> AnyJob:
+        return (MethodJob if is_unbound_method(function) else Job)(self, function, options)
+
+    def _add_alias(self, job: AnyJob, options: JobOptions, targets: builtins.list[str]) -> None:
+        alias = self._make_job(job.function, options)
+        alias.alias_of, alias.instances = targets, job.instances
+        self._add(alias)
+        if alias.queue != job.queue:  # only the script creates its queue
+            self._broker.holder.forget_queue(alias.queue, deleted=True)
+
+    def _add(self, job: AnyJob) -> None:
         with self._lock:
             previous = self._jobs.get(job.name)
+            if previous is not None and previous.alias_of:
+                previous = None
             if previous is not None and _origin(previous) != _origin(job):
                 raise InvalidOption(
                     f"job name {job.name!r} is already used by {describe_handler(previous)}",
                     hint="pass a different name=",
                     argument="name",
                 )
+            if not job.alias_of:
+                number_instances(job, previous)
             members = {**self._members.get(job.queue, {}), job.name: job}
             spec = consumer_spec(job.queue, tuple(members.values()), self._jobs)
             declared = queue_options(job.queue, tuple(members.values()))
@@ -139,7 +163,6 @@ class Jobs:
         if self._broker.holder.current is not None:
             with suppress(EmbedqError):  # the scheduler retries and logs it
                 self._register(job.queue)
-        return job
 
     def add_schedule(
         self,
@@ -166,7 +189,7 @@ class Jobs:
         if name in self.scheduler.schedules:
             hint = "give each schedule its own name="
             raise InvalidOption(f"schedule {name!r} already exists", hint=hint, argument="name")
-        body = job.codec.encode(args, kwargs)
+        body = job.encode(args, kwargs)
         options = dict(job.put_options(args, kwargs))
         if options.keys() & {"delay", "at", "ttl", "dedup_key", "unique_key"}:
             raise InvalidOption(
@@ -188,7 +211,7 @@ class Jobs:
         """Store an encoded call. See `Job.enqueue`."""
         self._register(queue)
         receipt = self._queues[queue].put(body, **options)
-        return self._handle(receipt.id, duplicate=receipt.duplicate)
+        return self._new_handle(receipt)
 
     async def aput(
         self, queue: str, body: msgspec.Raw, options: Mapping[str, Any]
@@ -199,7 +222,7 @@ class Jobs:
 
             await asyncio.to_thread(self._register, queue)
         receipt = await self._queues[queue].aput(body, **options)
-        return self._handle(receipt.id, duplicate=receipt.duplicate)
+        return self._new_handle(receipt)
 
     def _host(self) -> tuple[object, object]:
         backend = self._broker.backend
@@ -218,11 +241,19 @@ class Jobs:
             self._registered[queue] = host
 
     def _register_queues(self) -> None:
+        if self._aliases.pending:
+            existing = self._broker.backend.admin.queues()
+            with self._lock:
+                self._aliases.declare_for(existing)
         for queue in tuple(self._queues):
             self._register(queue)
 
-    def _handle(self, id: str, *, duplicate: bool = False) -> JobHandle[Any]:
-        return JobHandle(self._broker, id, self._result_codec, duplicate=duplicate)
+    def _handle(self, id: str) -> JobHandle[Any]:
+        return JobHandle(self._broker, self._result_codec, id)
+
+    def _new_handle(self, receipt: Receipt) -> JobHandle[Any]:
+        codec = self._result_codec
+        return JobHandle(self._broker, codec, receipt.origin, receipt.seq, receipt.duplicate)
 
     def _result_codec(self, name: str) -> ValueCodec:
         job = self._jobs.get(name)

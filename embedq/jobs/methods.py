@@ -1,0 +1,80 @@
+"""Jobs that are made from methods."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from types import MethodType
+from typing import Any, Self
+
+from embedq.errors import InvalidOption
+from embedq.jobs.job import AnyJob, C, Job, P, R
+from embedq.workers.signature import inspect_signature
+
+_log = logging.getLogger("embedq.jobs")
+
+
+class MethodJob(Job[P, C, R]):
+    """A job that is declared in a class body, on a function that takes `self` or `cls`."""
+
+    def __get__(self, instance: object, _owner: type | None = None) -> Self:
+        """Bind the function, so that a direct call works as it does without the decorator."""
+        if instance is None:
+            return self
+        bound = copy.copy(self)
+        bound.function = MethodType(self.function, instance)
+        return bound
+
+    def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
+        """Refuse a call whose first argument would become `self` by mistake."""
+        if isinstance(self.function, MethodType):
+            is_explicit = bool(args) and args[0] is self.function.__self__
+        else:
+            owner = self.__qualname__.rpartition(".")[0]
+            classes = type(args[0]).__mro__ if args and args[0] is not None else None
+            is_explicit = classes is None or any(cls.__qualname__ == owner for cls in classes)
+        if not is_explicit:
+            raise InvalidOption(
+                f"job {self.name!r} is declared on a method, and a call cannot store its object",
+                hint="declare the job on a function, or on the method of one object: "
+                f"broker.job(instance.{self.__name__})",
+                argument="function",
+            )
+        return super().encode(args, kwargs)
+
+
+def is_unbound_method(function: Callable[..., object]) -> bool:
+    """Return whether `function` is defined in a class body and takes `self` or `cls`."""
+    owner = getattr(function, "__qualname__", "").rpartition(".")[0]
+    if not inspect.isfunction(function) or not owner or owner.endswith("<locals>"):
+        return False
+    return next(iter(inspect_signature(function).parameters), None) in {"self", "cls"}
+
+
+def number_instances(job: AnyJob, previous: AnyJob | None) -> None:
+    """Number the methods of several objects, or wrappers of one function, that share a name.
+
+    Each call stores the number, so that it runs on the object for which it was enqueued.
+    """
+    definition = _definition(job.function)
+    if definition is job.function:
+        return
+    if previous is not None and _definition(previous.function) is definition:
+        job.instances = previous.instances
+    if job.function not in job.instances:
+        job.instances.append(job.function)
+        if len(job.instances) == 2:  # noqa: PLR2004
+            _log.warning(
+                "job %r is declared for several objects. They share the options and schedules of "
+                "the last declaration, and every process must declare them in the same order; "
+                "to separate them, give each its own name=",
+                job.name,
+            )
+    job.codec.instance = job.instances.index(job.function) + 1
+
+
+def _definition(function: Callable[..., object]) -> Any:  # noqa: ANN401
+    inner = inspect.unwrap(function)
+    return getattr(inner, "__func__", inner)
