@@ -151,6 +151,7 @@ def use_every_table(engine, clock, name):
     engine.put_drafts(queue, [Draft(b"{}", dedup_key=key, unique_key=key) for key in "abcdefg"])
     leases = engine.claim(group, 6, 3600)
     for lease in leases:
+        admin.job_start_step(name, lease.seq, lease.counter, "step")
         admin.job_save_step(name, lease.seq, lease.counter, "step", b"1")
         admin.job_save_progress(name, lease.seq, lease.counter, JobProgress(1))
     succeeded, redriven, failed, cancelled, retried, _ = leases
