@@ -151,8 +151,10 @@ class RetryPolicy:
             return full / 2 + full / 2 * rng.random()
         return full * rng.random()
 
-    def gives_up(self, error: Exception) -> bool:
+    def gives_up(self, error: BaseException) -> bool:
         """Return whether `error` must not be retried."""
+        if not isinstance(error, Exception):
+            return False
         if isinstance(error, self.give_up_on):
             return True
         return bool(self.retry_on) and not isinstance(error, self.retry_on)

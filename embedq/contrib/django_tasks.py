@@ -20,9 +20,13 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 
 from embedq.contrib.django.conf import get_broker
-from embedq.errors import InvalidOption, JobNotFound
+from embedq.contrib.django.task_values import TaskCodec, from_json, to_json
+from embedq.decisions import Reject
+from embedq.errors import InvalidOption, InvalidPayload, JobNotFound
 from embedq.jobs.context import current_job
 from embedq.jobs.job import AnyJob
+from embedq.jobs.status import to_datetime
+from embedq.jobs.values import UNTYPED
 from embedq.message import ErrorInfo
 from embedq.policy import RetryPolicy
 
@@ -36,6 +40,7 @@ _signals = import_module(f"{_PACKAGE}.signals")
 _BaseTaskBackend: Any = import_module(f"{_PACKAGE}.backends.base").BaseTaskBackend
 
 _PRIORITY_HEADER: Final = "django-priority"
+_ENQUEUED_HEADER: Final = "django-enqueued-at"
 _RUN_AFTER_HEADER: Final = "django-run-after"
 _STATUSES: Final = {
     "running": "RUNNING",
@@ -43,12 +48,26 @@ _STATUSES: Final = {
     "failed": "FAILED",
     "cancelled": "FAILED",
 }
-#: As with Django's own backends, an exception fails the task. A killed worker's task runs again.
-_DEFAULT_RETRY: Final = RetryPolicy(give_up_on=Exception)
+
+
+class _NoRetries(RetryPolicy):
+    """As with Django's own backends, any exception fails the task, even `SystemExit`.
+
+    The task of a killed worker still runs again.
+    """
+
+    __slots__ = ()
+
+    def gives_up(self, error: BaseException) -> bool:  # noqa: ARG002
+        return True
+
+
+_DEFAULT_RETRY: Final = _NoRetries(give_up_on=Exception)
 
 # Django creates a backend instance per thread, so the declarations are kept in the module.
 _lock = threading.RLock()
 _tasks: dict[str, Any] = {}
+_functions: dict[str, Callable[..., object]] = {}
 _jobs: dict[tuple[str, str], AnyJob] = {}
 
 
@@ -72,7 +91,7 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
         with _lock:
             redefined = name not in _tasks or _tasks[name].func is not task.func
             if redefined:
-                _tasks[name] = task
+                _tasks[name], _functions[name] = task, self._job_function(task)
             # Another process can send the task to any of the queues with using(queue_name=...).
             for queue in sorted({*self.queues, task.queue_name}):
                 if redefined or (name, queue) not in _jobs:
@@ -82,9 +101,24 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
         options: Any = {key.lower(): value for key, value in self.options.items()}
         options = {"retry": _DEFAULT_RETRY, **options, "name": task.module_path, "queue": queue}
         try:
-            return get_broker().jobs.add(self._job_function(task), options)
+            job = get_broker().jobs.add(_functions[task.module_path], options)
         except InvalidOption as error:
             raise ImproperlyConfigured(f"invalid TASKS[{self.alias!r}]: {error}") from error
+        job.codec = TaskCodec(job.name, job.function, None)
+        return job
+
+    def job_for(self, task: Any) -> AnyJob:  # noqa: ANN401
+        """Return the job that enqueues a task with its queue, priority and `run_after`."""
+        return self._job(task, {})
+
+    def _job(self, task: Any, headers: dict[str, str]) -> AnyJob:  # noqa: ANN401
+        self.validate_task(task)
+        job = _jobs[task.module_path, task.queue_name]
+        headers[_PRIORITY_HEADER] = str(int(task.priority))
+        if task.run_after is not None:
+            headers[_RUN_AFTER_HEADER] = task.run_after.isoformat()
+            job = job.using(at=task.run_after.timestamp())
+        return job.using(priority=map_priority(task.priority), headers=headers)
 
     def _job_function(self, task: Any) -> Callable[..., object]:  # noqa: ANN401
         def run(*args: object, **kwargs: object) -> object:
@@ -93,14 +127,19 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
             context = [_base.TaskContext(task_result=result)] if task.takes_context else []
             try:
                 value = _base.normalize_json(task.call(*context, *args, **kwargs))
-            except Exception as error:
+                stored = to_json(value, is_result=True)
+                if _jobs[task.module_path, task.queue_name].store_result:
+                    _check_size(stored)
+            except BaseException as error:
+                if _is_interruption(error):
+                    raise
                 path = f"{type(error).__module__}.{type(error).__qualname__}"
                 text = traceback.format_exc()
                 result.errors.append(_base.TaskError(exception_class_path=path, traceback=text))
                 self._finish(result, "FAILED", None)
                 raise
             self._finish(result, "SUCCESSFUL", value)
-            return value
+            return stored
 
         # Copy only the names: Django passes plain JSON values, whatever the annotations say.
         run.__module__, run.__qualname__ = task.func.__module__, task.func.__qualname__
@@ -115,21 +154,15 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
 
     def enqueue(self, task: Any, args: Sequence[object], kwargs: Mapping[str, object]) -> Any:  # noqa: ANN401
         """Store a task immediately. Use `transaction.on_commit` to wait for a transaction."""
-        self.validate_task(task)
         args, kwargs = _base.normalize_json(args), _base.normalize_json(kwargs)
-        headers = {_PRIORITY_HEADER: str(int(task.priority))}
-        if task.run_after is not None:
-            headers[_RUN_AFTER_HEADER] = task.run_after.isoformat()
-        job = _jobs[task.module_path, task.queue_name].using(
-            priority=map_priority(task.priority),
-            at=task.run_after and task.run_after.timestamp(),
-            headers=headers,
-        )
+        # The time is stored, so that a fetched result equals this one without another request.
+        now = get_broker().backend.now_ms()
+        job = self._job(task, {_ENQUEUED_HEADER: str(now)})
         result = _base.TaskResult(
             task=task,
             id=job.enqueue(*args, **kwargs).id,
             status=_base.TaskResultStatus.READY,
-            enqueued_at=timezone.now(),
+            enqueued_at=_django_time(to_datetime(now)),
             started_at=None,
             last_attempted_at=None,
             finished_at=None,
@@ -153,6 +186,8 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
                 f"{result_id} belongs to {status.name!r}, which is not an imported task"
             )
         run_after = status.headers.get(_RUN_AFTER_HEADER)
+        enqueued = status.headers.get(_ENQUEUED_HEADER)
+        enqueued_at = status.enqueued_at if enqueued is None else to_datetime(int(enqueued))
         result = _base.TaskResult(
             task=_tasks[status.name].using(
                 priority=int(status.headers.get(_PRIORITY_HEADER, 0)),
@@ -162,18 +197,32 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
             ),
             id=result_id,
             status=_base.TaskResultStatus(_STATUSES.get(status.state, "READY")),
-            enqueued_at=_django_time(status.enqueued_at),
+            enqueued_at=_django_time(enqueued_at),
             started_at=_django_time(status.started_at),
             last_attempted_at=_django_time(status.started_at),
             finished_at=_django_time(status.finished_at),
-            args=status.args,
-            kwargs=status.kwargs,
+            args=from_json(status.args),
+            kwargs={key: from_json(each) for key, each in status.kwargs.items()},
             backend=self.alias,
             errors=[] if status.error is None else [_task_error(status.error)],
             worker_ids=["embedq"] * status.attempts,  # Django counts these as the attempts
         )
-        object.__setattr__(result, "_return_value", status.result)
+        object.__setattr__(result, "_return_value", from_json(status.result))
         return result
+
+
+def _check_size(value: object) -> None:
+    """Fail the task before `task_finished` reports a result that cannot be stored."""
+    try:
+        UNTYPED.encode_result(value, "the return value")
+    except InvalidPayload as error:
+        raise Reject("the task ran, but its result cannot be stored") from error
+
+
+def _is_interruption(error: BaseException) -> bool:
+    """Return whether the worker is stopping or a test simulates a crash. The task runs again."""
+    is_internal = not isinstance(error, Exception) and type(error).__module__.startswith("embedq.")
+    return is_internal or current_job().cancelled.reason == "drain"
 
 
 def _django_time(moment: datetime | None) -> object:

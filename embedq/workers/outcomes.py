@@ -58,8 +58,7 @@ class OutcomePolicy:
         if decision is not None:
             return self._decided(decision, attempt_info)
         info = describe_error(error)
-        gives_up = isinstance(error, Exception) and self.policy.gives_up(error)
-        if gives_up:
+        if self.policy.gives_up(error):
             detail = f"{info.type} is not retryable: {info.message}"
             return Rejected(Reason.REJECTED, _truncate(detail), info, REJECTED_BY)
         return self._retry(info, attempt_info)

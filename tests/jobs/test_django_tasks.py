@@ -35,6 +35,29 @@ async def describe(context, *, data: tuple):
 @task
 def fail():
     raise KeyError("missing")
+
+@task
+def echo(value):
+    return value
+
+@task
+def show(*args, **kwargs):
+    return ascii([args, kwargs])
+
+@task
+def too_large():
+    return "x" * (2 << 20)
+
+class Abort(BaseException):
+    pass
+
+@task
+def stop(name):
+    raise {"exit": SystemExit(1), "own": Abort(), "interrupt": KeyboardInterrupt()}[name]
+
+@task
+async def stop_async():
+    raise SystemExit(1)
 """
 
 PROGRAM = """
@@ -93,20 +116,73 @@ with contextlib.suppress(exceptions.TaskResultDoesNotExist):
 """
 
 
-@pytest.mark.parametrize(
+VALUES = """
+import django, math
+django.setup()
+from django.db.models import IntegerChoices
+from django.tasks import default_task_backend, signals
+from django.template import Context, Engine
+from django.utils import timezone
+from embedq.contrib.django import broker
+from shop.tasks import Abort, echo, show, stop, stop_async, too_large
+
+finished = []
+signals.task_finished.connect(
+    lambda task_result, **_: finished.append((task_result.id, task_result.status)), weak=False
+)
+Size = IntegerChoices("Size", "SMALL")
+text = Engine().from_string("Hello {{ who }}").render(Context({"who": "you"}))
+values = [text, {text: [Size.SMALL]}, math.inf, "\\udc80", 1 << 70, {"__embedq__": "1"}]
+echoed = [echo.enqueue(value) for value in values]
+unusual = {1: math.nan, None: {"\\udc80": -math.inf}, "1": b"bytes"}
+shown, keyed = show.enqueue(unusual, __embedq__=(1,)), echo.enqueue({1: 2, None: 3})
+later = echo.using(priority=7, queue_name="mail", run_after=timezone.now()).enqueue(value={2: 3})
+for result in (*echoed, keyed, later):
+    assert result.task.get_result(result.id) == result, result
+stopped = [stop.enqueue(name) for name in ("exit", "own", "interrupt")]
+stopped += [stop_async.enqueue(), too_large.enqueue()]
+
+broker.run(burst=True)
+
+for result in (*echoed, shown, keyed, *stopped):
+    result.refresh()
+assert [result.return_value for result in echoed] == values
+assert shown.return_value == ascii([({**unusual, "1": "bytes"},), {"__embedq__": [1]}])
+assert keyed.return_value == {"1": 2, "null": 3}
+classes = [result.errors[0].exception_class for result in stopped[:4]]
+assert classes == [SystemExit, Abort, KeyboardInterrupt, SystemExit], classes
+for result in stopped:
+    assert (result.status, result.attempts) == ("FAILED", 1), result
+    if not default_task_backend.options:
+        assert [status for id, status in finished if id == result.id] == ["FAILED"]
+"""
+
+POOLS = pytest.mark.parametrize(
     "options", [{}, pytest.param({"pool": "process"}, marks=pytest.mark.slow)]
 )
-def test_backend(tmp_path, options):
+
+
+def run_project(folder, program, options):
     package = "django_tasks" if version("django").startswith("5.") else "django.tasks"
-    (tmp_path / "shop").mkdir()
-    (tmp_path / "shop" / "__init__.py").touch()
-    (tmp_path / "shop" / "tasks.py").write_text(TASKS.replace("django.tasks", package))
-    (tmp_path / "settings.py").write_text(SETTINGS % options)
+    (folder / "shop").mkdir()
+    (folder / "shop" / "__init__.py").touch()
+    (folder / "shop" / "tasks.py").write_text(TASKS.replace("django.tasks", package))
+    (folder / "settings.py").write_text(SETTINGS % options)
     done = processes.run(
-        [sys.executable, "-c", PROGRAM.replace("django.tasks", package)],
-        cwd=tmp_path,
+        [sys.executable, "-c", program.replace("django.tasks", package)],
+        cwd=folder,
         env={**os.environ, "DJANGO_SETTINGS_MODULE": "settings"},
         capture_output=True,
         text=True,
     )
     assert done.returncode == 0, done.stderr
+
+
+@POOLS
+def test_backend(tmp_path, options):
+    run_project(tmp_path, PROGRAM, options)
+
+
+@POOLS
+def test_values_exceptions_and_results_match_those_of_django(tmp_path, options):
+    run_project(tmp_path, VALUES, options)
