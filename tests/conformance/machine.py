@@ -83,7 +83,8 @@ class Harness(RuleBasedStateMachine):
             side.store.close(clean=False)
 
     def queues(self) -> list[int]:
-        return list(range(len(self.pair.left.queues)))
+        left = self.pair.left
+        return [number for number in range(len(left.queues)) if number not in left.deleted]
 
     def groups(self) -> list[int]:
         return self.pair.left.live_groups()

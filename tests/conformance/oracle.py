@@ -22,12 +22,13 @@ from embedq.errors import (
     StoreClosed,
 )
 from embedq.ids import KEY_BYTES, new_store_key
-from embedq.lifecycle import FINAL, Outcome
+from embedq.lifecycle import FINAL, Outcome, Reason
 from embedq.limits import LIMITS
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage import ops, staged, tail
 from embedq.storage.backup import BackupReport, Lock
 from embedq.storage.ops import Op, PutPlain, RemoveSessions, SaveState, SetExpiry, ToTail
+from embedq.storage.ops.jobs import RECORD_TTL_MS
 from embedq.storage.read import expiry
 from embedq.storage.rows import (
     REDRIVEN_FROM,
@@ -46,6 +47,7 @@ from embedq.storage.rows import (
     Waiting,
 )
 from embedq.storage.staged import SinkRow, StageRow
+from tests.conformance.job_tables import JobTables, delete_rows
 
 
 class SessionRow(NamedTuple):
@@ -81,6 +83,7 @@ class State:
     sessions: dict[int, SessionRow] = field(default_factory=dict)
     stages: dict[tuple[str, str, int], tuple[StageRow, bytes]] = field(default_factory=dict)
     sinks: dict[tuple[int, str], SinkRow] = field(default_factory=dict)
+    jobs: JobTables = field(default_factory=JobTables)
 
     def copy(self) -> State:
         return replace(
@@ -94,6 +97,7 @@ class State:
             sessions=dict(self.sessions),
             stages=dict(self.stages),
             sinks=dict(self.sinks),
+            jobs=self.jobs.copy(),
         )
 
     def new_id(self) -> int:
@@ -258,6 +262,10 @@ def _(op: ops.PutRows, state: State) -> None:
             if until > op.put_at:
                 op.seqs.append(seq)
                 continue
+        key = (state.queues[op.queue].name, row.unique_key) if row.unique_key else None
+        if key and (holder := _unique_holder(state, op.queue, key)):
+            op.seqs.append(holder)
+            continue
         seq = _store(
             state,
             Stored(
@@ -279,6 +287,16 @@ def _(op: ops.PutRows, state: State) -> None:
         op.stored.append(position)
         if row.dedup_key is not None:
             state.dedup[op.queue, row.dedup_key] = (seq, row.dedup_until)
+        if key:
+            state.jobs.keys[seq,] = key
+
+
+def _unique_holder(state: State, queue: int, key: tuple[str, str]) -> int | None:
+    """Return the newest job with a key, unless the default group has settled it."""
+    seq = max((seq for (seq,), other in state.jobs.keys.items() if other == key), default=0)
+    groups = [group for group in state.groups_of(queue) if group.name == "default"]
+    is_settled = any(state.is_settled(group, seq) for group in groups)
+    return seq if seq in state.messages and not is_settled else None
 
 
 @apply.register
@@ -499,6 +517,17 @@ def _(op: ops.Redrive, state: State) -> None:
             continue
         op.seqs.append(_store(state, _redriven(letter, origin, op.put_at)))
         del state.dead[dead_id]
+        _redirect_job(state, letter, state.last_seq, op.put_at)
+
+
+def _redirect_job(state: State, letter: DeadRow, new: int, now: int) -> None:
+    """Point the id of a failed job at its new message, which keeps the job's details."""
+    jobs, queue = state.jobs, state.queues[letter.queue].name
+    if (queue,) in jobs.job_queues and (letter.seq,) not in jobs.finished:
+        jobs.finished[letter.seq,] = (queue, "redriven", 0, now + RECORD_TTL_MS, new, b"")
+        for table in jobs.details:
+            for key in [key for key in table if key[0] == letter.seq]:
+                table[new, *key[1:]] = table.pop(key)
 
 
 def _redriven(letter: DeadRow, origin: str, now: int) -> Stored:
@@ -559,6 +588,8 @@ def _(op: ops.DeclareGroup, state: State) -> None:
 @apply.register
 def _(op: ops.RemoveGroup, state: State) -> None:
     state.groups.pop(op.group, None)
+    delete_rows(state.jobs.limits, op.group)
+    delete_rows(state.jobs.usage, op.group)
     for seq, rows in list(state.deliveries.items()):
         state.set_rows(seq, [row for row in rows if row.group != op.group])
 
@@ -778,6 +809,123 @@ def _(op: SetExpiry, state: State) -> None:
         state.messages[op.seq] = message._replace(expires=op.expires)
 
 
+@apply.register
+def _(op: ops.Expire, state: State) -> None:
+    def is_fresh(seq: int) -> bool:
+        letters = [(letter.seq, letter.group) for letter in state.dead.values()]
+        return not state.rows_of(op.group, seq) and (seq, op.group) not in letters
+
+    op.moved, op.removed, op.replaced = [], 0, 0
+    for seq in sorted(op.seqs, key=is_fresh):
+        move = ops.MoveToDead(op.group, seq, op.ended, Reason.EXPIRED, op.detail, "host")
+        move.outcome = Outcome.EXPIRED
+        apply(move, state)
+        op.moved += [] if move.dead_id is None else [seq]
+        op.removed += move.removed
+        op.replaced += move.replaced
+
+
+@apply.register
+def _(_op: ops.SaveGaps, _state: State) -> None:
+    """Do nothing, because gaps must not affect the result of any query."""
+
+
+@apply.register
+def _(op: ops.DeleteQueue, state: State) -> None:
+    seqs = [m.seq for m in state.messages.values() if m.queue == op.queue]
+    seqs = [seq for seq in seqs if op.after < seq <= op.upto]
+    for seq in seqs:
+        state.remove(seq)
+    op.removed = len(seqs)
+    for group in state.groups_of(op.queue):
+        apply(ops.RemoveGroup(group.id), state)
+    state.dead = {id_: row for id_, row in state.dead.items() if row.queue != op.queue}
+    state.stages = {key: row for key, row in state.stages.items() if row[0].queue != op.queue}
+    delete_rows(state.dedup, op.queue)
+    delete_rows(state.sinks, op.queue)
+    queue, jobs = state.queues.pop(op.queue, None), state.jobs
+    if queue is None or jobs.job_queues.pop((queue.name,), None) is None:
+        return
+    jobs.finished = {key: row for key, row in jobs.finished.items() if row[0] != queue.name}
+    existing = {*state.messages, *(row.seq for row in state.dead.values())}
+    existing.update(seq for (seq,) in jobs.finished)
+    for table in jobs.details:
+        delete_rows(table, *{key[0] for key in table} - existing)
+
+
+@apply.register
+def _(op: ops.MarkJobQueue, state: State) -> None:
+    if any(row.name == op.queue for row in state.queues.values()):
+        state.jobs.job_queues[op.queue,] = ()
+
+
+def _finish_job(state: State, seq: int, *values: object) -> None:
+    if seq in state.messages:
+        state.jobs.finished[seq,] = (state.queues[state.messages[seq].queue].name, *values)
+
+
+@apply.register
+def _(op: ops.SaveResults, state: State) -> None:
+    for start in range(0, len(op.values), 7):
+        seq, _, _, expires, attempt, _, result = op.values[start : start + 7]
+        _finish_job(state, seq, "succeeded", attempt, expires, None, result)
+
+
+@apply.register
+def _(op: ops.SaveCancellation, state: State) -> None:
+    _finish_job(state, op.seq, "cancelled", op.attempts, op.now + RECORD_TTL_MS, None, b"")
+
+
+@apply.register
+def _(op: ops.SaveStep, state: State) -> None:
+    state.jobs.steps.setdefault((op.seq, op.name), (op.finished, op.result))
+
+
+@apply.register
+def _(op: ops.SaveProgress, state: State) -> None:
+    state.jobs.progress[op.seq,] = (op.progress.done,)
+
+
+@apply.register
+def _(op: ops.DeleteJobs, state: State) -> None:
+    for table in (state.jobs.finished, *state.jobs.details):
+        delete_rows(table, *op.seqs)
+
+
+@apply.register
+def _(op: ops.SaveSchedule, state: State) -> None:
+    record = op.record
+    last_seq = record.last_seq if op.enqueued is None else op.enqueued.seqs[0]
+    state.jobs.schedules[record.name,] = (record.last_tick, last_seq, record.paused)
+
+
+@apply.register
+def _(op: ops.DeleteSchedule, state: State) -> None:
+    delete_rows(state.jobs.schedules, op.name)
+
+
+@apply.register
+def _(op: ops.SaveLimits, state: State) -> None:
+    delete_rows(state.jobs.limits, op.group)
+    if op.limits is not None and op.group in state.groups:
+        state.jobs.limits[op.group,] = (op.limits,)
+
+
+@apply.register
+def _(op: ops.RecordUsage, state: State) -> None:
+    for window, deliveries, expires in op.usage:
+        (before,) = state.jobs.usage.get((op.group, expires, window), (0,))
+        state.jobs.usage[op.group, expires, window] = (before + deliveries,)
+
+
+@apply.register
+def _(op: ops.PruneUsage, state: State) -> None:
+    over = sorted(key for key in state.jobs.usage if key[1] <= op.now)[: op.limit]
+    for key in over:
+        del state.jobs.usage[key]
+    op.removed = len(over)
+
+
 class OracleStore:
     """Applies each commit to a copy of all tables, which makes it atomic but slow."""
 
@@ -904,8 +1052,11 @@ class OracleStore:
             raise GroupNotFound(f"the store in memory has no consumer group number {group}")
 
     def query(self, query):
-        """The oracle has no SQL tables. tests/jobs covers the features that query them."""
+        """The oracle has no SQL tables; see `job_tables`."""
         raise NotImplementedError
+
+    def job_tables(self) -> JobTables:
+        return self._open_state().jobs
 
     def load(self, request: Load) -> Chunk:
         state = self._open_state()

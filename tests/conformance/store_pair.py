@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from embedq.storage.ops import Op, PutPlain
 from embedq.storage.rows import DeadRow, DeliveryRow, Stored
 from tests.conformance.atomicity import commit_and_fail
+from tests.conformance.job_tables import JobTables
 from tests.conformance.oracle import OracleStore
 from tests.conformance.scenario import EVERYTHING, Scenario, Stores, attempts_of
 
@@ -24,6 +25,7 @@ class Side(Scenario):
         self.groups: list[int] = []
         self.sessions: list[int] = []
         self.removed: set[int] = set()  # group indexes
+        self.deleted: set[int] = set()  # queue indexes
 
     def queue_number(self, id_: int) -> int:
         return self.queues.index(id_)
@@ -54,6 +56,10 @@ class Side(Scenario):
             for name, answer in self._streams(self.groups[number], limit):
                 yield f"{name} of group {number}", answer
         yield "messages", [self.messages_of(number) for number in range(len(self.queues))]
+        tables = (
+            store.job_tables() if isinstance(store, OracleStore) else store.query(JobTables.read)
+        )
+        yield "job and limit state", tables.with_group_numbers(self.groups)
         if in_full:
             yield from self._message_results()
             yield from self._count_results(limit, now)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Self
@@ -18,6 +19,7 @@ from embedq.storage.ops import Op, Release, Start
 from embedq.storage.rows import DeliveryRow, GroupRow
 from embedq.storage.sqlite import SqliteStore, open_store
 from embedq.storage.store import Store
+from tests.conformance.job_machine import JobStoresAgree
 from tests.conformance.machine import StoresAgree
 from tests.conformance.oracle import OracleStore, State
 from tests.conformance.scenario import Stores
@@ -68,17 +70,56 @@ class SqliteStores:
         return self.make_store()
 
 
-def machine(left: Callable[[], Stores], right: Callable[[], Stores]) -> type[StoresAgree]:
-    class Machine(StoresAgree):
+def machine(
+    left: Callable[[], Stores], right: Callable[[], Stores], rules: type[StoresAgree] = StoresAgree
+) -> type[StoresAgree]:
+    class Machine(rules):
         def __init__(self) -> None:
             super().__init__(left(), right())
 
     return Machine
 
 
-def test_sqlite_store_matches_the_oracle(tmp_path: Path) -> None:
-    compared = machine(OracleStores, lambda: SqliteStores(tmp_path / "example"))
+@pytest.mark.parametrize("rules", [StoresAgree, JobStoresAgree])
+def test_sqlite_store_matches_the_oracle(tmp_path: Path, rules: type[StoresAgree]) -> None:
+    compared = machine(OracleStores, lambda: SqliteStores(tmp_path / "example"), rules)
     run_state_machine_as_test(compared, settings=SETTINGS)
+
+
+@pytest.mark.parametrize(
+    "target",
+    [
+        None,
+        "jobs.SaveResults.execute",
+        "jobs.SaveStep.execute",
+        "schedules.SaveSchedule.execute",
+        "limits.RecordUsage.execute",
+        "dead_letters.record_redrive",
+        "messages.job_queries.unique_holder",
+        "queues.delete_group",
+        "queues.delete_jobs_of_queue",
+    ],
+)
+def test_machine_detects_a_disabled_job_operation(tmp_path, monkeypatch, target) -> None:
+    if target:
+        monkeypatch.setattr(f"embedq.storage.ops.{target}", lambda *_, **__: None)
+    run = JobStoresAgree(OracleStores(), SqliteStores(tmp_path / "example"))
+    steps = (
+        run.begin,
+        lambda: run.enqueue(0, ["u"]),
+        lambda: run.enqueue(0, ["u"]),
+        lambda: run.limit_group(0, "[{}]", "a", 1),
+        lambda: run.change_schedule(0, "a", "tick"),
+        lambda: run.fail_and_redrive(0, 0, "a"),
+        lambda: run.succeed(0, [0]),
+        lambda: run.delete_queue(0),
+    )
+    with pytest.raises(AssertionError) if target else nullcontext(), ExitStack() as stack:
+        stack.callback(run.teardown)
+        for step in steps:
+            step()
+            run.flush()
+            run.results_match()
 
 
 class OvercountsAttempts(OracleStore):

@@ -12,7 +12,7 @@ from hypothesis import Phase, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from embedq import lifecycle
-from embedq.broker import engine as engine_module, put as put_module
+from embedq.broker import engine as engine_module, gaps, put as put_module, state
 from embedq.broker.acks import SettleTask
 from embedq.broker.claim import abandon_wait
 from embedq.broker.encoding import row_from_draft
@@ -41,6 +41,19 @@ def silence():
     logging.disable()
     yield
     logging.disable(logging.NOTSET)
+
+
+@pytest.fixture
+def short_gaps(monkeypatch):
+    """Make queues record even the shortest gaps between their messages."""
+    for module in (gaps, state):
+        monkeypatch.setattr(module, "GAP_MIN", 1)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("short_gaps")
+def test_engine_and_model_agree_with_gaps():
+    run_state_machine_as_test(EngineMachine, settings=RUNS)
 
 
 @pytest.mark.slow

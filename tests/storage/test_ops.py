@@ -14,13 +14,9 @@ KINDS = [
     for kind in vars(ops).values()
     if isinstance(kind, type) and issubclass(kind, Op) and kind is not Op
 ]
-#: The state of the other operations is read with SQL, so it is modelled through a broker.
-ORACLE_KINDS = [
-    kind
-    for kind in KINDS
-    if kind.__module__.rpartition(".")[2] not in {"jobs", "limits", "schedules", "step_runs"}
-    and kind.__name__ not in {"DeleteQueue", "Expire", "SaveGaps", "StopAwaiting"}
-]
+#: The oracle has no step history and does not record which sessions are awaited.
+NOT_MODELLED = {ops.StartStep, ops.EndStep, ops.StopAwaiting}
+ORACLE_KINDS = [kind for kind in KINDS if kind not in NOT_MODELLED]
 
 
 @pytest.mark.parametrize("kind", KINDS)

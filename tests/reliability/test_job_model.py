@@ -1,0 +1,78 @@
+"""Model-based tests of job results, steps, unique keys, schedules, limits and queue deletion."""
+
+import pytest
+from hypothesis.stateful import run_state_machine_as_test
+
+from embedq.broker.jobs.tasks import FencedTask
+from embedq.storage import ops
+from embedq.storage.ops import dead_letters, queues
+from embedq.storage.read import jobs as job_queries
+from tests.reliability.job_machine import JobMachine
+from tests.reliability.test_engine_model import RUNS, short_gaps, silence  # noqa: F401
+
+pytestmark = [pytest.mark.reliability, pytest.mark.slow]
+
+
+@pytest.mark.usefixtures("short_gaps")
+def test_engine_and_model_agree():
+    run_state_machine_as_test(JobMachine, settings=RUNS)
+
+
+def run_scenario():
+    """Use every kind of state, checking the invariant after each step."""
+    machine = JobMachine()
+    steps = (
+        machine.set_limits,
+        lambda: machine.enqueue(["a", "b", None, None, None]),
+        lambda: machine.enqueue(["a"]),
+        lambda: machine.claim(2),
+        lambda: machine.save_step(0, "first"),
+        lambda: machine.settle(0, "failed"),
+        lambda: machine.settle(1, "succeeded"),
+        lambda: machine.save_step(1, "second"),
+        machine.redrive,
+        lambda: machine.reopen(crash=True),
+        lambda: machine.claim(9),
+        lambda: machine.maintain(1),
+        machine.tick,
+        machine.tick,
+        machine.delete_queue,
+    )
+    try:
+        for step in steps:
+            step()
+            machine.jobs_match()
+    finally:
+        machine.teardown()
+
+
+def _nothing(*_, **__):
+    return None
+
+
+def _unfenced(task):
+    task.stale = False
+    return super(FencedTask, task).prepare()
+
+
+FAULTS = {
+    "a result is not stored": (ops.SaveResults, "execute", _nothing),
+    "a step is not stored": (ops.SaveStep, "execute", _nothing),
+    "a stale lease stores a step": (FencedTask, "prepare", _unfenced),
+    "a unique key is ignored": (job_queries, "unique_holder", _nothing),
+    "a redrive loses the steps": (dead_letters, "record_redrive", _nothing),
+    "rate usage is not stored": (ops.RecordUsage, "execute", _nothing),
+    "limits are not stored": (ops.SaveLimits, "execute", _nothing),
+    "deletion keeps the results": (queues, "delete_jobs_of_queue", _nothing),
+}
+
+
+def test_scenario_passes_without_a_fault():
+    run_scenario()
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_machine_detects_planted_fault(monkeypatch, fault):
+    monkeypatch.setattr(*FAULTS[fault])
+    with pytest.raises((AssertionError, AttributeError)):  # a missing job is None
+        run_scenario()
