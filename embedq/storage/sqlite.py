@@ -578,8 +578,7 @@ class SqliteStore(SqlStore):
         if self.space.low:
             self._refuse_puts(batch)
         try:
-            self._wal.written += self._commit_group(batch)
-            self._wal.commits += 1
+            self._wal.add_commit(self._commit_group(batch))
         except Exception as error:  # noqa: BLE001  # `_fail` raises
             self._fail(error, batch)
 

@@ -30,6 +30,7 @@ from embedq.errors import (
     QueueNotFound,
     StageLost,
     StorageError,
+    StoreCorrupt,
 )
 from embedq.limits import LIMITS
 from embedq.policy import QueuePolicy
@@ -70,6 +71,25 @@ def test_a_published_batch_is_delivered_as_it_was_staged(
     engine.put(queue, b"after")
     assert bodies_of(engine, queue) == [b"a", b"b", b"c", b"after"]
     assert (queue.stored, queue.puts) == (5, 5)
+
+
+@pytest.mark.parametrize("count", [499, 500, 501, 1500])
+def test_large_chunk_gets_consecutive_seqs_in_order(engine, queue, count):
+    bodies = [b"%d" % n for n in range(count)]
+    publish(engine, stage(engine, *bodies))
+    stored = engine.store.range(queue.id, 0, 2 * count)
+    assert [(row.seq, row.body) for row in stored] == list(enumerate(bodies, 1))
+
+
+def test_large_chunk_is_refused_if_the_database_has_an_unassigned_seq(engine, queue):
+    part = stage(engine, *[b"x"] * 501)
+    with engine.writer.entry, engine.writer.lock:
+        engine.store.connection.execute(
+            "INSERT INTO msg(seq,queue,put_at,kind,crc,body) VALUES (9000,0,0,0,0,x'')"
+        )
+    with pytest.raises(StoreCorrupt):
+        publish(engine, part)
+    assert engine.store.range(queue.id, 0, 9) == []
 
 
 def test_repeated_batch_adds_nothing(engine: Engine, queue: QueueState) -> None:

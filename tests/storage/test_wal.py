@@ -50,6 +50,19 @@ def test_steady_load_uses_the_base_interval(log: WriteAheadLog, clock: VirtualCl
     assert due_at(log, clock, seconds=1, commits=SMALL) == EACH
 
 
+@pytest.mark.parametrize("following", [1, 50_000])
+def test_checkpoint_after_a_long_commit_waits_for_one_more_commit(log, following):
+    log.add_commit(50_000)
+    assert not log.is_due()
+    log.add_commit(following)
+    assert log.is_due()
+
+
+def test_checkpoint_after_a_long_commit_is_immediate_if_space_is_short(log):
+    log.add_commit(50_000)
+    assert log.is_due(ample=False)
+
+
 def test_burst_uses_ten_times_the_interval(log: WriteAheadLog, clock: VirtualClock) -> None:
     assert due_at(log, clock, seconds=0.01, commits=SMALL) == 10 * EACH
 

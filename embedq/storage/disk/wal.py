@@ -19,6 +19,7 @@ _BURST: Final = 10
 _BURST_PAGES_S: Final = 8_000  # pages per second
 _BULK: Final = 3
 _BULK_COMMIT: Final = 16  # pages
+_LONG_COMMIT: Final = 10_000  # pages
 _FULL: Final = 2
 
 
@@ -57,6 +58,7 @@ class WriteAheadLog:
     __slots__ = (
         "_clock",
         "_connection",
+        "_postponed",
         "_since",
         "checkpoint_pages",
         "commits",
@@ -76,11 +78,25 @@ class WriteAheadLog:
         self.commits = 0  # since the last checkpoint
         self.next = checkpoint_pages  # the value of `written` at which `is_due` decides again
         self._since = clock.monotonic()
+        self._postponed = False
         self.health = WalHealth()
+
+    def add_commit(self, pages: int) -> None:
+        """Count a commit.
+
+        After a long commit, the checkpoint waits for the next one. Otherwise, the writers that
+        the commit has blocked would also wait for the checkpoint.
+        """
+        self._postponed = self.written < _LONG_COMMIT <= pages
+        self.written += pages
+        self.commits += 1
 
     def is_due(self, *, ample: bool = True) -> bool:
         """Return whether to checkpoint now. It is postponed only if disk space is `ample`."""
         if self.written < self.next:
+            return False
+        postponed, self._postponed = self._postponed, False
+        if postponed and ample:
             return False
         now = self._clock.monotonic()
         burst = self.checkpoint_pages > _BURST_PAGES_S * (now - self._since)

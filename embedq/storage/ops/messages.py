@@ -4,14 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import cache
+from typing import Final
 
 import msgspec
 
+from embedq.errors import StoreCorrupt
 from embedq.storage import statements as sql
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.rows import Row
 from embedq.storage.statements import UNSETTLED, placeholders
+
+_APPENDED_ROWS: Final = 500
+#: Lets SQLite continue from the highest seq, which saves a lookup per row. OR FAIL avoids a
+#: statement journal; after an error, the whole transaction is rolled back anyway.
+APPEND_PLAIN: Final = (
+    "INSERT OR FAIL INTO msg(queue,put_at,kind,crc,body) "
+    f"SELECT ?,?,?,column1,column2 FROM (VALUES {','.join(['(?,?)'] * _APPENDED_ROWS)})"
+)
 
 
 class PutPlain(Op):
@@ -36,9 +46,18 @@ class PutPlain(Op):
         """Insert plain messages with multi-row statements."""
         self.first = first = tx.take_seqs(self.count)
         head = (self.queue, self.put_at, self.kind)
-        for start, size in sql.split_rows(self.count):
+        numbered = min(self.count, self.count % _APPENDED_ROWS or _APPENDED_ROWS)
+        for start, size in sql.split_rows(numbered):
             items = self.items[2 * start : 2 * (start + size)]
             tx.execute(sql.insert_plain(size), (first + start, *head, *items))
+        for start in range(numbered, self.count, _APPENDED_ROWS):
+            end = start + _APPENDED_ROWS
+            last = tx.execute(APPEND_PLAIN, (*head, *self.items[2 * start : 2 * end])).lastrowid
+            if last != first + end - 1:
+                raise StoreCorrupt(
+                    f"a new message got seq {last} instead of {first + end - 1}, because the "
+                    "database contains a seq that this host has not assigned"
+                )
 
 
 DEDUP_FIND = "SELECT seq FROM dedup WHERE queue=? AND key=? AND expires>?"
