@@ -17,6 +17,7 @@ from embedq.spark.pipelines.reports.model import (
     Failure,
     ReportData,
     SlowDelivery,
+    StepStats,
 )
 
 START = datetime(2026, 3, 1, 8, tzinfo=UTC)
@@ -49,8 +50,8 @@ def figures(rng, deliveries, **more):
         timed_out=bad // 4,
         dead=bad // 2 - bad // 4,
         waits=deliveries,
-        wait=Durations(wait / 3, wait, 4 * wait, 9 * wait, total=deliveries * wait / 2),
-        run=Durations(run / 4, run, 3 * run, 20 * run, total=deliveries * run / 2),
+        wait=Durations(wait / 3, wait, 4 * wait, 9 * wait, deliveries * wait / 2, p95=2 * wait),
+        run=Durations(run / 4, run, 3 * run, 20 * run, deliveries * run / 2, p95=2 * run),
         first=START,
         last=START + timedelta(hours=30),
         **more,
@@ -88,6 +89,11 @@ def many(names, hours=30, seed=1):
         workers=[
             replace(one, group="default", worker=f"host {n} {one.queue}")
             for n, one in enumerate(queues)
+        ],
+        jobs=[replace(one, queue=None, job=one.queue) for one in queues],
+        steps=[
+            StepStats(job=one.queue, step=one.queue, runs=9, failed=2, interrupted=1, run=one.run)
+            for one in queues
         ],
         queue_count=len(names),
         consumer_count=len(names),

@@ -61,4 +61,10 @@ def test_released_archive_resumes_and_replays(  # noqa: PLR0917
         assert [message.body for message in copies.peek(9)] == [b"1", b"2", b"3"]
     files = (folder / "history").rglob("*.parquet")
     assert len({tuple(parquet.read_schema(file).names) for file in files}) == 1
-    assert report(spark, folder, tmp_path / "report").deliveries == 2
+    with Broker(tmp_path / "q.db") as broker:
+        orders = broker.queue("orders", bytes)
+        orders.get(60).ack()
+        assert archive(spark, orders.spark_options(jobColumns=True), folder).rows == 1
+    newest = max((folder / "history").rglob("*.parquet"))
+    assert "lateness_s" in parquet.read_schema(newest).names
+    assert report(spark, folder, tmp_path / "report").deliveries == 3

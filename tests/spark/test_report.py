@@ -108,6 +108,7 @@ def test_archive_statistics_match_python(spark, tmp_path):
     assert len(steps) > 3
     assert len(reported.plots) == 5
     assert "The archive has no dead letters" in reported.page.read_text()
+    assert "wait time includes any requested delay" in reported.page.read_text()
 
     queues = read(reported, "queues")
     assert len(queues) == len({row["queue"] for row in rows})
@@ -176,7 +177,7 @@ def test_live_report_uses_the_same_fingerprints_as_triage(spark, tmp_path):
     nothing = report(spark, options | {"subscribePattern": "idle"}, tmp_path / "report")
     assert (nothing.deliveries, nothing.letters, nothing.plots) == (0, 0, ())
     assert list((tmp_path / "report" / "plots").iterdir()) == []
-    assert "No deliveries" in nothing.page.read_text()
+    assert "No delivery history for queue idle" in nothing.page.read_text()
 
 
 def test_invalid_arguments_write_nothing(spark, tmp_path):

@@ -80,7 +80,7 @@ def test_page_is_well_formed_and_bounded(measured):
     assert len(read.all("caption")) == len(read.all("table"))
     assert all(len(attributes["alt"]) > 20 for attributes in read.all("img"))
     assert len(read.all("h1")) == 1
-    assert len(read.all("tr")) < 10 * SHOWN
+    assert len(read.all("tr")) < 15 * SHOWN
 
 
 def test_page_has_no_scripts_or_external_resources():
@@ -176,7 +176,7 @@ def test_csv_cells_cannot_be_formulas(tmp_path):
 
     measured = samples.many(list(samples.HOSTILE))
     paths = write_tables(measured, tmp_path)
-    assert len(paths) == 20
+    assert len(paths) == 24
     with (tmp_path / "queues.csv").open(encoding="utf-8", newline="") as file:
         rows = list(csv.DictReader(file))
     assert len(rows) == len(samples.HOSTILE)
@@ -191,7 +191,7 @@ def test_csv_cells_cannot_be_formulas(tmp_path):
 
 
 def test_summary_names_the_slowest_queue_and_the_most_frequent_error():
-    measured = samples.many(["orders", "mail", "invoices"])
+    measured = replace(samples.many(["orders", "mail", "invoices"]), jobs=[], steps=[])
     worst = max(measured.queues, key=lambda one: one.wait.total)
     summary = findings.slow(measured)
     assert summary[1].subject == worst.queue
@@ -206,6 +206,41 @@ def test_summary_names_the_slowest_queue_and_the_most_frequent_error():
 def test_summary_names_no_queue_if_none_dominates():
     assert len(findings.slow(samples.nothing())) == len(findings.failing(samples.nothing())) == 1
     assert not any(finding.subject for finding in findings.slow(samples.many(MANY)))
+
+
+def test_summary_names_the_slowest_and_the_most_failing_job_with_a_step():
+    measured = samples.many(["orders"])
+    for finding in (findings.slow(measured)[1], findings.failing(measured)[1]):
+        assert "job" in finding.before
+        assert finding.subject == "orders"
+        assert '"orders"' in finding.detail
+
+
+def test_page_without_history_makes_no_claim_about_failures():
+    letters = samples.many(["orders"]).letters
+    data = replace(samples.nothing(), letters=letters, letter_count=5, without_history=["orders"])
+    text = "".join(ParsedPage(render(data)).texts)
+    assert "No delivery history for queue orders" in text
+    assert "retain=" in text
+    assert "Dead letters: 5" in text
+    assert not [claim for claim in ("delivery failed", "No failures", "crashes") if claim in text]
+
+
+def test_latency_plot_marks_isolated_intervals(monkeypatch):
+    from embedq.spark.pipelines.reports.plots import LIGHT, FigureCanvasAgg
+
+    figures = []
+    monkeypatch.setattr(
+        FigureCanvasAgg, "print_png", lambda self, *_, **__: figures.append(self.figure)
+    )
+    measured = samples.many(["orders"], hours=9)
+    intervals = [measured.intervals[n] for n in (0, 2, 3, 5, 8)]
+    plots(replace(measured, intervals=intervals))[1].draw(LIGHT)
+    lines = figures[0].axes[0].get_lines()
+    assert len(lines) == 4
+    for line in lines:
+        assert line.get_marker() == "o"
+        assert [n for n, marked in enumerate(line.get_markevery()) if marked] == [0, 5, 8]
 
 
 @pytest.mark.parametrize(

@@ -134,6 +134,12 @@ _DATASETS = ("history", "messages", "dead")
     help="What to archive: delivery history, messages with bodies, or dead letters. Repeatable.",
 )
 @click.option("--allow-data-loss", is_flag=True, help="Continue if unarchived rows were deleted.")
+@click.option(
+    "--job-columns/--no-job-columns",
+    default=None,
+    help="Add job names, steps and due times to the history. By default, a new archive has them "
+    "and an existing one keeps its columns.",
+)
 @_pipeline_options
 @pass_global_options
 def archive(
@@ -145,6 +151,7 @@ def archive(
     *,
     quiet: bool,
     allow_data_loss: bool,
+    job_columns: bool | None,
 ) -> None:
     """Append new rows of QUEUE, or of all queues, to a Parquet archive.
 
@@ -162,6 +169,8 @@ def archive(
     options = _source_options(common, queues)
     if allow_data_loss:
         options["failOnDataLoss"] = "false"
+    if job_columns is not None:
+        options["jobColumns"] = str(job_columns)
     done = {}
     with _spark_session(common, conf, quiet=quiet) as (spark, steps):
         for dataset in dict.fromkeys(include):

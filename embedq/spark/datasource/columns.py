@@ -1,7 +1,7 @@
 """Column definitions of the data source, and conversion of scan results to Arrow.
 
 Numbers and byte strings are converted in bulk, without a Python object per value. Only ids,
-headers, errors and attempt counts are decoded row by row.
+headers, errors, steps and attempt counts are decoded row by row.
 """
 
 from __future__ import annotations
@@ -14,10 +14,13 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 from pyarrow import csv
+from pyspark.sql.pandas.types import to_arrow_schema
 from pyspark.sql.types import (
+    ArrayType,
     BinaryType,
     BooleanType,
     DataType,
+    DoubleType,
     IntegerType,
     LongType,
     MapType,
@@ -33,6 +36,7 @@ from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.payload import content_type
 from embedq.spark.datasource.documents import IS_DOCUMENT, is_document
+from embedq.spark.datasource.job_columns import read_steps, read_tick
 from embedq.storage.read import scan
 from embedq.storage.read.scan import ScanResult, ScanSource
 
@@ -61,9 +65,11 @@ class RawColumns:
         listed = scan.list_names(kind, columns, part.written)
         self.names = names
         self.rows = part.rows
-        self._numbers = {name: _parse(part.numbers[name]) for name in listed}
+        # A host of an earlier release omits the columns that it does not know.
+        omitted = dict.fromkeys(name for name in listed if name not in part.numbers)
+        self._numbers = {name: _parse(lines) for name, lines in part.numbers.items()}
         self._texts = part.texts
-        self._same = part.same
+        self._same = part.same | omitted
         self._binary_cache: dict[str, pa.Array] = {}
         lengths = {len(numbers) for numbers in self._numbers.values()}
         if lengths != {part.rows} or not _is_sorted(self._numbers["position"]):
@@ -155,10 +161,11 @@ def _text(name: str) -> Callable[[RawColumns], pa.Array]:
 
 
 def _time(name: str) -> Callable[[RawColumns], pa.Array]:
-    def build(raw: RawColumns) -> pa.Array:
-        return pc.multiply(raw.number(name), _MICROS_PER_MS).view(pa.timestamp("us", tz="UTC"))
+    return lambda raw: _to_timestamps(raw.number(name))
 
-    return build
+
+def _to_timestamps(ms: pa.Array) -> pa.Array:
+    return pc.multiply(ms, _MICROS_PER_MS).view(pa.timestamp("us", tz="UTC"))
 
 
 def _lookup(
@@ -231,6 +238,29 @@ def _count_attempts(value: bytes) -> int | None:
         return None
 
 
+def _due_ms(raw: RawColumns) -> pa.Array:
+    return pc.coalesce(raw.decode_rows("job_headers", read_tick, pa.int64()), raw.number("due_at"))
+
+
+def _due_at(raw: RawColumns) -> pa.Array:
+    return _to_timestamps(_due_ms(raw))
+
+
+def _lateness(raw: RawColumns) -> pa.Array:
+    late = pc.subtract(raw.number("started_at"), _due_ms(raw))
+    seconds = pc.divide(pc.max_element_wise(late, 0, skip_nulls=False), 1000.0)
+    return pc.if_else(pc.equal(raw.number("attempt"), 1), seconds, None)
+
+
+_STEPS: Final = pa.list_(
+    pa.struct([("name", pa.string()), ("outcome", pa.string()), ("duration_s", pa.float64())])
+)
+
+
+def _steps(raw: RawColumns) -> pa.Array:
+    return raw.decode_rows("steps", read_steps, _STEPS)
+
+
 _OUTCOMES: Final = {int(outcome): outcome.name.lower() for outcome in Outcome}
 
 
@@ -259,6 +289,17 @@ _MESSAGE: Final = {
     "put_at": _PUT_AT,
     IS_DOCUMENT: Column(BooleanType(), ("body",), lambda raw: is_document(raw.binary("body"))),
 }
+_STEP_TYPE: Final = (
+    StructType().add("name", _STRING).add("outcome", _STRING).add("duration_s", DoubleType())
+)
+_DUE: Final = ("due_at", "job_headers")
+#: History columns that the default schema has only with the option `jobColumns`.
+JOB_COLUMNS: Final = {
+    "job": Column(_STRING, ("job",), _text("job"), True),
+    "due_at": Column(_TIME, _DUE, _due_at, True),
+    "lateness_s": Column(DoubleType(), (*_DUE, "attempt", "started_at"), _lateness, True),
+    "steps": Column(ArrayType(_STEP_TYPE), ("steps",), _steps, True),
+}
 
 COLUMNS: Final[dict[ScanSource, dict[str, Column]]] = {
     "messages": {
@@ -285,6 +326,7 @@ COLUMNS: Final[dict[ScanSource, dict[str, Column]]] = {
         "error_traceback": Column(_STRING, ("error",), _error("traceback"), True),
         "put_at": _PUT_AT._replace(nullable=True),
         "closed": Column(_LONG, ("closed",), _number("closed")),
+        **JOB_COLUMNS,
     },
     "dead": {
         "queue": _QUEUE,
@@ -305,9 +347,10 @@ COLUMNS: Final[dict[ScanSource, dict[str, Column]]] = {
 }
 
 
-def schema_of(kind: ScanSource) -> StructType:
-    """Return the full schema for a value of the `include` option."""
-    fields = [(name, column) for name, column in COLUMNS[kind].items() if name != IS_DOCUMENT]
+def schema_of(kind: ScanSource, *, job_columns: bool = False) -> StructType:
+    """Return the default schema for values of the options `include` and `jobColumns`."""
+    hidden = JOB_COLUMNS if kind == "history" and not job_columns else (IS_DOCUMENT,)
+    fields = [(name, column) for name, column in COLUMNS[kind].items() if name not in hidden]
     return StructType([StructField(name, column.type, column.nullable) for name, column in fields])
 
 
@@ -353,6 +396,7 @@ def raw_columns(kind: ScanSource, schema: StructType) -> tuple[str, ...]:
 _ARROW_TYPES: Final = {
     "bigint": pa.int64(),
     "int": pa.int32(),
+    "double": pa.float64(),
     "string": pa.string(),
     "boolean": pa.bool_(),
     "binary": pa.binary(),
@@ -361,6 +405,8 @@ _ARROW_TYPES: Final = {
 
 
 def _arrow_field(field: StructField) -> pa.Field:
+    if isinstance(field.dataType, ArrayType):
+        return to_arrow_schema(StructType([field])).field(0)
     if isinstance(field.dataType, MapType):
         value = pa.field("value", pa.string(), field.dataType.valueContainsNull)
         return pa.field(field.name, pa.map_(pa.string(), value), field.nullable)

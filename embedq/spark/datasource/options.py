@@ -25,7 +25,7 @@ _SEQ_MAX: Final = (1 << 63) - 1
 READ_OPTIONS: Final = (
     "endpoint path keys subscribe subscribePattern include startingOffsets endingOffsets "
     "startingTimestamp endingTimestamp maxOffsetsPerTrigger minPartitions maxRecordsPerPartition "
-    "failOnDataLoss group maxHold states"
+    "failOnDataLoss group maxHold states jobColumns"
 ).split()
 _WRITE_OPTIONS: Final = "queue sinkId batchId mode olderBatches".split()
 _FEEDS: Final = ("messages", "history", "dead")
@@ -62,6 +62,7 @@ class ReadOptions(NamedTuple):
     group: str | None
     max_hold_s: float | None
     states: tuple[int | str, ...]
+    job_columns: bool
 
     def subscribes_to(self, name: str) -> bool:
         """Return whether the subscription includes the queue."""
@@ -113,6 +114,7 @@ def parse_read_options(options: Mapping[str, str]) -> ReadOptions:
         group=_group(settings, endpoint),
         max_hold_s=_duration(settings, "maxHold"),
         states=_states(settings, feed),
+        job_columns=_one_of(settings, "jobColumns", ("true", "false"), "false") == "true",
     )
 
 

@@ -28,7 +28,8 @@ class EmbedqDataSource(DataSource):
 
     def schema(self) -> StructType:
         """Return the columns for the `include` option. Raises InvalidOption."""
-        return schema_of(parse_read_options(self.options).feed)
+        options = parse_read_options(self.options)
+        return schema_of(options.feed, job_columns=options.job_columns)
 
     def reader(self, schema: StructType) -> BatchReader:
         """Create a batch reader. Raises InvalidOption."""

@@ -62,7 +62,8 @@ def archive(
         spark: The session.
         options: Read options from `queue.spark_options()`. `include` defaults to "history" and
             `startingOffsets` to "earliest". When archiving messages with a `group`, its offset is
-            committed after the last batch.
+            committed after the last batch. `jobColumns` defaults to "true" for a new archive,
+            and otherwise to the setting of the archive's last batch.
         folder: A local directory.
         progress: Called after each batch with the batch count and the rows in that batch.
 
@@ -85,6 +86,7 @@ def archive(
     checkpoint = target / "_checkpoint" / settings["include"]
     keys = _ROW_KEYS.get(settings["include"].lower(), [])  # the source validates the option
     batches = _Batches(target / settings["include"], checkpoint, keys)
+    settings.setdefault("jobcolumns", str(batches.has_job_columns()))
     subscription = target / "_checkpoint" / f"{settings['include']}.json"
     if _last_logged(checkpoint / "offsets") < 0:
         subscription.unlink(missing_ok=True)  # no offset depends on it
@@ -151,6 +153,13 @@ class _Batches:
                 file.unlink()
             batch.write.mode("overwrite").parquet(str(destination))
         return _count_rows(destination)
+
+    def has_job_columns(self) -> bool:
+        """Return whether the last finished batch has the job columns, or True if there is none."""
+        from pyarrow import parquet  # noqa: PLC0415
+
+        last = max(self._finished(), default=None)
+        return last is None or "job" in parquet.read_schema(next(last.glob("*.parquet"))).names
 
     def mark_caught_up(self) -> None:
         """Record that later batches contain only new rows."""

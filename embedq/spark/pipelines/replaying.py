@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, cast
 from embedq.clock import Clock, SystemClock
 from embedq.errors import InvalidOption, NotRetained, short_repr
 from embedq.lifecycle import Outcome
+from embedq.spark.datasource.job_columns import REPLAYED_FROM
 from embedq.spark.datasource.options import invalid_option, parse_read_options
 from embedq.spark.datasource.scanner import open_scanner
 from embedq.spark.pipelines.causes import with_fingerprints
@@ -52,7 +53,7 @@ _ERROR: Final = "error_type error_message error_traceback".split()
 _MESSAGE: Final = [*_COPIED_COLUMNS, "put_at"]
 
 #: The header that records a copy's origin as `queue/id`.
-ORIGIN: Final = "replayed-from"
+ORIGIN: Final = REPLAYED_FROM
 #: Batch limits. Publishing a batch blocks all other writes.
 BATCH_ROWS: Final = 50_000
 BATCH_BYTES: Final = 64 << 20

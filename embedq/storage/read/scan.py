@@ -19,6 +19,7 @@ import msgspec
 
 from embedq.errors import MessagesGone, StoreCorrupt
 from embedq.storage import statements as sql
+from embedq.storage.read.jobs import JOB_NAME
 from embedq.storage.statements import META_RANGE
 
 ScanSource = Literal["messages", "history", "dead"]
@@ -27,6 +28,15 @@ ScanSource = Literal["messages", "history", "dead"]
 _CACHED_STATEMENTS: Final = 256
 #: A literal separator; char(10) would be evaluated for each row.
 _LINE: Final = "'\n'"
+
+_IS_JOB: Final = "m.queue IN (SELECT id FROM queue WHERE is_job)"
+#: A JSON list with the id, name, outcome and milliseconds of each step run of a delivery.
+_STEP_RUNS: Final = (
+    "SELECT json_group_array(json_array(r.id, r.name, CASE WHEN r.ended IS NULL "
+    "THEN 'interrupted' WHEN r.failed THEN 'failed' ELSE 'succeeded' END, "
+    "ifnull(r.ended, d.ended)-r.started)) "
+    "FROM step_run r WHERE r.seq=d.seq AND r.grp=d.grp AND r.attempt=d.attempt"
+)
 
 #: The position column, FROM clause and owner (queue or group) column of each source.
 SOURCES: Final[dict[ScanSource, tuple[str, str, str]]] = {
@@ -59,6 +69,7 @@ NUMBERS: Final[dict[ScanSource, dict[str, str]]] = {
         "outcome": "d.outcome",
         "crashes": "d.crashes",
         "put_at": "m.put_at",
+        "due_at": "ifnull(m.due, m.put_at)",
     },
     "dead": {
         "number": "x.id",
@@ -74,7 +85,13 @@ NUMBERS: Final[dict[ScanSource, dict[str, str]]] = {
 #: Text and blob columns by public name.
 TEXTS: Final[dict[ScanSource, dict[str, str]]] = {
     "messages": {"key": "m.okey", "headers": "m.headers", "body": "m.body"},
-    "history": {"worker": "s.name", "error": "d.error"},
+    "history": {
+        "worker": "s.name",
+        "error": "d.error",
+        "job": f"CASE WHEN {_IS_JOB} THEN nullif({JOB_NAME}, '') END",
+        "job_headers": f"CASE WHEN {_IS_JOB} THEN m.headers END",
+        "steps": f"CASE WHEN {_IS_JOB} THEN ({_STEP_RUNS}) END",
+    },
     "dead": {
         "reason": "x.reason",
         "detail": "x.detail",

@@ -6,7 +6,7 @@ Only bounded results reach the driver. Percentiles use `percentile_approx`, whic
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -33,15 +33,18 @@ from embedq.spark.pipelines.reports.model import (
     Failure,
     ReportData,
     SlowDelivery,
+    StepStats,
     interval_for,
 )
+from embedq.storage.read.jobs import JOB_GROUP
 
 if TYPE_CHECKING:
     from pyspark.sql import Column, DataFrame, Row, SparkSession
 
 _DELIVERY_SCHEMA: Final = (
     "queue string, id string, `group` string, attempt int, worker string, "
-    "started_at timestamp, ended_at timestamp, outcome string, put_at timestamp"
+    "started_at timestamp, ended_at timestamp, outcome string, put_at timestamp, job string, "
+    "lateness_s double, steps array<struct<name: string, outcome: string, duration_s: double>>"
 )
 _FAILURE_SCHEMA: Final = (
     "queue string, id string, `group` string, ended_at timestamp, outcome string, "
@@ -61,7 +64,7 @@ _IGNORED_OPTIONS: Final = ("include", "group", "maxhold", "maxoffsetspertrigger"
 _SAMPLE_IDS: Final = 3
 _RECENT_ROWS: Final = 20
 _MICRO: Final = 1_000_000
-_PERCENTILES: Final = (0.5, 0.9, 0.99)
+_PERCENTILES: Final = (0.5, 0.9, 0.95, 0.99)
 _OUTCOMES: Final = ("acked", "failed", "timed_out", "crashed", "dead", "expired", "cancelled")
 
 Progress = Callable[[str], None]
@@ -74,6 +77,8 @@ class ReportInput(NamedTuple):
     failures: DataFrame
     letters: DataFrame | None
     source: str
+    #: The queues without `retain=`, or None for an archive, which does not record them.
+    unretained: Collection[str] | None = None
 
 
 def load_input(spark: SparkSession, source: str | Path | Mapping[str, str]) -> ReportInput:
@@ -121,11 +126,13 @@ def _load_queues(spark: SparkSession, options: Mapping[str, str]) -> ReportInput
             )
     settings = {name: value for name, value in settings.items() if name not in _IGNORED_OPTIONS}
     read_options = parse_read_options({**settings, "include": "history"})
+    with open_scanner(read_options) as scanner:
+        subscription = Subscription(scanner, read_options)
     # Deliveries and failures are read separately, so pin both to the same end offset.
     history = {
         **settings,
         "include": "history",
-        "endingoffsets": f'{{"seq": {_end_offset(read_options)}}}',
+        "endingoffsets": f'{{"seq": {subscription.head}}}',
     }
 
     def rows(schema: str, **overrides: str) -> DataFrame:
@@ -138,12 +145,8 @@ def _load_queues(spark: SparkSession, options: Mapping[str, str]) -> ReportInput
         rows(_FAILURE_SCHEMA, states=",".join(_FAILURE_OUTCOMES)),
         rows(_DEAD_LETTER_SCHEMA, include="dead", endingoffsets="latest"),
         _describe_source(read_options),
+        subscription.unretained,
     )
-
-
-def _end_offset(read_options: ReadOptions) -> int:
-    with open_scanner(read_options) as scanner:
-        return Subscription(scanner, read_options).head
 
 
 def _describe_source(read_options: ReadOptions) -> str:
@@ -165,7 +168,7 @@ def aggregate(result: ReportInput, progress: Progress) -> ReportData:
         total, queues = _by_queue(deliveries)
         data = ReportData(source=result.source, total=total, queues=queues)
         if queues:
-            progress("aggregating by consumer, worker and time")
+            progress("aggregating by job, consumer, worker and time")
             data = replace(data, **_breakdowns(deliveries, total, queues))
     finally:
         deliveries.unpersist()
@@ -176,7 +179,10 @@ def aggregate(result: ReportInput, progress: Progress) -> ReportData:
         progress("grouping dead letters")
         letters, letter_count = _letters(result.letters)
         data = replace(data, letters=letters, letter_count=letter_count)
-    return data
+    unrecorded = result.unretained
+    if unrecorded is None:  # with history, a dead letter would also have a delivery
+        unrecorded = {row.queue for row in data.letters or ()} - {row.queue for row in queues}
+    return replace(data, without_history=sorted(unrecorded))
 
 
 def _breakdowns(
@@ -187,7 +193,10 @@ def _breakdowns(
     consumers, workers = _by_consumer(rows)
     span, intervals, queue_intervals = _over_time(rows, total, queues)
     runs, waits = _slowest(rows)
+    jobs = _by_job(rows)
     return {
+        "jobs": jobs,
+        "steps": _by_step(rows) if jobs else [],
         "queue_count": counts["queues"],
         "consumer_count": counts["consumers"],
         "worker_count": counts["workers"],
@@ -205,7 +214,9 @@ def _breakdowns(
 def _with_durations(history: DataFrame) -> DataFrame:
     """Compute wait and run times. Attempt 0 marks a message settled without a delivery."""
     started, ended = f.unix_micros("started_at"), f.unix_micros("ended_at")
-    waited, ran = started - f.unix_micros("put_at"), ended - started
+    # Earlier releases did not record the lateness.
+    lateness = f.round(f.col("lateness_s") * _MICRO).cast("long")
+    waited, ran = f.coalesce(lateness, started - f.unix_micros("put_at")), ended - started
     zero = f.lit(0).cast("long")
     return history.select(
         "queue",
@@ -214,6 +225,9 @@ def _with_durations(history: DataFrame) -> DataFrame:
         "id",
         "attempt",
         "outcome",
+        "job",
+        "steps",
+        lateness.isNull().alias("from_put"),
         started.alias("started"),
         ended.alias("ended"),
         # A clock adjustment can make a duration negative.
@@ -234,6 +248,7 @@ def _aggregates() -> list[Column]:
         *(f.count_if(outcome == name).alias(name) for name in _OUTCOMES),
         f.count_if((outcome == "acked") & (attempt == 1)).alias("acked_at_once"),
         f.count("wait").alias("waits"),
+        f.count_if(f.col("wait").isNotNull() & f.col("from_put")).alias("waits_from_put"),
         *_times("wait"),
         *_times("run"),
         f.min("started").alias("first"),
@@ -249,7 +264,14 @@ def _times(name: str) -> list[Column]:
     ]
 
 
-_COUNTED: Final = ("deliveries", "messages", *_OUTCOMES, "acked_at_once", "waits")
+_COUNTED: Final = (
+    "deliveries",
+    "messages",
+    *_OUTCOMES,
+    "acked_at_once",
+    "waits",
+    "waits_from_put",
+)
 
 
 def _stats(row: Row, *keys: str) -> DeliveryStats:
@@ -267,8 +289,9 @@ def _stats(row: Row, *keys: str) -> DeliveryStats:
 def _read_times(row: Row, name: str) -> Durations:
     if row[f"{name}_longest"] is None:
         return Durations()
-    p50, p90, p99 = (value / _MICRO for value in row[f"{name}_shares"])
-    return Durations(p50, p90, p99, row[f"{name}_longest"] / _MICRO, row[f"{name}_total"] / _MICRO)
+    p50, p90, p95, p99 = (value / _MICRO for value in row[f"{name}_shares"])
+    longest, total = row[f"{name}_longest"] / _MICRO, row[f"{name}_total"] / _MICRO
+    return Durations(p50=p50, p90=p90, p95=p95, p99=p99, longest=longest, total=total)
 
 
 def _by_queue(rows: DataFrame) -> tuple[DeliveryStats, list[DeliveryStats]]:
@@ -299,18 +322,41 @@ def _counts(rows: DataFrame) -> Row:
 def _by_consumer(rows: DataFrame) -> tuple[list[DeliveryStats], list[DeliveryStats]]:
     """Return statistics per group and per worker, by descending total run time."""
     delivered = rows.where(f.col("attempt") > 0)
+    return _grouped(delivered, "queue", "group"), _grouped(delivered, "queue", "group", "worker")
 
-    def grouped_by(*keys: str) -> list[DeliveryStats]:
-        result = (
-            delivered.groupBy(*keys)
-            .agg(*_aggregates())
-            .orderBy(f.desc("run_total"), *keys)
-            .limit(MAX_ROWS)
-            .collect()
+
+def _grouped(rows: DataFrame, *keys: str) -> list[DeliveryStats]:
+    result = rows.groupBy(*keys).agg(*_aggregates()).orderBy(f.desc("run_total"), *keys)
+    return [_stats(row, *keys) for row in result.limit(MAX_ROWS).collect()]
+
+
+def _by_job(rows: DataFrame) -> list[DeliveryStats]:
+    """Return statistics per job, by descending total run time."""
+    # Other groups of a job queue receive the calls, but do not run them.
+    return _grouped(rows.where(f.col("job").isNotNull() & (f.col("group") == JOB_GROUP)), "job")
+
+
+def _by_step(rows: DataFrame) -> list[StepStats]:
+    """Return statistics per job and step, by descending total run time."""
+    result = (
+        rows.where(f.col("job").isNotNull())
+        .select("job", f.inline("steps"))
+        .withColumn("run", f.round(f.col("duration_s") * _MICRO).cast("long"))
+        .groupBy("job", f.col("name").alias("step"))
+        .agg(
+            f.count(f.lit(1)).alias("runs"),
+            *(f.count_if(f.col("outcome") == o).alias(o) for o in ("failed", "interrupted")),
+            *_times("run"),
         )
-        return [_stats(row, *keys) for row in result]
-
-    return grouped_by("queue", "group"), grouped_by("queue", "group", "worker")
+        .orderBy(f.desc("run_total"), "job", "step")
+        .limit(MAX_ROWS)
+        .collect()
+    )
+    names = ("job", "step", "runs", "failed", "interrupted")
+    return [
+        StepStats(**{name: row[name] for name in names}, run=_read_times(row, "run"))
+        for row in result
+    ]
 
 
 def _over_time(
@@ -363,7 +409,11 @@ def _slowest(rows: DataFrame) -> tuple[list[SlowDelivery], list[SlowDelivery]]:
 
     def longest(column: str) -> list[SlowDelivery]:
         order = [f.desc(name) for name in (column, "id", "group", "attempt")]
-        top = rows.where(f.col(column).isNotNull()).drop("ended").orderBy(*order)
+        top = (
+            rows.where(f.col(column).isNotNull())
+            .select(*SlowDelivery.__struct_fields__)
+            .orderBy(*order)
+        )
         return [_slow(row) for row in top.limit(MAX_SLOWEST).collect()]
 
     return longest("run"), longest("wait")

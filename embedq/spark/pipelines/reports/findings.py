@@ -20,6 +20,7 @@ _MIN_MEAN_RATIO: Final = 1.5
 _MIN_PEAK_RATIO: Final = 1.5
 _NAME_CHARS: Final = 60
 _MESSAGE_CHARS: Final = 140
+_NAMED_QUEUES: Final = 5
 
 
 class Finding(NamedTuple):
@@ -35,12 +36,79 @@ def slow(data: ReportData) -> list[Finding]:
     """Return at least one latency finding, most important first."""
     total = data.total
     if not total.deliveries:
-        return [Finding("No deliveries in this period.")]
-    findings = [_waiting_or_running(total)]
+        return [Finding(no_deliveries(data))]
+    job = _slowest_job(data)
+    findings = [_waiting_or_running(total), *job]
     findings += _dominant_queue(data, "wait time", _wait_total, _wait_detail)
-    findings += _dominant_queue(data, "run time", _run_total, _run_detail)
+    findings += [] if job else _dominant_queue(data, "run time", _run_total, _run_detail)
     findings += _worst_span(data)
     return findings
+
+
+def no_deliveries(data: ReportData) -> str:
+    """Return the sentence that replaces statistics if the report has no deliveries."""
+    if data.without_history:
+        return "Unknown, because there is no delivery history."
+    return "No deliveries are recorded in this period."
+
+
+def omissions(data: ReportData) -> list[str]:
+    """Return a notice for each kind of data that the history lacks."""
+    notices = []
+    if queues := data.without_history:
+        names = ", ".join(text(name, _NAME_CHARS) for name in queues[:_NAMED_QUEUES])
+        if len(queues) > _NAMED_QUEUES:
+            names += f" and {count(len(queues) - _NAMED_QUEUES)} more"
+        notices.append(
+            f"No delivery history for {'queues' if len(queues) > 1 else 'queue'} {names}: latency "
+            "and failure rates are unknown there. History requires retain= on the queue or job."
+        )
+    if data.total.waits_from_put:
+        notices.append(
+            f"The due time of {share(data.total.waits_from_put, data.total.waits)} of messages is "
+            "not recorded, so their wait time includes any requested delay. To archive due times "
+            "and jobs from now on, set the option jobColumns."
+        )
+    return notices
+
+
+def _slowest_job(data: ReportData) -> list[Finding]:
+    """Name the job with the most run time, if its share is large, and its slowest step."""
+    if not data.jobs or data.jobs[0].run.total <= _MIN_SHARE * data.total.run.total:
+        return []
+    job = data.jobs[0]
+    step = next((step for step in data.steps if step.job == job.job), None)
+    return [
+        Finding(
+            f"{share(job.run.total, data.total.run.total)} of total run time is in job",
+            text(job.job, _NAME_CHARS),
+            f": p50 {seconds(job.run.p50)}, p95 {seconds(job.run.p95)}.",
+            ""
+            if step is None
+            else f'Step "{text(step.step, _NAME_CHARS)}" takes '
+            f"{share(min(step.run.total, job.run.total), job.run.total)} of that time.",
+        )
+    ]
+
+
+def _failing_job(data: ReportData) -> list[Finding]:
+    """Name the job with the most failed attempts, and its step with the most failures."""
+    job = max(data.jobs, key=lambda item: item.unsuccessful, default=None)
+    if job is None or not job.unsuccessful:
+        return []
+    steps = {s.step: s.unsuccessful for s in data.steps if s.job == job.job and s.unsuccessful}
+    step = max(steps, key=steps.__getitem__, default=None)
+    return [
+        Finding(
+            "The job with the most failures is",
+            text(job.job, _NAME_CHARS),
+            f": {count(job.unsuccessful)} of {count(max(job.deliveries, job.unsuccessful))} "
+            "attempts.",
+            ""
+            if step is None
+            else f'Failed runs of step "{text(step, _NAME_CHARS)}": {count(steps[step])}.',
+        )
+    ]
 
 
 def _waiting_or_running(total: DeliveryStats) -> Finding:
@@ -127,6 +195,7 @@ def failing(data: ReportData) -> list[Finding]:
     """Return at least one failure finding, most important first."""
     total = data.total
     findings = [_rate(total)] if total.unsuccessful else []
+    findings += _failing_job(data)
     causes = group_by_fingerprint(data.failures, lambda row: row.deliveries)
     findings += [_cause(rows, total.unsuccessful) for rows in causes[:2]]
     findings += _crashes_and_timeouts(data)
@@ -135,7 +204,7 @@ def failing(data: ReportData) -> list[Finding]:
     if findings:
         return findings
     if not total.deliveries:
-        return [Finding("No deliveries in this period.")]
+        return [Finding(no_deliveries(data))]
     return [Finding(f"No failures in {count(total.deliveries)} deliveries.")]
 
 

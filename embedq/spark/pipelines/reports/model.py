@@ -28,19 +28,22 @@ class Durations(msgspec.Struct, frozen=True):
     p99: float | None = None
     longest: float | None = None
     total: float = 0.0
+    p95: float | None = None
 
 
 class DeliveryStats(msgspec.Struct, frozen=True, kw_only=True):
-    """Delivery statistics for a queue, group, worker or time interval.
+    """Delivery statistics for a queue, group, worker, job or time interval.
 
     A key that is None covers all values. `since` is the start of the interval, in UTC. `messages`
     counts first attempts. Outcome counts include messages settled without a delivery. `wait` is
-    the time from put to first attempt, with `waits` samples. `run` is the duration of a delivery.
+    the time from the due time to the first attempt, with `waits` samples. Of these,
+    `waits_from_put` have no recorded due time. `run` is the duration of a delivery.
     """
 
     queue: str | None = None
     group: str | None = None
     worker: str | None = None
+    job: str | None = None
     since: datetime | None = None
     deliveries: int = 0
     messages: int = 0
@@ -53,6 +56,7 @@ class DeliveryStats(msgspec.Struct, frozen=True, kw_only=True):
     expired: int = 0
     cancelled: int = 0
     waits: int = 0
+    waits_from_put: int = 0
     wait: Durations = Durations()
     run: Durations = Durations()
     first: datetime | None = None
@@ -62,6 +66,22 @@ class DeliveryStats(msgspec.Struct, frozen=True, kw_only=True):
     def unsuccessful(self) -> int:
         """The number of failed deliveries, whether retried or not."""
         return self.failed + self.timed_out + self.crashed + self.dead
+
+
+class StepStats(msgspec.Struct, frozen=True, kw_only=True):
+    """Statistics for one step of a job. `interrupted` counts runs whose attempt ended first."""
+
+    job: str
+    step: str
+    runs: int
+    failed: int
+    interrupted: int
+    run: Durations
+
+    @property
+    def unsuccessful(self) -> int:
+        """The number of runs that did not finish with a result."""
+        return self.failed + self.interrupted
 
 
 class Attempt(msgspec.Struct, frozen=True, kw_only=True):
@@ -86,6 +106,7 @@ class SlowDelivery(msgspec.Struct, frozen=True, kw_only=True):
     started: datetime
     wait: float | None
     run: float | None
+    job: str | None = None
 
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True):
@@ -130,9 +151,8 @@ class ReportData(msgspec.Struct, frozen=True, kw_only=True):
     """All data shown in a report.
 
     The lists are truncated, and the `*_count` fields hold the full counts. `interval_s` is the
-    interval length of `intervals` and `queue_intervals`. `letters` is None if
-    dead letters were not
-    archived.
+    interval length of `intervals` and `queue_intervals`. `letters` is None if dead letters were
+    not archived. `without_history` names the queues whose deliveries are known to be missing.
     """
 
     source: str
@@ -140,6 +160,9 @@ class ReportData(msgspec.Struct, frozen=True, kw_only=True):
     queues: list[DeliveryStats] = []
     consumers: list[DeliveryStats] = []
     workers: list[DeliveryStats] = []
+    jobs: list[DeliveryStats] = []
+    steps: list[StepStats] = []
+    without_history: list[str] = []
     queue_count: int = 0
     consumer_count: int = 0
     worker_count: int = 0

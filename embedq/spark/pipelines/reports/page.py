@@ -23,8 +23,10 @@ from embedq.spark.pipelines.reports.formatting import (
     timestamp,
 )
 from embedq.spark.pipelines.reports.model import (
+    MAX_ROWS,
     DeadLetterStats,
     DeliveryStats,
+    Durations,
     Failure,
     ReportData,
     SlowDelivery,
@@ -33,6 +35,7 @@ from embedq.spark.pipelines.reports.model import (
 
 #: Rows per table on the page. The CSV and Parquet files contain more.
 _PAGE_ROWS: Final = 15
+_PAGE_JOB_ROWS: Final = 40
 _PAGE_CAUSES: Final = 10
 _NAME_CHARS: Final = 120
 _MESSAGE_CHARS: Final = 600
@@ -97,13 +100,18 @@ def page(
         created_at=timestamp(created_at),
         slow=findings.slow(data),
         failing=findings.failing(data),
+        notices=findings.omissions(data),
+        no_deliveries=findings.no_deliveries(data),
         tiles=_tiles(data),
+        jobs=_jobs(data),
+        steps=_steps(data),
         pictures=pictures,
         queues=_queues(data),
         consumers=_consumers(data),
         workers=_workers(data),
         causes=[_cause(rows, data) for rows in causes[:_PAGE_CAUSES]],
         more_causes=_more_causes(causes, data),
+        has_deliveries=data.total.deliveries > 0,
         letters=_letters(data),
         letters_known=data.letters is not None,
         runs=_slowest("Longest runs", data.longest_runs, "run"),
@@ -126,7 +134,7 @@ def _template() -> Template:
 
 def _period(total: DeliveryStats) -> str:
     if total.first is None or total.last is None:
-        return "no deliveries"
+        return "no recorded deliveries"
     length = (total.last - total.first).total_seconds()
     return f"{timestamp(total.first)} to {timestamp(total.last)} UTC ({seconds(length)})"
 
@@ -137,6 +145,14 @@ def _tiles(data: ReportData) -> list[Tile]:
     waits = f"p99 {seconds(total.wait.p99)}"
     if total.waits < total.messages:
         waits += f"; known for {share(total.waits, total.messages)}"
+    letters = Tile(
+        ABSENT if data.letters is None else count(data.letter_count),
+        "dead letters",
+        "not archived" if data.letters is None else "stored",
+        data.letter_count > 0,
+    )
+    if data.without_history and not data.queues:
+        return [Tile(ABSENT, "deliveries", "no history"), letters]
     return [
         Tile(count(total.deliveries), "deliveries", f"of {count(total.messages)} messages"),
         Tile(seconds(total.wait.p50), "p50 wait time", waits),
@@ -151,12 +167,7 @@ def _tiles(data: ReportData) -> list[Tile]:
             f"{share(total.acked_at_once, total.messages)} acked on first attempt",
             total.unsuccessful > 0,
         ),
-        Tile(
-            ABSENT if data.letters is None else count(data.letter_count),
-            "dead letters",
-            "not archived" if data.letters is None else "stored",
-            data.letter_count > 0,
-        ),
+        letters,
         Tile(
             count(total.crashed),
             "crashes",
@@ -181,10 +192,9 @@ _STATS_COLUMNS: Final = (
 
 
 def _stats_cells(item: DeliveryStats, largest: int, run_total: float) -> list[Cell]:
-    attempted = max(item.deliveries, item.unsuccessful)
     return [
         Cell(count(item.deliveries), fraction=item.deliveries / largest if largest else 0),
-        Cell(share(item.unsuccessful, attempted), is_bad=item.unsuccessful > 0),
+        _failure_rate(item.unsuccessful, item.deliveries),
         Cell(count(item.dead), is_bad=item.dead > 0),
         *(Cell(seconds(value)) for value in (item.wait.p50, item.wait.p99, item.wait.longest)),
         *(Cell(seconds(value)) for value in (item.run.p50, item.run.p99, item.run.longest)),
@@ -241,6 +251,66 @@ def _workers(data: ReportData) -> Table:
     return _stats_table(caption, data.workers, data, keys, data.worker_count)
 
 
+def _jobs(data: ReportData) -> Table:
+    rows = [
+        [
+            Cell(text(job.job, _NAME_CHARS), "name"),
+            Cell(count(job.messages)),
+            Cell(count(job.deliveries)),
+            _failure_rate(job.unsuccessful, job.deliveries),
+            Cell(count(job.dead), is_bad=job.dead > 0),
+            *(Cell(seconds(value)) for value in (job.wait.p50, job.wait.p95)),
+            *_run_cells(job.run, data.total.run.total),
+        ]
+        for job in data.jobs[:_PAGE_JOB_ROWS]
+    ]
+    labels = "calls, attempts, failure rate, dead, wait p50, wait p95, run p50, run p95, run max"
+    columns = [("job", "name"), *_numbers(labels), ("share of run time", "number")]
+    return Table("Jobs by total run time", columns, rows, _more_rows(len(data.jobs)))
+
+
+def _steps(data: ReportData) -> Table:
+    rank = {job.job: number for number, job in enumerate(data.jobs)}
+    totals = {job.job: job.run.total for job in data.jobs}
+    rows = [
+        [
+            Cell(text(step.job, _NAME_CHARS), "name"),
+            Cell(text(step.step, _NAME_CHARS), "name"),
+            Cell(count(step.runs)),
+            _failure_rate(step.unsuccessful, step.runs),
+            Cell(count(step.interrupted), is_bad=step.interrupted > 0),
+            *_run_cells(step.run, max(totals.get(step.job, 0), step.run.total)),
+        ]
+        for step in sorted(data.steps[:_PAGE_JOB_ROWS], key=lambda s: rank.get(s.job, len(rank)))
+    ]
+    labels = "runs, failure rate, interrupted, p50, p95, max, share of the job's run time"
+    columns = [("job", "name"), ("step", "name"), *_numbers(labels)]
+    return Table("Steps by job and total run time", columns, rows, _more_rows(len(data.steps)))
+
+
+def _numbers(labels: str) -> list[tuple[str, str]]:
+    return [(label, "number") for label in labels.split(", ")]
+
+
+def _failure_rate(failures: int, runs: int) -> Cell:
+    # An expired message fails without a run.
+    return Cell(share(failures, max(runs, failures)), is_bad=failures > 0)
+
+
+def _run_cells(run: Durations, whole: float) -> list[Cell]:
+    return [
+        *(Cell(seconds(value)) for value in (run.p50, run.p95, run.longest)),
+        Cell(share(run.total, whole), fraction=run.total / whole if whole else 0),
+    ]
+
+
+def _more_rows(rows: int) -> str:
+    if rows <= _PAGE_JOB_ROWS:
+        return ""
+    at_least = "at least " if rows == MAX_ROWS else ""
+    return f"and {at_least}{count(rows - _PAGE_JOB_ROWS)} more; see tables/"
+
+
 def _letters(data: ReportData) -> Table:
     causes = group_by_fingerprint(data.letters or [], lambda row: row.letters)[:_PAGE_ROWS]
     totals = [sum(row.letters for row in cause) for cause in causes]
@@ -282,6 +352,7 @@ def _slowest(caption: str, rows: Sequence[SlowDelivery], by: str) -> Table:
         return [
             Cell(seconds(value), fraction=value / largest if largest else 0),
             Cell(text(item.queue, _NAME_CHARS), "name"),
+            *([Cell(text(item.job, _NAME_CHARS), "name")] if has_jobs else []),
             Cell(text(item.id, _NAME_CHARS), "code"),
             Cell(text(item.group, _NAME_CHARS), "name"),
             Cell(count(item.attempt)),
@@ -290,10 +361,12 @@ def _slowest(caption: str, rows: Sequence[SlowDelivery], by: str) -> Table:
         ]
 
     shown = rows[:_PAGE_ROWS]
+    has_jobs = any(item.job for item in shown)
     largest = max((getattr(item, by) or 0.0 for item in shown), default=0.0)
     columns = (
         (by, "number"),
         ("queue", "name"),
+        *([("job", "name")] if has_jobs else []),
         ("message", "code"),
         ("group", "name"),
         ("attempt", "number"),

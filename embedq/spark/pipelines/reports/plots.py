@@ -160,10 +160,20 @@ def _durations(data: ReportData) -> Plot:
                 float("nan") if (v := metric(item)) is None else max(v, _MIN_DURATION_S)
                 for item in intervals
             ]
-            # A single point is invisible without a marker.
-            mark = "o" if len(intervals) < 3 else None  # noqa: PLR2004
+            # A line omits a point that has no neighbour.
+            known = np.pad(~np.isnan(values), 1)
+            isolated = known[1:-1] & ~known[:-2] & ~known[2:]
             axes.plot(
-                when, values, style, color=theme.series[colour], label=label, marker=mark, lw=1.6
+                when,
+                values,
+                style,
+                color=theme.series[colour],
+                label=label,
+                lw=1.6,
+                marker="o" if isolated.any() else None,
+                markevery=isolated,
+                markersize=4,
+                markerfacecolor=theme.series[colour] if style == "-" else "none",
             )
         _log_times(axes.yaxis, axes.set_yscale)
         _dates(axes, edges)

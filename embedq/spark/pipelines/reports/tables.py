@@ -18,6 +18,7 @@ from embedq.spark.pipelines.reports.model import (
     Failure,
     ReportData,
     SlowDelivery,
+    StepStats,
 )
 from embedq.support.printable import escape_controls
 
@@ -45,19 +46,19 @@ def _timestamps(*names: str) -> Columns:
     return {name: _get(name, _TIMESTAMP) for name in names}
 
 
-def _times(metric: str) -> Columns:
+def _times(metric: str, *percentiles: str) -> Columns:
     def part(name: str) -> Callable[[Any], object]:
         return lambda row: getattr(getattr(row, metric), name)
 
-    names = ("p50", "p90", "p99", "longest", "total")
+    names = (*percentiles, "longest", "total")
     return {f"{metric}_{name}_s": (pa.float64(), part(name)) for name in names}
 
 
 _STATS: Final[Columns] = {
     **_counts("deliveries", "messages", "acked", "acked_at_once", "failed", "timed_out"),
     **_counts("crashed", "dead", "expired", "cancelled", "waits"),
-    **_times("wait"),
-    **_times("run"),
+    **_times("wait", "p50", "p90", "p99"),
+    **_times("run", "p50", "p90", "p99"),
     **_timestamps("first", "last"),
 }
 _IDS: Final[Columns] = {"ids": (pa.string(), lambda row: " ".join(row.ids))}
@@ -73,6 +74,12 @@ _TABLES: Final[Mapping[str, Columns]] = {
     "queues": {**_texts("queue"), **_STATS},
     "consumers": {**_texts("queue", "group"), **_STATS},
     "workers": {**_texts("queue", "group", "worker"), **_STATS},
+    "jobs": {**_texts("job"), **_STATS, **_times("wait", "p95"), **_times("run", "p95")},
+    "steps": {
+        **_texts("job", "step"),
+        **_counts("runs", "failed", "interrupted"),
+        **_times("run", "p50", "p90", "p95", "p99"),
+    },
     "times": {**_timestamps("since"), **_STATS},
     "queue_times": {**_texts("queue"), **_timestamps("since"), **_STATS},
     "attempts": {**_texts("queue"), **_counts("attempt", "acked", "dead", "again")},
@@ -91,7 +98,7 @@ _TABLES: Final[Mapping[str, Columns]] = {
     "longest_runs": _SLOW,
     "longest_waits": _SLOW,
 }
-Row = DeliveryStats | Attempt | Failure | DeadLetterStats | SlowDelivery
+Row = DeliveryStats | StepStats | Attempt | Failure | DeadLetterStats | SlowDelivery
 
 
 def write_tables(data: ReportData, folder: Path) -> tuple[Path, ...]:

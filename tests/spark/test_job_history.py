@@ -1,0 +1,145 @@
+"""The job columns of the history, and their use in archives and reports."""
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from embedq import Broker, JobFailed, RetryPolicy, current_job, step
+from tests.ipc.test_features import host
+from tests.polling import wait_until
+from tests.processes import TIMEOUT_S
+from tests.spark import direct
+from tests.spark.test_report import read
+
+pytestmark = pytest.mark.spark
+
+JOB_COLUMNS = ["job", "due_at", "lateness_s", "steps"]
+
+
+@pytest.fixture
+def shop(path, clock):
+    """Run two jobs in one queue on the virtual clock, and return the read options."""
+    with Broker(path, clock=clock, durability="normal") as broker:
+
+        def charge(n):
+            clock.advance(2)
+            return 1 / (n if current_job().attempt == 1 else 1)
+
+        @broker.job(name="order", queue="shop", retain="7d", retry=RetryPolicy(2, base=0))
+        def order(n):
+            step("reserve", clock.advance, n + 1)
+            step("charge", charge, n)
+
+        mail = broker.job(lambda: 1 / 0, name="mail", queue="shop", retry=RetryPolicy(1))
+        for n in range(4):
+            order.enqueue(n).result(TIMEOUT_S)
+        queue = broker.queue("shop")
+        queue.pause()
+        handle = mail.using(delay="1h").enqueue()
+        clock.advance(3603)
+        queue.resume()
+        with pytest.raises(JobFailed):
+            handle.result(TIMEOUT_S)
+        plain = broker.queue("plain", retain="7d")
+        plain.put({"job": "not a call"}, delay=60)
+        clock.advance(65)
+        plain.get(TIMEOUT_S).ack()
+        yield {"path": str(path), "subscribe": "shop,plain", "include": "history"}
+
+
+def test_history_has_the_job_its_lateness_and_its_steps(shop, path):
+    rows = direct.read(shop, "job attempt lateness_s steps")
+    assert direct.read(shop | {"path": "", "endpoint": path}, " ".join(rows[0])) == rows
+    found = [
+        (*list(row.values())[:3], row["steps"] and [tuple(run.values()) for run in row["steps"]])
+        for row in rows
+    ]
+    assert found == [
+        ("order", 1, 0, [("reserve", "succeeded", 1), ("charge", "failed", 2)]),
+        ("order", 2, None, [("charge", "succeeded", 2)]),
+        *[
+            ("order", 1, 0, [("reserve", "succeeded", n), ("charge", "succeeded", 2)])
+            for n in (2, 3, 4)
+        ],
+        ("mail", 1, 3, []),
+        (None, 1, 5, None),
+    ]
+
+
+def test_scheduled_call_is_due_at_its_tick_and_a_redriven_call_at_its_put(path, clock):
+    options = {"path": path, "subscribe": "report", "include": "history"}
+    broker = Broker(path, clock=clock, durability="normal")
+    job = broker.job(lambda: 1 / 0, name="report", retain="7d", retry=RetryPolicy(1))
+    broker.schedule("0 * * * *")(job)
+    with broker:
+        (schedule,) = broker.jobs.schedules()
+    tick = schedule.next_run
+    clock.advance((tick - datetime.fromtimestamp(clock.time(), UTC)).total_seconds() + 600)
+    with broker:
+        (call,) = wait_until(lambda: broker.jobs.list(state="failed"))
+        clock.advance(60)
+        broker.queue("report").dead.redrive(call.id)
+        wait_until(lambda: len(direct.read(options)) == 2)
+    assert direct.read(options, "due_at lateness_s") == [
+        {"due_at": tick, "lateness_s": 600},
+        {"due_at": tick + timedelta(seconds=660), "lateness_s": 0},
+    ]
+
+
+def test_interrupted_step_lasts_until_the_end_of_its_attempt(path, clock):
+    with Broker(path, clock=clock, durability="normal") as broker:
+        queue, admin = broker.queue("jobs", retain="1d"), broker.backend.admin
+        admin.job_register("jobs")
+        queue.put({"job": "slow"})
+        delivery = queue.get(TIMEOUT_S)
+        for _ in range(2):  # as when a client resends the request after a failover
+            admin.job_start_step("jobs", delivery.seq, delivery.lease.counter, "wait")
+        clock.advance(7)
+        delivery.nack()
+    rows = direct.read({"path": path, "subscribe": "jobs", "include": "history"}, "steps")
+    assert rows == [{"steps": [{"name": "wait", "outcome": "interrupted", "duration_s": 7}]}]
+
+
+@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
+def test_released_host_and_its_file_can_be_read_with_job_columns(path, release_envs, release):
+    options, columns = {"subscribe": "q", "include": "history"}, " ".join(JOB_COLUMNS)
+    with host(path, release_envs[release]), Broker(path, role="client") as client:
+        queue = client.queue("q", retain="1d")
+        queue.put(1)
+        queue.get(TIMEOUT_S).ack()
+        assert direct.read(options | {"endpoint": path}, columns) == [dict.fromkeys(JOB_COLUMNS)]
+        (row,) = direct.read(options | {"path": path}, f"put_at {columns}")
+    assert (row["job"], row["due_at"], row["steps"]) == (None, row["put_at"], None)
+
+
+def test_default_schema_has_job_columns_only_on_request():
+    from embedq.spark.datasource.provider import EmbedqDataSource
+
+    options = {"path": "q.db", "subscribe": "q", "include": "history"}
+    default = EmbedqDataSource(options).schema().names
+    assert default[-2:] == ["put_at", "closed"]
+    extended = EmbedqDataSource(options | {"jobColumns": "true"}).schema().names
+    assert extended == default + JOB_COLUMNS
+
+
+def test_report_of_an_archive_has_statistics_per_job_and_step(spark, shop, tmp_path):
+    from embedq.spark.pipelines import archive, report
+
+    assert archive(spark, shop, tmp_path / "archive").rows == 7
+    reported = report(spark, tmp_path / "archive", tmp_path / "report")
+
+    def table(name, columns):
+        return [tuple(row[key] for key in columns.split()) for row in read(reported, name)]
+
+    assert table("jobs", "job messages deliveries failed dead wait_p95_s run_p50_s run_p95_s") == [
+        ("order", 4, 5, 1, 0, 0, 4, 6),
+        ("mail", 1, 1, 0, 1, 3, 0, 0),
+    ]
+    assert table("steps", "job step runs failed interrupted run_p50_s run_p95_s") == [
+        ("order", "charge", 5, 1, 0, 2, 2),
+        ("order", "reserve", 4, 0, 0, 2, 4),
+    ]
+    page = reported.page.read_text()
+    assert "most of their time running" in page
+    assert "Steps by job" in page
+    assert 'class="notice"' not in page
