@@ -73,7 +73,8 @@ class DeclareGroupTask(Task):
         queue = self._queue
         if row is not None and all(known.id != row.id for known in queue.groups):
             store, head_max = self._engine.store, self._engine.limits.head_max
-            if row.floor and queue.stored and not queue.groups:
+            # Messages that an offset group skips remain for the first consumer group.
+            if row.floor and queue.stored and not queue.groups and row.hold_ms is None:
                 events, count = self._engine.events, queue.stored
                 events.emit("stranded", queue=queue.name, group=row.name, count=count)
             queue.groups.append(GroupState(row, queue, store, head_max))

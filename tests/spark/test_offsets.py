@@ -268,6 +268,7 @@ def test_group_keeps_the_backlog_that_it_skips(api, broker, start):
         queue.put(b"x")
         assert query.run() == [[seq]]
     assert [delivery.seq for delivery in queue.get_many(9, 0)] == [1, 2, 3, 5]
+    assert broker.backend.events.count("stranded") == 0
 
 
 @pytest.mark.parametrize("api", [(4, 0)], indirect=True)
