@@ -56,6 +56,15 @@ def test_archive_is_incremental_and_can_be_reported_on(pipeline):
     assert "<title>Ours" in Path(result["page"]).read_text(encoding="utf-8")
 
 
+def test_archive_can_omit_the_job_columns(pipeline):
+    from pyarrow import parquet
+
+    pipeline("archive", "orders", "--to", "archive", "--no-job-columns")
+    assert (
+        parquet.read_schema(next(Path("archive/history").rglob("*.parquet"))).names[-1] == "closed"
+    )
+
+
 def test_archive_of_a_replaced_database_needs_allow_data_loss(pipeline, monkeypatch):
     command = ("archive", "--to", "archive", "--include", "messages")
     pipeline(*command)

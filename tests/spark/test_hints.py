@@ -70,6 +70,33 @@ def test_stream_of_an_unretained_queue(broker, hint, settings, fix):
     assert query.run(**fix) == [[2]]
 
 
+def test_history_of_a_job(broker):
+    def declare(**options):
+        return broker.job(report_sales, name="sales", **options)
+
+    declare()
+    query = Query(**broker.queue("sales").spark_options(include="history"))
+    with suggests("retain= on the queue or the job"):
+        query.run()
+    call = declare(retain="7d").enqueue()
+    call.result(60)
+    assert query.run(startingOffsets="earliest") == [[broker.backend.ids.decode(call.id)]]
+
+
+def report_sales():
+    pass
+
+
+def test_empty_database_file(tmp_path):
+    path = tmp_path / "empty.db"
+    path.touch(0o600)
+    with suggests("put a message into it"):
+        direct.read({"path": path, "subscribe": "orders"})
+    with Broker(path) as broker:
+        broker.queue("orders").put(1)
+    assert direct.read({"path": path, "subscribe": "orders"}) == [{"seq": 1}]
+
+
 def test_unusable_group_and_checkpoint(broker):
     queue = broker.queue("orders")
     queue.get(60).release()
@@ -162,6 +189,13 @@ def test_pipelines(spark, broker, tmp_path):
         archive(spark, source | {"subscribe": "orders,target"}, folder)
     broker.queue("orders", retain="1d").get(60).ack()
     assert archive(spark, source, folder).rows == 1
+    other = broker.queue("target").spark_options(include="dead")
+    archive(spark, source | {"include": "dead"}, folder)
+    with suggests("separate folder"):
+        archive(spark, other, folder)
+    assert archive(spark, other, tmp_path / "other").rows == 0
+    with suggests("spark_options() of the target queue"):
+        replay(spark, source, {"queue": "target"})
     with suggests('include="messages"'):
         replay(spark, folder, target)
     archive(spark, source | {"include": "messages"}, folder)

@@ -404,6 +404,9 @@ class UnlimitedStreamReader(_StreamReader):
             subscription = Subscription(scanner, self._options)
             if subscription.registered:  # otherwise partitions() checks for a removed group first
                 self._hold(subscription)
+            elif self._options.feed == "history" and self._options.group is None:
+                # Fail before Spark writes an offset to the checkpoint.
+                self._check_history(subscription, subscription.unretained)
             end = max(subscription.deleted, self._explicit_start())
             if self._latest is not None and not subscription.mismatch(self._latest):
                 end = max(end, self._latest["seq"])
