@@ -97,6 +97,13 @@ CATALOGUE: Final[Mapping[str, EventSpec]] = {
         "queue {queue!r}: {count} dead letters were redriven by {by}",
         "dead letters became new messages",
     ),
+    "redrive_skipped": _spec(
+        WARNING,
+        "queue count by",
+        "queue {queue!r}: {count} dead letters were not redriven by {by}, because unfinished "
+        "calls hold their unique keys",
+        "failed jobs remain dead letters, because their unique keys are in use",
+    ),
     "dropped": _spec(
         INFO,
         "queue count",

@@ -248,6 +248,17 @@ class UnknownJob(JobError):
     hint = "deploy and import the module that defines the job in every worker"
 
 
+class UniqueKeyHeld(JobError):
+    """Failed jobs were not redriven, because unfinished calls hold their unique keys.
+
+    They remain dead letters. `details` has the counts `skipped` and `redriven`, and the `id` and
+    `holder` of the first skipped job.
+    """
+
+    code = "unique_key_held"
+    hint = "redrive again when that call has finished, or purge the dead letters it replaces"
+
+
 class ScheduleNotFound(JobError):
     """No schedule has this name."""
 

@@ -465,7 +465,7 @@ class Broker:
             InvalidOption: The expression, the time zone or another option is invalid.
             TypeError: The arguments do not match the job's parameters.
         """
-        from embedq.jobs.timetable import Timetable  # noqa: PLC0415  # lazy import
+        from embedq.broker.jobs.timetable import Timetable  # noqa: PLC0415  # lazy import
 
         timetable = Timetable(cron, every, tz)
 

@@ -28,6 +28,7 @@ from embedq.broker.features import Feature
 from embedq.broker.idle import IdleState, IdleWait, Target
 from embedq.broker.jobs import schedules, tasks as job_tasks
 from embedq.broker.jobs.waiting import await_job, wait_for_job
+from embedq.broker.limits import keys as limit_keys
 from embedq.broker.limits.limiter import limits_of, set_limits
 from embedq.broker.limits.options import DeliveryLimit
 from embedq.broker.monitoring.consumer_metrics import ConsumerMetrics
@@ -166,6 +167,21 @@ class Admin:
     def limits(self, queue: str, group: str) -> list[DeliveryLimit]:
         """Return a group's rate and concurrency limits."""
         return list(limits_of(self._group(queue, group)))
+
+    @requires(Feature.LIMIT_KEYS)
+    def limit_keys_exchange(
+        self, queue: str, group: str, keys: dict[int, str]
+    ) -> dict[int, bytes]:
+        """Report computed limit keys by seq, and return the next bodies that need one."""
+        return limit_keys.exchange_keys(self._engine, self._group(queue, group), keys)
+
+    @requires(Feature.LIMIT_KEYS)
+    def limit_keys_wait(self, queue: str, group: str, timeout: float) -> None:
+        """Wait until a message needs a limit key, for at most `timeout` seconds or one minute."""
+        limit_keys.wait_for_requests(self._engine, self._group(queue, group), timeout)
+
+    async def _async_limit_keys_wait(self, queue: str, group: str, timeout: float) -> None:
+        await limit_keys.await_requests(self._engine, self._group(queue, group), timeout)
 
     @non_idempotent
     @requires(Feature.QUEUE_DELETION)
@@ -429,9 +445,40 @@ class Admin:
     ) -> int:
         """Store a schedule and return the time up to which its ticks have been handled.
 
-        A new schedule, or one whose timing has changed, starts at `now`.
+        A new schedule, or one whose timing has changed, starts at `now`. A removed schedule is
+        restored, and one that was set at run time is not changed.
         """
-        return schedules.declare_schedule(self._engine, name, definition, now, next_tick)
+        engine = self._engine
+        return schedules.declare_schedule(engine, name, definition, now, next_tick, restore=True)
+
+    @requires(Feature.RUNTIME_SCHEDULES)
+    def schedule_redeclare(
+        self, name: str, definition: ScheduleDefinition, now: int, next_tick: int | None
+    ) -> int:
+        """Like `schedule_declare`, but a removed schedule remains removed."""
+        engine = self._engine
+        return schedules.declare_schedule(engine, name, definition, now, next_tick, restore=False)
+
+    @requires(Feature.RUNTIME_SCHEDULES)
+    def schedule_get(self, name: str) -> ScheduleRecord | None:
+        """Return a schedule, or None if it does not exist."""
+        return schedules.get_schedule(self._engine, name)
+
+    @requires(Feature.RUNTIME_SCHEDULES)
+    def schedule_set(self, name: str, definition: ScheduleDefinition) -> ScheduleRecord:
+        """Create or change a schedule that no process needs to declare, and return it."""
+        from embedq.broker.jobs import dynamic_schedules  # noqa: PLC0415  # loads cronsim
+
+        return dynamic_schedules.set_schedule(self._engine, name, definition)
+
+    @requires(Feature.RUNTIME_SCHEDULES)
+    def schedule_run_due(self) -> tuple[int, int | None]:
+        """Enqueue the due ticks of `schedule_set`. Return their number and the next due time."""
+        if self._engine.store.query(lambda db: job_queries.next_dynamic_tick(db, -1)) is None:
+            return 0, None
+        from embedq.broker.jobs import dynamic_schedules  # noqa: PLC0415  # loads cronsim
+
+        return dynamic_schedules.run_due(self._engine)
 
     @requires(Feature.JOBS)
     def schedule_tick(self, name: str, tick: int, next_tick: int | None, *, skip: bool) -> bool:
@@ -450,7 +497,7 @@ class Admin:
 
     @requires(Feature.JOBS)
     def schedule_remove(self, name: str) -> None:
-        """Delete a schedule."""
+        """Remove a schedule. The ticks of processes that still declare it are ignored."""
         schedules.remove_schedule(self._engine, name)
 
     # Stored data, for commands that cannot read the file

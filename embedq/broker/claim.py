@@ -137,7 +137,8 @@ class ClaimTask(Task):
         return (start,)
 
     def _prepare_limited(self, limiter: LimiterHooks, now: int) -> Sequence[Op]:
-        fresh, others, self._order = limiter.take(self._limit, now)
+        prefetch = self._prefetch is not None
+        fresh, others, self._order = limiter.take(self._limit, now, prefetch=prefetch)
         ops = self._start_deliveries(fresh, self._drop_exhausted(others, now), now)
         self.needs_refill = limiter.needs_refill
         self.should_retry |= limiter.should_retry

@@ -63,6 +63,8 @@ class Core(Protocol):
     recalls: Recalls
     prefetched: Prefetched
     job_waiters: JobWaiters
+    #: Workers that wait to compute limit keys, by group id.
+    limit_key_waiters: JobWaiters
     reader: DatabaseReader
     process_registry: ProcessRegistry
     metrics_registry: MetricsRegistry

@@ -14,11 +14,13 @@ import msgspec
 from embedq import payload
 from embedq.broker.async_variant import async_variant
 from embedq.broker.core import Core, Progress, check_progress, emit_message_event
+from embedq.broker.jobs.calls import job_name
+from embedq.broker.limits.options import JOB_HEADER
 from embedq.broker.redaction import Redact, redact_error, safe_redactor
 from embedq.broker.refill import advance_key
 from embedq.broker.state import GroupState, QueueState
 from embedq.clock import parse_duration
-from embedq.errors import InvalidOption, UnknownMessage, short_repr
+from embedq.errors import InvalidOption, UniqueKeyHeld, UnknownMessage, short_repr
 from embedq.ids import MessageIds
 from embedq.lifecycle import Reason
 from embedq.message import AttemptRecord, DeadLetter, ErrorInfo, Receipt, draft
@@ -26,6 +28,7 @@ from embedq.names import check_group_name
 from embedq.storage.ops import MoveToDead, Op, PurgeDead, Redrive
 from embedq.storage.rows import DeadRow
 from embedq.storage.writer import Task
+from embedq.support.humanize import pluralize
 
 #: The maximum number of dead letters and of body bytes per transaction.
 DEAD_LETTER_BATCH: Final = 100
@@ -77,6 +80,8 @@ class DeadLetterFilter(msgspec.Struct, frozen=True):
     #: Dead-letter numbers; missing ones are skipped. Takes precedence over `ids`, which callers
     #: must also send because 0.1.0 hosts ignore this field.
     numbers: tuple[int, ...] = ()
+    #: Whether a redrive that skips a job raises UniqueKeyHeld. With `ids`, it always does.
+    strict: bool = False
 
     def validate(self) -> None:
         """Raise InvalidOption or InvalidName if a field is invalid."""
@@ -351,11 +356,15 @@ class DeadLetters(DeadLetterReader):
         limit: int | None = None,
         by: str = "program",
         progress: Progress | None = None,
+        strict: bool = False,
     ) -> list[Receipt]:
         """Put matching dead letters back on the queue as new messages.
 
         Each batch is one transaction. If the call is interrupted, repeat it to move the rest.
         Messages that are dead-lettered during the call are not moved.
+
+        A failed job remains a dead letter while an unfinished call holds its unique key. The event
+        `redrive_skipped` reports that.
 
         Args:
             *ids: Message ids. If none are given, all dead letters that match are moved.
@@ -367,6 +376,7 @@ class DeadLetters(DeadLetterReader):
             by: Who requested the redrive, for the `redriven` event.
             progress: Called with (done, total) after each batch. The total is not known in
                 advance, so both values are the number moved so far.
+            strict: Raise `UniqueKeyHeld` even if no ids are given.
 
         Returns:
             The receipts of the new messages.
@@ -374,8 +384,13 @@ class DeadLetters(DeadLetterReader):
         Raises:
             InvalidOption: An argument is invalid.
             UnknownMessage: An id does not identify a dead letter. Nothing was moved.
+            UniqueKeyHeld: A job that was selected by id was skipped. All others were moved.
         """
         selection = self._filter(ids, reason, since, group, error, limit)
+        if not isinstance(strict, bool):
+            message = f"strict must be True or False, got {short_repr(strict)}"
+            raise InvalidOption(message, argument="strict")
+        selection = msgspec.structs.replace(selection, strict=strict)
         seqs = self._admin.redrive(self._queue.name, selection, by, progress=progress)
         return [Receipt(self._ids, seq) for seq in seqs]
 
@@ -393,6 +408,7 @@ class DeadLetters(DeadLetterReader):
         Raises:
             InvalidPayload: The body is not valid for the content type.
             UnknownMessage: There is no such dead letter.
+            UniqueKeyHeld: An unfinished call holds the job's unique key. Nothing was changed.
         """
         seq = self._admin.redrive_edited(self._queue.name, message_id, group, body, by)
         return Receipt(self._ids, seq)
@@ -441,6 +457,7 @@ class RedriveTask(Task):
 
     def prepare(self) -> Sequence[Op]:
         """Return the operation."""
+        self.op.prefetched = self._engine.prefetched.has_finished(self._queue)
         for group in self._queue.groups:
             group.last_put_commit = self._engine.writer.groups
         return (self.op,)
@@ -491,17 +508,43 @@ def redrive_dead_letters(
         raise InvalidOption(f"by must be a str, got {short_repr(by)}", argument="by")
     check_progress(progress)
     seqs: list[int] = []
+    skipped: list[tuple[int, int]] = []
     try:
         for rows in _batches(engine, queue, selection):
             task = RedriveTask(engine, queue, rows)
             engine.writer.run(task)
             seqs += [seq for seq in task.op.seqs if seq is not None]
+            skipped += task.op.skipped
             if progress is not None:
                 progress(len(seqs), len(seqs))
     finally:
         if count := len(seqs):
             engine.events.emit("redriven", times=count, queue=queue.name, count=count, by=by)
+        if count := len(skipped):
+            engine.events.emit(
+                "redrive_skipped", times=count, queue=queue.name, count=count, by=by
+            )
+    if skipped and (selection.ids or selection.strict):
+        raise unique_key_held(len(skipped), len(seqs), *map(engine.ids.encode, skipped[0]))
     return seqs
+
+
+def unique_key_held(skipped: int, redriven: int, id: str, holder: str) -> UniqueKeyHeld:
+    """Return the error of a redrive that skipped jobs. `id` is the first of them."""
+    message = f"job {id} was not redriven, because the unfinished call {holder} has its unique key"
+    if skipped + redriven > 1:
+        message += f"; in total, {pluralize(redriven, 'dead letter')} moved and {skipped} skipped"
+    return UniqueKeyHeld(message, skipped=skipped, redriven=redriven, id=id, holder=holder)
+
+
+def _computed_key_header(queue: QueueState, body: bytes) -> str | None:
+    """Return the header with the limit key, if workers can compute that from this call."""
+    scopes = (None, (JOB_HEADER, job_name(body)))
+    for group in list(queue.groups):
+        for limit in () if group.index.limiter is None else group.index.limiter.limits:
+            if limit.computed_key and limit.scope in scopes:
+                return limit.key_header
+    return None
 
 
 def redrive_edited(
@@ -514,7 +557,10 @@ def redrive_edited(
     payload.decode(row.kind, body)  # the body must be valid for its content type
     task = RedriveTask(engine, queue, [row._replace(body=body)])
     task.op.body = body
+    task.op.outdated_header = _computed_key_header(queue, body)
     engine.writer.run(task)
+    if task.op.skipped:
+        raise unique_key_held(1, 0, *map(engine.ids.encode, task.op.skipped[0]))
     (seq,) = task.op.seqs
     if seq is None:
         raise UnknownMessage(

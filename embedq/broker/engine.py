@@ -83,6 +83,7 @@ class Engine:
         self.load_chunk = limits.load_chunk
         self.deadlines = Deadlines()
         self.job_waiters = JobWaiters()
+        self.limit_key_waiters = JobWaiters()
         self.metrics_registry = MetricsRegistry()
         self.process_registry = ProcessRegistry(self.monotonic)
         self.recalls = Recalls()
@@ -636,7 +637,8 @@ class Engine:
                 for queue in self.queues.values():
                     queue.blocked_puts.wake_all()
                     queue.joiners.wake_all()
-                self.job_waiters.wake(self.job_waiters.seqs())
+                for waiters in (self.job_waiters, self.limit_key_waiters):
+                    waiters.wake(waiters.seqs())
             if first_call:
                 self.events.emit("stopped", path=self.path)
                 self.events.close()

@@ -16,15 +16,18 @@ class Feature(Enum):
     JOBS = "jobs and schedules"
     JOIN = "join()"
     LIMITS = "rate and concurrency limits"
+    LIMIT_KEYS = "limit keys that workers compute"
     MONITORING = "process, consumer and delivery monitoring"
     PROTOCOL_DEFAULTS = "replaceable queue defaults of network protocols"
     PREFETCH = "prefetching"
     QUEUE_DELETION = "deleting queues"
     REMOTE_LISTING = "listing queues and messages over TCP"
+    RUNTIME_SCHEDULES = "schedules that are set at run time"
     SEEK = "reading or moving a group's position"
     SPARK_QUERIES = "start offsets and query ids of Spark streams"
     STEP_HISTORY = "recording the history of steps"
     SUCCESSORS = "claiming several messages of an ordering key"
+    UNIQUE_UNTIL_START = "unique keys that are released when a job starts"
 
 
 #: Release 0.2.0 has these features but does not announce them. Release 0.1.0 has none.

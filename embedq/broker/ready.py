@@ -221,7 +221,9 @@ class LimiterHooks(Protocol):
     #: The latest search stopped early to release the writer lock.
     should_retry: bool
 
-    def take(self, limit: int, now: int) -> tuple[list[int], list[tuple[int, Entry]], list[int]]:
+    def take(
+        self, limit: int, now: int, *, prefetch: bool = False
+    ) -> tuple[list[int], list[tuple[int, Entry]], list[int]]:
         """Remove up to `limit` messages that the limits allow."""
 
     def can_deliver(self, now: int) -> bool:

@@ -204,13 +204,14 @@ jobs = LazyGroup(
 schedules = LazyGroup(
     {
         "list": _command("schedules.list_schedules", "List the schedules and their next runs."),
+        "set": _command("schedules.set_schedule", "Create or change a schedule."),
         "run": _command("schedules.run", "Enqueue a scheduled job now."),
         "pause": _command("schedules.pause", "Pause a schedule."),
         "resume": _command("schedules.resume", "Resume a schedule."),
-        "remove": _command("schedules.remove", "Delete a stored schedule."),
+        "remove": _command("schedules.remove", "Remove a schedule."),
     },
     name="schedules",
-    help="List, run and pause job schedules.",
+    help="List, set, run, pause and remove job schedules.",
     no_args_is_help=True,
 )
 

@@ -13,6 +13,7 @@ from typing import (
     Any,
     Final,
     Generic,
+    Literal,
     ParamSpec,
     Protocol,
     Self,
@@ -24,7 +25,7 @@ from typing import (
 
 import msgspec
 
-from embedq.broker.limits.options import KEY_HEADER, parse_limits
+from embedq.broker.limits.options import JOB_HEADER, KEY_HEADER, parse_limits
 from embedq.clock import parse_duration, to_ms
 from embedq.errors import InvalidOption, short_repr
 from embedq.jobs.call import JobCall
@@ -42,8 +43,6 @@ P = ParamSpec("P")
 C = TypeVar("C")
 R = TypeVar("R")
 
-#: The header with which the host selects the limits of a job in a shared queue.
-JOB_HEADER: Final = "embedq-job"
 _RESULT_TTL_MAX_S: Final = 36_500 * 86_400
 _SPARK: Final = "spark"
 
@@ -85,6 +84,7 @@ class EnqueueOptions(TypedDict, total=False):
     ttl: Duration | None
     priority: int
     unique_key: str | None
+    unique_until: Literal["start", "finish"]
     dedup_key: str | None
     ordering_key: str | None
     limit_key: str | None
@@ -141,6 +141,7 @@ class Job(Generic[P, C, R]):
             rate_per_key=options.get("rate_per_key"),
             concurrency_per_key=options.get("concurrency_per_key"),
             scope=(JOB_HEADER, self.name),
+            computed_key=options.get("limit_key") is not None,
         )
         self._limit_key = _checked_limit_key(options.get("limit_key"))
         self._options = _default_put_options(options)
@@ -188,10 +189,12 @@ class Job(Generic[P, C, R]):
         Args:
             **options: The message options of `Queue.put`, such as `delay` and `priority`, and
                 `limit_key` and `unique_key`. While a call with the same `unique_key` is waiting
-                or running, `enqueue` returns its handle instead of storing another call.
+                or running, `enqueue` returns its handle instead of storing another call. With
+                `unique_until="start"`, only a waiting call holds the key.
         """
         _check_known("job.using", options, EnqueueOptions)
         key = options.pop("unique_key", None)
+        until = options.pop("unique_until", None)
         inherited = dict(self._options)
         if key is not None or "dedup_key" in options:  # either key replaces the other
             inherited.pop("unique_key", None)
@@ -201,7 +204,10 @@ class Job(Generic[P, C, R]):
             if options.get("dedup_key") is not None:
                 message = "unique_key and dedup_key cannot be used together"
                 raise InvalidOption(message, hint="pass only one", argument="unique_key")
-            inherited["unique_key"] = UniqueKey(key_digest(self.name, key, self.codec.instance))
+            digest = key_digest(self.name, key, self.codec.instance)
+            inherited["unique_key"] = UniqueKey(digest, self._is_unique_until_start())
+        if until is not None:
+            inherited["unique_key"] = _with_until(inherited.get("unique_key"), until)
         changed = copy.copy(self)
         if (limit_key := options.pop("limit_key", None)) is not None:
             changed._limit_key = lambda *_, **__: limit_key  # noqa: SLF001
@@ -212,6 +218,9 @@ class Job(Generic[P, C, R]):
         """Return the message body for a call."""
         return self.codec.encode(args, kwargs)
 
+    def _is_unique_until_start(self) -> bool:
+        return "unique_key" in self._options and bool(self._options["unique_key"].until_start)
+
     def put_options(
         self, args: Sequence[object], kwargs: Mapping[str, object]
     ) -> Mapping[str, Any]:
@@ -219,11 +228,17 @@ class Job(Generic[P, C, R]):
         if not self.limits and self._limit_key is None:
             return self._options
         headers = {**(self._options.get("headers") or {}), JOB_HEADER: self.name}
-        if self._limit_key is not None:
-            call = self.codec.signature.bind(*args, **kwargs)
-            call.apply_defaults()
-            headers[KEY_HEADER] = str(self._limit_key(*call.args, **call.kwargs))
+        if (key := self.limit_key_of(args, kwargs)) is not None:
+            headers[KEY_HEADER] = key
         return {**self._options, "headers": headers}
+
+    def limit_key_of(self, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
+        """Return the limit key of a call, or None if the job has no `limit_key`."""
+        if self._limit_key is None:
+            return None
+        call = self.codec.signature.bind(*args, **kwargs)
+        call.apply_defaults()
+        return str(self._limit_key(*call.args, **call.kwargs))
 
     def bind_spark(self, session: object, args: list[Any], kwargs: dict[str, Any]) -> None:
         """Add the Spark session to the arguments of a call."""
@@ -262,6 +277,16 @@ def _check_function(function: object) -> None:
             hint='decorate a function, with options as keywords: @broker.job(queue="mail")',
             argument="function",
         )
+
+
+def _with_until(key: UniqueKey | None, until: object) -> UniqueKey:
+    if until not in ("start", "finish"):
+        message = f"unique_until must be 'start' or 'finish', got {short_repr(until)}"
+        raise InvalidOption(message, argument="unique_until")
+    if key is None:
+        message = "unique_until has no effect without a unique key"
+        raise InvalidOption(message, hint="also pass unique_key=", argument="unique_until")
+    return UniqueKey(key.key, until_start=until == "start")
 
 
 def _checked_limit_key(value: object) -> Callable[..., object] | None:

@@ -7,30 +7,35 @@ import inspect
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
 from embedq.broker.async_variant import async_variant
+from embedq.broker.jobs.schedules import schedule_not_found
 from embedq.errors import EmbedqError, InvalidOption, short_repr
 from embedq.jobs.aliases import ScriptAliases
 from embedq.jobs.consumer import consumer_spec, queue_options
 from embedq.jobs.handle import JobHandle, job_seq
 from embedq.jobs.host import JobBroker
 from embedq.jobs.job import AnyJob, Job, JobOptions
+from embedq.jobs.limit_keys import LimitKeyService
 from embedq.jobs.methods import MethodJob, is_unbound_method, number_instances
-from embedq.jobs.scheduler import Schedule, Scheduler
+from embedq.jobs.schedule_definition import make_definition
+from embedq.jobs.scheduler import Schedule, Scheduler, find_schedule
 from embedq.jobs.status import JobStatus, ScheduleStatus, job_status, schedule_status
 from embedq.jobs.values import UNTYPED, ValueCodec
-from embedq.message import Receipt, draft
+from embedq.message import Receipt
 from embedq.names import check_key
-from embedq.payload import JSON
+from embedq.policy import Duration
 from embedq.storage.read.jobs import JobState, ScheduleDefinition
 from embedq.support.locks import new_rlock
 from embedq.workers.signature import describe_handler
 
 if TYPE_CHECKING:
-    from embedq.jobs.timetable import Timetable
+    from zoneinfo import ZoneInfo
+
+    from embedq.broker.jobs.timetable import Timetable
 
 
 class Jobs:
@@ -48,6 +53,7 @@ class Jobs:
         #: For each queue, the backend and host process with which it was last registered.
         self._registered: dict[str, tuple[object, object]] = {}
         self._aliases = ScriptAliases(self._jobs, self._add_alias)
+        self._key_services: dict[str, LimitKeyService] = {}  # by queue
         self.scheduler = Scheduler(broker, self._register_queues)
 
     # Inspection
@@ -92,6 +98,48 @@ class Jobs:
         records = backend.admin.schedule_list()
         return [schedule_status(record, backend.ids, backend.now_ms()) for record in records]
 
+    def get_schedule(self, name: str) -> ScheduleStatus:
+        """Return the status of a schedule, or raise ScheduleNotFound."""
+        check_key(name, "schedule name")
+        backend = self.scheduler.declare_all()
+        record = find_schedule(backend, name)
+        if record is None:
+            raise schedule_not_found(name)
+        return schedule_status(record, backend.ids, backend.now_ms())
+
+    def set_schedule(
+        self,
+        name: str,
+        job: AnyJob,
+        cron: str | None = None,
+        *,
+        every: Duration | None = None,
+        tz: str | ZoneInfo = "UTC",
+        catch_up: Literal["latest", "all", "skip"] = "latest",
+        overlap: Literal["allow", "skip"] = "allow",
+        args: Sequence[object] = (),
+        kwargs: Mapping[str, object] | None = None,
+    ) -> ScheduleStatus:
+        """Create or replace a schedule in the database, where it remains until it is removed.
+
+        It runs while any process runs jobs. Replacing a schedule keeps its paused state, and its
+        next tick unless the timing changes. The options are those of `Broker.schedule`.
+
+        Raises:
+            InvalidOption: The expression, the time zone or another option is invalid.
+            TypeError: The arguments do not match the job's parameters.
+            UnsupportedOption: The host runs an older version of embedq.
+        """
+        from embedq.broker.jobs.timetable import Timetable  # noqa: PLC0415  # lazy import
+
+        check_key(name, "schedule name")
+        timetable = Timetable(cron, every, tz)
+        definition = self._definition(job, timetable, args, kwargs or {}, catch_up, overlap)
+        self._register(definition.queue)
+        backend = self._broker.backend
+        record = backend.admin.schedule_set(name, definition)
+        return schedule_status(record, backend.ids, backend.now_ms())
+
     def run_schedule(self, name: str) -> JobHandle[Any]:
         """Enqueue a schedule's job now, even if it is paused or running. Ticks are unaffected."""
         backend = self.scheduler.declare_all()
@@ -107,10 +155,16 @@ class Jobs:
         self.scheduler.declare_all().admin.schedule_pause(name, paused=False)
 
     def remove_schedule(self, name: str) -> None:
-        """Delete a stored schedule. A process that still declares it will create it again."""
-        self._broker.backend.admin.schedule_remove(name)
+        """Remove a schedule, which stops it in all processes. Calls that it has enqueued remain.
+
+        A schedule that is still in the code returns when a process declares it again, usually at
+        its next start. If it was paused, it returns paused.
+        """
+        self.scheduler.remove(name)
 
     aget = async_variant(get)
+    aset_schedule = async_variant(set_schedule)
+    aremove_schedule = async_variant(remove_schedule)
     alist = async_variant(list)  # noqa: A003
 
     # Declarations
@@ -158,11 +212,21 @@ class Jobs:
             self._queues[job.queue] = queue
             if is_first:
                 self._broker.add_service(self.scheduler)
+            if job.queue not in self._key_services and any(x.computed_key for x in job.limits):
+                self._key_services[job.queue] = LimitKeyService(
+                    self._broker, job.queue, self._jobs
+                )
+                self._broker.add_service(self._key_services[job.queue])
             if previous is not None:
                 self.scheduler.discard(job.name)  # a redefinition declares its own schedules
         if self._broker.holder.current is not None:
             with suppress(EmbedqError):  # the scheduler retries and logs it
                 self._register(job.queue)
+
+    def compute_keys(self, queue: str) -> bool:
+        """Compute missing limit keys on this thread. Return whether there were any."""
+        service = self._key_services.get(queue)
+        return service is not None and service.compute(self._broker.backend)
 
     def add_schedule(
         self,
@@ -176,34 +240,33 @@ class Jobs:
         overlap: str,
     ) -> None:
         """Declare a schedule. See `Broker.schedule`."""
+        definition = self._definition(job, timetable, args, kwargs, catch_up, overlap)
+        name = definition.job if name is None else name
+        check_key(name, "schedule name")
+        if self.scheduler.is_declared(name):
+            hint = "give each schedule its own name=, or change it with jobs.set_schedule()"
+            raise InvalidOption(f"schedule {name!r} already exists", hint=hint, argument="name")
+        self.scheduler.schedules[name] = Schedule(name, timetable, definition)
+
+    def _definition(
+        self,
+        job: AnyJob,
+        timetable: Timetable,
+        args: Sequence[object],
+        kwargs: Mapping[str, object],
+        catch_up: str,
+        overlap: str,
+    ) -> ScheduleDefinition:
         if getattr(job, "producer", None) is not self:
             raise InvalidOption(
                 f"a schedule needs a job of the same broker, got {short_repr(job)}",
                 hint="write @broker.schedule(...) above @broker.job",
                 argument="job",
             )
-        _check_choice("catch_up", catch_up, "latest", "all", "skip")
-        _check_choice("overlap", overlap, "allow", "skip")
-        name = job.name if name is None else name
-        check_key(name, "schedule name")
-        if name in self.scheduler.schedules:
-            hint = "give each schedule its own name="
-            raise InvalidOption(f"schedule {name!r} already exists", hint=hint, argument="name")
-        body = job.encode(args, kwargs)
-        options = dict(job.put_options(args, kwargs))
-        if options.keys() & {"delay", "at", "ttl", "dedup_key", "unique_key"}:
-            raise InvalidOption(
-                "a scheduled job cannot use delay, at, ttl, unique_key or dedup_key",
-                hint='use overlap="skip" to prevent concurrent runs',
-                argument="job",
-            )
-        if "max_attempts" in options:
-            options["max_attempts"] = options["max_attempts"] or 0
-        message = draft(body, JSON, **options)
-        definition = ScheduleDefinition(
-            job.name, job.queue, timetable.expression, timetable.tz, catch_up, overlap, message
+        body, options = job.encode(args, kwargs), job.put_options(args, kwargs)
+        return make_definition(
+            job.name, job.queue, body, options, timetable, catch_up=catch_up, overlap=overlap
         )
-        self.scheduler.schedules[name] = Schedule(name, timetable, definition)
 
     # Enqueueing
 
@@ -266,9 +329,3 @@ def _origin(job: AnyJob) -> tuple[object, object]:
     name = getattr(job.function, "__qualname__", "<unknown>")
     # Different lambdas and nested functions can share a name.
     return namespace.get("__file__"), job.function if "<" in name else name
-
-
-def _check_choice(argument: str, value: object, *choices: str) -> None:
-    if value not in choices:
-        message = f"{argument} must be one of {', '.join(choices)}, got {short_repr(value)}"
-        raise InvalidOption(message, argument=argument)

@@ -1,7 +1,8 @@
-"""Enqueue the due ticks of the schedules that this process declares.
+"""Enqueue the due ticks of schedules.
 
-Every running process proposes each tick. The host stores the job together with the schedule's
-last tick and ignores ticks that are not later, so no leader election is needed.
+Every running process proposes each tick of the schedules that it declares. The host stores the job
+together with the schedule's last tick and ignores ticks that are not later, so no leader election
+is needed. Every running process also asks the host to run the schedules that were set at run time.
 """
 
 from __future__ import annotations
@@ -14,22 +15,21 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from embedq.broker.backend import Backend
+from embedq.broker.features import Feature
 from embedq.errors import EmbedqError, QueueFull, ScheduleNotFound
 from embedq.jobs.host import JobBroker
-from embedq.jobs.status import MISSED_AFTER_MS
 from embedq.storage.fork import on_fork
-from embedq.storage.read.jobs import ScheduleDefinition
+from embedq.storage.read.jobs import ScheduleDefinition, ScheduleRecord
 from embedq.support.locks import new_lock
 from embedq.workers.supervision import supervised_thread
 
 if TYPE_CHECKING:
-    from embedq.jobs.timetable import Timetable
+    from embedq.broker.jobs.timetable import Timetable
 
 _log = logging.getLogger("embedq.jobs")
 
-#: The number of missed ticks that `catch_up="all"` enqueues at most.
-CATCH_UP_MAX: Final = 1_000
-#: The longest sleep. It bounds the delay after a clock change, a suspend or an error.
+#: The longest sleep. It bounds the delay after a clock change, a suspend or an error, and that
+#: of the first tick of a schedule that was just set.
 _SLEEP_MAX_S: Final = 1.0
 
 
@@ -55,6 +55,7 @@ class Scheduler:
         self._lock = new_lock()
         self._stopped = threading.Event()
         self.schedules: dict[str, Schedule] = {}
+        self._next_dynamic_tick: int | None = None
         on_fork(self)
 
     def forked_in_child(self) -> None:
@@ -90,12 +91,26 @@ class Scheduler:
     def next_due(self) -> int | None:
         """Return the time of the next tick in Unix milliseconds, as of the last `run_due`."""
         ticks = [each.next_tick for each in list(self.schedules.values()) if not each.blocked]
-        return min(filter(None, ticks), default=None)
+        return min(filter(None, [*ticks, self._next_dynamic_tick]), default=None)
 
     def discard(self, job: str) -> None:
         """Stop running the schedules of a job in this process."""
         kept = self.schedules.items()
         self.schedules = {name: each for name, each in kept if each.definition.job != job}
+
+    def is_declared(self, name: str) -> bool:
+        """Return whether this process declares a schedule that has not been removed."""
+        schedule = self.schedules.get(name)
+        if schedule is None or schedule.backend is None:
+            return schedule is not None
+        return find_schedule(self._broker.backend, name) is not None
+
+    def remove(self, name: str) -> None:
+        """Remove a stored schedule, and stop proposing its ticks."""
+        self.declare_all().admin.schedule_remove(name)
+        with self._lock:
+            if (schedule := self.schedules.get(name)) is not None:
+                schedule.next_tick = None
 
     def declare_all(self) -> Backend:
         """Store the job queues and schedules that are new to the backend, and return it."""
@@ -116,29 +131,36 @@ class Scheduler:
             for schedule in list(self.schedules.values()):
                 if schedule.next_tick is not None and schedule.next_tick <= now:
                     enqueued += _enqueue_ticks(schedule, backend, now)
-        return enqueued
+        count, self._next_dynamic_tick = 0, None
+        if backend.supports(Feature.RUNTIME_SCHEDULES):
+            count, self._next_dynamic_tick = backend.admin.schedule_run_due()
+        return enqueued + count
+
+
+def find_schedule(backend: Backend, name: str) -> ScheduleRecord | None:
+    """Return a stored schedule, or None."""
+    if backend.supports(Feature.RUNTIME_SCHEDULES):
+        return backend.admin.schedule_get(name)
+    return next((each for each in backend.admin.schedule_list() if each.name == name), None)
 
 
 def _declare(schedule: Schedule, backend: Backend, now: int) -> None:
-    first = schedule.timetable.next(now)
-    last = backend.admin.schedule_declare(schedule.name, schedule.definition, now, first)
+    declare = backend.admin.schedule_declare
+    if schedule.backend is not None and backend.supports(Feature.RUNTIME_SCHEDULES):
+        declare = backend.admin.schedule_redeclare  # a failover must not undo a removal
+    last = declare(schedule.name, schedule.definition, now, schedule.timetable.next(now))
     schedule.last_tick, schedule.next_tick = last, schedule.timetable.next(last)
     schedule.backend = backend
 
 
 def _enqueue_ticks(schedule: Schedule, backend: Backend, now: int) -> int:
-    policy, timetable = schedule.definition.catch_up, schedule.timetable
+    due = schedule.timetable.due(schedule.last_tick, now, schedule.definition.catch_up)
     enqueued = 0
     try:
-        for tick in timetable.latest(
-            schedule.last_tick, now, CATCH_UP_MAX if policy == "all" else 1
-        ):
-            following = timetable.next(tick)
-            skip = policy == "skip" and now - tick > MISSED_AFTER_MS
-            enqueued += backend.admin.schedule_tick(schedule.name, tick, following, skip=skip)
+        for tick, following, skip in due:
+            with suppress(ScheduleNotFound):  # how a 0.2.0 host reports a removed schedule
+                enqueued += backend.admin.schedule_tick(schedule.name, tick, following, skip=skip)
             schedule.last_tick, schedule.next_tick, schedule.blocked = tick, following, False
-    except ScheduleNotFound:  # removed by an operator, but the code still declares it
-        _declare(schedule, backend, now)
     except QueueFull as error:  # must not delay the other schedules
         if not schedule.blocked:
             _log.warning("schedule %r is waiting: %s", schedule.name, error.message)

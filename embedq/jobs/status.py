@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any, Final, overload
+from typing import Any, overload
 
 import msgspec
 
@@ -12,15 +12,13 @@ from embedq.ids import MessageIds
 from embedq.message import ErrorInfo
 from embedq.storage.read.jobs import (
     FINAL_STATES,
+    MISSED_AFTER_MS,
     JobProgress,
     JobRecord,
     JobState,
     ScheduleRecord,
 )
 from embedq.support.serializable import Serializable
-
-#: A tick that is later than this counts as missed.
-MISSED_AFTER_MS: Final = 60_000
 
 
 class StepStatus(Serializable, msgspec.Struct, frozen=True):
@@ -83,7 +81,8 @@ class ScheduleStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     """A snapshot of a schedule.
 
     `overdue` means that the next run is more than a minute late, usually because no running
-    process declares the schedule.
+    process declares the schedule. `dynamic` means that it was set at run time. `args` and `kwargs`
+    are the job's arguments as JSON values.
     """
 
     name: str
@@ -98,6 +97,9 @@ class ScheduleStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     last_job_id: str | None
     paused: bool
     overdue: bool
+    dynamic: bool = False
+    args: list[Any] = []
+    kwargs: dict[str, Any] = {}
 
 
 class _Arguments(msgspec.Struct):
@@ -145,7 +147,9 @@ def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
 
 def schedule_status(record: ScheduleRecord, ids: MessageIds, now_ms: int) -> ScheduleStatus:
     """Convert a stored schedule."""
-    definition = record.definition
+    definition, call = record.definition, _Arguments()
+    with suppress(ValueError, RecursionError):
+        call = msgspec.json.decode(definition.message.body, type=_Arguments)
     return ScheduleStatus(
         name=record.name,
         job=definition.job,
@@ -159,4 +163,7 @@ def schedule_status(record: ScheduleRecord, ids: MessageIds, now_ms: int) -> Sch
         last_job_id=None if record.last_seq is None else ids.encode(record.last_seq),
         paused=record.paused,
         overdue=record.next_tick is not None and record.next_tick + MISSED_AFTER_MS < now_ms,
+        dynamic=record.dynamic,
+        args=call.args,
+        kwargs=call.kwargs,
     )

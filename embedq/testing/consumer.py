@@ -92,6 +92,8 @@ class InlineConsumer(Runner):
         """Handle one message or batch, if any is ready. `prepare` runs before the handler."""
         engine = self._engine
         leases = engine.claim(self._group, self.spec.batch or 1)
+        while not leases and self.spec.limits and self.broker.jobs.compute_keys(self.spec.queue):
+            leases = engine.claim(self._group, self.spec.batch or 1)
         if not leases:
             return []
         invocation = self.new_invocation(leases)

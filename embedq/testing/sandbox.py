@@ -297,6 +297,7 @@ class Sandbox:
     def _move_clock(self, deadline: int | None) -> None:
         """Move to the next time at which something is due, but not beyond `deadline`."""
         now = self._now_ms
+        self._enqueue_ticks()  # a handler may have set a schedule
         times = [due for due in (deadline, *self._due_times()) if due is not None and due > now]
         if not times:
             raise UsageError(

@@ -138,7 +138,9 @@ class PrefetchBuffer:
         self._runner = runner
         self._prefetcher = prefetcher
         self._concurrency = concurrency
-        disabled = spec.batch is not None or spec.harness is not None
+        # The host never lets a message with a rate be prefetched.
+        has_rate = any(not each.scope and (each.rate or each.rate_per_key) for each in spec.limits)
+        disabled = spec.batch is not None or spec.harness is not None or has_rate
         self._maximum = 1 if disabled else spec.prefetch or PREFETCH_MAX
         #: By default, a consumer does not prefetch where that could change what is stored.
         self._strict = spec.prefetch is None
@@ -158,8 +160,7 @@ class PrefetchBuffer:
 
     def plan(self, needed: int = 1) -> PrefetchPlan | None:
         """Plan a claim for more than `needed` messages, or return None to claim only those."""
-        # Limits are charged at the claim, so prefetched messages could start too close together.
-        if self._maximum <= needed or not self._calls or self._runner.spec.limits:
+        if self._maximum <= needed or not self._calls:
             return None
         limit = self._next_size()
         if limit <= needed or not self._policy_allows_prefetch():
@@ -236,6 +237,9 @@ class PrefetchBuffer:
 
     def pipeline(self, plan: PrefetchPlan, fetch: Callable[[Settlements, int], Fetch]) -> None:
         """Send the outcomes so far with the next claim, without waiting for the response."""
+        spec = self._runner.spec
+        if self._strict and spec.limits and spec.concurrency == 1:
+            return  # The claim would skip the keys of the waiting messages and change the order.
         with self._flush_lock:
             if not self.waiting or self.must_commit:
                 return

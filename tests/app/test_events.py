@@ -116,6 +116,14 @@ def redrive(scenario: Scenario) -> None:
     scenario.orders.dead.redrive()
 
 
+def redrive_beside_unique_call(scenario: Scenario) -> None:
+    job = scenario.broker.job(lambda: None, name="unique").using(unique_key="a")
+    job.enqueue()
+    scenario.broker.queue("unique").get(timeout=0).reject()
+    job.enqueue()
+    scenario.broker.queue("unique").dead.redrive()
+
+
 def exceed_max_hold(scenario: Scenario) -> None:
     scenario.orders.put("x")
     scenario.backend.admin.feed_register("orders", "spark", max_hold_s=1.0)
@@ -279,6 +287,7 @@ SCENARIOS: dict[str, Callable[[Scenario], object]] = {
     "expired": expire,
     "corrupt": damage,
     "redriven": redrive,
+    "redrive_skipped": redrive_beside_unique_call,
     "dropped": drop,
     "default_bound_reached": reach_default_bound,
     "stage_swept": stage,

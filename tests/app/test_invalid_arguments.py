@@ -303,6 +303,7 @@ INVALID: dict[str, tuple[Call, dict[str, list[Any]]]] = {
             **_FILTERS,
             "limit": [0, -1, True, "5"],
             "by": [5, None, b"me"],
+            "strict": ["no", None],
             "progress": [5, "bar"],
         },
     ),

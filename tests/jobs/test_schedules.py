@@ -6,7 +6,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from embedq import Broker, InvalidOption, ScheduleNotFound, current_job
-from embedq.jobs.timetable import Timetable
+from embedq.broker.jobs.timetable import Timetable
 from tests.processes import TIMEOUT_S
 
 HOUR = 3600

@@ -3,6 +3,7 @@
 import pytest
 
 from embedq.errors import InvalidPayload, UnknownMessage
+from embedq.message import UniqueKey
 from embedq.support.fingerprints import fingerprint
 from embedq.web import error_groups
 from embedq.web.views import dead_letters
@@ -100,3 +101,19 @@ def test_redrive_edited_validates_the_body_and_commits_once(broker, orders):
     assert [message.id for message in orders.peek()] == [receipt.id]
     with pytest.raises(UnknownMessage):
         orders.dead.redrive_edited(original, b"{}")
+
+
+def test_redrive_reports_jobs_whose_unique_key_is_held(client, broker, orders, monkeypatch):
+    monkeypatch.setattr(dead_letters, "_BATCH_SIZE", 2)
+    broker.backend.admin.job_register("orders")
+    for key in "aabcd":
+        orders.put({"job": "orders"}, unique_key=UniqueKey(key))
+        orders.get(timeout=0).reject("failed")
+    response = client.submit(client.follow(client.page("/dead"), "/dead/redrive"))
+    assert "4 dead letters moved and 1 skipped" in response.text
+    assert (len(orders.dead), orders.stats().length) == (1, 4)
+    fields = {"queue": "orders", "number": orders.dead.list()[0].number}
+    for action in ("/dead/redrive", "/dead/edit"):
+        response = client.post(action, **fields, body='{"job":"orders"}')
+        assert (response.status_code, "unique key" in response.text) == (400, True)
+    assert len(orders.dead) == 1

@@ -22,7 +22,17 @@ from tempfile import TemporaryDirectory
 from benchmarks.measure import TIMEOUT_S, Run
 
 PACKAGE = Path(__file__).resolve().parent
-DEFAULT_SUITES = ("producers", "bodies", "consumers", "scaling", "listeners", "jobs", "web")
+DEFAULT_SUITES = (
+    "producers",
+    "bodies",
+    "consumers",
+    "scaling",
+    "listeners",
+    "jobs",
+    "job_limits",
+    "jobs_taskito",
+    "web",
+)
 SUITES = (*DEFAULT_SUITES, "migration", "spark")
 BASELINE = " [baseline]"
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from embedq.broker.core import Core, StoreOnlyTask
+from embedq.broker.core import Core
 from embedq.broker.jobs.tasks import get_job
 from embedq.broker.put import BoundedPut, PutRequest, queue_full
 from embedq.broker.registry import declare_queue
@@ -27,35 +27,62 @@ TICK_HEADER: Final = "embedq-tick"
 
 
 def declare_schedule(
-    engine: Core, name: str, definition: ScheduleDefinition, now: int, next_tick: int | None
+    engine: Core,
+    name: str,
+    definition: ScheduleDefinition,
+    now: int,
+    next_tick: int | None,
+    *,
+    restore: bool,
 ) -> int:
-    """Implement `Admin.schedule_declare`."""
+    """Implement `Admin.schedule_declare`, or without `restore`, `Admin.schedule_redeclare`."""
 
     def declare(record: ScheduleRecord) -> None:
-        old, record.definition = record.definition, definition
-        if (old.expression, old.tz) != (definition.expression, definition.tz):
-            record.last_tick, record.next_tick = max(record.last_tick, now), next_tick
+        if not record.dynamic and (restore or not record.removed):
+            # A process that starts with unchanged code must not resume a paused schedule.
+            record.paused &= not record.removed or record.definition == definition
+            redefine(record, definition, now, next_tick)
 
-    record = _get_schedule(engine, name)
-    if record is None or record.definition != definition:
+    record = get_schedule(engine, name, removed=True)
+    if record is None or record.removed or record.definition != definition:
         new = ScheduleRecord(name, definition, now, next_tick)
         record = ScheduleTask(engine, name, declare, default=new).run()
-    return record.last_tick
+    return now if record.removed or record.dynamic else record.last_tick
+
+
+def redefine(
+    record: ScheduleRecord, definition: ScheduleDefinition, now: int, next_tick: int | None
+) -> None:
+    """Replace a definition. A removed schedule, or one whose timing changes, starts at `now`."""
+    old, record.definition = record.definition, definition
+    if record.removed or (old.expression, old.tz) != (definition.expression, definition.tz):
+        record.last_tick, record.next_tick = max(record.last_tick, now), next_tick
+    record.removed = False
 
 
 def handle_tick(engine: Core, name: str, tick: int, next_tick: int | None, *, skip: bool) -> bool:
     """Implement `Admin.schedule_tick`."""
     engine.prefetched.settle_finished()  # a finished run does not overlap
 
-    def advance(record: ScheduleRecord) -> bool:
-        if tick <= record.last_tick:
-            return False
-        record.last_tick, record.next_tick = tick, next_tick
-        return not (skip or record.paused or _overlaps(engine, record))
+    def update(record: ScheduleRecord) -> bool:
+        return not record.dynamic and advance(engine, record, tick, next_tick, skip=skip)
 
-    task = ScheduleTask(engine, name, advance, tick=tick)
-    task.run()
+    task = ScheduleTask(engine, name, update, tick=tick)
+    try:
+        task.run()
+    except ScheduleNotFound:  # a 0.2.0 process would respond by declaring the schedule again
+        return False
     return task.put is not None
+
+
+def advance(
+    engine: Core, record: ScheduleRecord, tick: int, next_tick: int | None, *, skip: bool
+) -> bool:
+    """Record a tick unless it was already handled. Return whether to enqueue the job."""
+    if tick <= record.last_tick:
+        return False
+    record.last_tick, record.next_tick = tick, next_tick
+    return not (skip or record.paused or _overlaps(engine, record))
 
 
 def run_schedule(engine: Core, name: str, request_id: str) -> int:
@@ -72,13 +99,13 @@ def pause_schedule(engine: Core, name: str, *, paused: bool) -> None:
 
 def remove_schedule(engine: Core, name: str) -> None:
     """Implement `Admin.schedule_remove`."""
-    if _get_schedule(engine, name) is None:
-        raise _schedule_not_found(name)
-    engine.writer.run(StoreOnlyTask(DeleteSchedule(name)))
+    ScheduleTask(engine, name, lambda record: setattr(record, "removed", True)).run()
 
 
-def _get_schedule(engine: Core, name: str) -> ScheduleRecord | None:
-    return next(iter(engine.store.query(lambda db: job_queries.schedules(db, name))), None)
+def get_schedule(engine: Core, name: str, *, removed: bool = False) -> ScheduleRecord | None:
+    """Return a schedule or None. With `removed`, a removed schedule is also returned."""
+    record = engine.store.query(lambda db: job_queries.schedule(db, name))
+    return record if removed or record is None or not record.removed else None
 
 
 def _overlaps(engine: Core, record: ScheduleRecord) -> bool:
@@ -88,10 +115,11 @@ def _overlaps(engine: Core, record: ScheduleRecord) -> bool:
     return previous is not None and previous.state not in FINAL_STATES
 
 
-def _schedule_not_found(name: str) -> ScheduleNotFound:
+def schedule_not_found(name: str) -> ScheduleNotFound:
+    """Return the error for an unknown schedule."""
     return ScheduleNotFound(
         f"schedule {name!r} does not exist",
-        hint="`embedq schedules list` shows the schedules that applications have declared",
+        hint="`embedq schedules list` shows the stored schedules",
     )
 
 
@@ -99,7 +127,7 @@ class ScheduleTask(Task):
     """Update a schedule and optionally enqueue its job in one commit.
 
     `update` modifies the stored record, or `default` if there is none. If it returns true, the job
-    is enqueued for the time `tick`.
+    is enqueued for the time `tick`. Only a task with a `default` sees a removed schedule.
     """
 
     exclusive = True  # `prepare` reads the schedule from the store
@@ -128,34 +156,37 @@ class ScheduleTask(Task):
     def run(self) -> ScheduleRecord:
         """Commit the task and return the new record. Raises ScheduleNotFound or QueueFull."""
         if self._tick is not None:
-            self._request = self._put_request()
+            record = get_schedule(self._engine, self._name)
+            if record is None:
+                raise schedule_not_found(self._name)
+            self.build_call(record.definition)
         self._engine.writer.run(self)
         if self._record is None:
-            raise _schedule_not_found(self._name)
+            raise schedule_not_found(self._name)
         if self._request is not None and self.put is not None and self.put.full:
             raise queue_full(self._request.queue)
         return self._record
 
-    def _put_request(self) -> PutRequest:
-        record = _get_schedule(self._engine, self._name)
-        if record is None:
-            raise _schedule_not_found(self._name)
-        draft = record.definition.message
+    def build_call(self, definition: ScheduleDefinition) -> None:
+        """Build the message to enqueue, creating its queue. Call it without the writer lock."""
+        draft = definition.message
         headers = {SCHEDULE_HEADER: self._name, TICK_HEADER: str(self._tick)}
         draft = replace(
             draft, headers={**(draft.headers or {}), **headers}, dedup_key=self._dedup_key
         )
-        queue = declare_queue(self._engine, record.definition.queue, {})
-        return PutRequest.from_drafts(self._engine, queue, [draft], 0)
+        queue = declare_queue(self._engine, definition.queue, {})
+        self._request = PutRequest.from_drafts(self._engine, queue, [draft], 0)
 
     def prepare(self) -> Sequence[Op]:
         """Return the put, if any, and the update. A full queue leaves the schedule unchanged."""
         self.put = None
-        stored = _get_schedule(self._engine, self._name)
+        stored = get_schedule(self._engine, self._name, removed=self._default is not None)
         record = self._record = self._default if stored is None else replace(stored)
         if record is None:
             return ()
         if not self._update(record) or self._request is None:
+            if record.removed and record.dynamic:
+                return (DeleteSchedule(self._name),)
             return () if record == stored else (SaveSchedule(record),)
         self.put = self._request.next_task(None)
         ops = self.put.prepare()

@@ -6,24 +6,28 @@ no attempt, and it keeps an entry in the index, so it is not loaded twice.
 
 Concurrency is derived from the group's leases, so a slot is freed however its lease ends. Rates
 use sliding windows whose usage is stored in the same commit as the deliveries.
+
+The key of a job call can be a function of its arguments, which only workers can evaluate. If the
+producer did not store the key, the call waits here until a worker has reported it; see `keys`.
 """
 
 from __future__ import annotations
 
 import heapq
 import logging
-from collections import Counter, deque
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
 
 from embedq.broker.core import Core
-from embedq.broker.limits.options import DeliveryLimit, Rate
-from embedq.broker.ready import PRIORITY_LEVELS, Entry, Timeline
+from embedq.broker.limits.options import JOB_HEADER, DeliveryLimit
+from embedq.broker.limits.scope import LAST_RANK, SEQ_MASK, Scope, decrement, rank_of
+from embedq.broker.ready import Entry, Timeline
 from embedq.broker.refill import recover_leases
 from embedq.broker.state import GroupState
-from embedq.clock import to_ms
+from embedq.clock import SystemClock, to_ms
 from embedq.errors import InvalidOption
 from embedq.storage import tail
 from embedq.storage.ops import Op, RecordUsage, SaveLimits
@@ -35,99 +39,14 @@ _log = logging.getLogger("embedq")
 
 #: Messages that one claim examines before it releases the writer lock.
 _SCAN_BATCH: Final = 256
-_SEQ_BITS: Final = 64
-_SEQ_MASK: Final = (1 << _SEQ_BITS) - 1
+#: Seconds of real time after which messages share one key if no worker has computed their keys.
+KEY_TIMEOUT_S: Final = 30.0
 #: The shared index entry of plain, fresh messages in a backlog.
 _FRESH: Final = Entry()
 
 _decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
 #: A stored window is named by its scope and its key, which is None for the rate of all keys.
 _decode_window = msgspec.json.Decoder(tuple[tuple[str, str] | None, str | None]).decode
-
-
-def _rank(priority: int, place: int, seq: int) -> int:
-    """Return an integer that sorts in delivery order and has `seq` in its low bits."""
-    return ((PRIORITY_LEVELS - 1 - priority) << _SEQ_BITS | place) << _SEQ_BITS | seq
-
-
-def _decrement(counts: Counter[str], key: str, amount: int) -> None:
-    counts[key] -= amount
-    if not counts[key]:
-        del counts[key]
-
-
-class _Window:
-    """The deliveries of the latest period, by key. Times are monotonic milliseconds."""
-
-    def __init__(self, rate: Rate | None) -> None:
-        self.rate = rate
-        self.log: deque[tuple[int, str, int]] = deque()  # expiry, key, deliveries
-        self._used: Counter[str] = Counter()
-
-    def is_full(self, key: str = "") -> bool:
-        return self.rate is not None and self._used[key] >= self.rate.count
-
-    def add(self, expires: int, key: str, deliveries: int) -> None:
-        self.log.append((expires, key, deliveries))
-        self._used[key] += deliveries
-
-    def expire(self, now: int) -> set[str]:
-        """Drop expired deliveries and return their keys."""
-        keys = set()
-        while self.log and self.log[0][0] <= now:
-            _, key, deliveries = self.log.popleft()
-            _decrement(self._used, key, deliveries)
-            keys.add(key)
-        return keys
-
-
-class _Scope:
-    """The usage and the backlogs of the messages that one `DeliveryLimit` selects."""
-
-    def __init__(self, limit: DeliveryLimit) -> None:
-        self.limit = limit
-        self.is_keyed = bool(limit.rate_per_key or limit.concurrency_per_key)
-        self.total = _Window(limit.rate)
-        self.per_key = _Window(limit.rate_per_key)
-        self.running: Counter[str] = Counter()
-        #: A non-empty heap of ranks for each key.
-        self.backlogs: dict[str, list[int]] = {}
-        #: A heap with the first rank of every key that has capacity, and outdated items.
-        self._candidates: list[tuple[int, str]] = []
-
-    def key_is_full(self, key: str) -> bool:
-        slots = self.limit.concurrency_per_key
-        return (slots is not None and self.running[key] >= slots) or self.per_key.is_full(key)
-
-    def add(self, key: str, rank: int) -> None:
-        backlog = self.backlogs.setdefault(key, [])
-        heapq.heappush(backlog, rank)
-        if backlog[0] == rank:
-            self.update(key)
-
-    def update(self, key: str) -> None:
-        """Reconsider a key whose capacity or first message has changed."""
-        if key in self.backlogs and not self.key_is_full(key):
-            heapq.heappush(self._candidates, (self.backlogs[key][0], key))
-
-    def first(self) -> tuple[int, str] | None:
-        """Return the rank and key of the first message that the limits allow."""
-        while self._candidates and not self.total.is_full():
-            rank, key = self._candidates[0]
-            if (
-                key in self.backlogs
-                and self.backlogs[key][0] == rank
-                and not self.key_is_full(key)
-            ):
-                return rank, key
-            heapq.heappop(self._candidates)
-        return None
-
-    def pop(self, key: str) -> None:
-        heapq.heappop(self.backlogs[key])
-        if not self.backlogs[key]:
-            del self.backlogs[key]
-        self.update(key)
 
 
 class Limiter:
@@ -141,17 +60,29 @@ class Limiter:
         self._group = group
         self._index = group.index
         self._scope_headers = sorted({limit.scope[0] for limit in limits if limit.scope})
-        self._scopes: dict[tuple[str, str] | None, _Scope] = {}
-        self._running: dict[int, tuple[_Scope, str]] = {}
+        self._scopes: dict[tuple[str, str] | None, Scope] = {}
+        self._running: dict[int, tuple[Scope, str]] = {}
         self._generation = 0  # the index generation for which the state was built
+        self._computed_keys: dict[int, str] = {}  # of leased messages and crash suspects
+        self._keys_deadline: float | None = None
+        self._keys_timed_out = False
         # The state of the current claim.
-        self._usage: Counter[tuple[_Scope, str | None, int]] = Counter()
+        self._filled: set[tuple[Scope, str]] = set()  # keys that this prefetch has made full
+        self._end_rank = LAST_RANK
+        self._usage: Counter[tuple[Scope, str | None, int]] = Counter()
         self._scanned = 0
         self._scanned_rank = -1
         self._now = 0
 
-    def take(self, limit: int, now: int) -> tuple[list[int], list[tuple[int, Entry]], list[int]]:
-        """Remove up to `limit` messages that the limits allow; see `ReadyIndex.take`."""
+    def take(
+        self, limit: int, now: int, *, prefetch: bool = False
+    ) -> tuple[list[int], list[tuple[int, Entry]], list[int]]:
+        """Remove up to `limit` messages that the limits allow; see `ReadyIndex.take`.
+
+        A prefetch ends before a message with a rate, which would be counted although it may start
+        late or not at all. It also ends before a message that waits only for an earlier message of
+        the same prefetch, so that the order is that of single claims.
+        """
         self._begin(now)
         group, index = self._group, self._index
         order: list[int] = []
@@ -159,6 +90,8 @@ class Limiter:
         if self.needs_refill is not None:
             return [], [], order
         suspect = self._allowed_suspect()
+        if prefetch and suspect is not None and suspect[0].has_rate:
+            return [], [], order
         wanted = limit
         if group.isolated and not group.leases:
             group.isolated = False
@@ -170,18 +103,24 @@ class Limiter:
             self._charge(order[0], *suspect, now)
         while len(order) < wanted and (found := self._find(limit, now)) is not None:
             rank, scope, key = found
-            order.append(rank & _SEQ_MASK)
+            if prefetch and scope.has_rate:
+                break
+            order.append(rank & SEQ_MASK)
             self._charge(order[-1], scope, key, now)
             scope.pop(key)
+            if prefetch and scope.is_keyed and scope.key_is_full(key):
+                self._filled.add((scope, key))
+                if key in scope.backlogs:
+                    self._end_rank = min(self._end_rank, scope.backlogs[key][0])
         taken = [(seq, index.entries.pop(seq)) for seq in order]
         fresh = [seq for seq, entry in taken if entry is _FRESH]
         return fresh, [pair for pair in taken if pair[1] is not _FRESH], order
 
     def can_deliver(self, now: int) -> bool:
-        """Return whether `take(1)` would find a message."""
+        """Return whether `take(1)` would find a message, or may once its key is known."""
         self._begin(now)
         if self._allowed_suspect() is None and self._find(1, now) is None:
-            return False
+            return self.needs_keys
         self._group.waiters.wake()  # `_begin` may have removed the expiry that a claim waits for
         return True
 
@@ -201,42 +140,94 @@ class Limiter:
             window = scope.total if scope.total.is_full() else scope.per_key
             if window.log and (scope.backlogs or unexamined):
                 expiries.append(window.log[0][0])
-        if not expiries:
-            return None
-        return self._engine.now_ms() + min(expiries) - to_ms(self._engine.monotonic())
+        delays = [expiry - to_ms(self._engine.monotonic()) for expiry in expiries]
+        if self._keys_deadline is not None and self.needs_keys:
+            delays.append(to_ms(self._keys_deadline - SystemClock.monotonic()) + 1)
+        return self._engine.now_ms() + min(delays) if delays else None
 
     def backlog(self) -> Iterator[int]:
         """Iterate over the seqs in all backlogs."""
         if self._generation == self._index.generation:
             for scope in self._scopes.values():
-                for ranks in scope.backlogs.values():
-                    seqs = (rank & _SEQ_MASK for rank in ranks)
+                for ranks in (*scope.backlogs.values(), scope.unknown.ranks()):
+                    seqs = (rank & SEQ_MASK for rank in ranks)
                     yield from filter(self._index.entries.__contains__, seqs)
+
+    @property
+    def needs_keys(self) -> bool:
+        """Whether messages are waiting for a worker to compute their keys."""
+        return any(scope.unknown for scope in self._scopes.values())
+
+    def key_requests(self) -> list[int]:
+        """Return the seqs whose keys are needed first."""
+        return [seq for scope in self._scopes.values() for seq in scope.unknown.request()]
+
+    def set_keys(self, keys: Mapping[int, str]) -> None:
+        """Apply the keys that a worker has computed for `key_requests`."""
+        for scope in self._scopes.values():
+            self._computed_keys |= {seq: keys[seq] for seq in scope.unknown.blocking & keys.keys()}
+            for key, rank in scope.unknown.resolve(keys):
+                scope.add(key, rank)
+
+    def expect_keys(self) -> None:
+        """Restart the timeout for keys, because a worker that computes them is running."""
+        self._keys_timed_out = False
+        self._keys_deadline = SystemClock.monotonic() + KEY_TIMEOUT_S if self.needs_keys else None
+
+    def _request_keys(self) -> None:
+        if self._keys_deadline is None:
+            self._keys_deadline = SystemClock.monotonic() + KEY_TIMEOUT_S
+        self._engine.limit_key_waiters.wake([self._group.id])
+
+    def _check_keys_deadline(self) -> None:
+        """Stop waiting for keys if only consumers that cannot compute them are running."""
+        if not self.needs_keys:
+            self._keys_deadline = None
+        elif self._keys_deadline is not None and self._keys_deadline <= SystemClock.monotonic():
+            _log.warning(
+                "no worker has computed the limit keys of queue %r for %g s, so the calls without "
+                "a key share one; start a worker whose job declares limit_key",
+                self._group.queue.name,
+                KEY_TIMEOUT_S,
+            )
+            self._keys_deadline, self._keys_timed_out = None, True
+            while seqs := self.key_requests():
+                self.set_keys(dict.fromkeys(seqs, ""))
 
     def _begin(self, now: int) -> None:
         """Start a claim: bring the windows and the running counts up to date."""
         self.needs_refill, self.should_retry = None, False
         self._scanned, self._scanned_rank = 0, -1
         self._usage.clear()
+        self._filled.clear()
+        self._end_rank = LAST_RANK
         self._now = to_ms(self._engine.monotonic())
         if self._generation != self._index.generation:
             self._rebuild(now)
+        if self._keys_deadline is not None:
+            self._check_keys_deadline()
         for scope in self._scopes.values():
+            scope.unknown.blocking.clear()
             scope.total.expire(self._now)
             for key in scope.per_key.expire(self._now):
                 scope.update(key)
         leases = self._group.leases
         for seq in self._running.keys() - leases.keys():
             scope, key = self._running.pop(seq)
-            _decrement(scope.running, key, 1)
+            decrement(scope.running, key, 1)
             scope.update(key)
         if len(leases) > len(self._running):
-            for seq, scope, key in self._classify(list(leases.keys() - self._running.keys())):
-                self._running[seq] = scope, key
-                scope.running[key] += 1
+            self._count_leases(list(leases.keys() - self._running.keys()))
+
+    def _count_leases(self, seqs: list[int]) -> None:
+        for seq, scope, key in self._classify(seqs):
+            if key is None:
+                scope.unknown.blocking.add(seq)
+            else:
+                self._count_running(seq, scope, key)
 
     def _rebuild(self, now: int) -> None:
-        self._scopes = {limit.scope: _Scope(limit) for limit in (DeliveryLimit(), *self.limits)}
+        self._scopes = {limit.scope: Scope(limit) for limit in (DeliveryLimit(), *self.limits)}
         self._running = {}
         stored = self._engine.store.query(
             lambda db: limit_queries.stored_usage(db, self._group.id, now)
@@ -254,34 +245,54 @@ class Limiter:
                 window.add(self._now + remaining, key or "", deliveries)
         self._generation = self._index.generation
 
-    def _classify(self, seqs: list[int]) -> Iterator[tuple[int, _Scope, str]]:
-        """Yield the scope and key of each message."""
-        default = self._scopes[None]
-        stored: dict[int, bytes | None] = {}
+    def _classify(self, seqs: list[int]) -> Iterator[tuple[int, Scope, str | None]]:
+        """Yield the scope and key of each message. The key is None if a worker must compute it."""
+        scopes, default = self._scopes, self._scopes[None]
+        stored: dict[int, tuple[bytes | None, str]] = {}
         if self._scope_headers or default.is_keyed:
-            stored = self._engine.store.query(lambda db: limit_queries.headers_of(db, seqs))
+            with_job = JOB_HEADER in self._scope_headers
+            stored = self._engine.store.query(
+                lambda db: limit_queries.headers_of(db, seqs, with_job=with_job)
+            )
         for seq in seqs:
+            encoded, job = stored.get(seq, (None, ""))
             try:
-                headers = _decode_headers(encoded) if (encoded := stored.get(seq)) else {}
+                headers = _decode_headers(encoded) if encoded else {}
             except (msgspec.MsgspecError, TypeError, UnicodeDecodeError):
                 headers = {}  # the claim dead-letters the message as corrupt
+            if job:  # the header is missing if the producer did not know of the limit
+                headers[JOB_HEADER] = job
             scope = default
             for name in self._scope_headers:
-                scope = self._scopes.get((name, headers.get(name, "")), scope)
-            yield seq, scope, headers.get(scope.limit.key_header, "") if scope.is_keyed else ""
+                scope = scopes.get((name, headers.get(name, "")), scope)
+            key = headers.get(scope.limit.key_header) if scope.is_keyed else ""
+            yield seq, scope, self._missing_key(seq, scope) if key is None else key
 
-    def _allowed_suspect(self) -> tuple[_Scope, str] | None:
+    def _missing_key(self, seq: int, scope: Scope) -> str | None:
+        if not scope.limit.computed_key or self._keys_timed_out:
+            return ""
+        if seq not in self._computed_keys:
+            self._request_keys()
+        return self._computed_keys.get(seq)
+
+    def _allowed_suspect(self) -> tuple[Scope, str] | None:
         """Return the scope and key of the next crash suspect, if it can be delivered."""
         if not self._group.suspect_may_run:
             return None
-        _, scope, key = next(self._classify(self._index.suspects[:1]))
+        ((seq, scope, key),) = self._classify(self._index.suspects[:1])
+        if key is None:
+            scope.unknown.blocking.add(seq)
+        if key is None or scope.unknown.blocking:
+            return None
         return None if scope.total.is_full() or scope.key_is_full(key) else (scope, key)
 
-    def _find(self, limit: int, now: int) -> tuple[int, _Scope, str] | None:
+    def _find(self, limit: int, now: int) -> tuple[int, Scope, str] | None:
         """Return the first allowed message, scanning the index until none can precede it."""
         while not all(scope.total.is_full() for scope in self._scopes.values()):
             best = self._first_in_backlogs()
-            if best is not None and best[0] <= self._scanned_rank:
+            if best is not None and best[0] > self._end_rank:
+                best = None
+            if (self._end_rank if best is None else best[0]) <= self._scanned_rank:
                 return best
             if self._scanned >= _SCAN_BATCH + limit:
                 self.should_retry = True
@@ -290,10 +301,10 @@ class Limiter:
                 return best if self.needs_refill is None else None
         return None
 
-    def _first_in_backlogs(self) -> tuple[int, _Scope, str] | None:
+    def _first_in_backlogs(self) -> tuple[int, Scope, str] | None:
         best = None
         for scope in self._scopes.values():
-            while (first := scope.first()) and first[0] & _SEQ_MASK not in self._index.entries:
+            while (first := scope.first()) and first[0] & SEQ_MASK not in self._index.entries:
                 scope.pop(first[1])  # settled by id
             if first is not None and (best is None or first[0] < best[0]):
                 best = first[0], scope, first[1]
@@ -320,15 +331,24 @@ class Limiter:
         index.entries.update(moved)
         self._scanned += len(moved)
         for seq, scope, key in self._classify(list(moved)):
-            rank = _rank(moved[seq].priority, places.get(seq, seq), seq)
+            rank = rank_of(moved[seq].priority, places.get(seq, seq), seq)
             self._scanned_rank = max(self._scanned_rank, rank)
+            if key is None:
+                scope.unknown.add(rank)
+                continue
             scope.add(key, rank)
+            if self._filled and (scope, key) in self._filled:
+                self._end_rank = min(self._end_rank, rank)
         return True
 
-    def _charge(self, seq: int, scope: _Scope, key: str, now: int) -> None:
+    def _count_running(self, seq: int, scope: Scope, key: str) -> None:
         self._running[seq] = scope, key
         scope.running[key] += 1
-        if scope.total.rate is None and scope.per_key.rate is None:
+        self._computed_keys.pop(seq, None)
+
+    def _charge(self, seq: int, scope: Scope, key: str, now: int) -> None:
+        self._count_running(seq, scope, key)
+        if not scope.has_rate:
             return
         # The index keeps cancelled and expired messages until a claim drops them.
         if self._engine.store.query(lambda db: limit_queries.is_deliverable(db, seq, now)):
@@ -406,3 +426,6 @@ def set_limits(engine: Core, group: GroupState, limits: Sequence[DeliveryLimit])
         )
     if set(limits) != set(limits_of(group)):
         engine.writer.run(_SetLimitsTask(engine, group, limits))
+    elif isinstance(limiter := group.index.limiter, Limiter):
+        with engine.writer.entry, engine.writer.lock:
+            limiter.expect_keys()

@@ -15,6 +15,8 @@ from embedq.names import check_header_name
 
 #: The header that holds a message's limit key by default.
 KEY_HEADER: Final = "limit-key"
+#: The scope header of a job's limits. Hosts of 0.2.0 read it; newer ones read the call's body.
+JOB_HEADER: Final = "embedq-job"
 
 _MAX_COUNT: Final = 1_000_000_000
 _MAX_PERIOD_MS: Final = 366 * 86_400_000
@@ -42,6 +44,7 @@ class DeliveryLimit(msgspec.Struct, frozen=True, omit_defaults=True):
         key_header: The header that holds the key. Messages without it share one key.
         scope: A header name and value that select the limited messages. None selects all messages
             that no other limit of the group selects.
+        computed_key: Whether workers compute the key of a message that lacks the header.
     """
 
     rate: Rate | None = None
@@ -49,6 +52,7 @@ class DeliveryLimit(msgspec.Struct, frozen=True, omit_defaults=True):
     concurrency_per_key: _Count | None = None
     key_header: str = KEY_HEADER
     scope: tuple[str, str] | None = None
+    computed_key: bool = False
 
     def __str__(self) -> str:
         names = ("rate", "rate_per_key", "concurrency_per_key")
@@ -80,6 +84,7 @@ def parse_limits(
     concurrency_per_key: int | None = None,
     key_header: str = KEY_HEADER,
     scope: tuple[str, str] | None = None,
+    computed_key: bool = False,
 ) -> tuple[DeliveryLimit, ...]:
     """Validate consumer options and return one limit or none. Raises InvalidOption."""
     check_header_name(key_header)
@@ -106,6 +111,7 @@ def parse_limits(
         concurrency_per_key=concurrency_per_key,
         key_header=key_header,
         scope=scope,
+        computed_key=computed_key and bool(rate_per_key or concurrency_per_key),
     )
     return (limit,)
 

@@ -323,7 +323,8 @@ def redrive(
     """Requeue dead letters of QUEUE as new messages, selected by ID, NO, filter or --all.
 
     Each new message has a redriven-from header. Dead letters are moved in atomic batches; after an
-    interruption, run the same command again to move the rest.
+    interruption, run the same command again to move the rest. A failed job is skipped while an
+    unfinished call holds its unique key; the command then exits with code 4.
     """
     from embedq.broker.dead_letters import DeadLetters  # noqa: PLC0415
 
@@ -342,6 +343,7 @@ def redrive(
                 **_parse_filters({**filters, "group": group}),
                 limit=limit and limit - len(receipts),
                 by=_MOVED_BY,
+                strict=True,
                 progress=lambda done, _total: bar(done, total),
             )
             if len(receipts) == limit:

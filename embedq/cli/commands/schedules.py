@@ -1,15 +1,20 @@
-"""The schedule commands `embedq schedules list`, `run`, `pause`, `resume` and `remove`."""
+"""The schedule commands `embedq schedules list`, `set`, `run`, `pause`, `resume` and `remove`."""
 
 from __future__ import annotations
 
 import os
+from typing import Any
 
 import click
+import msgspec
 
 from embedq.cli import database, output
 from embedq.cli.formatting import table, timestamp
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.errors import InvalidOption, QueueNotFound, short_repr
+from embedq.jobs.schedule_definition import make_definition
 from embedq.jobs.status import schedule_status
+from embedq.names import check_key
 from embedq.support.printable import escape_controls
 
 
@@ -19,7 +24,8 @@ from embedq.support.printable import escape_controls
 def list_schedules(common: GlobalOptions) -> None:
     """List the schedules with their next run, in UTC.
 
-    A schedule becomes overdue when no running process declares it.
+    A schedule becomes overdue when no running process declares it or, if it was set at run time,
+    when no process runs jobs.
     """
     view = database.open_reader(common)
     records = view.schedule_list()
@@ -40,6 +46,81 @@ def list_schedules(common: GlobalOptions) -> None:
     ]
     head = ("NAME", "SCHEDULE", "TIME ZONE", "NEXT RUN", "LAST RUN", "STATE")
     output.echo(table(head, rows) if rows else "no schedules")
+
+
+@click.command("set")
+@click.argument("name")
+@click.argument("job")
+@click.option("--cron", metavar="EXPRESSION", help="A cron expression, such as '0 3 * * *'.")
+@click.option("--every", metavar="DURATION", help="A fixed interval, such as 10m.")
+@click.option("--tz", default="UTC", metavar="ZONE", help="The time zone of --cron. Default: UTC.")
+@click.option(
+    "--args", default="[]", metavar="JSON", help="The positional arguments, as an array."
+)
+@click.option(
+    "--kwargs", default="{}", metavar="JSON", help="The keyword arguments, as an object."
+)
+@click.option("--queue", metavar="NAME", help="The job's queue. Default: the name of the job.")
+@click.option(
+    "--catch-up",
+    type=click.Choice(["latest", "all", "skip"]),
+    default="latest",
+    help="Which missed ticks to enqueue after downtime. Default: latest.",
+)
+@click.option(
+    "--overlap",
+    type=click.Choice(["allow", "skip"]),
+    default="allow",
+    help="Whether to enqueue a tick while the previous run is unfinished. Default: allow.",
+)
+@global_options
+@pass_global_options
+def set_schedule(common: GlobalOptions, /, name: str, job: str, **options: Any) -> None:  # noqa: ANN401
+    """Create or replace schedule NAME, which enqueues JOB. It remains until it is removed.
+
+    The arguments are checked against the job's parameters only when the job runs.
+    """
+    from embedq.broker.jobs.timetable import Timetable  # noqa: PLC0415  # loads cronsim
+
+    check_key(job, "job name")
+    if (options["cron"] is None) == (options["every"] is None):
+        message = "a schedule needs either --cron or --every"
+        raise InvalidOption(message, hint="for example, --cron '0 3 * * *' or --every 10m")
+    call = {
+        "job": job,
+        "args": _parse_json(options["args"], "--args", list[msgspec.Raw], "array"),
+        "kwargs": _parse_json(options["kwargs"], "--kwargs", dict[str, msgspec.Raw], "object"),
+    }
+    definition = make_definition(
+        job,
+        options["queue"] or job,
+        msgspec.json.encode(call),
+        {},
+        Timetable(options["cron"], options["every"], options["tz"]),
+        catch_up=options["catch_up"],
+        overlap=options["overlap"],
+    )
+    with database.open_backend(common) as backend:
+        if definition.queue not in backend.admin.queues():
+            raise QueueNotFound(
+                f"queue {definition.queue!r} does not exist, so no worker would run job {job!r}",
+                hint="check the job's name, pass its --queue, or start the application once",
+            )
+        record = backend.admin.schedule_set(name, definition)
+        status = schedule_status(record, backend.ids, backend.now_ms())
+    if common.json:
+        output.print_json(status.to_dict())
+    else:
+        state = "is paused" if record.paused else f"runs next at {timestamp(record.next_tick)} UTC"
+        output.echo(f"schedule {escape_controls(name)} {state}")
+
+
+def _parse_json(text: str, option: str, expected: type, name: str) -> object:
+    try:
+        return msgspec.json.decode(text, type=expected)
+    except (ValueError, RecursionError) as error:
+        message = f"{option} must be a JSON {name}, got {short_repr(text)}: {error}"
+        raise InvalidOption(message, argument=option) from None
 
 
 @click.command()
@@ -83,7 +164,10 @@ def resume(common: GlobalOptions, name: str) -> None:
 @global_options
 @pass_global_options
 def remove(common: GlobalOptions, name: str) -> None:
-    """Delete schedule NAME. An application that still declares it will create it again."""
+    """Remove schedule NAME, which stops it in all processes.
+
+    A schedule that is still in the application's code returns when a process starts.
+    """
     with database.open_backend(common) as backend:
         backend.admin.schedule_remove(name)
     _report(common, name, "removed")

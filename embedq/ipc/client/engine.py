@@ -541,6 +541,8 @@ class RemoteEngine:
         check_batch(queue, [len(draft.body) for draft in drafts], self.limits)
         now = self.now_ms()
         rows, unique = rows_to_wire([row_from_draft(draft, now) for draft in drafts])
+        if any(until_start for _, until_start, _ in unique.values()):
+            self.require(Feature.UNIQUE_UNTIL_START)
         return lambda n, seen: protocol.PutRows(n, queue.id, rows, _to_ms(timeout), seen, unique)
 
     def _request(

@@ -14,7 +14,7 @@ from embedq.storage import statements as sql
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.jobs import record_redrive
 from embedq.storage.ops.messages import delete_messages, delete_settled
-from embedq.storage.read import queries
+from embedq.storage.read import jobs as job_queries, queries
 from embedq.storage.rows import REDRIVEN_FROM, DeadRow, DeliveryRow, Stored
 
 _decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
@@ -208,7 +208,8 @@ class Redrive(Op, msgspec.Struct):
     """Replace dead letters with new messages that have the header `redriven-from`.
 
     `origins` has the header value for each of `dead_ids`. Result: `seqs`, the new seqs in the same
-    order, with None for a missing dead letter.
+    order, with None for a dead letter that is missing or skipped; `skipped`, which pairs the seq
+    of each skipped job with that of the call that holds its unique key.
     """
 
     queue: int
@@ -217,18 +218,29 @@ class Redrive(Op, msgspec.Struct):
     put_at: int
     seqs: list[int | None] = msgspec.field(default_factory=list)
     body: bytes | None = None  # replaces the stored body
+    outdated_header: str | None = None  # is removed
+    #: See `unique_holder`.
+    prefetched: dict[int, bool] = {}
+    skipped: list[tuple[int, int]] = []
 
     def execute(self, tx: Transaction) -> None:
-        self.seqs = []
+        self.seqs, self.skipped = [], []
         for dead_id, origin in zip(self.dead_ids, self.origins, strict=True):
             row = tx.execute(sql.DEAD_BY_ID, (dead_id, self.queue)).fetchone()
             if row is None:
                 self.seqs.append(None)
                 continue
             letter = DeadRow._make(row)
+            holder = job_queries.holder_of_same_key(tx.connection, letter.seq, self.prefetched)
+            if holder is not None:
+                self.seqs.append(None)
+                self.skipped.append((letter.seq, holder))
+                continue
             if self.body is not None:
                 letter = letter._replace(body=self.body)
             headers = {} if letter.headers is None else _decode_headers(letter.headers)
+            if self.outdated_header is not None:
+                headers.pop(self.outdated_header, None)
             encoded = msgspec.msgpack.encode(headers | {REDRIVEN_FROM: origin})
             crc = crc32(letter.body, crc32(encoded))
             seq = tx.take_seqs(1)

@@ -132,13 +132,13 @@ def delete_jobs_of_queue(tx: Transaction, queue: int) -> None:
 
 
 def record_redrive(db: sqlite3.Connection, old: int, new: int, now: int, *, resume: bool) -> None:
-    """Point a redriven job's id at its new message. With `resume`, it keeps its steps and key."""
+    """Point a redriven job's id at its new message. With `resume`, it also keeps its steps."""
     is_job = db.execute(
         f"{_INSERT} 'redriven',?,?,'',NULL,?,0,0,x'',m.seq,q.name,m.put_at,0,NULL,x'' "
         f"FROM msg m JOIN queue q ON q.id=m.queue WHERE m.seq=? AND q.is_job "
         "AND NOT EXISTS (SELECT 1 FROM job WHERE seq=?)",
         (now, old, now + RECORD_TTL_MS, new, old),
     ).rowcount
-    if is_job and resume:
-        for table in DETAIL_TABLES:
+    if is_job:
+        for table in DETAIL_TABLES if resume else ("job_key",):
             db.execute(f"UPDATE {table} SET seq=? WHERE seq=?", (new, old))

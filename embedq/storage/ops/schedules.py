@@ -24,7 +24,7 @@ class SaveSchedule(Op, msgspec.Struct):
             record.last_run, record.last_seq = self.enqueued.put_at, self.enqueued.seqs[0]
         tx.execute(
             "INSERT OR REPLACE INTO schedule(name,last_tick,next_tick,last_run,last_seq,paused,"
-            "definition) VALUES (?,?,?,?,?,?,?)",
+            "dynamic,removed,definition) VALUES (?,?,?,?,?,?,?,?,?)",
             (
                 record.name,
                 record.last_tick,
@@ -32,6 +32,8 @@ class SaveSchedule(Op, msgspec.Struct):
                 record.last_run,
                 record.last_seq,
                 record.paused,
+                record.dynamic,
+                record.removed,
                 msgspec.msgpack.encode(record.definition),
             ),
         )

@@ -25,6 +25,8 @@ FINAL_STATES: Final = frozenset({"succeeded", "failed", "cancelled"})
 JOB_GROUP: Final = "default"
 #: Tables whose rows belong to the job in their `seq` column.
 DETAIL_TABLES: Final = ("job_step", "job_progress", "job_key")
+#: A tick of a schedule that is later than this counts as missed.
+MISSED_AFTER_MS: Final = 60_000
 PAGE_MAX: Final = 1_000
 #: Lists omit larger arguments and headers, which bounds the size of a page.
 _LISTED_BYTES: Final = 16 << 10
@@ -125,7 +127,11 @@ class ScheduleDefinition(msgspec.Struct, frozen=True):
 
 
 class ScheduleRecord(msgspec.Struct):
-    """A stored schedule. All ticks up to `last_tick` have been enqueued or skipped."""
+    """A stored schedule. All ticks up to `last_tick` have been enqueued or skipped.
+
+    A `dynamic` schedule was set at run time. A `removed` one is kept, so that the ticks of the
+    processes that still declare it can be ignored.
+    """
 
     name: str
     definition: ScheduleDefinition
@@ -134,6 +140,8 @@ class ScheduleRecord(msgspec.Struct):
     last_run: int | None = None
     last_seq: int | None = None
     paused: bool = False
+    dynamic: bool = False
+    removed: bool = False
 
 
 def is_pending(db: sqlite3.Connection, seq: int) -> bool:
@@ -162,6 +170,14 @@ def unique_holder(
         return None
     seq, is_free = row
     return None if (prefetched or {}).get(seq, is_free) else int(seq)
+
+
+def holder_of_same_key(
+    db: sqlite3.Connection, seq: int, prefetched: dict[int, bool]
+) -> int | None:
+    """Return the unfinished job that holds the unique key of the failed job `seq`, if any."""
+    row = db.execute("SELECT queue,key FROM job_key WHERE seq=?", (seq,)).fetchone()
+    return None if row is None else unique_holder(db, row[0], row[1], prefetched)
 
 
 def get_job(db: sqlite3.Connection, seq: int, now: int) -> JobRecord | None:
@@ -307,17 +323,39 @@ def detail_owners(
     return db.execute(query, (after, limit)).fetchall()
 
 
-def schedules(db: sqlite3.Connection, name: str | None = None) -> list[ScheduleRecord]:
-    """Return all schedules in name order, or only the named one."""
-    select = "SELECT name,definition,last_tick,next_tick,last_run,last_seq,paused FROM schedule"
-    if name is None:
-        rows = db.execute(f"{select} ORDER BY name")
-    else:
-        rows = db.execute(f"{select} WHERE name=?", (name,))
+def schedules(db: sqlite3.Connection) -> list[ScheduleRecord]:
+    """Return the schedules that have not been removed, in name order."""
+    return _schedules(db, "NOT removed ORDER BY name")
+
+
+def schedule(db: sqlite3.Connection, name: str) -> ScheduleRecord | None:
+    """Return a schedule, even if it has been removed."""
+    return next(iter(_schedules(db, "name=?", name)), None)
+
+
+def due_schedules(db: sqlite3.Connection, now: int) -> list[ScheduleRecord]:
+    """Return the dynamic schedules that have a due tick, the earliest first."""
+    return _schedules(db, "dynamic AND next_tick<=? ORDER BY next_tick", now)
+
+
+def next_dynamic_tick(db: sqlite3.Connection, after: int) -> int | None:
+    """Return the first tick of any dynamic schedule that is later than `after`."""
+    query = "SELECT min(next_tick) FROM schedule WHERE dynamic AND next_tick>?"
+    tick: int | None = db.execute(query, (after,)).fetchone()[0]
+    return tick
+
+
+def _schedules(db: sqlite3.Connection, where: str, *values: object) -> list[ScheduleRecord]:
+    rows = db.execute(
+        "SELECT name,definition,last_tick,next_tick,last_run,last_seq,paused,dynamic,removed "
+        f"FROM schedule WHERE {where}",
+        values,
+    )
     records = []
     for row in rows.fetchall():
         with suppress(msgspec.DecodeError, UnicodeError):  # the next declaration replaces it
             definition = msgspec.msgpack.decode(row[1], type=ScheduleDefinition)
-            records.append(ScheduleRecord(row[0], definition, *row[2:6]))
-            records[-1].paused = bool(row[6])
+            record = ScheduleRecord(row[0], definition, *row[2:6])
+            record.paused, record.dynamic, record.removed = map(bool, row[6:])
+            records.append(record)
     return records

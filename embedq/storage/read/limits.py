@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import sqlite3
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from embedq.storage import statements as sql
+from embedq.storage.read.jobs import JOB_NAME
+
+_LISTED: Final = "FROM json_each(?) j CROSS JOIN msg m ON m.seq=j.value"
 
 
 class Usage(NamedTuple):
@@ -33,12 +35,24 @@ def stored_usage(connection: sqlite3.Connection, group: int, now: int) -> list[U
     return list(map(Usage._make, rows))
 
 
-def headers_of(connection: sqlite3.Connection, seqs: list[int]) -> dict[int, bytes | None]:
-    """Return the encoded headers of the messages that exist, without reading their bodies."""
-    found: dict[int, bytes | None] = {}
-    for size, part in sql.in_chunks(seqs):
-        query = f"SELECT seq,headers FROM msg WHERE seq IN ({','.join('?' * size)})"
-        found.update(connection.execute(query, part))
+def headers_of(
+    connection: sqlite3.Connection, seqs: list[int], *, with_job: bool
+) -> dict[int, tuple[bytes | None, str]]:
+    """Return the encoded headers of the messages that exist, and optionally their job names."""
+    job = f"CAST({JOB_NAME} AS BLOB)" if with_job else "x''"
+    rows = connection.execute(f"SELECT seq,headers,{job} {_LISTED}", (str(seqs),))
+    return {seq: (headers, name.decode(errors="replace")) for seq, headers, name in rows}
+
+
+def bodies_of(connection: sqlite3.Connection, seqs: list[int], max_bytes: int) -> dict[int, bytes]:
+    """Return the bodies of the first messages up to about `max_bytes`; b"" for a deleted one."""
+    found = {}
+    for seq in seqs:
+        query = "SELECT CAST(body AS BLOB) FROM msg WHERE seq=?"
+        (found[seq],) = connection.execute(query, (seq,)).fetchone() or (b"",)
+        max_bytes -= len(found[seq])
+        if max_bytes <= 0:
+            break
     return found
 
 

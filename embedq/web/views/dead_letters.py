@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from http import HTTPStatus
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from starlette.exceptions import HTTPException
@@ -14,9 +14,14 @@ from starlette.responses import Response
 
 from embedq import payload
 from embedq.broker.admin import Admin
-from embedq.broker.dead_letters import DeadLetterFilter, DeadLetters, decode_attempts
+from embedq.broker.dead_letters import (
+    DeadLetterFilter,
+    DeadLetters,
+    decode_attempts,
+    unique_key_held,
+)
 from embedq.broker.features import Feature
-from embedq.errors import EmbedqError, InvalidPayload, UnknownMessage
+from embedq.errors import EmbedqError, InvalidPayload, UniqueKeyHeld, UnknownMessage
 from embedq.storage.read import browse
 from embedq.storage.read.reader import StoredQueue
 from embedq.storage.rows import DeadRow
@@ -142,9 +147,21 @@ def confirm(context: Context) -> Response:
 
 def redrive(context: Context) -> Response:
     """Redrive one dead letter or an error group."""
-    count = _apply(
-        context, lambda admin, queue, chosen: len(admin.redrive(queue, chosen, _REQUESTED_BY))
-    )
+    skipped: list[dict[str, Any]] = []
+
+    def move(admin: Admin, queue: str, chosen: DeadLetterFilter) -> int:
+        try:
+            return len(admin.redrive(queue, chosen, _REQUESTED_BY))
+        except UniqueKeyHeld as error:
+            if "number" in context.params:
+                raise
+            skipped.append(error.details)  # the remaining batches must still be moved
+            return int(skipped[-1]["redriven"])
+
+    count = _apply(context, move)
+    if skipped:
+        total = sum(each["skipped"] for each in skipped)
+        raise unique_key_held(total, count, skipped[0]["id"], skipped[0]["holder"])
     return context.redirect("/dead", done="redriven", count=count)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import UTC, datetime, tzinfo
 from itertools import count, islice, takewhile
-from typing import Final
+from typing import Final, NamedTuple
 from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
@@ -14,7 +14,10 @@ from embedq.clock import parse_duration, to_ms
 from embedq.errors import InvalidOption, short_repr
 from embedq.limits import LIMITS
 from embedq.policy import Duration
+from embedq.storage.read.jobs import MISSED_AFTER_MS
 
+#: The number of missed ticks that `catch_up="all"` enqueues at most.
+CATCH_UP_MAX: Final = 1_000
 _INTERVAL_MIN_S: Final = 0.1
 _ALIASES: Final = {
     "@hourly": "0 * * * *",
@@ -24,6 +27,14 @@ _ALIASES: Final = {
     "@yearly": "0 0 1 1 *",
 }
 _UNITS: Final = ((86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms"))
+
+
+class Tick(NamedTuple):
+    """A due tick, the one that follows it, and whether it is too late to be enqueued."""
+
+    at: int
+    following: int | None
+    skip: bool
 
 
 class Timetable:
@@ -48,6 +59,13 @@ class Timetable:
         else:
             self.expression = _checked_cron(cron)
 
+    @classmethod
+    def parse(cls, expression: str, tz: str) -> Timetable:
+        """Return the timetable of a stored `expression`. Raises InvalidOption."""
+        if expression.startswith("every "):
+            return cls(None, expression.removeprefix("every "), tz)
+        return cls(expression, None, tz)
+
     def _after(self, after: int) -> Iterator[int]:
         if self._interval:
             yield from count((after // self._interval + 1) * self._interval, self._interval)
@@ -71,6 +89,13 @@ class Timetable:
             if len(ticks) >= limit or start == after:
                 return ticks[-limit:]
             window *= 2
+
+    def due(self, after: int, now: int, catch_up: str) -> list[Tick]:
+        """Return the ticks after `after` that a `catch_up` policy handles at the time `now`."""
+        return [
+            Tick(at, self.next(at), skip=catch_up == "skip" and now - at > MISSED_AFTER_MS)
+            for at in self.latest(after, now, CATCH_UP_MAX if catch_up == "all" else 1)
+        ]
 
 
 def _zone(name: str) -> tzinfo:

@@ -1,0 +1,111 @@
+"""Schedules that are set at run time. No process declares them, so the host computes their ticks.
+
+It does so only when a running worker asks, so that ticks do not accumulate while none is running.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Final
+
+from embedq.broker.core import Core, ExclusiveCompositeTask
+from embedq.broker.jobs.schedules import ScheduleTask, advance, redefine
+from embedq.broker.jobs.timetable import Tick, Timetable
+from embedq.broker.registry import declare_queue
+from embedq.errors import InvalidOption
+from embedq.names import check_key, check_queue_name
+from embedq.storage.read import jobs as job_queries
+from embedq.storage.read.jobs import ScheduleDefinition, ScheduleRecord
+
+_log = logging.getLogger("embedq.jobs")
+
+#: The number of schedules whose ticks share a commit.
+_BATCH_SIZE: Final = 200
+
+_Due = tuple[ScheduleRecord, Tick]
+
+
+def set_schedule(engine: Core, name: str, definition: ScheduleDefinition) -> ScheduleRecord:
+    """Implement `Admin.schedule_set`."""
+    check_key(name, "schedule name")
+    check_queue_name(definition.queue)
+    now = engine.now_ms()
+    first = Timetable.parse(definition.expression, definition.tz).next(now)
+
+    def update(record: ScheduleRecord) -> None:
+        record.paused &= not record.removed
+        record.dynamic = True
+        redefine(record, definition, now, first)
+
+    new = ScheduleRecord(name, definition, now, first)
+    return ScheduleTask(engine, name, update, default=new).run()
+
+
+def run_due(engine: Core) -> tuple[int, int | None]:
+    """Implement `Admin.schedule_run_due`."""
+    now, enqueued = engine.now_ms(), 0
+    records = engine.store.query(lambda db: job_queries.due_schedules(db, now))
+    if records:
+        engine.prefetched.settle_finished()  # a finished run does not overlap
+    for start in range(0, len(records), _BATCH_SIZE):
+        batch = records[start : start + _BATCH_SIZE]
+        pending = [(record, iter(_ticks(record, now))) for record in batch]
+        # Each commit has at most one tick of a schedule, because it reads the stored record.
+        while due := [(each, tick) for each, ticks in pending if (tick := next(ticks, None))]:
+            count, blocked = _enqueue(engine, due)
+            enqueued += count
+            pending = [pair for pair in pending if pair[0].name not in blocked]
+    return enqueued, engine.store.query(lambda db: job_queries.next_dynamic_tick(db, now))
+
+
+def _ticks(record: ScheduleRecord, now: int) -> Sequence[Tick]:
+    definition = record.definition
+    timetable = _timetable(definition.expression, definition.tz)
+    if timetable is None or record.next_tick is None:
+        return ()
+    after = max(record.last_tick, record.next_tick - 1)
+    return _due_ticks(timetable, after, now, definition.catch_up)
+
+
+#: Schedules with the same timing share the result.
+_due_ticks = lru_cache(maxsize=64)(Timetable.due)
+
+
+@lru_cache(maxsize=4096)
+def _timetable(expression: str, tz: str) -> Timetable | None:
+    try:
+        return Timetable.parse(expression, tz)
+    except InvalidOption as error:  # for example, this machine lacks the time zone
+        _log.warning("cannot run the schedules with %r in %r: %s", expression, tz, error)
+        return None
+
+
+def _enqueue(engine: Core, due: Sequence[_Due]) -> tuple[int, set[str]]:
+    """Commit ticks. Return how many were enqueued, and the schedules whose queue is full."""
+    tasks, unbounded, blocked = [], [], set()
+    for record, tick in due:
+        queue = declare_queue(engine, record.definition.queue, {})
+        task = _tick_task(engine, record, tick)
+        tasks.append(task)
+        if queue.policy.max_length is None:
+            unbounded.append(task)
+            continue
+        engine.writer.run(task)  # dropping the oldest message needs a commit of its own
+        if task.put is not None and task.put.full:
+            blocked.add(record.name)
+    if unbounded:
+        engine.writer.run(ExclusiveCompositeTask(unbounded))
+    return sum(task.put is not None and not task.put.full for task in tasks), blocked
+
+
+def _tick_task(engine: Core, seen: ScheduleRecord, tick: Tick) -> ScheduleTask:
+    def update(record: ScheduleRecord) -> bool:
+        if not record.dynamic or record.definition != seen.definition:
+            return False  # it has just been changed, and the next run uses the new definition
+        return advance(engine, record, tick.at, tick.following, skip=tick.skip)
+
+    task = ScheduleTask(engine, seen.name, update, tick=tick.at)
+    task.build_call(seen.definition)
+    return task

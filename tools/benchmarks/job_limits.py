@@ -1,0 +1,68 @@
+"""The cost of a job's limits, for the job itself and for the other jobs in its queue."""
+
+from functools import partial
+from typing import Any
+
+from benchmarks.measure import Case, Run, drain_rate
+from embedq import Broker
+from embedq.message import draft
+from embedq.payload import JSON
+
+_BATCH = 1000
+
+
+def add(a: int, b: int) -> int:
+    """Return a result to store."""
+    return a + b
+
+
+def drain(broker: Broker, names: list[str], *, keys: bool = False, blocked: int = 0) -> float:
+    """Drain one call per name with two threads. `blocked` calls remain because of a limit."""
+    queue, backend = broker.queue("work"), broker.backend
+    drafts = [
+        draft(
+            f'{{"job":"{name}","args":[{n},1]}}'.encode(),
+            JSON,
+            {"embedq-job": name, "limit-key": str(n)} if keys else None,
+        )
+        for n, name in enumerate(names)
+    ]
+    for start in range(0, len(drafts), _BATCH):
+        backend.put_drafts(backend.declare("work", {}), drafts[start : start + _BATCH])
+    with broker:
+        return drain_rate(lambda: queue.stats().length - blocked, len(names) - blocked)
+
+
+def one_job(run: Run, *, keys: bool = False, **limits: Any) -> float:  # noqa: ANN401
+    """A job with its own queue. Without `keys`, the worker computes the limit keys."""
+    broker = Broker(run.path)
+    broker.job(add, name="add", queue="work", concurrency=2, **limits)
+    return drain(broker, ["add"] * run.count(40_000), keys=keys)
+
+
+def shared_queue(run: Run, *, exhausted: bool = False, **limits: Any) -> float:  # noqa: ANN401
+    """A queue in which every hundredth call belongs to a job with `limits`."""
+    broker = Broker(run.path)
+    broker.job(add, name="add", queue="work", concurrency=2)
+    broker.job(add, name="limited", queue="work", **limits)
+    names = ["add" if n % 100 else "limited" for n in range(run.count(40_000))]
+    return drain(broker, names, blocked=names.count("limited") - 1 if exhausted else 0)
+
+
+_per_key = partial(one_job, concurrency_per_key=1, limit_key=lambda a, _: a)
+CASES: dict[str, Case] = {
+    "jobs, 2 threads": one_job,
+    "concurrency_per_key=1, distinct keys": partial(_per_key, keys=True),
+    "concurrency_per_key=1, keys from the worker": _per_key,
+    "jobs beside an unlimited job": shared_queue,
+    "jobs beside an exhausted rate": partial(shared_queue, exhausted=True, rate="1/h"),
+    "jobs beside a rate with capacity": partial(shared_queue, rate="100000/s"),
+    "jobs beside a concurrency limit": partial(shared_queue, concurrency_per_key=1),
+}
+RATIOS = [
+    ("concurrency_per_key=1, distinct keys", "jobs, 2 threads"),
+    ("concurrency_per_key=1, keys from the worker", "jobs, 2 threads"),
+    ("jobs beside an exhausted rate", "jobs beside an unlimited job"),
+    ("jobs beside a rate with capacity", "jobs beside an unlimited job"),
+    ("jobs beside a concurrency limit", "jobs beside an unlimited job"),
+]
