@@ -19,6 +19,8 @@ DUMP_OPTIONS: Final[tuple[dict[str, bool], ...]] = (
     {"round_trip": True, "by_alias": True},
 )
 _MASK: Final = b"**********"
+#: The serializer of `Secret[T]`. In older pydantic versions it is a local function of this method.
+_SECRET_SERIALIZERS: Final = ("_serialize_secret", "Secret.__get_pydantic_core_schema__.")
 _RECORDS: Final = ("model-fields", "dataclass-args", "typed-dict")
 #: Schema entries that can hold application data.
 _DATA_KEYS: Final = ("default", "metadata", "config", "expected", "custom_error_context")
@@ -83,8 +85,8 @@ def _inspect_model(cls: Any) -> tuple[dict[str, bool], bool]:  # noqa: ANN401
     by_name = "by_name" in inspect.signature(cls.model_validate_json).parameters
     nodes = list(_walk(schema, {"by_name": by_name}, definitions))
     usable = (each for each in DUMP_OPTIONS if all(_validates(*node, each) for node in nodes))
-    functions = {getattr(node.get("function"), "__name__", None) for node, _ in nodes}
-    return next(usable, {}), "_serialize_secret" in functions
+    functions = (getattr(node.get("function"), "__qualname__", "") for node, _ in nodes)
+    return next(usable, {}), any(name.startswith(_SECRET_SERIALIZERS) for name in functions)
 
 
 def _walk(

@@ -141,9 +141,11 @@ def test_masked_secret_is_refused_on_every_put(broker, annotation, value):
         queue.put_many([cls()] * INITIAL_CHECKS)
         with pytest.raises(InvalidPayload) as caught:
             queue.put(cls(Value=value))
-        assert caught.value.details["field"].startswith("$.value")
-        assert "exclude=True" in caught.value.hint
         assert "s3cret" not in str(caught.value)
+        # Older pydantic versions cannot serialize a secret in an `Any` field at all.
+        if annotation is not Any or hasattr(SecretStr, "__pydantic_serializer__"):
+            assert caught.value.details["field"].startswith("$.value")
+            assert "exclude=True" in caught.value.hint
 
 
 def test_secret_that_is_not_masked_is_accepted(broker):
