@@ -31,6 +31,24 @@ def test_every_protocol_enqueues_a_job(broker, producer):
     assert broker.get_job(broker.jobs.list()[0].id).result(TIMEOUT_S) == 42
 
 
+@pytest.mark.parametrize("creator", ["SSPQ", "PHPMQ", "MMQP", "TMQ", "zbus"])
+def test_no_protocol_passes_its_defaults_to_a_job_queue(path, creator):
+    adapter = ADAPTERS[creator]
+    option = {"MMQP": "?create=1", "TMQ": "&create=1"}.get(creator, "")
+    with Broker(path) as server:
+        address = server.listen(adapter.url + option).address
+        with closing(adapter(server, address)) as client:
+            client.put(json.dumps({"job": "double", "args": [21]}).encode())
+            wait_until(lambda: any(q.name == QUEUE and q.stored for q in server.stats().queues))
+    broker = Broker(path)
+    broker.job(double, name="double", queue=QUEUE)
+    broker.job(double, name="other", queue="fresh")
+    with broker:
+        info = broker.backend.admin.info
+        assert info(QUEUE).policy == info("fresh").policy
+        assert broker.get_job(broker.jobs.list()[0].id).result(TIMEOUT_S) == 42
+
+
 @pytest.mark.parametrize("channel", [{}, {"channel": "c"}], ids=str)
 def test_job_queue_created_by_a_client_loses_no_call(path, channel):
     with Broker(path) as server:

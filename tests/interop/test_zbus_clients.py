@@ -15,7 +15,8 @@ from typing import Any
 
 import pytest
 
-from embedq.net import TokenFile
+from embedq import Broker
+from embedq.net import TokenFile, pacing
 
 pytestmark = pytest.mark.slow
 
@@ -33,11 +34,11 @@ FOLDERS = ["", *filter(None, os.environ.get("EMBEDQ_ZBUSPY", "").split(":"))]
 OK = {"status": 200}
 
 
-def zbuspy(folder: str, listener, *signing: str) -> dict[str, Any]:
+def zbuspy(folder: str, listener, *signing: str, program: Path = PROGRAM) -> dict[str, Any]:
     """Run the program, and return what it prints."""
     host, port = listener.address
     done = subprocess.run(
-        [sys.executable, str(PROGRAM), f"{host}:{port}", *signing],
+        [sys.executable, str(program), f"{host}:{port}", *signing],
         env={**os.environ, "PYTHONPATH": folder},
         capture_output=True,
         check=False,
@@ -75,6 +76,17 @@ def test_zbuspy_with_signatures(broker, tmp_path, folder):
     listener = broker.listen("zbus://127.0.0.1:0", auth=TokenFile(tokens))
     check_messages(zbuspy(folder, listener, "key", "secret"))
     assert listener.stats.refused == {}
+
+
+@pytest.mark.parametrize("folder", FOLDERS)
+def test_zbuspy_bursts_lose_nothing(path, folder, monkeypatch):
+    monkeypatch.setattr(pacing, "MAX_WAIT_S", 120)
+    with Broker(path, durability="normal") as broker:
+        listener = broker.listen("zbus://127.0.0.1:0")
+        results = zbuspy(folder, listener, program=PROGRAM.with_name("zbuspy_bursts.py"))
+    assert results["publish"] == {"statuses": [200], "received": list(range(1, 5001))}
+    assert results["take_then_look"] == {"sizes": [0], "statuses": [604]}
+    assert results["call"] == list(range(1, 1501))
 
 
 def curl(listener, *arguments: str, data: bytes = b"") -> bytes:
@@ -129,6 +141,16 @@ def test_curl_puts_and_takes(broker):
     found = json.loads(ask("cmd: take", "mq: q", "channel: c", "window: 2"))[1]["body"]
     assert found["attributes"] == {"a": "1"}
     assert found["files"]["f"][0]["data"] == "ZmlsZQ=="
+
+
+def test_curl_enqueues_a_job(broker):
+    broker.job(abs, name="app.send")
+    headers = ["cmd: pub", "mq: app.send", "Content-Type: application/json"]
+    options = [word for each in headers for word in ("-H", each)]
+    listener = broker.listen("zbus://127.0.0.1:0")
+    curl(listener, *options, "-d", '{"job": "app.send", "args": [-7]}')
+    (job,) = broker.jobs.list()
+    assert broker.get_job(job.id).result(60) == 7
 
 
 @pytest.mark.parametrize("option", ["--http1.0", "--http1.1", "--head"])

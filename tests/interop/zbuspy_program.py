@@ -143,4 +143,5 @@ def main(address: str, *signing: str) -> None:
     os._exit(0)
 
 
-main(*sys.argv[1:])
+if __name__ == "__main__":
+    main(*sys.argv[1:])
