@@ -36,7 +36,7 @@ COMMANDS = {
         "run examples/quickstart.py (--web: with the dashboard)", (), ("examples/quickstart.py",)
     ),
     "test": Command(
-        "run the tests (--fast: the quick subset); other arguments go to pytest",
+        "run pytest (--fast: the quick subset; --lowest: on the lowest allowed versions)",
         program=("-m", "pytest"),
         extras=("spark",),
     ),
@@ -49,7 +49,8 @@ COMMANDS = {
         "run the benchmarks; see --help", ("bench",), ("tools/benchmarks",), ("web",)
     ),
     "lock": Command(
-        "refresh constraints.txt; --upgrade takes the newest versions", program=("tools/lock.py",)
+        "refresh the constraints files; --upgrade takes the newest versions",
+        program=("tools/lock.py",),
     ),
     "older-client": Command(
         "install zbuspy 1.0.20 and print the folder to use as EMBEDQ_ZBUSPY",
@@ -132,7 +133,7 @@ def exec_program(program: Sequence[str], variables: dict[str, str]) -> NoReturn:
 def run_command(name: str, arguments: Sequence[str]) -> int:
     """Prepare the environment and run a command."""
     # This import needs Python 3.11, which main() has checked.
-    from environment import Environment, Needs, SetupError  # noqa: PLC0415
+    from environment import LOWEST_CONSTRAINTS, Environment, Needs, SetupError  # noqa: PLC0415
 
     command = COMMANDS[name]
     if name == "lock":
@@ -144,6 +145,10 @@ def run_command(name: str, arguments: Sequence[str]) -> int:
     environment = Environment(ROOT / folder, log)
     extras = extras_from(arguments) if name == "env" else command.extras
     groups = command.groups
+    if name == "test" and "--lowest" in arguments:
+        environment = Environment(ROOT / f"{folder}-lowest", log, LOWEST_CONSTRAINTS)
+        groups = ("test",)
+        arguments = [argument for argument in arguments if argument != "--lowest"]
     if name == "test" and "--fast" in arguments:
         groups, extras = ("test",), ()
         arguments = [*FAST_TESTS, *(argument for argument in arguments if argument != "--fast")]

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).resolve().parent.parent
 CONSTRAINTS = "constraints.txt"
+#: The lowest versions that pyproject.toml allows for the package, its extras and its tests.
+LOWEST_CONSTRAINTS = "constraints-lowest.txt"
 STAMP = "embedq-stamp.json"
 
 # Debian and Ubuntu ship ensurepip in a separate package.
@@ -43,12 +45,12 @@ class Project(NamedTuple):
     digest: str
 
     @classmethod
-    def read(cls, path: Path) -> Project:
-        """Read a pyproject.toml and the constraints file in the same folder."""
+    def read(cls, path: Path, constraints: str = CONSTRAINTS) -> Project:
+        """Read a pyproject.toml and a constraints file in the same folder."""
         data: dict[str, Any] = tomllib.loads(path.read_text(encoding="utf-8"))
         parts = [data.get(table) for table in ("build-system", "project", "dependency-groups")]
         parts.append(data.get("tool", {}).get("hatch"))
-        parts.append(path.with_name(CONSTRAINTS).read_text(encoding="utf-8"))
+        parts.append(path.with_name(constraints).read_text(encoding="utf-8"))
         text = json.dumps(parts, sort_keys=True)
         return cls(
             extras=data["project"].get("optional-dependencies", {}),
@@ -97,8 +99,11 @@ class Project(NamedTuple):
 class Environment:
     """The virtual environment of this work tree: `.venv`, or the folder in EMBEDQ_VENV."""
 
-    def __init__(self, folder: Path, report: Callable[[str], None]) -> None:
+    def __init__(
+        self, folder: Path, report: Callable[[str], None], constraints: str = CONSTRAINTS
+    ) -> None:
         self.folder = folder
+        self.constraints = constraints
         self.report = report
         self.python = folder / "bin" / "python"
 
@@ -107,7 +112,7 @@ class Environment:
 
         Concurrent calls are serialized with a file lock. Raises SetupError on failure.
         """
-        project = Project.read(ROOT / "pyproject.toml")
+        project = Project.read(ROOT / "pyproject.toml", self.constraints)
         if self.stamped(project, needs):
             return
         with self.locked():
@@ -200,7 +205,7 @@ class Environment:
         if run([*pip, "--version"], quiet=True) != 0:
             run([str(self.python), "-m", "ensurepip"], quiet=True)
         options = ["--quiet", "--no-input", "--disable-pip-version-check"]
-        options += ["--constraint", str(ROOT / CONSTRAINTS)]
+        options += ["--constraint", str(ROOT / self.constraints)]
         if not os.environ.get("PYTHONDONTWRITEBYTECODE"):
             # Most installed modules are never imported, so compile them on demand.
             options.append("--no-compile")

@@ -1,4 +1,4 @@
-"""Regenerate constraints.txt from pyproject.toml. Arguments are passed to `uv pip compile`.
+"""Regenerate the constraints files from pyproject.toml. Arguments go to `uv pip compile`.
 
 uv is used because it resolves for all supported Python versions at once; pip resolves only for
 the running one. Existing pins are kept unless `--upgrade` is given.
@@ -9,7 +9,7 @@ import sys
 import venv
 from tempfile import TemporaryDirectory
 
-from environment import CONSTRAINTS, ROOT, Project
+from environment import CONSTRAINTS, LOWEST_CONSTRAINTS, ROOT, Project
 
 OPTIONS = "--quiet --universal --python-version=3.11 --all-extras --no-annotate --no-header"
 
@@ -20,8 +20,14 @@ def main() -> int:
     with TemporaryDirectory() as folder:
         venv.create(folder, with_pip=True)
         subprocess.run([f"{folder}/bin/pip", "install", "--quiet", "uv"], check=True)
-        command = [f"{folder}/bin/uv", "pip", "compile", "pyproject.toml", "-o", CONSTRAINTS]
-        return subprocess.call([*command, *OPTIONS.split(), *groups, *sys.argv[1:]], cwd=ROOT)
+        command = [f"{folder}/bin/uv", "pip", "compile", "pyproject.toml", *OPTIONS.split()]
+        for options in (
+            ["-o", CONSTRAINTS, *groups],
+            ["-o", LOWEST_CONSTRAINTS, "--group=test", "--resolution=lowest-direct"],
+        ):
+            if status := subprocess.call([*command, *options, *sys.argv[1:]], cwd=ROOT):
+                return status
+    return 0
 
 
 if __name__ == "__main__":

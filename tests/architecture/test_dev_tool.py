@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
+from packaging.version import Version
 
 import dev
 import environment
@@ -117,15 +118,31 @@ def test_changed_constraints_trigger_an_install(project, tmp_path):
     assert Project.read(tmp_path / "pyproject.toml").digest != project.digest
 
 
-def test_constraints_pin_every_dependency_within_its_range():
-    lines = (dev.ROOT / "constraints.txt").read_text().splitlines()
+def pinned_versions(name):
+    lines = (dev.ROOT / name).read_text().splitlines()
     pins = [Requirement(line) for line in lines if not line.startswith("#")]
-    versions = {pin.name: str(pin.specifier).removeprefix("==") for pin in pins}
-    project = Project.read(dev.ROOT / "pyproject.toml")
-    core = tomllib.loads((dev.ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    for text in chain(core, project.requirements(list(project.groups)), *project.extras.values()):
+    return {pin.name: Version(str(pin.specifier).removeprefix("==")) for pin in pins}
+
+
+def package_requirements():
+    project = tomllib.loads((dev.ROOT / "pyproject.toml").read_text())["project"]
+    return chain(project["dependencies"], *project["optional-dependencies"].values())
+
+
+@pytest.mark.parametrize("name", [environment.CONSTRAINTS, environment.LOWEST_CONSTRAINTS])
+def test_constraints_pin_every_dependency_within_its_range(name):
+    versions, project = pinned_versions(name), Project.read(dev.ROOT / "pyproject.toml")
+    groups = list(project.groups) if name == environment.CONSTRAINTS else ["test"]
+    for text in chain(package_requirements(), project.requirements(groups)):
         requirement = Requirement(text)
         assert versions[requirement.name] in requirement.specifier, "run tools/dev.py lock"
+
+
+def test_lowest_constraints_pin_the_lower_bounds():
+    versions = pinned_versions(environment.LOWEST_CONSTRAINTS)
+    for requirement in map(Requirement, package_requirements()):
+        (bound,) = (Version(s.version) for s in requirement.specifier if s.operator == ">=")
+        assert versions[requirement.name].release[:2] == (bound.major, bound.minor), requirement
 
 
 # --- the environment -----------------------------------------------------------------------------
@@ -310,6 +327,18 @@ def test_the_program_gets_the_arguments_and_gives_the_exit_code(
     done = run_dev(toy_tree / "tools" / "dev.py", "demo", "-k", "a b", cwd=tmp_path)
     assert done.stdout == f"['-k', 'a b'] {toy_tree} {toy_tree / '.venv'}\n"
     assert (done.returncode, done.stderr) == (7, "")
+
+
+def test_lowest_versions_have_their_own_environment(toy_tree: Path) -> None:
+    (toy_tree / environment.LOWEST_CONSTRAINTS).write_text("pytest==9.0\n")
+    env = FakeEnvironment(toy_tree / ".venv-lowest")
+    env.create()
+    env.python.write_text('#!/bin/sh\necho "$VIRTUAL_ENV" "$@"\n')
+    env.python.chmod(0o755)
+    project = Project.read(toy_tree / "pyproject.toml", environment.LOWEST_CONSTRAINTS)
+    env.write_stamp(project, Needs(("test",)))
+    done = run_dev(toy_tree / "tools" / "dev.py", "test", "--lowest", "--fast", "-n0")
+    assert done.stdout == f"{env.folder} -m pytest {' '.join(dev.FAST_TESTS)} -n0\n"
 
 
 def test_a_program_that_is_absent_is_named(toy_tree: Path) -> None:

@@ -318,11 +318,16 @@ RECORD_FACTORIES = [
     lambda annotation: msgspec.defstruct("Record", [("value", annotation)], rename="upper"),
     model,
     lambda annotation: model(annotation, pydantic.Field(None, alias="theValue")),
-    lambda annotation: model(
-        annotation, pydantic.Field(None, validation_alias="in", serialization_alias="out")
-    ),
     lambda annotation: model(annotation, strict=True),
 ]
+#: Whether pydantic can validate an aliased field by its name, as versions 2.11 and later can.
+VALIDATES_BY_NAME = "validate_by_name" in pydantic.ConfigDict.__annotations__
+if VALIDATES_BY_NAME:
+    RECORD_FACTORIES.append(
+        lambda annotation: model(
+            annotation, pydantic.Field(None, validation_alias="in", serialization_alias="out")
+        )
+    )
 FIELD_VALUES = {
     int: st.integers(),
     str | None: st.text() | st.none(),
@@ -370,6 +375,7 @@ def test_typed_body_round_trips_or_is_refused_with_its_field(factory, annotation
         assert "value" in field.lower()
 
 
+@pytest.mark.skipif(not VALIDATES_BY_NAME, reason="only on pydantic 2.11 or later")
 @pytest.mark.parametrize("stored", [b'{"value":5}', b'{"theValue":5}'])
 def test_aliased_field_decodes_by_name_and_by_alias(stored):
     cls = model(int, pydantic.Field(0, alias="theValue"))
