@@ -141,7 +141,7 @@ def open_store(
             inspect=lambda found: schema.version_of(found, str(files.path)),
         )
     except BaseException:
-        owner.release(clean=previous.clean)
+        owner.abandon()
         raise
     try:
         version = schema.version_of(connection, str(files.path))
@@ -157,7 +157,7 @@ def open_store(
     except BaseException as error:
         owner.guard.allow_wal_removal()
         connection.close()
-        owner.release(clean=previous.clean)
+        owner.abandon()
         if isinstance(error, ERRORS):
             raise translate_error(error, str(files.path)) from error
         raise

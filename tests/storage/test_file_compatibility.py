@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import sqlite3
@@ -12,13 +13,14 @@ import subprocess
 import sys
 from contextlib import ExitStack, closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from embedq import Broker
 from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
-from embedq.errors import SchemaTooNew
+from embedq.errors import SchemaTooNew, StoreFull
 from embedq.storage import schema
 from embedq.storage.inspect import check
 from embedq.storage.salvage import salvage
@@ -212,3 +214,16 @@ def test_file_written_by_the_release_opens_complete(path, clock, released_env, e
     assert sorted(received) == b"delayed leased options published retry staged".split()
     with Broker(path) as broker:
         assert [letter.reason for letter in broker.queue("q").dead.list()] == ["rejected"]
+
+
+def test_failed_migration_keeps_the_evidence_of_a_reboot(old, monkeypatch):
+    record = {"pid": 7, "started_ms": 0, "clean": False, "epoch": 1, "boot_id": "earlier"}
+    Path(f"{old}.lock").write_text(json.dumps(record), encoding="utf-8")
+    Path(f"{old}.lock").chmod(0o600)
+    with monkeypatch.context() as patch:
+        patch.setattr(schema, "migrate", Mock(side_effect=StoreFull("the disk is full")))
+        with pytest.raises(StoreFull):
+            open_store(old)
+    with open_engine(old, maintenance=False) as engine:
+        assert engine.store.previous.pid == 7
+        assert engine.maintenance.verifier is not None

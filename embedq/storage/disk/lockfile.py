@@ -108,8 +108,12 @@ class OwnerLock:
         self._pid = 0
         self._record = _Record(pid=1, started_ms=0, clean=False)
         self.previous = UNKNOWN
-        #: The version of embedq that wrote the record in `previous`.
-        self.previous_version = ""
+        self._replaced: _Record | None = None
+
+    @property
+    def previous_version(self) -> str:
+        """The version of embedq that wrote the record in `previous`, if known."""
+        return "" if self._replaced is None else self._replaced.version
 
     @property
     def held(self) -> bool:
@@ -195,6 +199,20 @@ class OwnerLock:
                 f"{reason} while the store was open",
                 hint="restart; do not delete, replace or open the .lock file of a running host",
             )
+
+    def abandon(self) -> None:
+        """Release the lock after a failed open. The next host still learns of an earlier crash."""
+        last = self._replaced
+        try:
+            if not self.previous.clean:
+                with _owned.lock, self._translate_errors("write the lock file"):
+                    self._rewrite(
+                        {"boot_id": None}
+                        if last is None
+                        else {"pid": last.pid, "boot_id": last.boot_id, "version": last.version}
+                    )
+        finally:
+            self.release(clean=self.previous.clean)
 
     def release(self, *, clean: bool = True) -> None:
         """Release the lock, if held, after all connections of the store are closed.
@@ -295,9 +313,8 @@ class OwnerLock:
 
     def _take_over(self, fd: int) -> tuple[_Record, PreviousOwner]:
         last, boot = _read(fd), _boot_id()
-        previous = UNKNOWN
+        previous, self._replaced = UNKNOWN, last
         if last is not None:
-            self.previous_version = last.version
             known = last.boot_id is not None and boot is not None
             same = last.boot_id == boot if known else None
             previous = PreviousOwner(last.clean, same, last.epoch, last.pid, last.crash_log)
