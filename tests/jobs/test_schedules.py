@@ -53,6 +53,14 @@ def test_daylight_saving_time_and_leap_day(idle, clock, *, cron, tz, day, expect
     assert [f"{datetime.fromtimestamp(t, zone):%d %H:%M%z}" for t in ticks(idle)] == expected
 
 
+def test_leading_field_of_six_gives_the_seconds(idle, clock, start):
+    scheduler = declare(idle, "10,40 * * * * *")
+    for _ in range(8):
+        clock.advance(10)
+        scheduler.run_due()
+    assert [tick - start for tick in ticks(idle)] == [10, 40, 70]
+
+
 @pytest.mark.parametrize("cron", ["30 2 * * *", "0,30 2,3 * * *", "*/20 * * * *"])
 @pytest.mark.parametrize("day", ["2026-03-29T00:00Z", "2026-10-25T00:00Z"])
 def test_ticks_do_not_depend_on_when_a_process_looks(cron, day):
