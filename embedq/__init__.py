@@ -73,6 +73,7 @@ if TYPE_CHECKING:
     from embedq.app.folder_watch import WatchedFile
     from embedq.app.queue import Queue
     from embedq.broker.delivery import Delivery
+    from embedq.jobs.call import JobCall
     from embedq.jobs.context import astep, current_job, step
     from embedq.jobs.handle import JobHandle
     from embedq.jobs.job import Job
@@ -102,6 +103,7 @@ __all__ = [
     "InvalidOption",
     "InvalidPayload",
     "Job",
+    "JobCall",
     "JobCancelled",
     "JobError",
     "JobFailed",
@@ -167,6 +169,7 @@ _LAZY = {
     "Queue": "embedq.app.queue",
     "WatchedFile": "embedq.app.folder_watch",
     "Job": "embedq.jobs.job",
+    "JobCall": "embedq.jobs.call",
     "JobHandle": "embedq.jobs.handle",
     "JobStatus": "embedq.jobs.status",
     "astep": "embedq.jobs.context",

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from embedq.app.listeners import BrokerListener, ListenerService
     from embedq.broker.backend import Backend
     from embedq.jobs.handle import JobHandle
-    from embedq.jobs.job import AnyJob, Job, JobDecorator, JobOptions
+    from embedq.jobs.job import Job, JobDecorator, JobOptions
     from embedq.jobs.registry import Jobs
     from embedq.net.auth import Authenticator, Credentials
     from embedq.net.limits import NetLimits
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 P = ParamSpec("P")
 R = TypeVar("R")
-J = TypeVar("J", bound="AnyJob")
+J = TypeVar("J")
 HookT = TypeVar("HookT", bound=Callable[[], Any])
 
 
@@ -385,10 +385,11 @@ class Broker:
         return self._jobs or self._create_jobs()
 
     def _create_jobs(self) -> Jobs:
+        from embedq.app.batches import BatchProducer  # noqa: PLC0415
         from embedq.jobs.registry import Jobs  # noqa: PLC0415  # lazy import
 
         with self.holder.lock:
-            self._jobs = self._jobs or Jobs(self)
+            self._jobs = self._jobs or Jobs(self, BatchProducer(self.holder))
             return self._jobs
 
     @overload
@@ -446,9 +447,10 @@ class Broker:
         args: Sequence[object] = (),
         kwargs: Mapping[str, object] | None = None,
     ) -> Callable[[J], J]:
-        """Return a decorator that enqueues a job periodically while the broker is running.
+        """Return a decorator that enqueues a job or Django task periodically.
 
-        Each tick is enqueued once, however many processes declare the schedule.
+        The schedule runs while the broker is running. Each tick is enqueued once, however many
+        processes declare the schedule.
 
         Args:
             cron: A cron expression such as "0 3 * * *".

@@ -99,6 +99,7 @@ class ProcessReporter:
                     running=pool.running,
                     stuck=pool.stuck,
                     pids=tuple(getattr(pool, "pids", ())),
+                    jobs=pool.spec.jobs,
                 )
                 for pool in pools.values()
             ),

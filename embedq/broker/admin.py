@@ -383,6 +383,16 @@ class Admin:
                 state, name, queue, before, limit, live_spans=self._spans
             )
 
+    @requires(Feature.JOB_DISCOVERY)
+    def job_queues(self) -> list[str]:
+        """Return the names of the queues whose messages are jobs."""
+        return self._engine.reader.read(job_queries.job_queues)
+
+    @requires(Feature.JOB_DISCOVERY)
+    def job_backlog(self, limit: int) -> list[job_queries.Backlog]:
+        """Count the oldest `limit` unfinished calls by queue and job name."""
+        return self._engine.reader.read(job_queries.backlog, limit, self._spans)
+
     def _spans(self, queue: str) -> list[tuple[int, int]]:
         state = self._engine.queues.get(queue)
         return [] if state is None else state.spans()

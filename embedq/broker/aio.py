@@ -25,6 +25,7 @@ from embedq.broker.encoding import body_too_large, check_batch
 from embedq.broker.idempotence import ExclusiveIdempotentRowsPut, IdempotentRowsPut, RequestLog
 from embedq.broker.idle import IdleState, IdleWait, Target
 from embedq.broker.leases import leases_by_group
+from embedq.broker.multi_put import MultiQueueRequest
 from embedq.broker.put import BoundedPut, PlainPut, PutRequest, needs_recount, queue_full
 from embedq.broker.refill import refill_index
 from embedq.broker.retries import CrashTask
@@ -222,8 +223,8 @@ async def _arun_put(
     request: PutRequest, waiter: LoopWaiter, wrap: Callable[[BoundedPut], Task] | None = None
 ) -> BoundedPut:
     """Async variant of `put.put_bounded`. Returns the task that stored the messages."""
-    engine, queue = request.engine, request.queue
-    if needs_recount(engine, queue):
+    engine = request.engine
+    if needs_recount(engine, request.queue):
         await asyncio.to_thread(engine.maintenance.recount)
     while True:
         task = request.next_task(waiter)
@@ -236,11 +237,11 @@ async def _arun_put(
             return task
         if task.enqueued:
             request.may_wait = await _await_until(
-                engine, queue.blocked_puts, waiter, request.deadline
+                engine, request.queue.blocked_puts, waiter, request.deadline
             )
         if waiter.cancelled:
             request.abandon(task)
-            raise queue_full(queue)
+            raise queue_full(request.queue)
 
 
 async def aput_drafts(
@@ -249,6 +250,14 @@ async def aput_drafts(
     """Store messages with headers or options. See `Engine.put_drafts`."""
     check_batch(queue, [len(draft.body) for draft in drafts], engine.limits)
     task = await _arun_put(PutRequest.from_drafts(engine, queue, drafts, timeout), LoopWaiter())
+    return task.receipts()
+
+
+async def aput_batches(
+    engine: Core, batches: Sequence[tuple[QueueState, Sequence[Draft]]], timeout: float | None
+) -> list[Receipt]:
+    """Store messages in several queues. See `Engine.put_batches`."""
+    task = await _arun_put(MultiQueueRequest.from_batches(engine, batches, timeout), LoopWaiter())
     return task.receipts()
 
 
@@ -270,13 +279,20 @@ async def aput_idempotent(
     Returns:
         The seqs, and the indexes of the rows that were duplicates.
     """
+    check_batch(queue, [len(row.body) for row in rows], engine.limits)
+    request = PutRequest(engine, queue, rows, 0 if waiter is None else timeout)
+    return await arun_idempotent(request, numbers, n, waiter)
+
+
+async def arun_idempotent(
+    request: PutRequest, numbers: RequestLog, n: int, waiter: LoopWaiter | None
+) -> tuple[list[int], list[int]]:
+    """Like `aput_idempotent`, for a request that may have several queues."""
 
     def wrap(put: BoundedPut) -> Task:
         task_type = ExclusiveIdempotentRowsPut if put.exclusive else IdempotentRowsPut
         return task_type(put, numbers, n)
 
-    check_batch(queue, [len(row.body) for row in rows], engine.limits)
-    request = PutRequest(engine, queue, rows, 0 if waiter is None else timeout)
     task = await _arun_put(request, waiter or LoopWaiter(), wrap)
     return rows_put_result(task.op)
 

@@ -155,6 +155,16 @@ class Backend(Protocol):
     ) -> list[Receipt]:
         """Async variant of `put_drafts`."""
 
+    def put_batches(
+        self, batches: Sequence[tuple[Any, Sequence[Draft]]], timeout: float | None = ...
+    ) -> list[Receipt]:
+        """Like `put_drafts`, for several queues in one transaction."""
+
+    async def aput_batches(
+        self, batches: Sequence[tuple[Any, Sequence[Draft]]], timeout: float | None = ...
+    ) -> list[Receipt]:
+        """Async variant of `put_batches`."""
+
     def wait_claim(self, group: Any, most: int = ..., timeout: float | None = ...) -> list[Lease]:
         """Lease up to `most` messages, waiting up to `timeout` seconds for the first."""
 

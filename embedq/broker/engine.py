@@ -25,9 +25,10 @@ from embedq.broker.limits.limiter import load_limits
 from embedq.broker.maintenance import Maintenance, SaveCounts
 from embedq.broker.monitoring.consumer_metrics import MetricsRegistry
 from embedq.broker.monitoring.processes import ProcessRegistry
+from embedq.broker.multi_put import MultiQueueRequest
 from embedq.broker.prefetched import Prefetched
 from embedq.broker.purge import cancel_messages
-from embedq.broker.put import PlainPut, RowsPut, put_bounded
+from embedq.broker.put import PlainPut, RowsPut, put_bounded, run_put
 from embedq.broker.recalls import Recalls
 from embedq.broker.redaction import Redact, safe_redactor
 from embedq.broker.refill import advance_key, rebuild_index
@@ -299,6 +300,20 @@ class Engine:
         from embedq.broker import aio  # noqa: PLC0415  # loads asyncio
 
         return await aio.aput_drafts(self, queue, drafts, timeout)
+
+    def put_batches(
+        self, batches: Sequence[tuple[QueueState, Sequence[Draft]]], timeout: float | None = None
+    ) -> list[Receipt]:
+        """Like `put_drafts`, for several queues in one transaction. If one is full, all wait."""
+        return run_put(MultiQueueRequest.from_batches(self, batches, timeout))
+
+    async def aput_batches(
+        self, batches: Sequence[tuple[QueueState, Sequence[Draft]]], timeout: float | None = None
+    ) -> list[Receipt]:
+        """Async variant of `put_batches`."""
+        from embedq.broker import aio  # noqa: PLC0415  # loads asyncio
+
+        return await aio.aput_batches(self, batches, timeout)
 
     # Claiming
 

@@ -13,11 +13,13 @@ class Feature(Enum):
     """A capability of the host. The handshake carries the name, and errors show the value."""
 
     DEAD_LETTER_EDITING = "editing dead letters"
+    JOB_DISCOVERY = "listing job queues and their waiting calls"
     JOBS = "jobs and schedules"
     JOIN = "join()"
     LIMITS = "rate and concurrency limits"
     LIMIT_KEYS = "limit keys that workers compute"
     MONITORING = "process, consumer and delivery monitoring"
+    MULTI_QUEUE_PUT = "enqueueing calls for several queues in one commit"
     PROTOCOL_DEFAULTS = "replaceable queue defaults of network protocols"
     PREFETCH = "prefetching"
     QUEUE_DELETION = "deleting queues"

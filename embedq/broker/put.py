@@ -511,9 +511,14 @@ def put_bounded(
     engine: Core, queue: QueueState, drafts: Sequence[Draft], timeout: float | None = None
 ) -> list[Receipt]:
     """Store messages in a bounded queue. See `Engine.put_drafts`."""
-    if needs_recount(engine, queue):
+    return run_put(PutRequest.from_drafts(engine, queue, drafts, timeout))
+
+
+def run_put(request: PutRequest) -> list[Receipt]:
+    """Commit a put, and wait for capacity if the request allows it."""
+    engine = request.engine
+    if needs_recount(engine, request.queue):
         engine.maintenance.recount()
-    request = PutRequest.from_drafts(engine, queue, drafts, timeout)
     waiter = Waiter()
     while True:
         task = request.next_task(waiter)
@@ -522,7 +527,8 @@ def put_bounded(
             if request.is_stored(task):
                 return task.receipts()
             if task.enqueued:  # after a timeout, try once more without waiting
-                request.may_wait = wait_until(engine, queue.blocked_puts, waiter, request.deadline)
+                waiters = request.queue.blocked_puts
+                request.may_wait = wait_until(engine, waiters, waiter, request.deadline)
         except BaseException:
             request.abandon(task)
             raise

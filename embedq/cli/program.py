@@ -194,10 +194,11 @@ jobs = LazyGroup(
     {
         "list": _command("jobs.list_jobs", "List jobs, newest first."),
         "show": _command("jobs.show", "Show a job's status and result."),
+        "enqueue": _command("enqueue", "Enqueue a call, or one per CSV row."),
         "cancel": _command("jobs.cancel", "Cancel a job."),
     },
     name="jobs",
-    help="Inspect and cancel background jobs.",
+    help="Enqueue, inspect and cancel background jobs.",
     no_args_is_help=True,
 )
 

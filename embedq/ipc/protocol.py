@@ -49,6 +49,8 @@ OVERHEAD: Final = 4 << 20
 REQUIRED_DESCRIPTORS: Final = 24
 #: The RPC method with which a supervisor reports the exit of a worker process.
 WORKER_DIED: Final = "worker_died"
+#: The RPC method whose argument is a `PutBatches`.
+PUT_BATCHES: Final = "put_batches"
 #: Values of `WorkerExit.killed_for`.
 KILLED_FOR_TIMEOUT: Final = "timeout"
 KILLED_FOR_DRAIN: Final = "drain"
@@ -196,6 +198,18 @@ class PutRows(Request, frozen=True, tag=3):
     wait_ms: int | None = 0
     seen: int = 0
     unique: UniqueKeys | None = None
+
+
+class PutBatches(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Like `PutRows`, for several queues in one commit. The response is a `PutRowsResult`.
+
+    It is sent inside a `Call`, which a released host refuses without closing the connection.
+    """
+
+    n: int
+    batches: list[tuple[int, list[WireRow], UniqueKeys]]
+    wait_ms: int | None = 0
+    seen: int = 0
 
 
 class SettleAndClaim(Request, frozen=True, tag=4):

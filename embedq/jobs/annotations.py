@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
 from importlib import import_module
+from importlib.util import resolve_name
 from typing import Any, NamedTuple
 
 from embedq.payload import resolve_alias
@@ -72,10 +73,13 @@ def _find(name: str, function: Any, namespace: dict[str, Any]) -> object:  # noq
             if isinstance(statement, ast.Import):
                 module = import_module(each.name)
                 return module if each.asname else import_module(name)
-            module = __import__(
-                statement.module or "", namespace, None, [each.name], statement.level
+            parent = resolve_name(
+                "." * statement.level + (statement.module or ""), namespace.get("__package__")
             )
-            return getattr(module, each.name)
+            try:
+                return getattr(import_module(parent), each.name)
+            except AttributeError:
+                return import_module(f"{parent}.{each.name}")
     raise NameError(name)
 
 

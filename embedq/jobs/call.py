@@ -1,18 +1,41 @@
-"""`JobCall`: a call of a job that is not enqueued yet."""
+"""Calls of jobs that are not enqueued yet."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from collections.abc import Iterable, Mapping
+from itertools import chain, islice
+from operator import attrgetter
+from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
+from embedq.errors import InvalidOption, LimitExceeded, short_repr
 from embedq.jobs.handle import JobHandle
-
-if TYPE_CHECKING:
-    from embedq.jobs.job import Job
+from embedq.limits import Limits
 
 R = TypeVar("R")
+T = TypeVar("T")
+_job, _body, _options = map(attrgetter, ("job", "body", "options"))
+
+
+class Producer(Protocol):
+    """The part of `Jobs` that stores calls."""
+
+    def put(self, queue: str, body: msgspec.Raw, options: Mapping[str, Any]) -> JobHandle[Any]:
+        """Store an encoded call."""
+
+    async def aput(
+        self, queue: str, body: msgspec.Raw, options: Mapping[str, Any]
+    ) -> JobHandle[Any]:
+        """Async variant of `put`."""
+
+
+class CalledJob(Protocol):
+    """The part of `Job` that a call needs."""
+
+    name: str
+    queue: str
+    producer: Producer
 
 
 class JobCall(msgspec.Struct, Generic[R], frozen=True, eq=False):
@@ -27,7 +50,7 @@ class JobCall(msgspec.Struct, Generic[R], frozen=True, eq=False):
         options: The options of `Queue.put`.
     """
 
-    job: Job[..., Any, R]
+    job: CalledJob
     body: bytes
     options: Mapping[str, Any]
 
@@ -41,3 +64,57 @@ class JobCall(msgspec.Struct, Generic[R], frozen=True, eq=False):
 
     def __repr__(self) -> str:
         return f"<JobCall of {self.job.name!r} on queue {self.job.queue!r}>"
+
+
+class CallBatch:
+    """The calls of one `enqueue_many`, checked and grouped by queue."""
+
+    def __init__(self, calls: Iterable[JobCall[Any]], producer: object, limits: Limits) -> None:
+        if not isinstance(calls, Iterable):
+            raise _not_a_call(calls)
+        found = list(islice(calls, limits.batch_messages + 1))
+        if set(map(type, found)) - {JobCall}:
+            raise _not_a_call(next(each for each in found if type(each) is not JobCall))
+        jobs = dict.fromkeys(map(_job, found))
+        for job in jobs:
+            if job.producer is not producer:
+                raise InvalidOption(
+                    f"job {job.name!r} belongs to another broker",
+                    hint="call enqueue_many on the broker that declares the job",
+                    argument="calls",
+                )
+        bodies = list(map(_body, found))
+        if len(found) > limits.batch_messages or sum(map(len, bodies)) > limits.batch_bytes:
+            raise LimitExceeded(
+                f"enqueue_many accepts at most {limits.batch_messages} calls "
+                f"and {limits.batch_bytes} bytes",
+                hint="split the calls into several batches; each batch is one transaction",
+            )
+        options = list(map(_options, found))
+        self._positions: dict[str, list[int]] = {job.queue: [] for job in jobs}
+        self.by_queue = dict.fromkeys(self._positions, (bodies, options))
+        if len(self._positions) > 1:
+            for position, call in enumerate(found):
+                self._positions[call.job.queue].append(position)
+            for queue, positions in self._positions.items():
+                self.by_queue[queue] = (
+                    [bodies[n] for n in positions],
+                    [options[n] for n in positions],
+                )
+
+    def in_call_order(self, items: list[T]) -> list[T]:
+        """Reorder items that are in the order of `by_queue`."""
+        if len(self._positions) == 1:
+            return items
+        ordered = items.copy()
+        for position, item in zip(chain(*self._positions.values()), items, strict=True):
+            ordered[position] = item
+        return ordered
+
+
+def _not_a_call(value: object) -> InvalidOption:
+    return InvalidOption(
+        f"enqueue_many expects an iterable of job calls, got {short_repr(value)}",
+        hint="write enqueue_many(send.call(address) for address in addresses)",
+        argument="calls",
+    )

@@ -69,6 +69,7 @@ def consumer_spec(
         **options,
     )
     spec.router = JobRouter(spec, members, jobs)
+    spec.jobs = tuple(job.name for job in members)
     spec.modules = tuple(dict.fromkeys(job.__module__ for job in members))
     limits = [limit for job in members for limit in job.limits]
     if len(members) == 1:  # also limit calls without the job header, such as a network client's

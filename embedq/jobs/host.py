@@ -2,11 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Protocol
 
 from embedq.broker.backend import Backend
+from embedq.message import Receipt
 from embedq.policy import Duration
 from embedq.workers.spec import ConsumerSpec, Service
+
+#: By queue name: the bodies of some calls, and the options of `Queue.put` for each.
+Batches = Mapping[str, tuple[list[bytes], list[Mapping[str, Any]]]]
+
+
+class BatchProducer(Protocol):
+    """Stores calls in several queues in one commit."""
+
+    def put(self, batches: Batches, timeout: Duration | None) -> list[Receipt]:
+        """Return the receipts of the first queue, followed by those of the next."""
+
+    async def aput(self, batches: Batches, timeout: Duration | None) -> list[Receipt]:
+        """Async variant of `put`."""
 
 
 class JobBroker(Protocol):

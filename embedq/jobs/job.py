@@ -28,7 +28,7 @@ import msgspec
 from embedq.broker.limits.options import JOB_HEADER, KEY_HEADER, parse_limits
 from embedq.clock import parse_duration, to_ms
 from embedq.errors import InvalidOption, short_repr
-from embedq.jobs.call import JobCall
+from embedq.jobs.call import JobCall, Producer
 from embedq.jobs.codec import CallCodec
 from embedq.jobs.handle import JobHandle
 from embedq.jobs.naming import default_name, name_when_imported
@@ -90,18 +90,6 @@ class EnqueueOptions(TypedDict, total=False):
     limit_key: str | None
     max_attempts: int | None
     headers: Mapping[str, str] | None
-
-
-class Producer(Protocol):
-    """The part of `Jobs` that stores calls."""
-
-    def put(self, queue: str, body: msgspec.Raw, options: Mapping[str, Any]) -> JobHandle[Any]:
-        """Store an encoded call."""
-
-    async def aput(
-        self, queue: str, body: msgspec.Raw, options: Mapping[str, Any]
-    ) -> JobHandle[Any]:
-        """Async variant of `put`."""
 
 
 class Job(Generic[P, C, R]):

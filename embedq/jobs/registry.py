@@ -5,9 +5,9 @@ from __future__ import annotations
 import builtins
 import inspect
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import msgspec
 
@@ -15,15 +15,18 @@ from embedq.broker.async_variant import async_variant
 from embedq.broker.jobs.schedules import schedule_not_found
 from embedq.errors import EmbedqError, InvalidOption, short_repr
 from embedq.jobs.aliases import ScriptAliases
+from embedq.jobs.call import CallBatch, JobCall
 from embedq.jobs.consumer import consumer_spec, queue_options
+from embedq.jobs.foreign import job_of
 from embedq.jobs.handle import JobHandle, job_seq
-from embedq.jobs.host import JobBroker
+from embedq.jobs.host import BatchProducer, JobBroker
 from embedq.jobs.job import AnyJob, Job, JobOptions
 from embedq.jobs.limit_keys import LimitKeyService
 from embedq.jobs.methods import MethodJob, is_unbound_method, number_instances
 from embedq.jobs.schedule_definition import make_definition
 from embedq.jobs.scheduler import Schedule, Scheduler, find_schedule
 from embedq.jobs.status import JobStatus, ScheduleStatus, job_status, schedule_status
+from embedq.jobs.unknown import UnknownCallCheck
 from embedq.jobs.values import UNTYPED, ValueCodec
 from embedq.message import Receipt
 from embedq.names import check_key
@@ -37,6 +40,8 @@ if TYPE_CHECKING:
 
     from embedq.broker.jobs.timetable import Timetable
 
+R = TypeVar("R")
+
 
 class Jobs:
     """The jobs and schedules in a broker's database, available as `Broker.jobs`.
@@ -44,8 +49,9 @@ class Jobs:
     The inspection methods also work in a process that has not imported the job functions.
     """
 
-    def __init__(self, broker: JobBroker) -> None:
+    def __init__(self, broker: JobBroker, batches: BatchProducer) -> None:
         self._broker = broker
+        self._batches = batches
         self._lock = new_rlock()
         self._jobs: dict[str, AnyJob] = {}
         self._members: dict[str, dict[str, AnyJob]] = {}  # by queue, then by name
@@ -110,7 +116,7 @@ class Jobs:
     def set_schedule(
         self,
         name: str,
-        job: AnyJob,
+        job: object,
         cron: str | None = None,
         *,
         every: Duration | None = None,
@@ -212,12 +218,16 @@ class Jobs:
             self._queues[job.queue] = queue
             if is_first:
                 self._broker.add_service(self.scheduler)
+                self._broker.add_service(UnknownCallCheck(self._broker, self._queues, self._jobs))
             if job.queue not in self._key_services and any(x.computed_key for x in job.limits):
                 self._key_services[job.queue] = LimitKeyService(
                     self._broker, job.queue, self._jobs
                 )
                 self._broker.add_service(self._key_services[job.queue])
-            if previous is not None:
+            # A Django task is declared once for each queue, with the same function.
+            if previous is not None and (
+                previous.function is not job.function or previous.queue == job.queue
+            ):
                 self.scheduler.discard(job.name)  # a redefinition declares its own schedules
         if self._broker.holder.current is not None:
             with suppress(EmbedqError):  # the scheduler retries and logs it
@@ -230,7 +240,7 @@ class Jobs:
 
     def add_schedule(
         self,
-        job: AnyJob,
+        job: object,
         timetable: Timetable,
         *,
         name: str | None,
@@ -250,16 +260,17 @@ class Jobs:
 
     def _definition(
         self,
-        job: AnyJob,
+        task: object,
         timetable: Timetable,
         args: Sequence[object],
         kwargs: Mapping[str, object],
         catch_up: str,
         overlap: str,
     ) -> ScheduleDefinition:
-        if getattr(job, "producer", None) is not self:
+        job = job_of(task)
+        if job is None or job.producer is not self:
             raise InvalidOption(
-                f"a schedule needs a job of the same broker, got {short_repr(job)}",
+                f"a schedule needs a job or Django task of this broker, got {short_repr(task)}",
                 hint="write @broker.schedule(...) above @broker.job",
                 argument="job",
             )
@@ -270,22 +281,56 @@ class Jobs:
 
     # Enqueueing
 
+    def enqueue_many(
+        self, calls: Iterable[JobCall[R]], *, timeout: Duration | None = None
+    ) -> builtins.list[JobHandle[R]]:
+        """Store calls in one commit. They can have different jobs, queues and options.
+
+        Args:
+            calls: The results of `Job.call`.
+            timeout: How long to wait for space in a full queue. None waits indefinitely.
+
+        Returns:
+            One `JobHandle` per call, in order. If a call's unique key is already held, even by an
+                earlier call in `calls`, its handle refers to the holder and has `duplicate` set.
+
+        Raises:
+            LimitExceeded: The calls exceed `batch_messages` or `batch_bytes`.
+            UnsupportedOption: The calls use several queues, and the host runs embedq 0.2.0.
+            EmbedqError: Any error that `Job.enqueue` raises. No call is stored.
+        """
+        batch = CallBatch(calls, self, self._broker.holder.limits)
+        if not batch.by_queue:
+            return []
+        for queue in batch.by_queue:
+            self._register(queue)
+        return self._new_handles(batch.in_call_order(self._batches.put(batch.by_queue, timeout)))
+
+    async def aenqueue_many(
+        self, calls: Iterable[JobCall[R]], *, timeout: Duration | None = None
+    ) -> builtins.list[JobHandle[R]]:
+        """Async variant of `enqueue_many`."""
+        batch = CallBatch(calls, self, self._broker.holder.limits)
+        if not batch.by_queue:
+            return []
+        for queue in batch.by_queue:
+            await self._aregister(queue)
+        receipts = await self._batches.aput(batch.by_queue, timeout)
+        return self._new_handles(batch.in_call_order(receipts))
+
     def put(self, queue: str, body: msgspec.Raw, options: Mapping[str, Any]) -> JobHandle[Any]:
         """Store an encoded call. See `Job.enqueue`."""
         self._register(queue)
         receipt = self._queues[queue].put(body, **options)
-        return self._new_handle(receipt)
+        return self._new_handles([receipt])[0]
 
     async def aput(
         self, queue: str, body: msgspec.Raw, options: Mapping[str, Any]
     ) -> JobHandle[Any]:
         """Async variant of `put`."""
-        if self._broker.holder.current is None or not self._is_registered(queue):
-            import asyncio  # noqa: PLC0415  # lazy import
-
-            await asyncio.to_thread(self._register, queue)
+        await self._aregister(queue)
         receipt = await self._queues[queue].aput(body, **options)
-        return self._new_handle(receipt)
+        return self._new_handles([receipt])[0]
 
     def _host(self) -> tuple[object, object]:
         backend = self._broker.backend
@@ -303,6 +348,12 @@ class Jobs:
             self._broker.backend.admin.job_register(queue)
             self._registered[queue] = host
 
+    async def _aregister(self, queue: str) -> None:
+        if self._broker.holder.current is None or not self._is_registered(queue):
+            import asyncio  # noqa: PLC0415  # lazy import
+
+            await asyncio.to_thread(self._register, queue)
+
     def _register_queues(self) -> None:
         if self._aliases.pending:
             existing = self._broker.backend.admin.queues()
@@ -314,9 +365,9 @@ class Jobs:
     def _handle(self, id: str) -> JobHandle[Any]:
         return JobHandle(self._broker, self._result_codec, id)
 
-    def _new_handle(self, receipt: Receipt) -> JobHandle[Any]:
-        codec = self._result_codec
-        return JobHandle(self._broker, codec, receipt.origin, receipt.seq, receipt.duplicate)
+    def _new_handles(self, receipts: Iterable[Receipt]) -> builtins.list[JobHandle[Any]]:
+        broker, codec = self._broker, self._result_codec
+        return [JobHandle(broker, codec, r.origin, r.seq, r.duplicate) for r in receipts]
 
     def _result_codec(self, name: str) -> ValueCodec:
         job = self._jobs.get(name)

@@ -87,6 +87,19 @@ class SandboxEngine(Engine):
         """Async variant of `put_drafts`."""
         return self.put_drafts(queue, drafts, timeout)
 
+    def put_batches(
+        self, batches: Sequence[tuple[QueueState, Sequence[Draft]]], timeout: float | None = None
+    ) -> list[Receipt]:
+        """Store messages in several queues, or raise QueueFull."""
+        del timeout
+        return super().put_batches(batches, 0)
+
+    async def aput_batches(
+        self, batches: Sequence[tuple[QueueState, Sequence[Draft]]], timeout: float | None = None
+    ) -> list[Receipt]:
+        """Async variant of `put_batches`."""
+        return self.put_batches(batches, timeout)
+
     def wait_claim(
         self,
         group: GroupState,

@@ -19,7 +19,7 @@ from embedq.app.queue import Queue, message_from_row
 from embedq.clock import SystemClock, VirtualClock, parse_duration, to_ms
 from embedq.errors import Empty, QueueNotFound, UsageError
 from embedq.jobs.codec import parse_call
-from embedq.jobs.job import Job
+from embedq.jobs.foreign import job_of
 from embedq.jobs.scheduler import Scheduler
 from embedq.message import Message
 from embedq.payload import decode
@@ -126,27 +126,34 @@ class Sandbox:
             cast("T", decode(each.kind, each.body, body_type)) for each in self.messages(queue)
         ]
 
-    def calls(self, job: Job[..., Any, Any]) -> list[Any]:
+    def calls(self, job: object) -> list[Any]:
         """Return every enqueued call of a job, including those that have already run.
 
         Args:
-            job: The decorated function.
+            job: A function decorated with `broker.job`, or a Django task.
 
         Returns:
             `unittest.mock.call` objects with the decoded `args` and `kwargs`.
         """
         from unittest.mock import call  # noqa: PLC0415  # slow to import
 
-        if not isinstance(job, Job):
-            raise invalid_value("job", job, "a function decorated with @broker.job")
+        found = job_of(job)
+        if found is None:
+            raise invalid_value(
+                "job", job, "a function decorated with @broker.job, or a Django task"
+            )
+        messages = self.messages(found.queue)
+        if found is not job:  # `using` can send a Django task to any queue
+            others = {name for each in self._engines.values() for name in each.recorded}
+            messages += [each for name in others - {found.queue} for each in self.messages(name)]
         calls = []
-        for message in self.messages(job.queue):
+        for message in sorted(messages, key=lambda each: each.seq):
             try:
                 stored = parse_call(message.body)
             except msgspec.DecodeError:
                 continue
-            if stored.job == job.name:
-                args, kwargs = job.codec.decode(stored)
+            if stored.job == found.name and stored.instance in {0, found.codec.instance}:
+                args, kwargs = found.codec.decode(stored)
                 calls.append(call(*args, **kwargs))
         return calls
 

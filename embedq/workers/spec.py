@@ -98,6 +98,8 @@ class ConsumerSpec:
     harness: Harness | None = None
     #: With a router, `timeout` is the shortest timeout of the routes.
     router: Router | None = None
+    #: The names of the jobs that are declared on the queue, or None for a plain consumer.
+    jobs: tuple[str, ...] | None = None
     #: Further modules that a worker process must import to register this consumer.
     modules: tuple[str, ...] = ()
     #: Set on registration. Distinguishes handlers that share a name, such as one method of two

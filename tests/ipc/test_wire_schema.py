@@ -51,6 +51,7 @@ def current_schema():
         for frame in map(types.type_info, get_args(union)):
             yield from describe(f"{direction}{frame.tag}", frame)
     yield from describe(WORKER_DIED, types.type_info(WorkerExit))
+    yield from describe(protocol.PUT_BATCHES, types.type_info(protocol.PutBatches))
     for name, form in method_specs().items():
         method = getattr(Admin, name)
         hints = get_type_hints(method)

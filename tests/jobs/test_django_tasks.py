@@ -157,6 +157,33 @@ for result in stopped:
         assert [status for id, status in finished if id == result.id] == ["FAILED"]
 """
 
+SANDBOX = """
+import django
+from unittest.mock import call
+django.setup()
+from django.tasks import signals
+from embedq.contrib.django import broker
+from embedq.testing import Sandbox
+from shop.tasks import echo, show, stop
+
+started = []
+signals.task_started.connect(lambda task_result, **_: started.append(task_result), weak=False)
+assert broker.schedule(every="1h", args=[{1: 2}])(show) is show
+with Sandbox() as sandbox:
+    urgent = echo.using(queue_name="mail", priority=9)
+    broker.jobs.set_schedule("mail", urgent, every="1h", args=[3])
+    echo.enqueue({1: 2})
+    failed = stop.enqueue("exit")
+    sandbox.advance("1h")
+    echo.enqueue(value=4)
+    assert sandbox.calls(echo) == [call({1: 2}), call(3), call(value=4)]
+    assert sandbox.calls(show) == [call({1: 2})]
+    [scheduled] = [result.task for result in started if result.args == [3]]
+    assert (scheduled.queue_name, scheduled.priority) == ("mail", 9)
+    failed.refresh()
+    assert (failed.status, failed.attempts) == ("FAILED", 1)
+"""
+
 POOLS = pytest.mark.parametrize(
     "options", [{}, pytest.param({"pool": "process"}, marks=pytest.mark.slow)]
 )
@@ -186,3 +213,7 @@ def test_backend(tmp_path, options):
 @POOLS
 def test_values_exceptions_and_results_match_those_of_django(tmp_path, options):
     run_project(tmp_path, VALUES, options)
+
+
+def test_schedules_and_the_sandbox_accept_tasks(tmp_path):
+    run_project(tmp_path, SANDBOX, {})

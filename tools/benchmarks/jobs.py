@@ -99,6 +99,20 @@ def identity(n: int) -> int:
     return n
 
 
+def batch_rate(kind: str, run: Run, size: int = 1000) -> float:
+    """Store `size` calls or messages per commit."""
+    with Broker(run.path) as broker:
+        job, queue, numbers = broker.job(identity), broker.queue("plain"), range(size)
+        calls = [job.call(n) for n in numbers]
+        operations = {
+            "calls": lambda: broker.jobs.enqueue_many(job.call(n) for n in numbers),
+            "prepared": lambda: broker.jobs.enqueue_many(calls),
+            "json": lambda: queue.put_many({"job": job.name, "args": [n]} for n in numbers),
+            "bytes": lambda: queue.put_many([call.body for call in calls]),
+        }
+        return size * rate(operations[kind], run.count(40))
+
+
 def steps(run: Run) -> float:
     """Consecutive steps of one job in the host process."""
     numbers = count()
@@ -156,6 +170,10 @@ CASES: dict[str, Case] = {
     "huey with results, 2 processes": huey_throughput,
     "enqueue to result, p50 ms": latency,
     "huey enqueue to result, p50 ms": huey_latency,
+    "enqueue_many": partial(batch_rate, "calls"),
+    "put_many, same JSON": partial(batch_rate, "json"),
+    "enqueue_many, prepared calls": partial(batch_rate, "prepared"),
+    "put_many, same bytes": partial(batch_rate, "bytes"),
     "steps": steps,
     "DBOS steps": dbos_steps,
     "1,000 idle schedules, % CPU": idle_schedules,
@@ -168,6 +186,8 @@ RATIOS = [
     ("jobs, 2 processes", "huey with results, 2 processes"),
     ("jobs, 1M stored results", "jobs, 2 processes"),
     ("enqueue to result, p50 ms", "huey enqueue to result, p50 ms"),
+    ("enqueue_many", "put_many, same JSON"),
+    ("enqueue_many, prepared calls", "put_many, same bytes"),
     ("steps", "DBOS steps"),
     ("put beside jobs", "put"),
     ("thread consumer beside jobs", "thread consumer"),

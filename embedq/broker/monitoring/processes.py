@@ -16,7 +16,10 @@ REPORT_TTL_S: Final = 7.0
 
 
 class ConsumerInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """One consumer. `pool` is "thread", "async" or "process"; `pids` are its worker processes."""
+    """One consumer. `pool` is "thread", "async" or "process"; `pids` are its worker processes.
+
+    `jobs` names the jobs of a job queue. It is None for other consumers and in release 0.2.0.
+    """
 
     name: str
     queue: str
@@ -26,6 +29,7 @@ class ConsumerInfo(msgspec.Struct, frozen=True, kw_only=True):
     running: int
     stuck: int
     pids: tuple[int, ...] = ()
+    jobs: tuple[str, ...] | None = None
 
 
 class ListenerInfo(msgspec.Struct, frozen=True, kw_only=True):

@@ -29,12 +29,14 @@ from embedq.errors import (
 )
 from embedq.ipc.diagnosis import responds, unresponsive_host
 from embedq.ipc.runtime_dir import find_host
+from embedq.jobs.unknown import describe_unknown, unknown_calls
 from embedq.limits import LIMITS
 from embedq.storage.disk.crashlog import read
 from embedq.storage.disk.files import PRIVATE_MODE, filesystem_of, filesystem_warning
 from embedq.storage.disk.lockfile import Owner, owner_of, resume_hint
 from embedq.storage.disk.wal import readers_of
 from embedq.storage.inspect import Finding, Severity
+from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.counts import (
     STRANDED_MAX,
     GroupCount,
@@ -120,6 +122,7 @@ def _check_database(
             facts.append(("quick check", "ok" if not found else "damage found"))
         snapshot = view.counts(alive=alive)
         findings += _check_contents(view, owner, snapshot, facts)
+        findings += _check_jobs(view, path, alive=alive)
     except (NotAnEmbedqFile, SchemaTooNew):
         raise
     except StoreCorrupt as error:
@@ -329,6 +332,9 @@ def _watermark() -> int:
 
 #: Deliveries that run longer than this are reported as possibly stuck.
 _STUCK_S: Final = 600.0
+#: How many of the oldest unfinished job calls are compared with the running workers.
+_CALLS_CHECKED: Final = 100_000
+_HOST_TIMEOUT_S: Final = 2.0
 _MANY_DEAD: Final = 5
 _NEARLY_FULL: Final = 0.9
 #: Transports store metadata in queues with this prefix, which have no consumers.
@@ -374,6 +380,24 @@ def _check_contents(
             yield from _check_group(queue, group, snapshot, alive=alive)
             external = (queue.name, group.name) in offset_groups
             yield from _check_unused_group(queue, group, alive=alive, external=external)
+
+
+def _check_jobs(view: ReadOnlyStore, path: str, *, alive: bool) -> Iterator[Finding]:
+    """Report calls that no running worker knows. Without a host, that applies to all calls."""
+    backlog = view.read(job_queries.backlog, _CALLS_CHECKED)
+    if not backlog:
+        return
+    processes = []
+    if alive:
+        from embedq.ipc.client.admin import connect_admin  # noqa: PLC0415  # loads ZeroMQ
+
+        try:
+            with connect_admin(path, host_timeout=_HOST_TIMEOUT_S) as admin:
+                processes = admin.processes()
+        except EmbedqError:
+            return  # `_check_live_host` reports a host that does not respond
+    for calls in unknown_calls(backlog, processes):
+        yield Finding(Severity.WARNING if alive else Severity.NOTE, *describe_unknown(calls))
 
 
 def _oldest_at(queue: QueueCount) -> int:

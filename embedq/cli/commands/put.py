@@ -12,11 +12,20 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import click
 
+from embedq.broker.features import Feature
+from embedq.broker.jobs.calls import job_name
 from embedq.cli import database, output
 from embedq.cli.formatting import pluralize
 from embedq.cli.line_input import Batch, Input, batched
-from embedq.cli.options import GlobalOptions, global_options, parse_seconds, pass_global_options
-from embedq.cli.values import UserPath, parse_attempts, parse_time
+from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.put_options import (
+    CSV_OPTIONS,
+    check_csv_options,
+    csv_options,
+    message_options,
+    parse_message_options,
+)
+from embedq.cli.values import UserPath
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, InvalidOption, InvalidPayload
 from embedq.limits import LIMITS
@@ -40,13 +49,6 @@ _KINDS: Final = {
     "application/json": _JSON,
 }
 _STDIN: Final = "-"
-_CSV_OPTIONS: Final = {
-    "types": "--type",
-    "delimiter": "--delimiter",
-    "decimal": "--decimal",
-    "header_row": "--header-row",
-    "columns": "--columns",
-}
 
 
 @click.command()
@@ -60,73 +62,13 @@ _CSV_OPTIONS: Final = {
 @click.option("--lines", is_flag=True, help="Put one message per input line.")
 @click.option("--keep-empty", is_flag=True, help="With --lines, also put empty lines.")
 @click.option("--csv", is_flag=True, help="Put one JSON object per row of a CSV or TSV file.")
-@click.option(
-    "--type",
-    "types",
-    metavar="COLUMN=TYPE",
-    multiple=True,
-    help="With --csv, convert a column to int, float, bool or json. Repeatable. Default: text.",
-)
-@click.option(
-    "--delimiter", metavar="CHAR", help="With --csv, a character or 'tab'. Default: detected."
-)
-@click.option(
-    "--decimal", type=click.Choice([".", ","]), help="With --csv, the decimal separator."
-)
-@click.option(
-    "--header-row",
-    metavar="N",
-    type=click.IntRange(1),
-    help="With --csv, the line that has the column names.",
-)
-@click.option(
-    "--columns",
-    metavar="NAMES",
-    help="With --csv, comma-separated names for a file without a header row.",
-)
+@csv_options
 @click.option(
     "--encoding",
     metavar="NAME",
     help="With --lines or --csv, the encoding, such as cp1252. Default: UTF-8 or UTF-16.",
 )
-@click.option(
-    "--delay", metavar="DURATION", help="Delay delivery, for example by 30s, 5m or 1h30m."
-)
-@click.option(
-    "--at",
-    metavar="TIME",
-    help=(
-        "Earliest delivery time: ISO 8601 such as 2027-01-31T08:00 (local time unless a zone "
-        "is given), or a Unix timestamp."
-    ),
-)
-@click.option(
-    "--ttl", metavar="DURATION", help="Dead-letter the message if it is not delivered in time."
-)
-@click.option(
-    "--priority",
-    type=click.IntRange(0, LIMITS.priority_max),
-    default=0,
-    help="Higher priorities are delivered first.",
-)
-@click.option(
-    "--dedup-key",
-    metavar="KEY",
-    help="Skip the put if this key was used within the dedup window (default: 10 minutes).",
-)
-@click.option(
-    "--ordering-key",
-    metavar="KEY",
-    help="Deliver messages with the same key one at a time, in order.",
-)
-@click.option(
-    "--header", "headers", metavar="NAME=VALUE", multiple=True, help="Add a header. Repeatable."
-)
-@click.option(
-    "--max-attempts",
-    metavar="N",
-    help="Attempt limit: 1 to 255, or 'endless'. Default: the queue's limit.",
-)
+@message_options
 @click.option(
     "--content-type",
     metavar="TYPE",
@@ -167,7 +109,7 @@ def put(
     """  # noqa: D301
     check_queue_name(queue)
     kind = _parse_content_type(content_type)
-    put_options = _parse_options(options)
+    put_options = parse_message_options(options)
     _check_mode(options, kind, lines=lines, csv=csv)
     if (lines or csv) and file is None and body and body != _STDIN and os.path.isfile(body):  # noqa: PTH113
         if csv:
@@ -187,7 +129,7 @@ def put(
             source = Input(stream, name, options["encoding"], binary=kind == _BYTES)
             importer = _Importer(common, queue, put_options)
             if csv:
-                importer.put_csv(source, {name: options[name] for name in _CSV_OPTIONS})
+                importer.put_csv(source, {name: options[name] for name in CSV_OPTIONS})
             else:
                 importer.put_lines(source, kind, keep_empty=options["keep_empty"])
             return
@@ -196,6 +138,7 @@ def put(
         data = decode_text(data, name).encode()
     bodies = [(_detect_kind(data, kind), data)]  # validate before creating the database
     with database.open_backend(common, create=True) as backend:
+        _warn_if_not_a_call(common, backend, queue, data)
         (receipt,) = _store(backend, queue, put_options, bodies)
     if common.json:
         output.print_json(_json_receipt(receipt, queue))
@@ -211,11 +154,7 @@ def _check_mode(options: dict[str, Any], kind: int | None, *, lines: bool, csv: 
         raise click.UsageError(
             "--csv puts JSON and cannot be used with --lines or another --content-type"
         )
-    for name, flag in _CSV_OPTIONS.items():
-        if options[name] and not csv:
-            raise click.UsageError(f"{flag} requires --csv")
-    if options["columns"] and options["header_row"]:
-        raise click.UsageError("--columns and --header-row cannot be used together")
+    check_csv_options(options, csv=csv)
     if options["keep_empty"] and not lines:
         raise click.UsageError("--keep-empty requires --lines")
     if options["encoding"] and (kind == _BYTES or not (lines or csv)):
@@ -239,50 +178,6 @@ def _parse_content_type(content_type: str | None) -> int | None:
             argument="content_type",
         )
     return known
-
-
-def _parse_options(options: dict[str, Any]) -> PutOptions:
-    put_options: dict[str, Any] = {"priority": options["priority"]}
-    for name in ("delay", "ttl"):
-        if options[name] is not None:
-            put_options[name] = parse_seconds(options[name], f"--{name}")
-    if options["at"] is not None:
-        put_options["at"] = _parse_at(options["at"])
-    for name in ("dedup_key", "ordering_key"):
-        if options[name] is not None:
-            put_options[name] = options[name]
-    if options["headers"]:
-        put_options["headers"] = _parse_headers(options["headers"])
-    attempts = options["max_attempts"]
-    if attempts is not None:
-        put_options["max_attempts"] = parse_attempts(attempts, "--max-attempts")
-    return put_options  # type: ignore[return-value]
-
-
-def _parse_at(text: str) -> float:
-    at = 0.0 if text == "0" else parse_time(text, "--at").timestamp()
-    if at - SystemClock().time() > LIMITS.delay_max_s:
-        raise InvalidOption(
-            f"--at {text!r} is more than a year in the future",
-            hint="use a time within the next 365 days",
-            argument="at",
-        )
-    return at
-
-
-def _parse_headers(pairs: Sequence[str]) -> dict[str, str]:
-    headers: dict[str, str] = {}
-    for pair in pairs:
-        name, equals, value = pair.partition("=")
-        if not equals or name in headers:
-            problem = "repeats a header name" if equals else "has no '='"
-            raise InvalidOption(
-                f"--header {pair!r} {problem}",
-                hint="use --header NAME=VALUE, once per name",
-                argument="header",
-            )
-        headers[name] = value
-    return headers
 
 
 def _open_source(body: str | None, file: Path | None, stack: ExitStack) -> BinaryIO:
@@ -341,6 +236,19 @@ def _store(
     # be no consumer.
     for draft in drafts:
         yield from backend.put_drafts(state, [draft], 0.0)
+
+
+def _warn_if_not_a_call(common: GlobalOptions, backend: Backend, queue: str, body: bytes) -> None:
+    if (
+        backend.supports(Feature.JOB_DISCOVERY)
+        and not job_name(body)
+        and queue in backend.admin.job_queues()
+    ):
+        output.note(
+            f"warning: queue {queue!r} runs jobs, and its workers dead-letter messages that are "
+            "not job calls; use `embedq jobs enqueue NAME`, with --csv for one call per row",
+            as_json=common.json,
+        )
 
 
 def _json_receipt(receipt: Receipt, queue: str) -> dict[str, object]:
@@ -414,6 +322,8 @@ class _Importer:
                             backend = stack.enter_context(
                                 database.open_backend(common, create=True)
                             )
+                        if not self._stored:
+                            _warn_if_not_a_call(common, backend, self._queue, bodies[0][1])
                         self._record(batch, _store(backend, self._queue, self._options, bodies))
                     if batch.idle:  # release the database while waiting for input
                         stack.close()

@@ -237,7 +237,8 @@ def _may_wait(pending: PendingRequest) -> bool:
     frame = pending.frame
     if isinstance(frame, protocol.SettleAndClaim):
         return bool(frame.most) and frame.wait_ms != 0
-    return isinstance(frame, protocol.Call) and pending.idempotent
+    is_call = isinstance(frame, protocol.Call) and frame.verb != protocol.PUT_BATCHES
+    return is_call and pending.idempotent
 
 
 def _size_of(frame: Request) -> int:
@@ -249,7 +250,7 @@ def _size_of(frame: Request) -> int:
         return 64 + sum(
             [protocol.result_size(each.result) for each in frame.endings if each.result]
         )
-    return 64
+    return 64 + len(frame.args) if isinstance(frame, protocol.Call) else 64
 
 
 class Connection:

@@ -527,6 +527,35 @@ class RemoteEngine:
         """Async variant of `put_drafts`."""
         return await self._arequest(self._build_put_rows(queue, drafts, timeout), self._receipts)
 
+    def put_batches(
+        self, batches: Sequence[tuple[RemoteQueue, Sequence[Draft]]], timeout: float | None = None
+    ) -> list[Receipt]:
+        """Like `put_drafts`, for several queues in one transaction."""
+        return self._request(self._build_batches(batches, timeout), self._receipts)
+
+    async def aput_batches(
+        self, batches: Sequence[tuple[RemoteQueue, Sequence[Draft]]], timeout: float | None = None
+    ) -> list[Receipt]:
+        """Async variant of `put_batches`."""
+        return await self._arequest(self._build_batches(batches, timeout), self._receipts)
+
+    def _build_batches(
+        self, batches: Sequence[tuple[RemoteQueue, Sequence[Draft]]], timeout: float | None
+    ) -> BuildRequest:
+        sizes = [len(draft.body) for _, drafts in batches for draft in drafts]
+        check_batch(batches[0][0], sizes, self.limits)
+        now = self.now_ms()
+        rows = [
+            (queue.id, *rows_to_wire([row_from_draft(draft, now) for draft in drafts]))
+            for queue, drafts in batches
+        ]
+
+        def build(n: int, seen: int) -> protocol.Request:
+            args = msgspec.msgpack.encode(protocol.PutBatches(n, rows, _to_ms(timeout), seen))
+            return protocol.Call(n, protocol.PUT_BATCHES, msgspec.Raw(args))
+
+        return build
+
     def _build_put(self, queue: RemoteQueue, bodies: list[bytes], kind: int) -> BuildRequest:
         if len(bodies) == 1:
             if len(bodies[0]) > self.limits.body_bytes:

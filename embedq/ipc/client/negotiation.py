@@ -33,7 +33,10 @@ def feature_error(
     request: protocol.Request, features: frozenset[Feature]
 ) -> UnsupportedOption | None:
     """Return the error for a call that needs a feature other than `features`, or else None."""
-    spec = method_specs().get(request.verb) if isinstance(request, protocol.Call) else None
-    if spec is None or spec.feature is None or spec.feature in features:
+    if not isinstance(request, protocol.Call):
         return None
-    return unsupported(spec.feature)
+    spec = method_specs().get(request.verb)
+    feature = None if spec is None else spec.feature
+    if request.verb == protocol.PUT_BATCHES:
+        feature = Feature.MULTI_QUEUE_PUT
+    return None if feature is None or feature in features else unsupported(feature)

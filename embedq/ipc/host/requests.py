@@ -8,17 +8,28 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from embedq.broker.aio import LoopWaiter, aput_idempotent, current_bridge
+import msgspec
+from msgspec.structs import replace
+
+from embedq.broker.aio import LoopWaiter, aput_idempotent, arun_idempotent, current_bridge
 from embedq.broker.claim import ClaimResult
 from embedq.broker.core import CompositeTask
 from embedq.broker.dispositions import UNSTARTED, Disposition
 from embedq.broker.encoding import check_batch, plain_row
 from embedq.broker.engine import Engine
 from embedq.broker.idempotence import IdempotentPuts, IdempotentRowsPut
+from embedq.broker.multi_put import MultiQueueRequest
 from embedq.broker.put import RowsPut
 from embedq.broker.settle import Settlement, SettlePairs
 from embedq.broker.state import GroupState, Lease, QueueState
-from embedq.errors import EmbedqError, GroupNotFound, InvalidOption, QueueNotFound, StaleLease
+from embedq.errors import (
+    EmbedqError,
+    GroupNotFound,
+    InvalidOption,
+    InvalidPayload,
+    QueueNotFound,
+    StaleLease,
+)
 from embedq.ipc import protocol
 from embedq.ipc.host.calls import CallHandler, OnWorkerExit
 from embedq.ipc.host.session import Session, SessionLease
@@ -116,12 +127,13 @@ class RequestHandler:
         #: Tasks that were submitted to the writer thread and have not completed.
         self._submitted = 0
         self._start_claim = self._as_task(self._settle_and_claim)
+        self._start_call = self._as_task(self._calls.call)
         self._dispatch: dict[type[protocol.Request], Callable[[Session, Any], object]] = {
             protocol.Put: self._put,
             protocol.PutRows: self._put_rows,
             protocol.SettleAndClaim: self._settle_or_claim,
             protocol.Extend: self._as_task(self._extend),
-            protocol.Call: self._as_task(self._calls.call),
+            protocol.Call: self._call,
             protocol.Bye: self._as_task(self._bye),
             protocol.Cancel: self._cancel,
             protocol.AutoRenew: self._auto_renew,
@@ -363,6 +375,34 @@ class RequestHandler:
             timeout=None if request.wait_ms is None else request.wait_ms / 1000,
             waiter=session.waiters.get(request.n),
         )
+
+    def _call(self, session: Session, request: protocol.Call) -> None:
+        if request.verb != protocol.PUT_BATCHES:
+            self._start_call(session, request)
+        elif not session.is_in_flight(request.n):
+            try:
+                put = msgspec.msgpack.decode(request.args, type=protocol.PutBatches)
+            except msgspec.MsgspecError as error:
+                raise InvalidPayload(f"invalid arguments for {request.verb}: {error}") from error
+            session.advance_watermark(put.seen)
+            if (recorded := session.request_log.results.get(request.n)) is not None:
+                self.respond(session, _recorded_rows_result(request.n, recorded))
+            else:
+                self._as_task(self._put_batches)(session, replace(put, n=request.n))
+
+    async def _put_batches(self, session: Session, request: protocol.PutBatches) -> None:
+        n, engine = request.n, self._engine
+        batches = [
+            (self.queue(id_), rows_from_wire(rows, unique))
+            for id_, rows, unique in request.batches
+        ]
+        for _, rows in batches:
+            for row in rows:
+                check_row(row, engine.limits)
+        timeout = None if request.wait_ms is None else request.wait_ms / 1000
+        put = MultiQueueRequest(engine, batches, timeout)
+        seqs, known = await arun_idempotent(put, session.request_log, n, session.waiters.get(n))
+        self.respond(session, protocol.PutRowsResult(n, seqs, known), 64 + 9 * len(seqs))
 
     def _settle_or_claim(self, session: Session, request: protocol.SettleAndClaim) -> None:
         if request.most > 0:

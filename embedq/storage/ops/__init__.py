@@ -32,7 +32,7 @@ from embedq.storage.ops.jobs import (
     SaveStep,
 )
 from embedq.storage.ops.limits import PruneUsage, RecordUsage, SaveLimits
-from embedq.storage.ops.messages import Cancel, PruneDedup, PutPlain, PutRows, SetExpiry
+from embedq.storage.ops.messages import Cancel, JoinRows, PruneDedup, PutPlain, PutRows, SetExpiry
 from embedq.storage.ops.queues import DeclareQueue, DeleteQueue, Pause, SaveGaps, SaveState
 from embedq.storage.ops.retention import PruneRetained, PruneScanned, PruneSettled
 from embedq.storage.ops.schedules import DeleteSchedule, SaveSchedule
@@ -68,6 +68,7 @@ __all__ = [
     "EndStep",
     "Expire",
     "Fail",
+    "JoinRows",
     "MarkJobQueue",
     "MarkOffsetGroup",
     "MoveToDead",

@@ -117,6 +117,22 @@ class PutRows(Op):
             tx.execute(sql.insert_rows(size), flat[12 * start : 12 * (start + size)])
 
 
+class JoinRows(PutRows):
+    """Concatenate the results of earlier puts in the same commit. It stores nothing itself."""
+
+    __slots__ = ("puts",)
+
+    def __init__(self, puts: Sequence[PutRows]) -> None:
+        super().__init__(0, 0, ())
+        self.puts = puts
+
+    def execute(self, tx: Transaction) -> None:  # noqa: ARG002
+        self.seqs, self.stored = [], []
+        for put in self.puts:
+            self.stored += [len(self.seqs) + position for position in put.stored]
+            self.seqs += put.seqs
+
+
 SET_EXPIRY = "UPDATE msg SET expires=? WHERE seq=? AND queue=?"
 
 

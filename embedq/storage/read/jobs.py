@@ -6,6 +6,7 @@ Times are wall-clock milliseconds since the Unix epoch.
 from __future__ import annotations
 
 import sqlite3
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final, Literal, get_args
@@ -112,6 +113,14 @@ class JobRecord(msgspec.Struct):
     progress: JobProgress | None = None
     steps: list[tuple[str, int]] = []
     result: bytes | None = None
+
+
+class Backlog(msgspec.Struct, frozen=True):
+    """The number of unfinished calls of one job in one queue."""
+
+    queue: str
+    name: str
+    calls: int
 
 
 class ScheduleDefinition(msgspec.Struct, frozen=True):
@@ -244,6 +253,28 @@ def list_jobs(
                 break
     rows.sort(key=lambda row: row[0], reverse=True)
     return [_record(db, row) for row in rows[:limit]]
+
+
+def backlog(
+    db: sqlite3.Connection,
+    limit: int,
+    live_spans: Callable[[str], list[ranges.Range]] | None = None,
+) -> list[Backlog]:
+    """Count the oldest `limit` unfinished calls by queue and job name."""
+    counts: Counter[tuple[str, str]] = Counter()
+    query = (
+        f"SELECT queue,name,count(*) FROM (SELECT q.name AS queue,{JOB_NAME} AS name "
+        f"FROM msg m CROSS JOIN queue q ON q.id=m.queue {_JOIN_GROUP} "
+        f"WHERE q.is_job AND m.seq>? AND m.seq<=? AND {_UNSETTLED} ORDER BY m.seq LIMIT ?) "
+        "GROUP BY queue,name"
+    )
+    for span in _job_spans(db, None, live_spans):
+        if limit <= 0:
+            break
+        for queue, name, count in db.execute(query, (*span, limit)).fetchall():
+            counts[queue, name] += count
+            limit -= count
+    return [Backlog(*key, count) for key, count in sorted(counts.items()) if key[1]]
 
 
 def _job_spans(

@@ -1,0 +1,279 @@
+"""`embedq jobs enqueue`: enqueue one call, or one call per CSV row."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing
+from difflib import get_close_matches
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+import msgspec
+from msgspec.structs import replace
+
+from embedq.app.options import make_draft
+from embedq.broker.features import Feature
+from embedq.broker.limits.options import JOB_HEADER, KEY_HEADER
+from embedq.cli import database, output
+from embedq.cli.csv_input import CsvReader
+from embedq.cli.formatting import pluralize
+from embedq.cli.line_input import Input, Line, too_long
+from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.put_options import (
+    CSV_OPTIONS,
+    check_csv_options,
+    csv_options,
+    message_options,
+    parse_message_options,
+)
+from embedq.cli.values import UserPath
+from embedq.errors import EmbedqError, InvalidOption, InvalidPayload, QueueNotFound, short_repr
+from embedq.jobs.codec import Call, parse_call
+from embedq.jobs.job import key_digest
+from embedq.limits import LIMITS
+from embedq.message import UniqueKey
+from embedq.names import check_key, check_queue_name
+from embedq.payload import JSON
+
+if TYPE_CHECKING:
+    from embedq.broker.backend import Backend
+    from embedq.message import Receipt
+
+_KEYWORD: Final = re.compile(r"([^\W\d]\w*)=(.*)", re.DOTALL)
+_parse_row = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+@click.command()
+@click.argument("name")
+@click.argument("arguments", nargs=-1)
+@click.option("--queue", help="The job's queue. Default: found from workers and stored calls.")
+@click.option(
+    "--csv",
+    metavar="FILE",
+    type=UserPath(exists=True, dir_okay=False, readable=True, allow_dash=True),
+    help='Enqueue one call per row of a CSV or TSV file, or of standard input with "-".',
+)
+@csv_options
+@click.option(
+    "--encoding",
+    metavar="NAME",
+    help="With --csv, the encoding, such as cp1252. Default: UTF-8 or UTF-16.",
+)
+@click.option(
+    "--unique-key", metavar="KEY", help="Skip the call if one with this key is waiting or running."
+)
+@click.option("--limit-key", metavar="KEY", help="The key for the job's per-key limits.")
+@message_options
+@global_options
+@pass_global_options
+def enqueue(
+    common: GlobalOptions,
+    /,
+    name: str,
+    arguments: Sequence[str],
+    queue: str | None,
+    csv: str | None,
+    **options: Any,  # noqa: ANN401
+) -> None:
+    """Enqueue a call of the job NAME and print its id.
+
+    Each argument is a JSON value, or PARAMETER=JSON for a keyword argument. With --csv, the
+    columns of each row are further keyword arguments, and all rows are validated before the
+    first call is stored.
+
+    The job's code is not imported. A worker checks the arguments when it receives the call, and
+    the job's default priority and limit_key function do not apply.
+
+    \b
+    Examples:
+      embedq jobs enqueue shop.send '"ann@example.org"' copies=2 --queue mail
+      printf 'id\\n17\\n' | embedq jobs enqueue shop.ship --queue ship --csv - --type id=int
+    """  # noqa: D301
+    check_key(name, "job name")
+    if queue is not None:
+        check_queue_name(queue)
+    check_csv_options(options, csv=csv is not None)
+    call = _parse_arguments(name, arguments)
+    producer = _Producer(common, name, queue, _put_options(name, options, csv=csv is not None))
+    if csv is not None:
+        _enqueue_rows(common, producer, call, csv, options)
+        return
+    [receipt] = producer.store([[msgspec.json.encode(call)]])
+    if common.json:
+        output.print_json(producer.describe(receipt))
+    else:
+        output.echo(receipt.id)
+        if receipt.duplicate:
+            output.note("not stored again: an earlier call has this key", as_json=False)
+
+
+def _parse_arguments(name: str, arguments: Sequence[str]) -> Call:
+    call = Call(name, [], {})
+    for argument in arguments:
+        keyword = _KEYWORD.fullmatch(argument)
+        text = os.fsencode(keyword[2] if keyword else argument).strip()
+        try:
+            msgspec.json.decode(text)
+        except (ValueError, RecursionError) as error:
+            raise InvalidPayload(
+                f"argument {short_repr(argument)} is not a JSON value or PARAMETER=JSON: {error}",
+                hint="""put a string in double quotes, such as '"ann"' or 'user="ann"'""",
+            ) from None
+        if keyword is None:
+            call.args.append(msgspec.Raw(text))
+        elif keyword[1] in call.kwargs:
+            raise click.UsageError(f"argument {keyword[1]} is given twice")
+        else:
+            call.kwargs[keyword[1]] = msgspec.Raw(text)
+    return call
+
+
+def _put_options(name: str, options: dict[str, Any], *, csv: bool) -> dict[str, Any]:
+    keys = [key for key in ("unique_key", "dedup_key") if options[key] is not None]
+    if len(keys) + csv > 1:
+        raise click.UsageError("use only one of --unique-key, --dedup-key and --csv")
+    if options["encoding"] and not csv:
+        raise click.UsageError("--encoding requires --csv")
+    found: dict[str, Any] = dict(parse_message_options(options))
+    found["headers"] = {**found.get("headers", {}), JOB_HEADER: name}
+    if options["limit_key"] is not None:
+        found["headers"][KEY_HEADER] = options["limit_key"]
+    if options["unique_key"] is not None:
+        check_key(options["unique_key"], "unique_key")
+        found["unique_key"] = UniqueKey(key_digest(name, options["unique_key"]))
+    return found
+
+
+class _Producer:
+    """Stores the calls of one job."""
+
+    def __init__(self, common: GlobalOptions, name: str, queue: str | None, options: Any) -> None:  # noqa: ANN401
+        self._common = common
+        self._options = options
+        self.name = name
+        self.queue = queue
+
+    def store(self, batches: Iterable[list[bytes]]) -> Iterator[Receipt]:
+        """Commit each batch. A full queue is an error, because there may be no worker."""
+        with database.open_backend(self._common, create=self.queue is not None) as backend:
+            backend.require(Feature.JOBS)
+            self.queue = self.queue or _find_queue(backend, self.name)
+            state = backend.declare(self.queue, {})
+            backend.admin.job_register(self.queue)
+            window = state.policy.dedup_window_ms
+            for bodies in batches:
+                template = make_draft(JSON, b"", backend.now_ms(), window, self._options)
+                drafts = [replace(template, body=body) for body in bodies]
+                yield from backend.put_drafts(state, drafts, 0.0)
+
+    def describe(self, receipt: Receipt) -> dict[str, object]:
+        """Return the --json output for a call."""
+        return {
+            "id": receipt.id,
+            "name": self.name,
+            "queue": self.queue,
+            "duplicate": receipt.duplicate,
+        }
+
+
+def _find_queue(backend: Backend, name: str) -> str:
+    admin = backend.admin
+    declared = {
+        job: consumer.queue
+        for process in admin.processes()
+        for consumer in process.consumers
+        for job in consumer.jobs or ()
+    }
+    if name in declared:
+        return declared[name]
+    queues = admin.job_queues() if backend.supports(Feature.JOB_DISCOVERY) else admin.queues()
+    if name in queues and name not in declared.values():
+        return name
+    for record in admin.job_list(None, name, None, None, 1):
+        return record.queue
+    similar = get_close_matches(name, [*declared, *queues], 1)
+    raise QueueNotFound(
+        f"cannot find the queue of job {name!r}: no running worker declares the job, and the "
+        "database has no call of it",
+        hint=(f"did you mean {similar[0]}? Otherwise " if similar else "check the name, or ")
+        + "pass --queue; by default, a job's queue has the name of the job",
+    )
+
+
+def _enqueue_rows(
+    common: GlobalOptions, producer: _Producer, call: Call, path: str, options: dict[str, Any]
+) -> None:
+    from embedq.storage.tables import StagingTable  # noqa: PLC0415  # slow to import
+
+    stored = 0
+    with ExitStack() as stack:
+        if path != "-":
+            source = Input(stack.enter_context(Path(path).open("rb")), path, options["encoding"])
+        elif sys.stdin is not None:
+            source = Input(sys.stdin.buffer, "the input", options["encoding"])
+        else:
+            raise click.UsageError("cannot read the rows: standard input is closed")
+        reader = CsvReader(source, **{name: options[name] for name in CSV_OPTIONS})
+        table = stack.enter_context(closing(StagingTable()))
+        bar = stack.enter_context(output.Progress("enqueueing calls", as_json=common.json))
+        try:
+            total = table.load(_calls(call, reader, source.name), lambda _: bar(0, 0))
+            for _, body in islice(table.rows(), 1):
+                names = ", ".join(map(short_repr, parse_call(body).kwargs))
+                text = f"keyword arguments: {names}; without a header row, use --columns"
+                output.note(text, as_json=common.json)
+            for receipt in producer.store(_batches(table.rows())):
+                stored += 1
+                bar(stored, total)
+                if common.json:
+                    output.print_json_line(producer.describe(receipt))
+        except EmbedqError as error:
+            error.details["stored_rows"] = stored
+            done = (
+                f"stored the first {pluralize(stored, 'row')}" if stored else "nothing was stored"
+            )
+            error.hint = f"{done}; {error.hint}" if error.hint else done
+            raise
+        except KeyboardInterrupt:
+            text = f"stored the first {pluralize(stored, 'row')}, and possibly one more batch"
+            output.note(f"interrupted: {text}", as_json=common.json)
+            raise
+    if not common.json:
+        output.echo(f"{pluralize(stored, 'call')} of {producer.name} enqueued")
+    if flags := reader.suggested_types():
+        text = f"hint: values are passed as strings; for numbers, use {flags}"
+        output.note(text, as_json=common.json)
+
+
+def _calls(call: Call, reader: CsvReader, source: str) -> Iterator[Line]:
+    for number, data in reader.messages():
+        row = _parse_row(data)
+        if repeated := row.keys() & call.kwargs.keys():
+            raise InvalidOption(
+                f"{min(repeated)!r} is both an argument and a column of {source}",
+                hint="remove the argument or the column",
+                argument="arguments",
+            )
+        body = msgspec.json.encode(replace(call, kwargs={**call.kwargs, **row}))
+        if len(body) > LIMITS.body_bytes:
+            raise too_long(source, number)
+        yield number, body
+
+
+def _batches(rows: Iterable[Line]) -> Iterator[list[bytes]]:
+    """Group bodies into the largest batches that one commit accepts."""
+    batch: list[bytes] = []
+    size = 0
+    for _, body in rows:
+        if len(batch) == LIMITS.batch_messages or size + len(body) > LIMITS.batch_bytes:
+            yield batch
+            batch, size = [], 0
+        batch.append(body)
+        size += len(body)
+    if batch:
+        yield batch

@@ -1,0 +1,90 @@
+"""Detection of stored calls that no running worker can run, as after a job was renamed."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from typing import Final
+
+from embedq.broker.backend import Backend
+from embedq.broker.features import Feature
+from embedq.broker.monitoring.processes import ProcessInfo
+from embedq.errors import EmbedqError, short_repr
+from embedq.jobs.host import JobBroker
+from embedq.storage.read.jobs import JOB_GROUP, Backlog
+
+_log = logging.getLogger("embedq.jobs")
+
+#: How many of the oldest unfinished calls a starting worker examines.
+_CALLS_CHECKED: Final = 10_000
+_WARNINGS_MAX: Final = 20
+#: How long a shutdown waits for the check, so that a short burst run also reports it.
+_STOP_TIMEOUT_S: Final = 1.0
+
+
+def unknown_calls(backlog: Iterable[Backlog], processes: Iterable[ProcessInfo]) -> list[Backlog]:
+    """Return the entries of `backlog` that none of the processes can run."""
+    unknown = list(backlog)
+    for process in processes:
+        consumers = [each for each in process.consumers if each.group == JOB_GROUP]
+        # A process runs all its jobs from any of its queues.
+        names = {name for each in consumers for name in each.jobs or ()}
+        queues = {each.queue for each in consumers}
+        unreported = {each.queue for each in consumers if each.jobs is None}
+        unknown = [
+            each for each in _without(unknown, queues, names) if each.queue not in unreported
+        ]
+    return unknown
+
+
+def _without(
+    backlog: Iterable[Backlog], queues: Collection[str], names: Collection[str]
+) -> list[Backlog]:
+    return [each for each in backlog if each.queue not in queues or each.name not in names]
+
+
+def describe_unknown(calls: Backlog) -> tuple[str, str]:
+    """Return the text of a warning and its hint."""
+    name = short_repr(calls.name, 255)
+    count = "1 call" if calls.calls == 1 else f"{calls.calls:,} calls"
+    text = f"queue {calls.queue!r} has {count} of job {name} that no running worker knows"
+    hint = (
+        "start a worker that declares the job; if it was renamed or moved, also declare it with "
+        f"name={name}, queue={calls.queue!r}"
+    )
+    return text, hint
+
+
+class UnknownCallCheck:
+    """A service that warns about unknown calls once, when the consumers start."""
+
+    def __init__(
+        self, broker: JobBroker, queues: Collection[str], jobs: Mapping[str, object]
+    ) -> None:
+        self._broker = broker
+        self._queues = queues
+        self._jobs = jobs
+        self._thread: threading.Thread | None = None
+
+    def start(self) -> None:
+        """Start the check in the background."""
+        self._thread = threading.Thread(
+            target=self._run, args=(self._broker.backend,), name="embedq-job-check", daemon=True
+        )
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Wait briefly for the check to finish."""
+        if self._thread is not None:
+            self._thread.join(_STOP_TIMEOUT_S)
+
+    def _run(self, backend: Backend) -> None:
+        if not backend.supports(Feature.JOB_DISCOVERY):
+            return
+        with suppress(EmbedqError):  # the broker has stopped, or has no host
+            backlog = backend.admin.job_backlog(_CALLS_CHECKED)
+            if others := _without(backlog, self._queues, self._jobs):
+                for calls in unknown_calls(others, backend.admin.processes())[:_WARNINGS_MAX]:
+                    _log.warning("%s; %s", *describe_unknown(calls))

@@ -1,0 +1,63 @@
+"""Warnings about stored calls that no running worker knows."""
+
+import threading
+
+import pytest
+
+from embedq import Broker
+from tests.cli.conftest import Command
+from tests.polling import wait_until
+from tests.processes import TIMEOUT_S
+
+
+def send():
+    pass
+
+
+@pytest.fixture
+def stored(path):
+    """A database with calls of jobs in their own queue and in a shared one."""
+    producer = Broker(path)
+    for name, queue in (("old", "old"), ("old", "old"), ("other", "shared"), ("kept", "shared")):
+        producer.job(send, name=name, queue=queue).using(delay="1h").enqueue()
+    producer.job(send, name="cancelled").enqueue().cancel()
+    producer.queue("plain").put({"job": "not in a job queue"})
+    producer.stop()
+
+
+def start(broker, caplog):
+    """Start a worker and return its warnings about unknown calls."""
+    caplog.clear()
+    broker.start()
+    for thread in threading.enumerate():
+        if thread.name == "embedq-job-check":
+            thread.join(TIMEOUT_S)
+    return [text.partition(" that no")[0] for text in caplog.messages if "no running" in text]
+
+
+def findings(path):
+    return [
+        (each["severity"], each["what"].partition(" that no")[0])
+        for each in Command(path).json("doctor")["findings"]
+        if "no running worker" in each["what"]
+    ]
+
+
+@pytest.mark.usefixtures("stored")
+def test_worker_and_doctor_name_the_calls_that_no_process_knows(path, caplog):
+    old = "queue 'old' has 2 calls of job 'old'"
+    other = "queue 'shared' has 1 call of job 'other'"
+    assert [severity for severity, _ in findings(path)] == ["note"] * 3
+    first, second = Broker(path), Broker(path)
+    first.job(send, name="kept", queue="shared")
+    second.job(send, name="other", queue="shared")
+    try:
+        assert start(first, caplog) == [old, other]
+        first.wait_until_served()
+        assert findings(path) == [("warning", old), ("warning", other)]
+        assert start(second, caplog) == [old]
+        second.queue("old").consumer(lambda body: None)
+        wait_until(lambda: findings(path) == [])
+    finally:
+        second.stop()
+        first.stop()
