@@ -170,7 +170,8 @@ async def main():
 def block():
     with broker:
         orders.put("x")
-        threading.Event().wait()
+        while True:  # CPython misses a signal that arrives just before an unlimited wait
+            threading.Event().wait(0.05)
 
 broker.on("drain_started", lambda notice: print("drains", flush=True))
 try:

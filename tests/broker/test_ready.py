@@ -433,8 +433,9 @@ class FloorsTooHigh(ReadyIndex):
 @pytest.mark.slow
 def test_machine_detects_a_mutant(mutant: type[ReadyIndex]) -> None:
     faulty = type("Spoilt", (ReadyMachine,), {"index_type": mutant})
+    # Hypothesis draws on the constants of all imported modules, so the search length varies.
     search = settings(
-        SETTINGS, max_examples=200, database=None, derandomize=True, phases=[Phase.generate]
+        SETTINGS, max_examples=5000, database=None, derandomize=True, phases=[Phase.generate]
     )
     with pytest.raises((AssertionError, KeyError)):
         run_state_machine_as_test(faulty, settings=search)

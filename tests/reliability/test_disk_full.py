@@ -216,7 +216,7 @@ def test_host_starts_on_a_full_disk(disk):
 
 
 def test_open_without_any_space_fails_and_changes_nothing(disk):
-    disk.engine.put_many(disk.queue, [BODY] * 300)
+    disk.engine.put_many(disk.queue, [BODY] * 600)  # more than the WAL has room for
     disk.fill()
     disk.engine.close()  # uses the space of the ballast
     assert not disk.path.with_name("q.db.ballast").exists()
@@ -225,7 +225,7 @@ def test_open_without_any_space_fails_and_changes_nothing(disk):
         disk.open()
     disk.other.unlink()
     disk.open()
-    assert disk.settle_everything() == 300
+    assert disk.settle_everything() == 600
     disk.close()
 
 

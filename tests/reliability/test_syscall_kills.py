@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.reliability, needs_strace]
 LONG = bool(os.environ.get("EMBEDQ_TEST_LONG"))
 
 #: An upper bound on the script's system calls of one kind.
-MAX_CALLS = 400
+MAX_CALLS = 600
 
 
 @pytest.fixture
