@@ -12,6 +12,7 @@ from embedq.broker.host import open_engine
 from embedq.errors import MessagesGone, NotRetained
 from embedq.policy import QueuePolicy
 from embedq.spark.dependencies import spark_version
+from embedq.storage.read.readonly import ReadOnlyStore
 from tests.spark import direct
 
 pytestmark = [pytest.mark.spark, pytest.mark.broker(file=True)]
@@ -267,6 +268,7 @@ def test_group_keeps_the_backlog_that_it_skips(api, broker, start):
     for seq in (4, 5):
         queue.put(b"x")
         assert query.run() == [[seq]]
+    assert ReadOnlyStore(broker.path).counts(alive=True).queues[0].stranded == 0
     assert [delivery.seq for delivery in queue.get_many(9, 0)] == [1, 2, 3, 5]
     assert broker.backend.events.count("stranded") == 0
 

@@ -220,7 +220,8 @@ def _queue(
         if stored > done:
             count.oldest_at = _oldest(store, group, snapshot.last)
         found.groups.append(count)
-    if groups and min(settled) > 0:
+    # Messages that only offset groups have skipped remain for the first consumer group.
+    if any(group.hold_ms is None for group in groups) and min(settled) > 0:
         lowest: int = min(each.floor for each in groups)
         found.stranded = _stranded(store, row.id, lowest)
     if groups:
