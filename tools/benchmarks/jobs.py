@@ -100,17 +100,28 @@ def identity(n: int) -> int:
 
 
 def batch_rate(kind: str, run: Run, size: int = 1000) -> float:
-    """Store `size` calls or messages per commit."""
-    with Broker(run.path) as broker:
-        job, queue, numbers = broker.job(identity), broker.queue("plain"), range(size)
-        calls = [job.call(n) for n in numbers]
-        operations = {
-            "calls": lambda: broker.jobs.enqueue_many(job.call(n) for n in numbers),
-            "prepared": lambda: broker.jobs.enqueue_many(calls),
-            "json": lambda: queue.put_many({"job": job.name, "args": [n]} for n in numbers),
-            "bytes": lambda: queue.put_many([call.body for call in calls]),
-        }
+    """Store `size` calls or messages per commit, while no consumer is running."""
+    broker, numbers = Broker(run.path), range(size)
+    job, queue = broker.job(identity), broker.queue("plain")
+    urgent = job.using(priority=1)
+    calls = [job.call(n) for n in numbers]
+    bodies = [call.body for call in calls]
+
+    def documents() -> Iterator[object]:
+        return ({"job": job.name, "args": [n]} for n in numbers)
+
+    operations = {
+        "calls": lambda: broker.jobs.enqueue_many(job.call(n) for n in numbers),
+        "json": lambda: queue.put_many(documents()),
+        "prepared": lambda: broker.jobs.enqueue_many(calls),
+        "bytes": lambda: queue.put_many(bodies),
+        "urgent calls": lambda: broker.jobs.enqueue_many(urgent.call(n) for n in numbers),
+        "urgent json": lambda: queue.put_many(documents(), priority=1),
+    }
+    try:
         return size * rate(operations[kind], run.count(40))
+    finally:
+        broker.stop()
 
 
 def steps(run: Run) -> float:
@@ -174,6 +185,8 @@ CASES: dict[str, Case] = {
     "put_many, same JSON": partial(batch_rate, "json"),
     "enqueue_many, prepared calls": partial(batch_rate, "prepared"),
     "put_many, same bytes": partial(batch_rate, "bytes"),
+    "enqueue_many, priority": partial(batch_rate, "urgent calls"),
+    "put_many, priority": partial(batch_rate, "urgent json"),
     "steps": steps,
     "DBOS steps": dbos_steps,
     "1,000 idle schedules, % CPU": idle_schedules,
@@ -188,6 +201,7 @@ RATIOS = [
     ("enqueue to result, p50 ms", "huey enqueue to result, p50 ms"),
     ("enqueue_many", "put_many, same JSON"),
     ("enqueue_many, prepared calls", "put_many, same bytes"),
+    ("enqueue_many, priority", "put_many, priority"),
     ("steps", "DBOS steps"),
     ("put beside jobs", "put"),
     ("thread consumer beside jobs", "thread consumer"),
