@@ -407,14 +407,16 @@ class Broker:
 
         Args:
             function: A `def` or `async def` function.
-            **options: See Keyword Args. The options `concurrency`, `pool`, `timeout`, `prefetch`,
-                `max_messages`, `max_rss`, `max_age` and `spark` of
-                `Queue.consumer` are also accepted, and apply to the job's whole queue.
+            **options: See Keyword Args. The options `concurrency`, `pool`, `prefetch`,
+                `max_messages`, `max_rss`, `max_age` and `spark` of `Queue.consumer` are also
+                accepted, and apply to the job's whole queue.
 
         Keyword Args:
             name: The name stored in messages. The default is "module.function".
             queue: The queue name. By default, each job has a queue with its own name.
-            retry: The `RetryPolicy` for failed attempts.
+            retry: The `RetryPolicy` for failed attempts. The default allows five attempts within
+                15 seconds; see `RetryPolicy.for_duration` for a longer period.
+            timeout: The time limit of one attempt of this job.
             priority: The default priority, from 0 to 9.
             result_ttl: How long a successful job and its result are kept (default 1 day).
             retain: How long the job's queue keeps finished calls and their history, including

@@ -117,6 +117,13 @@ def test_failed_put_is_an_error_span(spans, broker):
     assert [span.status.is_ok for span in spans(SpanKind.PRODUCER)] == [True, False]
 
 
+def test_enqueue_many_has_a_send_span_for_each_queue(broker, spans):
+    handles = broker.jobs.enqueue_many(broker.job(abs, name=name).call(-1) for name in "ab")
+    sent = {span.attributes["messaging.message.id"]: span for span in spans(SpanKind.PRODUCER)}
+    for handle in handles:
+        assert f"{sent[handle.id].context.span_id:016x}" in handle.status().headers["traceparent"]
+
+
 @pytest.mark.slow
 def test_context_reaches_a_job_in_a_worker_process(tmp_path):
     (tmp_path / "app.py").write_text(PROCESS_APP)
