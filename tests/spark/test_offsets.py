@@ -260,7 +260,7 @@ def test_range_is_split_evenly_and_an_empty_range_has_one_partition(engine, path
     "start",
     [{"startingOffsets": "latest"}, {"startingOffsets": {"seq": 3}}, {"startingTimestamp": 2**50}],
 )
-def test_group_keeps_the_backlog_that_it_skips(api, broker, start):
+def test_group_keeps_the_backlog_that_it_skips(api, broker, path, start):
     queue = broker.queue("orders")
     queue.put_many([b"backlog"] * 3)
     query = Query(**queue.spark_options(group="lake", **start))
@@ -268,7 +268,7 @@ def test_group_keeps_the_backlog_that_it_skips(api, broker, start):
     for seq in (4, 5):
         queue.put(b"x")
         assert query.run() == [[seq]]
-    assert ReadOnlyStore(broker.path).counts(alive=True).queues[0].stranded == 0
+    assert ReadOnlyStore(path).counts(alive=True).queues[0].stranded == 0
     assert [delivery.seq for delivery in queue.get_many(9, 0)] == [1, 2, 3, 5]
     assert broker.backend.events.count("stranded") == 0
 
