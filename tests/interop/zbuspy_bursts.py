@@ -8,6 +8,7 @@ import json
 import os
 import queue
 import sys
+import threading
 
 import zbus
 from zbuspy_program import TIMEOUT_S, Adder, Spec, ask, client_of, wait_for
@@ -16,8 +17,11 @@ MESSAGES, CALLS, TAKES = 5000, 1500, 30
 
 
 def connect(address):
-    client = client_of(address, [])
+    """Wait for the connection, because zbuspy can lose or reorder what it sends before that."""
+    client, opened = client_of(address, []), threading.Event()
+    client.onopen = lambda _: opened.set()
     client.connect()
+    assert opened.wait(TIMEOUT_S)
     return client
 
 
