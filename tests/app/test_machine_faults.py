@@ -1,5 +1,6 @@
 """Full disks, suspended or misconfigured hosts, other users and observers."""
 
+import gc
 import os
 import signal
 import sys
@@ -137,6 +138,8 @@ def test_second_user_is_told_to_run_as_the_owner(path, options):
             Broker(path, **options).start()
     assert "run as user 4321" in caught.value.hint
     assert "remove" not in caught.value.hint
+    del caught
+    gc.collect()  # an unclosed socket fails the test with a ResourceWarning
 
 
 def test_run_does_not_wait_for_idle_workers_after_the_ipc_thread_fails(path):

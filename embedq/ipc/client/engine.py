@@ -282,22 +282,25 @@ class RemoteEngine:
 
         A TCP client has no progress table, so the host counts all its deliveries as started.
         """
-        if self.keys is None:
-            check_user(self.path)
-            try:
-                self._progress = ProgressTable.create(create_progress_dir(self.path), self.token)
-            except OSError as error:
-                # On a full disk, connect without a table, so that acks and purges can free space.
-                if error.errno not in {errno.ENOSPC, errno.EDQUOT}:
-                    action = "create a progress table"
-                    raise translate_os_error(Path(self.path), action, error) from error
         try:
+            if self.keys is None:
+                check_user(self.path)
+                self._create_progress_table()
             self._check_descriptors()
             welcome = self._connection.start(timeout)
         except BaseException:
             self.close()
             raise
         self.ids = MessageIds(welcome.key)
+
+    def _create_progress_table(self) -> None:
+        try:
+            self._progress = ProgressTable.create(create_progress_dir(self.path), self.token)
+        except OSError as error:
+            # On a full disk, connect without a table, so that acks and purges can free space.
+            if error.errno not in {errno.ENOSPC, errno.EDQUOT}:
+                action = "create a progress table"
+                raise translate_os_error(Path(self.path), action, error) from error
 
     def _find(self) -> HostInfo | None:
         self._check_descriptors()
