@@ -512,7 +512,9 @@ def _(op: ops.Redrive, state: State) -> None:
     op.seqs = []
     for dead_id, origin in zip(op.dead_ids, op.origins, strict=True):
         letter = state.dead.get(dead_id)
-        if letter is None or letter.queue != op.queue:
+        key = None if letter is None else state.jobs.keys.get((letter.seq,))
+        is_held = key is not None and _unique_holder(state, op.queue, key)
+        if letter is None or letter.queue != op.queue or is_held:
             op.seqs.append(None)
             continue
         op.seqs.append(_store(state, _redriven(letter, origin, op.put_at)))

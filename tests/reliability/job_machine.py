@@ -81,6 +81,10 @@ class JobMachine(RuleBasedStateMachine):
     def having(self, *states: str) -> list[int]:
         return [seq for seq, job in self.jobs.items() if job.state in states]
 
+    def holders(self, key: str | None) -> list[int]:
+        unfinished = self.having("waiting", "running")
+        return [seq for seq in unfinished if key and self.jobs[seq].key == key]
+
     def running(self, lease: Lease) -> Job | None:
         job = self.jobs.get(lease.seq)
         return job if job is not None and job.lease is lease else None
@@ -89,11 +93,9 @@ class JobMachine(RuleBasedStateMachine):
     def enqueue(self, keys: list[str | None]) -> None:
         receipts = self.engine.put_drafts(self.queue, [Draft(b"{}", unique_key=k) for k in keys])
         for key, receipt in zip(keys, receipts, strict=True):
-            newest = max((s for s, job in self.jobs.items() if key and job.key == key), default=0)
-            is_held = newest in self.having("waiting", "running")
-            assert receipt.duplicate == is_held
-            assert (receipt.seq == newest) == is_held
-            if not is_held:
+            holders = self.holders(key)
+            assert holders == ([receipt.seq] if receipt.duplicate else [])
+            if not holders:
                 self.add(receipt.seq, Job(key))
         self.others.append(self.engine.put(self.engine.queue("other"), b"x"))
 
@@ -179,10 +181,12 @@ class JobMachine(RuleBasedStateMachine):
     def redrive(self) -> None:
         old = [letter.seq for letter in self.engine.store.dead(self.queue.id, 0, 999)]
         new = self.engine.admin.redrive(QUEUE, DeadLetterFilter(), "test")
-        for before, after in zip(old, new, strict=True):
-            job = self.jobs.pop(before)
-            self.add(after, Job(job.key, steps=job.steps))
-            assert self.engine.admin.job_get(before).seq == after
+        for before in old:
+            if not self.holders(self.jobs[before].key):
+                job, after = self.jobs.pop(before), new.pop(0)
+                self.add(after, Job(job.key, steps=job.steps))
+                assert self.engine.admin.job_get(before).seq == after
+        assert new == []
 
     @rule(seconds=st.sampled_from((1, 4, PERIOD_S, 61)))
     def maintain(self, seconds: int) -> None:
