@@ -213,6 +213,12 @@ class ReleaseUnstartedTask(ReleaseTask):
 
     __slots__ = ()
 
+    def ops(self) -> Sequence[Op]:
+        """Return the release, and the correction of the rate usage."""
+        limiter = self._group.index.limiter
+        refund = () if limiter is None else limiter.refund(lease.seq for lease in self._valid)
+        return (*super().ops(), *refund)
+
     def _report(self, count: int) -> None:
         self._group.delivered -= count
 

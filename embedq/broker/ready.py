@@ -13,7 +13,7 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import filterfalse, islice
 from typing import Protocol
 
@@ -231,6 +231,9 @@ class LimiterHooks(Protocol):
 
     def usage_ops(self, now: int) -> Sequence[Op]:
         """Return the operations that store the rate usage of the latest `take`."""
+
+    def refund(self, seqs: Iterable[int]) -> Sequence[Op]:
+        """Stop counting prefetched messages that will not start, and return the operations."""
 
     def next_due(self) -> int | None:
         """Return the time (ms) at which a rate may allow a waiting message, or None."""

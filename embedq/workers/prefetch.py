@@ -138,9 +138,13 @@ class PrefetchBuffer:
         self._runner = runner
         self._prefetcher = prefetcher
         self._concurrency = concurrency
-        # The host never lets a message with a rate be prefetched.
-        has_rate = any(not each.scope and (each.rate or each.rate_per_key) for each in spec.limits)
-        disabled = spec.batch is not None or spec.harness is not None or has_rate
+        rates = [each for each in spec.limits if each.rate or each.rate_per_key]
+        # Only the first message of a claim can have a rate, and it must start immediately.
+        all_have_rates = any(each.scope is None for each in rates)
+        disabled = spec.batch is not None or spec.harness is not None or all_have_rates
+        # A pipelined claim skips the limit keys of the waiting messages, which changes the order.
+        keeps_order = bool(spec.limits) and spec.prefetch is None and spec.concurrency == 1
+        self._may_pipeline = not (rates or keeps_order)
         self._maximum = 1 if disabled else spec.prefetch or PREFETCH_MAX
         #: By default, a consumer does not prefetch where that could change what is stored.
         self._strict = spec.prefetch is None
@@ -237,11 +241,8 @@ class PrefetchBuffer:
 
     def pipeline(self, plan: PrefetchPlan, fetch: Callable[[Settlements, int], Fetch]) -> None:
         """Send the outcomes so far with the next claim, without waiting for the response."""
-        spec = self._runner.spec
-        if self._strict and spec.limits and spec.concurrency == 1:
-            return  # The claim would skip the keys of the waiting messages and change the order.
         with self._flush_lock:
-            if not self.waiting or self.must_commit:
+            if not (self._may_pipeline and self.waiting) or self.must_commit:
                 return
             settlements = self.collect(keep_waiting=True)
             try:

@@ -185,7 +185,7 @@ def make_spec(
         timeout=parse_timeout(timeout),
         batch=batch,
         linger=_linger(linger, batch),
-        prefetch=_prefetch(prefetch, batch, limited=bool(limits)),
+        prefetch=_prefetch(prefetch, batch, has_rate=bool(rate or rate_per_key)),
         limits=limits,
         retry=retry,
         compete=compete,
@@ -269,13 +269,13 @@ def _linger(value: Duration | None, batch: int | None) -> float:
     return seconds
 
 
-def _prefetch(value: int | None, batch: int | None, *, limited: bool) -> int | None:
+def _prefetch(value: int | None, batch: int | None, *, has_rate: bool) -> int | None:
     if value is not None:
         _check_int("prefetch", value, 1, PREFETCH_MAX)
         if batch is not None:
             raise _invalid("prefetch", value, "omitted with batch=", "remove prefetch=")
-        if limited and value > 1:
-            raise _invalid("prefetch", value, "1 with a rate or per-key limit", "remove prefetch=")
+        if has_rate and value > 1:
+            raise _invalid("prefetch", value, "1 with a rate", "remove prefetch=")
     return value
 
 

@@ -1,6 +1,8 @@
 """The limits of a job apply to every call, whoever enqueued it and whatever shares its queue."""
 
+import sqlite3
 import threading
+from contextlib import closing
 
 import pytest
 
@@ -149,15 +151,29 @@ def test_single_thread_prefetches_in_order_beside_a_limited_job(idle, monkeypatc
     seen = {}
 
     def record(number):
-        seen[number] = len(group.leases)
+        seen[number] = sorted(group.leases)
 
     idle.job(record, name="free", queue="q")
     idle.job(record, name="limited", queue="q", **limits)
     limited = {n for n in range(600) if n % 50 in (40, 41, 45)}
     calls = [{"job": "limited" if n in limited else "free", "args": [n]} for n in range(600)]
-    idle.queue("q").put_many(calls)
+    seqs = [receipt.seq for receipt in idle.queue("q").put_many(calls)]
     idle.run(burst=True)
     assert list(seen) == list(range(600))
-    assert max(seen.values()) > 1
-    if "rate" in limits:
-        assert {seen[n] for n in limited} == {1}
+    assert max(map(len, seen.values())) > 1
+    if "rate" in limits:  # counted just before it starts
+        assert all(seen[n][0] == seqs[n] for n in limited)
+
+
+@pytest.mark.parametrize("limit", ["rate", "rate_per_key"])
+def test_prefetched_call_that_does_not_start_uses_none_of_its_rate(idle, path, limit):
+    # A last attempt is released from a prefetch, and then claimed on its own.
+    job = declare(idle, retry=RetryPolicy(1), **{limit: "3/h"})
+    for number in range(4):
+        idle.queue("q").put_many([{"job": "tidy"}] * 100)
+        job.enqueue("a", number)
+    with idle:
+        wait_until(lambda: idle.queue("q").stats().length == 1)
+    assert results(idle) == ["a0", "a1", "a2"]
+    with closing(sqlite3.connect(path)) as db:
+        assert db.execute("SELECT sum(deliveries) FROM rate_usage").fetchone() == (3,)

@@ -16,7 +16,7 @@ from __future__ import annotations
 import heapq
 import logging
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -49,6 +49,10 @@ _decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
 _decode_window = msgspec.json.Decoder(tuple[tuple[str, str] | None, str | None]).decode
 
 
+def _window_name(scope: Scope, key: str | None) -> str:
+    return msgspec.json.encode((scope.limit.scope, key)).decode()
+
+
 class Limiter:
     """Selects the deliveries of a group that has limits. Requires the writer lock."""
 
@@ -62,6 +66,8 @@ class Limiter:
         self._scope_headers = sorted({limit.scope[0] for limit in limits if limit.scope})
         self._scopes: dict[tuple[str, str] | None, Scope] = {}
         self._running: dict[int, tuple[Scope, str]] = {}
+        #: The monotonic and wall-clock times at which leased messages were counted against a rate.
+        self._charged_at: dict[int, tuple[int, int]] = {}
         self._generation = 0  # the index generation for which the state was built
         self._computed_keys: dict[int, str] = {}  # of leased messages and crash suspects
         self._keys_deadline: float | None = None
@@ -79,9 +85,9 @@ class Limiter:
     ) -> tuple[list[int], list[tuple[int, Entry]], list[int]]:
         """Remove up to `limit` messages that the limits allow; see `ReadyIndex.take`.
 
-        A prefetch ends before a message with a rate, which would be counted although it may start
-        late or not at all. It also ends before a message that waits only for an earlier message of
-        the same prefetch, so that the order is that of single claims.
+        Only the first message of a prefetch can have a rate, because the others start later than
+        they are counted. A prefetch also ends before a message that waits only for an earlier
+        message of the same prefetch, so that the order is that of single claims.
         """
         self._begin(now)
         group, index = self._group, self._index
@@ -89,9 +95,8 @@ class Limiter:
         self.needs_refill = index.needs_refill(limit, now)
         if self.needs_refill is not None:
             return [], [], order
+        self._scanned_rank = self._rank_before_index()
         suspect = self._allowed_suspect()
-        if prefetch and suspect is not None and suspect[0].has_rate:
-            return [], [], order
         wanted = limit
         if group.isolated and not group.leases:
             group.isolated = False
@@ -103,7 +108,10 @@ class Limiter:
             self._charge(order[0], *suspect, now)
         while len(order) < wanted and (found := self._find(limit, now)) is not None:
             rank, scope, key = found
-            if prefetch and scope.has_rate:
+            if not (scope.is_keyed or scope.has_rate):
+                order += self._take_unlimited(scope, wanted - len(order), rank)
+                continue
+            if prefetch and order and scope.has_rate:
                 break
             order.append(rank & SEQ_MASK)
             self._charge(order[-1], scope, key, now)
@@ -116,6 +124,27 @@ class Limiter:
         fresh = [seq for seq, entry in taken if entry is _FRESH]
         return fresh, [pair for pair in taken if pair[1] is not _FRESH], order
 
+    def _rank_before_index(self) -> int:
+        """Return a rank that precedes the messages in the index, which needs no refill.
+
+        Without this bound, every claim would move more messages to the backlogs.
+        """
+        index = self._index
+        head = index.streams[0].head
+        if not head or index.top or index.requeued[0] or index.tail.heap:
+            return -1
+        return rank_of(0, head[0], head[0]) - 1
+
+    def _take_unlimited(self, scope: Scope, limit: int, first: int) -> list[int]:
+        """Fast path: remove the messages without limits that precede all other allowed ones."""
+        others = (each.first() for each in self._scopes.values() if each is not scope)
+        end = min(self._scanned_rank, self._end_rank, *[found[0] for found in others if found])
+        popped = scope.pop_until("", max(first, end), limit)
+        seqs = [seq for rank in popped if (seq := rank & SEQ_MASK) in self._index.entries]
+        self._running.update(dict.fromkeys(seqs, (scope, "")))
+        scope.running[""] += len(seqs)
+        return seqs
+
     def can_deliver(self, now: int) -> bool:
         """Return whether `take(1)` would find a message, or may once its key is known."""
         self._begin(now)
@@ -127,9 +156,19 @@ class Limiter:
     def usage_ops(self, now: int) -> Sequence[Op]:
         """Return the operations that store the rate usage of the latest `take`."""
         usage = [
-            Usage(msgspec.json.encode((scope.limit.scope, key)).decode(), count, now + period)
+            Usage(_window_name(scope, key), count, now + period)
             for (scope, key, period), count in self._usage.items()
         ]
+        return [RecordUsage(self._group.id, usage)] if usage else ()
+
+    def refund(self, seqs: Iterable[int]) -> Sequence[Op]:
+        """Stop counting prefetched messages that will not start, and return the operations."""
+        usage = []
+        for seq in self._charged_at.keys() & seqs:
+            (monotonic, now), (scope, key) = self._charged_at.pop(seq), self._running[seq]
+            for window, name in ((scope.total, None), (scope.per_key, key)):
+                if window.rate and window.remove(monotonic + window.rate.period_ms, name or ""):
+                    usage.append(Usage(_window_name(scope, name), -1, now + window.rate.period_ms))
         return [RecordUsage(self._group.id, usage)] if usage else ()
 
     def next_due(self) -> int | None:
@@ -214,6 +253,7 @@ class Limiter:
         leases = self._group.leases
         for seq in self._running.keys() - leases.keys():
             scope, key = self._running.pop(seq)
+            self._charged_at.pop(seq, None)
             decrement(scope.running, key, 1)
             scope.update(key)
         if len(leases) > len(self._running):
@@ -228,7 +268,7 @@ class Limiter:
 
     def _rebuild(self, now: int) -> None:
         self._scopes = {limit.scope: Scope(limit) for limit in (DeliveryLimit(), *self.limits)}
-        self._running = {}
+        self._running, self._charged_at = {}, {}
         stored = self._engine.store.query(
             lambda db: limit_queries.stored_usage(db, self._group.id, now)
         )
@@ -254,8 +294,12 @@ class Limiter:
             stored = self._engine.store.query(
                 lambda db: limit_queries.headers_of(db, seqs, with_job=with_job)
             )
+        unlimited: set[str] = set()  # jobs whose calls have no scope or key without headers
         for seq in seqs:
             encoded, job = stored.get(seq, (None, ""))
+            if encoded is None and job in unlimited:  # a fast path for the usual case
+                yield seq, default, ""
+                continue
             try:
                 headers = _decode_headers(encoded) if encoded else {}
             except (msgspec.MsgspecError, TypeError, UnicodeDecodeError):
@@ -265,6 +309,8 @@ class Limiter:
             scope = default
             for name in self._scope_headers:
                 scope = scopes.get((name, headers.get(name, "")), scope)
+            if encoded is None and scope is default and not scope.is_keyed:
+                unlimited.add(job)
             key = headers.get(scope.limit.key_header) if scope.is_keyed else ""
             yield seq, scope, self._missing_key(seq, scope) if key is None else key
 
@@ -352,6 +398,7 @@ class Limiter:
             return
         # The index keeps cancelled and expired messages until a claim drops them.
         if self._engine.store.query(lambda db: limit_queries.is_deliverable(db, seq, now)):
+            self._charged_at[seq] = self._now, now
             for window, name in ((scope.total, None), (scope.per_key, key)):
                 if window.rate is not None:
                     window.add(self._now + window.rate.period_ms, name or "", 1)

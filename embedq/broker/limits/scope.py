@@ -45,6 +45,15 @@ class _Window:
         self.log.append((expires, key, deliveries))
         self._used[key] += deliveries
 
+    def remove(self, expires: int, key: str) -> bool:
+        """Undo the `add` of one delivery. Return False if it has already expired."""
+        try:
+            self.log.remove((expires, key, 1))
+        except ValueError:
+            return False
+        decrement(self._used, key, 1)
+        return True
+
     def expire(self, now: int) -> set[str]:
         """Drop expired deliveries and return their keys."""
         keys = set()
@@ -150,3 +159,14 @@ class Scope:
         if not self.backlogs[key]:
             del self.backlogs[key]
         self.update(key)
+
+    def pop_until(self, key: str, end: int, limit: int) -> list[int]:
+        """Remove and return up to `limit` of a key's first ranks that do not exceed `end`."""
+        backlog = self.backlogs[key]
+        ranks: list[int] = []
+        while backlog and backlog[0] <= end and len(ranks) < limit:
+            ranks.append(heapq.heappop(backlog))
+        if not backlog:
+            del self.backlogs[key]
+        self.update(key)
+        return ranks
