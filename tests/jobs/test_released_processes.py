@@ -1,0 +1,81 @@
+"""Limits, unique keys and schedules beside a process of release 0.2.0."""
+
+import subprocess
+import sys
+from contextlib import contextmanager
+
+import pytest
+
+from embedq import Broker, UnsupportedOption
+from tests import processes
+from tests.polling import wait_until
+
+pytestmark = pytest.mark.slow
+
+PROGRAM = """
+from embedq import Broker
+broker = Broker("q.db")
+send = broker.job(lambda tenant: tenant, name="send", queue="q")
+broker.job(lambda: None, name="tidy", queue="q")
+{}
+print("ready", flush=True)
+input()
+"""
+
+
+@pytest.fixture
+def released(release_envs, path):
+    @contextmanager
+    def run(code):
+        command = [sys.executable, "-c", PROGRAM.format(code)]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        env = release_envs["0.2.0"]
+        with subprocess.Popen(command, cwd=path.parent, env=env, **pipes) as process:
+            try:
+                processes.lines_until(process, "ready")
+                yield
+            finally:
+                processes.kill(process)
+
+    return run
+
+
+def declare(broker):
+    broker.job(lambda: None, name="tidy", queue="q")
+    limits = {"rate_per_key": "1/h", "limit_key": str}
+    return broker.job(lambda tenant: tenant, name="send", queue="q", **limits)
+
+
+def test_limit_applies_to_the_calls_of_a_released_producer(released, path):
+    with Broker(path) as broker:
+        declare(broker)
+        with released("[send.enqueue(tenant) for tenant in 'aaab']"):
+            wait_until(lambda: broker.jobs.list()[0].finished)
+        states = [job.state for job in broker.jobs.list()]
+        assert states == ["succeeded", "queued", "queued", "succeeded"]
+
+
+def test_released_process_does_not_restore_a_removed_schedule(released, path):
+    declarations = "for name in 'ab': broker.schedule(every=0.1, name=name, args=[name])(send)"
+    with Broker(path) as broker, released(f"{declarations}\nbroker.start()"):
+        wait_until(lambda: len(broker.jobs.schedules()) == 2)
+        broker.jobs.remove_schedule("a")
+        count = len(broker.jobs.list(limit=1000))
+        wait_until(lambda: len(broker.jobs.list(limit=1000)) >= count + 3)
+        assert {job.args[0] for job in broker.jobs.list(limit=3)} == {"b"}
+        assert [each.name for each in broker.jobs.schedules()] == ["b"]
+
+
+def test_released_host_refuses_only_the_features_that_it_lacks(released, path):
+    with released("broker.queue('q').stats()"), Broker(path) as broker:
+        job = declare(broker)
+        with pytest.raises(UnsupportedOption):
+            broker.jobs.set_schedule("s", job, "@daily", args=["a"])
+        with pytest.raises(UnsupportedOption):
+            job.using(unique_key="a", unique_until="start").enqueue("a")
+        assert job.using(unique_key="a").enqueue("a").result(processes.TIMEOUT_S) == "a"
+        for _ in range(2):
+            broker.schedule("@daily", name="s", args=["a"])(job)
+            assert broker.jobs.get_schedule("s").args == ["a"]
+            broker.jobs.remove_schedule("s")
+        assert broker.queue("q").dead.redrive(strict=True) == []
