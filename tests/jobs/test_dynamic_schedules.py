@@ -211,11 +211,12 @@ def test_running_worker_runs_a_schedule_from_the_command_line(path):
     with Broker(path) as broker:
         broker.job(digest, name="digest", queue="mail")
         arguments = ["schedules", "set", "s", "digest", "--every=100ms"]
-        assert run.error(*arguments)[0] == Exit.NOT_FOUND
+        assert run.error("schedules", "set", "s", "digets", "--every=1m")[0] == Exit.NOT_FOUND
         for invalid in ("--args={}", "--kwargs={", "--cron=@daily", "--tz=Europe/Paris"):
             assert run.error(*arguments, "--queue=mail", invalid)[0] == Exit.USAGE
         assert run.json(*arguments, "--queue=mail", '--kwargs={"customer": 7}')["dynamic"]
         wait_until(lambda: broker.jobs.get_schedule("s").last_job_id)
         assert broker.get_job(broker.jobs.get_schedule("s").last_job_id).result(TIMEOUT_S) == 7
+        assert run.json(*arguments)["queue"] == "mail"
         run.ok("schedules", "remove", "s")
         assert broker.jobs.schedules() == []

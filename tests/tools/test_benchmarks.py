@@ -19,6 +19,7 @@ def test_ratios_are_computed_within_each_round():
         ("consumers", "2 worker processes"),
         ("scaling", "stats ms, 300 queues"),
         ("listeners", "TMQ"),
+        ("job_limits", "jobs beside an exhausted rate"),
         ("migration", "migration with unique keys ms"),
     ],
 )

@@ -17,6 +17,7 @@ from zlib import crc32
 from benchmarks import consumers, producers
 from benchmarks.measure import TIMEOUT_S, Case, Run, drain_rate, rate
 from embedq import Broker, step
+from embedq.clock import VirtualClock
 
 CALL = b'{"job":"add","args":[1,2]}'
 
@@ -169,6 +170,24 @@ def idle_schedules(run: Run) -> float:
         return 100 * (process_time() - cpu) / (perf_counter() - started)
 
 
+def dynamic_schedules(run: Run) -> dict[str, float]:
+    """Set one schedule per customer, and enqueue a tick of all of them."""
+    clock, total = VirtualClock(), run.count(5000)
+    broker = Broker(run.path, clock=clock)
+    job, started = broker.job(identity), perf_counter()
+    for n in range(total):
+        broker.jobs.set_schedule(str(n), job, f"{n % 60} 3 * * *", tz="Europe/Paris", args=[n])
+    stored = perf_counter()
+    clock.advance(86_400)
+    ticks = broker.jobs.scheduler.run_due()
+    finished = perf_counter()
+    broker.stop()
+    return {
+        "set_schedule": total / (stored - started),
+        "ticks of run-time schedules": ticks / (finished - stored),
+    }
+
+
 def with_job_tables(case: Case, run: Run) -> float | dict[str, float]:
     """Run a benchmark of plain messages on a database that also holds job results."""
     store_results(run, 1000)
@@ -190,6 +209,7 @@ CASES: dict[str, Case] = {
     "steps": steps,
     "DBOS steps": dbos_steps,
     "1,000 idle schedules, % CPU": idle_schedules,
+    "run-time schedules": dynamic_schedules,
     "put": producers.CASES["put"],
     "put beside jobs": partial(with_job_tables, producers.CASES["put"]),
     "thread consumer": consumers.CASES["thread consumer"],

@@ -4,7 +4,6 @@ taskito always uses `synchronous=NORMAL`, so embedq runs with `durability="norma
 """
 
 import threading
-from functools import partial
 from importlib import import_module
 from typing import Any
 
@@ -12,8 +11,8 @@ from benchmarks.job_limits import add
 from benchmarks.measure import TIMEOUT_S, Case, Run, drain_rate, rate
 from embedq import Broker
 
-#: taskito's scheduler settings. The tuned ones had the highest throughput of those tried.
-TUNED = {"scheduler_poll_interval_ms": 1, "scheduler_batch_size": 64}
+#: The best size of taskito's claims depends on the machine.
+BATCH_SIZES = (4, 16, 64, 256)
 
 
 def enqueue(run: Run) -> float:
@@ -50,9 +49,10 @@ def taskito_enqueue(run: Run) -> float:
     return rate(lambda: task.delay(1, 2), run.count(3000))
 
 
-def taskito_drain(settings: dict[str, int], run: Run) -> float:
+def taskito_drain(run: Run, batch_size: int) -> float:
     """Run a backlog of tasks."""
-    (queue, task), total = taskito_queue(run, settings), run.count(3000)
+    settings = {"scheduler_poll_interval_ms": 1, "scheduler_batch_size": batch_size}
+    (queue, task), total = taskito_queue(run, settings), run.count(2000)
     for n in range(total):
         last = task.delay(n, 1)
     worker = threading.Thread(target=queue.run_worker, daemon=True)
@@ -66,11 +66,16 @@ def taskito_drain(settings: dict[str, int], run: Run) -> float:
     return per_second
 
 
+def taskito_best_drain(run: Run) -> float:
+    """The highest rate of all batch sizes, each with a new database."""
+    return max(taskito_drain(Run(run.folder / str(n), run.scale), n) for n in BATCH_SIZES)
+
+
 CASES: dict[str, Case] = {
     "enqueue, normal durability": enqueue,
     "taskito enqueue": taskito_enqueue,
     "jobs, 2 threads, normal durability": drain,
-    "taskito, 2 threads, tuned scheduler": partial(taskito_drain, TUNED),
+    "taskito, 2 threads, tuned scheduler": taskito_best_drain,
 }
 RATIOS = [
     ("enqueue, normal durability", "taskito enqueue"),

@@ -162,7 +162,7 @@ class _Producer:
         """Commit each batch. A full queue is an error, because there may be no worker."""
         with database.open_backend(self._common, create=self.queue is not None) as backend:
             backend.require(Feature.JOBS)
-            self.queue = self.queue or _find_queue(backend, self.name)
+            self.queue = self.queue or find_job_queue(backend, self.name)
             state = backend.declare(self.queue, {})
             backend.admin.job_register(self.queue)
             window = state.policy.dedup_window_ms
@@ -181,7 +181,8 @@ class _Producer:
         }
 
 
-def _find_queue(backend: Backend, name: str) -> str:
+def find_job_queue(backend: Backend, name: str) -> str:
+    """Return a job's queue from running workers or stored calls. Raises QueueNotFound."""
     admin = backend.admin
     declared = {
         job: consumer.queue

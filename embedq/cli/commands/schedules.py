@@ -9,9 +9,10 @@ import click
 import msgspec
 
 from embedq.cli import database, output
+from embedq.cli.commands.enqueue import find_job_queue
 from embedq.cli.formatting import table, timestamp
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
-from embedq.errors import InvalidOption, QueueNotFound, short_repr
+from embedq.errors import InvalidOption, short_repr
 from embedq.jobs.schedule_definition import make_definition
 from embedq.jobs.status import schedule_status
 from embedq.names import check_key
@@ -60,7 +61,11 @@ def list_schedules(common: GlobalOptions) -> None:
 @click.option(
     "--kwargs", default="{}", metavar="JSON", help="The keyword arguments, as an object."
 )
-@click.option("--queue", metavar="NAME", help="The job's queue. Default: the name of the job.")
+@click.option(
+    "--queue",
+    metavar="NAME",
+    help="The job's queue. Default: found from workers and stored calls.",
+)
 @click.option(
     "--catch-up",
     type=click.Choice(["latest", "all", "skip"]),
@@ -91,21 +96,17 @@ def set_schedule(common: GlobalOptions, /, name: str, job: str, **options: Any) 
         "args": _parse_json(options["args"], "--args", list[msgspec.Raw], "array"),
         "kwargs": _parse_json(options["kwargs"], "--kwargs", dict[str, msgspec.Raw], "object"),
     }
-    definition = make_definition(
-        job,
-        options["queue"] or job,
-        msgspec.json.encode(call),
-        {},
-        Timetable(options["cron"], options["every"], options["tz"]),
-        catch_up=options["catch_up"],
-        overlap=options["overlap"],
-    )
+    timetable = Timetable(options["cron"], options["every"], options["tz"])
     with database.open_backend(common) as backend:
-        if definition.queue not in backend.admin.queues():
-            raise QueueNotFound(
-                f"queue {definition.queue!r} does not exist, so no worker would run job {job!r}",
-                hint="check the job's name, pass its --queue, or start the application once",
-            )
+        definition = make_definition(
+            job,
+            options["queue"] or find_job_queue(backend, job),
+            msgspec.json.encode(call),
+            {},
+            timetable,
+            catch_up=options["catch_up"],
+            overlap=options["overlap"],
+        )
         record = backend.admin.schedule_set(name, definition)
         status = schedule_status(record, backend.ids, backend.now_ms())
     if common.json:
