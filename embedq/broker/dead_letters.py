@@ -183,6 +183,12 @@ def check_limit(limit: int) -> None:
         )
 
 
+def _check_strict(strict: object) -> None:
+    if not isinstance(strict, bool):
+        message = f"strict must be True or False, got {short_repr(strict)}"
+        raise InvalidOption(message, argument="strict")
+
+
 def _check_after(after: int) -> None:
     if type(after) is not int or not 0 <= after < 1 << 63:
         raise InvalidOption(
@@ -387,9 +393,7 @@ class DeadLetters(DeadLetterReader):
             UniqueKeyHeld: A job that was selected by id was skipped. All others were moved.
         """
         selection = self._filter(ids, reason, since, group, error, limit)
-        if not isinstance(strict, bool):
-            message = f"strict must be True or False, got {short_repr(strict)}"
-            raise InvalidOption(message, argument="strict")
+        _check_strict(strict)
         selection = msgspec.structs.replace(selection, strict=strict)
         seqs = self._admin.redrive(self._queue.name, selection, by, progress=progress)
         return [Receipt(self._ids, seq) for seq in seqs]

@@ -69,6 +69,8 @@ ROWS = [
 ]
 #: A slow machine can make any attempt time out, so no observation depends on attempt numbers.
 JOB_TIMEOUT_S = 1.0
+#: Long enough for calls to overlap if nothing prevents it.
+WORK_S = 0.01
 RATE, BURST = 10, 12
 LIMITS = {"rate": {"rate_per_key": f"{RATE}/h"}, "concurrency": {"concurrency_per_key": 1}}
 HOST = """
@@ -144,7 +146,8 @@ def make_token():
 def work(key: str, role: str) -> list:
     started = record(key, time.monotonic())
     if role != "main":
-        time.sleep(0.01)
+        while time.monotonic() < started + WORK_S:
+            time.sleep(WORK_S)
         return [started, time.monotonic()]
     token = record("step returned", step("token", make_token)) if app.row.steps else None
     if must_time_out():
@@ -157,12 +160,13 @@ def work(key: str, role: str) -> list:
 async def awork(key: str, role: str) -> list:
     started = record(key, time.monotonic())
     if role != "main":
-        await asyncio.sleep(0.01)
+        while time.monotonic() < started + WORK_S:  # noqa: ASYNC110
+            await asyncio.sleep(WORK_S)
         return [started, time.monotonic()]
     token = record("step returned", await astep("token", make_token)) if app.row.steps else None
     if must_time_out():
         with suppress(asyncio.CancelledError):
-            await asyncio.sleep(TIMEOUT_S)
+            await asyncio.Event().wait()
         return ["fallback"]
     return finish(token)
 

@@ -288,18 +288,16 @@ class Limiter:
     def _classify(self, seqs: list[int]) -> Iterator[tuple[int, Scope, str | None]]:
         """Yield the scope and key of each message. The key is None if a worker must compute it."""
         scopes, default = self._scopes, self._scopes[None]
-        stored: dict[int, tuple[bytes | None, str]] = {}
+        stored: dict[int, tuple[bytes, str]] = {}
         if self._scope_headers or default.is_keyed:
-            with_job = JOB_HEADER in self._scope_headers
-            stored = self._engine.store.query(
-                lambda db: limit_queries.headers_of(db, seqs, with_job=with_job)
-            )
-        unlimited: set[str] = set()  # jobs whose calls have no scope or key without headers
+            jobs = [scope[1] for scope in scopes if scope and scope[0] == JOB_HEADER]
+            stored = self._engine.store.query(lambda db: limit_queries.headers_of(db, seqs, jobs))
+        is_plain = not default.is_keyed and all(scope is None or scope[1] for scope in scopes)
         for seq in seqs:
-            encoded, job = stored.get(seq, (None, ""))
-            if encoded is None and job in unlimited:  # a fast path for the usual case
+            if is_plain and seq not in stored:  # a fast path for the usual case
                 yield seq, default, ""
                 continue
+            encoded, job = stored.get(seq, (b"", ""))
             try:
                 headers = _decode_headers(encoded) if encoded else {}
             except (msgspec.MsgspecError, TypeError, UnicodeDecodeError):
@@ -309,8 +307,6 @@ class Limiter:
             scope = default
             for name in self._scope_headers:
                 scope = scopes.get((name, headers.get(name, "")), scope)
-            if encoded is None and scope is default and not scope.is_keyed:
-                unlimited.add(job)
             key = headers.get(scope.limit.key_header) if scope.is_keyed else ""
             yield seq, scope, self._missing_key(seq, scope) if key is None else key
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import sqlite3
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from embedq.storage.read.jobs import JOB_NAME
@@ -36,12 +38,22 @@ def stored_usage(connection: sqlite3.Connection, group: int, now: int) -> list[U
 
 
 def headers_of(
-    connection: sqlite3.Connection, seqs: list[int], *, with_job: bool
-) -> dict[int, tuple[bytes | None, str]]:
-    """Return the encoded headers of the messages that exist, and optionally their job names."""
-    job = f"CAST({JOB_NAME} AS BLOB)" if with_job else "x''"
-    rows = connection.execute(f"SELECT seq,headers,{job} {_LISTED}", (str(seqs),))
-    return {seq: (headers, name.decode(errors="replace")) for seq, headers, name in rows}
+    connection: sqlite3.Connection, seqs: list[int], jobs: Sequence[str]
+) -> dict[int, tuple[bytes, str]]:
+    """Return the encoded headers and job names of messages that have headers or call `jobs`.
+
+    Without `jobs`, no body is read and the names are empty. The result is fetched as one row,
+    because each row releases the GIL while the caller holds the writer lock.
+    """
+    name = JOB_NAME if jobs else "''"
+    (rows,) = connection.execute(
+        "SELECT CAST(json_group_array(json_array(seq,hex(headers),name)) AS BLOB) "
+        f"FROM (SELECT seq,headers,{name} AS name {_LISTED} LIMIT -1) "
+        "WHERE headers IS NOT NULL OR name IN (SELECT value FROM json_each(?))",
+        (str(seqs), json.dumps(jobs)),
+    ).fetchone()
+    decoded = json.loads(rows.decode(errors="replace"))
+    return {seq: (bytes.fromhex(headers), job) for seq, headers, job in decoded}
 
 
 def bodies_of(connection: sqlite3.Connection, seqs: list[int], max_bytes: int) -> dict[int, bytes]:
