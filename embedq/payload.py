@@ -21,7 +21,6 @@ from embedq.errors import InvalidPayload
 from embedq.support.pydantic_dump import DUMP_OPTIONS, check_secrets, dump_model
 from embedq.support.roundtrip import (
     BINARY_TYPES,
-    MaskedSecretError,
     RoundTripError,
     UndecodableError,
     children,
@@ -49,6 +48,10 @@ _NO_TYPE: Final = (None, object, Any)
 _NON_FINITE: Final = (b"\xcb\x7f\xf0", b"\xcb\xff\xf0", b"\xcb\x7f\xf8", b"\xcb\xff\xf8")
 _SHOWN: Final = 200
 #: Queue types that say nothing about the values inside a body.
+UNSUPPORTED_TYPE_HINT: Final = (
+    "use a type that can be decoded from JSON; a union of classes needs pydantic models or tagged "
+    "msgspec structs"
+)
 _UNVERIFIED: Final = (*_NO_TYPE, dict, list)
 _ERROR_PATH: Final = re.compile(r" - at `\$([^`]*)`")
 
@@ -269,13 +272,7 @@ def _encode_error(obj: object, error: Exception, path: str) -> InvalidPayload:
     hint = "convert the value to a type that JSON supports, or put bytes"
     if isinstance(error, RoundTripError):
         path += error.path
-        hint = (
-            "omit the field with Field(exclude=True) on a queue without strict=True, or store it "
-            "in plain text with a field_serializer that returns get_secret_value()"
-            if isinstance(error, MaskedSecretError)
-            else "annotate the value with its actual type, or convert it before the put "
-            "(see docs/message-bodies.md)"
-        )
+        hint = error.hint
     field = _shorten(f"${path}")
     where = f" at `{field}`" if path else ""
     return InvalidPayload(
@@ -388,9 +385,12 @@ class _Decoder:
                 if self._binary or not self._untyped
                 else "JSON"
             )
+            hint = "check that the annotation matches the producer; use bytes for the raw body"
+            if isinstance(error, TypeError) and unsupported_type(self.parsed_type):
+                hint = UNSUPPORTED_TYPE_HINT
             raise InvalidPayload(
                 f"the body of {len(body)} bytes is not {name}: {_shorten(_error_text(error))}",
-                hint="check that the annotation matches the producer; use bytes for the raw body",
+                hint=hint,
             ) from error
 
     def _parse(self, kind: int, body: bytes) -> object:

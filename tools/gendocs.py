@@ -33,13 +33,15 @@ API: Final = """
     embedq:Receipt embedq:Message embedq:DeadLetter embedq:AttemptRecord embedq:WatchedFile
     embedq.broker.monitoring.stats:BrokerStats embedq.broker.monitoring.stats:QueueStats
     embedq.broker.monitoring.stats:GroupStats
-    embedq:Job embedq:JobHandle embedq:JobStatus embedq:step embedq:current_job
+    embedq:Job embedq:JobCall embedq:JobHandle embedq:JobStatus embedq.jobs.registry:Jobs
+    embedq.jobs.status:ScheduleStatus embedq:step embedq:current_job
     embedq.jobs.context:JobContext embedq.testing:Sandbox embedq.web:app
 """.split()
 #: Members without a leading underscore that only embedq itself calls.
 _INTERNAL: Final = """
     add_consumer bind_spark close_at_exit count dispositions index open_node override put_options
-    stored_max_attempts
+    stored_max_attempts forked_in_child Job.encode Job.limit_key_of Jobs.add Jobs.add_schedule
+    Jobs.compute_keys Jobs.put
 """.split()
 
 
@@ -326,7 +328,8 @@ def _api_entry(target: Callable[..., object]) -> Iterable[str]:
         is_alias = getattr(function, "__name__", "") != attribute or re.match(
             r"(Compatibility a|A)lias", function.__doc__ or ""
         )
-        if attribute.startswith("_") or attribute in _INTERNAL or is_async_variant or is_alias:
+        is_internal = attribute in _INTERNAL or f"{name}.{attribute}" in _INTERNAL
+        if attribute.startswith("_") or is_internal or is_async_variant or is_alias:
             continue
         if inspect.isfunction(function) and function.__doc__:
             call = _signature(function) if function is member else ""

@@ -35,10 +35,16 @@ def _log_groups(node: Node, groups: Collection[tuple[str, str]]) -> None:
     for queue, group in sorted(groups):
         try:
             stats = node.backend.admin.group_stats(queue, group)
+            paused = stats.waiting and node.backend.admin.queue_stats(queue).paused
         except EmbedqError:
             continue
         if stats.waiting:
             ready = stats.waiting > stats.delayed
+            hint = (
+                "; the queue is paused, so call resume() or run `embedq resume`"
+                if paused
+                else "; use broker.join() or --burst to finish the backlog first"
+            )
             _log.log(
                 logging.WARNING if ready else logging.INFO,
                 "queue %r, group %r: stopped with %d %s still queued%s",
@@ -46,6 +52,6 @@ def _log_groups(node: Node, groups: Collection[tuple[str, str]]) -> None:
                 group,
                 stats.waiting,
                 "message" if stats.waiting == 1 else "messages",
-                "; use broker.join() or --burst to finish the backlog first" if ready else "",
+                hint if ready else "",
                 extra={"embedq": {"queue": queue, "group": group, "waiting": stats.waiting}},
             )

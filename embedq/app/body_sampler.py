@@ -72,13 +72,13 @@ class BodySampler:
         hide = safe_redactor(self._redact())
         path, reason = (hide(text)[:_TEXT_MAX] for text in (f"${change.path}", str(change)))
         _log.warning(
-            "queue %r: %s %s the queue's type at `%s`: %s; annotate the value with its actual "
-            "type, convert it before the put, or pass strict=True to refuse such bodies",
+            "queue %r: %s %s the queue's type at `%s`: %s; %s (strict=True refuses such bodies)",
             queue,
             name,
             "does not match" if isinstance(change, UndecodableError) else "changes when read as",
             escape_controls(path),
             escape_controls(reason),
+            change.hint,
             extra={"embedq": {"queue": queue, "type": name, "field": path}},
         )
 

@@ -18,7 +18,7 @@ from embedq.errors import InvalidOption, InvalidPayload, LimitExceeded, short_re
 from embedq.ids import SEQ_MAX
 from embedq.limits import LIMITS, Limits
 from embedq.message import Draft, UniqueKey, draft
-from embedq.payload import encode
+from embedq.payload import UNSUPPORTED_TYPE_HINT, encode, unsupported_type
 from embedq.policy import Duration, QueuePolicy, RetryPolicy, WhenFull
 
 #: A point in time: a timezone-aware datetime or a Unix timestamp.
@@ -224,6 +224,12 @@ class Encoder:
             raise InvalidOption(
                 f"queue {queue!r}: expected a body type, got {short_repr(body_type)}",
                 hint='pass the class itself, as in broker.queue("orders", Order)',
+                argument="type",
+            )
+        if strict and body_type is not None and (unsupported := unsupported_type(body_type)):
+            raise InvalidOption(
+                f"queue {queue!r}: strict=True cannot check the body type {unsupported}",
+                hint=UNSUPPORTED_TYPE_HINT,
                 argument="type",
             )
         self.queue = queue

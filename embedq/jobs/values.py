@@ -15,13 +15,14 @@ import msgspec
 from embedq.errors import InvalidPayload
 from embedq.jobs.annotations import resolve
 from embedq.payload import JSON, decode, encode, unsupported_type
-from embedq.support.roundtrip import children, strip_metadata, union_members
+from embedq.support.roundtrip import MaskedSecretError, children, strip_metadata, union_members
 from embedq.workers.signature import inspect_signature
 
 _log = logging.getLogger("embedq.jobs")
 
 #: The maximum encoded size of the result of a job or a step.
 RESULT_BYTES_MAX: Final = 1 << 20
+_UNTYPED_HINT: Final = "use JSON values, or annotate the exact type, such as a dataclass"
 _SCALARS: Final = (int, bool, NoneType)
 _encode = msgspec.json.Encoder().encode
 
@@ -52,12 +53,19 @@ class ValueCodec:
             return encode([value], list_type, exact=exact)[1][1:-1]
         except InvalidPayload as error:
             text = f"cannot encode {what}: {_reason(error)}"
-            raise InvalidPayload(text, hint=self._hint()) from None
+            raise InvalidPayload(text, hint=self._hint(error, value)) from None
 
-    def _hint(self) -> str:
+    def _hint(self, error: InvalidPayload, value: object, /) -> str:
+        if isinstance(error.__cause__, MaskedSecretError):
+            return (
+                "pass an id and look the secret up in the job, or store it in plain text with a "
+                "field_serializer that returns get_secret_value()"
+            )
+        if self.is_typed and children(value) is not None and error.details.get("field") != "$[0]":
+            return str(error.hint)
         if self.is_typed:
             return f"the value must be a valid {inspect.formatannotation(self._annotation)}"
-        return "use JSON values, or annotate the exact type, such as a dataclass"
+        return _UNTYPED_HINT
 
     def encode_result(self, value: object, what: str) -> bytes:
         """Encode the return value of a job or step and check its size."""
@@ -133,25 +141,26 @@ class _UnusableCodec(ValueCodec):
     def __init__(self, problem: str, *, allows_text: bool) -> None:
         super().__init__()
         self._problem = problem
+        self._remedy = f"{problem}; use JSON values, or a module-level type such as a dataclass"
         self._allows_text = allows_text
         self._warned = False
 
-    def _hint(self) -> str:
-        return f"{self._problem}; use JSON values, or a module-level type such as a dataclass"
+    def _hint(self, _error: InvalidPayload, _value: object, /) -> str:
+        return self._remedy
 
     def encode_result(self, value: object, what: str) -> bytes:
         data = super().encode_result(value, what)
         # Failing a job that has finished its work would be worse, and its result may be unused.
         if not self._warned and (name := _turned_into_text(value, UNTYPED.decode(data, what))):
             self._warned = True
-            _log.warning("%s: a %s is stored as a string. %s", what, name, self._hint())
+            _log.warning("%s: a %s is stored as a string. %s", what, name, self._remedy)
         return data
 
     def encode_step_result(self, value: object, what: str) -> bytes:
         data = super().encode_result(value, what)
         if name := _turned_into_text(value, UNTYPED.decode(data, what)):
             text = f"cannot encode {what}: {name} would arrive as str, and {self._problem}"
-            raise InvalidPayload(text, hint=UNTYPED._hint())  # noqa: SLF001
+            raise InvalidPayload(text, hint=_UNTYPED_HINT)
         return data
 
     def decode(self, data: bytes | msgspec.Raw, what: str) -> Any:  # noqa: ANN401

@@ -20,6 +20,8 @@ _ARRAYS: Final = (list, tuple, set, frozenset)
 class RoundTripError(ValueError):
     """A value changes when it is encoded and decoded. `path` is relative to that value."""
 
+    hint = "annotate the value with its actual type, or convert it first"
+
     def __init__(self, path: str, reason: str) -> None:
         super().__init__(reason)
         self.path = path
@@ -28,9 +30,32 @@ class RoundTripError(ValueError):
 class UndecodableError(RoundTripError):
     """An encoded value does not match its annotation."""
 
+    hint = "correct the value or its annotation; an excluded field needs a default"
+
+
+class LostFieldError(RoundTripError):
+    """A field or key is missing from the decoded value, typically because of a subclass."""
+
+    hint = (
+        "add the field to the annotated class, or annotate a union of pydantic models or of "
+        "tagged msgspec structs"
+    )
+
+
+class ExcludedFieldError(RoundTripError):
+    """A pydantic field with `exclude=True` does not have its default value."""
+
+    hint = "remove exclude=True if the receiver needs the value; otherwise leave it at its default"
+
 
 class MaskedSecretError(RoundTripError):
     """The encoded form of a secret is its mask."""
+
+    hint = (
+        "give the field a default and omit it with Field(exclude=True) on a queue without "
+        "strict=True, or store it in plain text with a field_serializer that returns "
+        "get_secret_value()"
+    )
 
 
 def differences(
@@ -73,8 +98,11 @@ def _structure_differences(
             if step in after:
                 child_type = _child_type(received, annotation, step)
                 errors = differences(value, after[step], child_type, exact=exact)
+                if _is_excluded(sent, step) and next(errors, None):
+                    reason = "the excluded field would arrive with its default"
+                    errors = iter([ExcludedFieldError("", reason)])
             else:
-                errors = iter([RoundTripError("", "the field or key would be lost")])
+                errors = iter([LostFieldError("", "the field or key would be lost")])
             for error in errors:
                 reported = True
                 error.path = step + error.path
@@ -86,6 +114,11 @@ def _structure_differences(
         yield RoundTripError("", f"{name} would arrive as {type(received).__qualname__}")
     elif not _is_equivalent(sent, received):
         yield RoundTripError("", f"the {name} would arrive with a different value")
+
+
+def _is_excluded(model: object, step: str) -> bool:
+    field = getattr(type(model), "model_fields", {}).get(step[1:])
+    return field is not None and field.exclude is True
 
 
 def _convert(sent: Any, received: Any, annotation: object) -> object:  # noqa: ANN401

@@ -164,3 +164,52 @@ def test_secret_that_is_not_masked_is_accepted(broker):
 def test_strict_must_be_a_bool(broker):
     with pytest.raises(InvalidOption):
         broker.queue("q", Box, strict="no")
+
+
+class Card(BaseModel):
+    number: SecretStr
+
+
+class RequiredButExcluded(BaseModel):
+    number: SecretStr = Field(exclude=True)
+
+
+@pytest.mark.parametrize(
+    ("type_", "body", "remedy"),
+    [
+        (Box, Box({"size": (1, 2)}), "actual type"),
+        (Box, Crate(), "add the field"),
+        (Login, Login(token="s3cret"), "remove exclude=True"),
+        (RequiredButExcluded, RequiredButExcluded(number="s3cret"), "needs a default"),
+    ],
+)
+def test_warning_and_refusals_name_the_remedy_for_the_change(broker, caplog, type_, body, remedy):
+    def job(value): ...
+
+    job.__annotations__ = {"value": type_}
+    broker.queue("typed", type_).put(body)
+    assert remedy in caplog.text
+    for store in (broker.queue("typed", type_, strict=True).put, broker.job(job).enqueue):
+        with pytest.raises(InvalidPayload) as caught:
+            store(body)
+        assert remedy in caught.value.hint
+
+
+def test_secret_hints_suit_a_queue_and_a_job(broker):
+    def job(card: Card): ...
+
+    stores = {"a default": broker.queue("q").put, "an id": broker.job(job).enqueue}
+    for remedy, store in stores.items():
+        with pytest.raises(InvalidPayload) as caught:
+            store(Card(number="s3cret"))
+        assert remedy in caught.value.hint
+
+
+def test_union_of_dataclasses_is_reported_as_an_unsupported_type(broker):
+    with pytest.raises(InvalidOption) as refused:
+        broker.queue("q", Box | Crate, strict=True)
+    queue = broker.queue("q", Box | Crate)
+    queue.put(Crate())
+    with pytest.raises(InvalidPayload) as undecodable:
+        _ = queue.get().body
+    assert undecodable.value.hint == refused.value.hint

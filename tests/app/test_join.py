@@ -121,6 +121,7 @@ def test_stopping_with_a_backlog_logs_its_size(broker, caplog, monkeypatch):
         orders.put_many(range(100))
     (record,) = [record for record in caplog.records if "still queued" in record.message]
     assert record.embedq == {"queue": "orders", "group": "default", "waiting": 100}
+    assert "resume()" in record.message
 
 
 PROCESS_APP = """
