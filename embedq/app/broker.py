@@ -30,7 +30,8 @@ from embedq.names import check_queue_name
 from embedq.policy import Duration, RetryPolicy
 from embedq.storage.disk.files import check_platform
 from embedq.storage.fork import detect_fork, on_fork
-from embedq.workers.spec import Consumers, ConsumerSpec, Service
+from embedq.workers.registry import Consumers, Service
+from embedq.workers.spec import ConsumerSpec
 from embedq.workers.worker_context import is_worker
 
 if TYPE_CHECKING:

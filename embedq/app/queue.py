@@ -42,7 +42,9 @@ from embedq.names import check_group_name
 from embedq.payload import BYTES
 from embedq.policy import Duration, QueuePolicy, RetryPolicy
 from embedq.storage.rows import Stored
-from embedq.workers.spec import ConsumerSpec, Service, make_spec
+from embedq.workers.options import make_spec
+from embedq.workers.registry import Service
+from embedq.workers.spec import ConsumerSpec
 
 if TYPE_CHECKING:
     from embedq.app.offline import OfflineBackend

@@ -14,7 +14,8 @@ from typing import Protocol, TypeVar
 from embedq.app.backend import BackendHolder
 from embedq.app.settings import MEMORY
 from embedq.errors import UsageError
-from embedq.workers.spec import Consumers, ConsumerSpec
+from embedq.workers.registry import Consumers
+from embedq.workers.spec import ConsumerSpec
 
 _log = logging.getLogger("embedq")
 

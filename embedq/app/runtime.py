@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     import asyncio
 
     from embedq.workers.manager import ConsumerManager
-    from embedq.workers.spec import Consumers
+    from embedq.workers.registry import Consumers
 
 
 class Runtime:

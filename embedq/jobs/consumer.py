@@ -13,7 +13,8 @@ from embedq.jobs.dispatch import make_handler
 from embedq.jobs.job import AnyJob
 from embedq.policy import RetryPolicy
 from embedq.storage.read.jobs import JOB_GROUP
-from embedq.workers.spec import ConsumerSpec, Route, make_spec, reference_to
+from embedq.workers.options import make_spec
+from embedq.workers.spec import ConsumerSpec, Route, reference_to
 
 
 class JobRouter:

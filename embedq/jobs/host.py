@@ -8,7 +8,8 @@ from typing import Any, Protocol
 from embedq.broker.backend import Backend
 from embedq.message import Receipt
 from embedq.policy import Duration
-from embedq.workers.spec import ConsumerSpec, Service
+from embedq.workers.registry import Service
+from embedq.workers.spec import ConsumerSpec
 
 #: By queue name: the bodies of some calls, and the options of `Queue.put` for each.
 Batches = Mapping[str, tuple[list[bytes], list[Mapping[str, Any]]]]

@@ -35,8 +35,8 @@ from embedq.jobs.naming import default_name, name_when_imported
 from embedq.message import UniqueKey, draft
 from embedq.names import check_key
 from embedq.policy import Duration, RetryPolicy
+from embedq.workers.options import parse_timeout
 from embedq.workers.signature import inspect_signature, is_async
-from embedq.workers.spec import parse_timeout
 
 P = ParamSpec("P")
 #: What a direct call returns. For an `async def`, this is a coroutine that produces R.

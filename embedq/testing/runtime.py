@@ -13,7 +13,8 @@ from embedq.clock import Clock
 from embedq.limits import Limits
 from embedq.testing.database import SandboxEngine, SandboxHooks, SandboxHost
 from embedq.workers.manager import ConsumerManager
-from embedq.workers.spec import Consumers, ConsumerSpec, Service
+from embedq.workers.registry import Consumers, Service
+from embedq.workers.spec import ConsumerSpec
 
 
 class SandboxRuntime(Runtime):

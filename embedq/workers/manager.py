@@ -16,9 +16,10 @@ from embedq.policy import Rng
 from embedq.workers.hooks import Hooks
 from embedq.workers.metrics_reporter import MetricsReporter
 from embedq.workers.prefetch import Prefetcher
+from embedq.workers.registry import Consumers, Service
 from embedq.workers.runner import Runner
 from embedq.workers.shutdown import Drain, Report
-from embedq.workers.spec import Consumers, ConsumerSpec, Service
+from embedq.workers.spec import ConsumerSpec
 from embedq.workers.task_pool import LoopThread, TaskPool
 from embedq.workers.thread_pool import ThreadPool
 from embedq.workers.timeout_monitor import Notifier, TimeoutMonitor

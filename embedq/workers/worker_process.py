@@ -33,9 +33,10 @@ from embedq.workers.claims import Claimer
 from embedq.workers.metrics_reporter import MetricsReporter
 from embedq.workers.prefetch import PrefetchBuffer, Prefetcher
 from embedq.workers.process_tree import SubprocessCleanup, descendants, resident_bytes, send_signal
+from embedq.workers.registry import Consumers
 from embedq.workers.runner import Invocation, Runner, Settlements, count_released
 from embedq.workers.shutdown import install_handler
-from embedq.workers.spec import Consumers, ConsumerSpec, HandlerReference
+from embedq.workers.spec import ConsumerSpec, HandlerReference
 from embedq.workers.supervision import (
     supervised_thread,
 )

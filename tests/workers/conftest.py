@@ -17,7 +17,7 @@ from embedq.message import AttemptRecord
 from embedq.policy import RetryPolicy
 from embedq.storage.rows import DeadRow
 from embedq.workers.manager import ConsumerManager
-from embedq.workers.spec import make_spec
+from embedq.workers.options import make_spec
 
 TIMEOUT_S = 20.0
 AT_ONCE = RetryPolicy(base=0, cap=0)

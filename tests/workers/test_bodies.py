@@ -17,7 +17,7 @@ from embedq.errors import InvalidOption
 from embedq.lifecycle import Reason
 from embedq.payload import BYTES, JSON, TEXT
 from embedq.workers.batches import Batch
-from embedq.workers.spec import make_spec
+from embedq.workers.options import make_spec
 
 
 @dataclass

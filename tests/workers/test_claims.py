@@ -5,8 +5,8 @@ import pytest
 from embedq.broker.state import Lease, Waiter
 from embedq.errors import NoHost, StoreBusy, StoreClosed
 from embedq.workers.claims import Backoff, Claimer
+from embedq.workers.options import make_spec
 from embedq.workers.runner import Runner
-from embedq.workers.spec import make_spec
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from embedq.policy import RetryPolicy
 from embedq.workers import task_pool, thread_pool
 from embedq.workers.batches import Batch
 from embedq.workers.manager import ConsumerManager
-from embedq.workers.spec import make_spec
+from embedq.workers.options import make_spec
 
 ONCE = RetryPolicy(max_attempts=1)
 

@@ -19,7 +19,7 @@ from embedq.ipc.progress.table import SLOTS, ProgressTable
 from embedq.ipc.runtime_dir import resolve_runtime_dir
 from embedq.message import Draft
 from embedq.workers import prefetch
-from embedq.workers.spec import make_spec
+from embedq.workers.options import make_spec
 from tests.workers.conftest import TIMEOUT_S
 from tests.workers.process_app import App, until
 

@@ -18,8 +18,8 @@ from embedq.policy import RetryPolicy
 from embedq.workers import task_pool, thread_pool
 from embedq.workers.batches import Batch
 from embedq.workers.manager import ConsumerManager
+from embedq.workers.options import make_spec
 from embedq.workers.outcomes import OutcomePolicy
-from embedq.workers.spec import make_spec
 
 COUNT = 150
 BEHAVIORS = [

@@ -11,7 +11,7 @@ from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
 from embedq.policy import RetryPolicy
 from embedq.workers.manager import ConsumerManager
-from embedq.workers.spec import make_spec
+from embedq.workers.options import make_spec
 
 COUNT = 1000
 

@@ -7,7 +7,9 @@ import pytest
 from embedq.errors import DuplicateConsumer, InvalidName, InvalidOption
 from embedq.policy import RetryPolicy
 from embedq.workers.batches import Batch
-from embedq.workers.spec import Consumers, ConsumerSpec, make_spec
+from embedq.workers.options import make_spec
+from embedq.workers.registry import Consumers
+from embedq.workers.spec import ConsumerSpec
 
 
 def ship(order: int) -> None: ...

@@ -13,7 +13,7 @@ from embedq.lifecycle import Outcome, Reason
 from embedq.policy import QueuePolicy, RetryPolicy
 from embedq.workers import task_pool
 from embedq.workers.manager import ConsumerManager
-from embedq.workers.spec import make_spec
+from embedq.workers.options import make_spec
 
 
 def test_every_message_is_handled_and_acked(env):

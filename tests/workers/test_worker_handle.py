@@ -14,9 +14,9 @@ import pytest
 from embedq.ipc.protocol import WorkerExit
 from embedq.policy import RetryPolicy
 from embedq.workers import process_pool
+from embedq.workers.options import make_spec
 from embedq.workers.process_pool import ESCALATION_S, WorkerHandle
 from embedq.workers.process_tree import resident_bytes
-from embedq.workers.spec import make_spec
 from embedq.workers.worker_status import CELLS, SignalAction, WorkerStatus
 
 

@@ -14,7 +14,7 @@ from embedq.cli.options import GlobalOptions, global_options, parse_seconds, pas
 from embedq.cli.output import restore_logging
 from embedq.errors import QueueNotFound
 from embedq.support.printable import escape_controls
-from embedq.workers.spec import PROCESSES_MAX
+from embedq.workers.options import PROCESSES_MAX
 
 if TYPE_CHECKING:
     from embedq.app.broker import Broker

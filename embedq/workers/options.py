@@ -1,0 +1,260 @@
+"""Validation of the options of a consumer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from datetime import timedelta
+from typing import Any, Final
+
+from embedq.broker.limits.options import KEY_HEADER, parse_limits
+from embedq.clock import parse_duration
+from embedq.errors import InvalidOption, short_repr
+from embedq.limits import LIMITS
+from embedq.names import check_group_name, check_queue_name
+from embedq.payload import unsupported_type
+from embedq.policy import RetryPolicy
+from embedq.support.sizes import parse_size
+from embedq.workers.signature import Signature, is_async, read_signature
+from embedq.workers.spec import PREFETCH_MAX, ConsumerSpec, Harness, reference_to
+
+Duration = str | float | timedelta
+
+#: The maximum number of threads per consumer.
+THREADS_MAX: Final = 1_000
+#: The maximum number of asyncio tasks per consumer.
+TASKS_MAX: Final = 10_000
+_LINGER_MAX_S: Final = 3600.0
+_AGE_MIN_S: Final = 1.0
+_RSS_MIN: Final = 32 << 20
+#: The maximum number of worker processes per consumer.
+PROCESSES_MAX: Final = 256
+_UNTYPED: Final = (None, object, Any)
+
+
+def make_spec(
+    function: Callable[..., object],
+    *,
+    queue: str,
+    group: str = "default",
+    type: object = None,
+    concurrency: int = 1,
+    timeout: Duration | None = None,
+    batch: int | None = None,
+    linger: Duration | None = None,
+    prefetch: int | None = None,
+    rate: str | None = None,
+    rate_per_key: str | None = None,
+    concurrency_per_key: int | None = None,
+    key_header: str = KEY_HEADER,
+    pool: str | None = None,
+    retry: RetryPolicy | None = None,
+    compete: bool = False,
+    name: str | None = None,
+    max_messages: int | None = None,
+    max_rss: int | str | None = None,
+    max_age: Duration | None = None,
+    spark: Callable[[], Any] | None = None,
+) -> ConsumerSpec:
+    """Validate a consumer's options and inspect its handler.
+
+    Raises:
+        InvalidOption: An option or the handler is invalid.
+        InvalidName: The queue or group name is invalid.
+    """
+    check_queue_name(queue)
+    check_group_name(group)
+    if batch is not None:
+        check_int("batch", batch, 1, LIMITS.batch_messages)
+    harness = spark_harness(spark, function, pool)
+    called = function if harness is None or not callable(function) else harness.adapt(function)
+    signature = read_signature(called, batch=batch is not None)
+    if signature.type is None:
+        _check_type(type, queue)
+    _check_pool(pool, is_async=signature.is_async)
+    check_int("concurrency", concurrency, 1, _max_concurrency(signature, batch, pool))
+    _check_bool("compete", compete)
+    _check_retry(retry)
+    _check_name(name)
+    name = name or _name_of(function)
+    if pool == "process":
+        reference_to(function, queue, group, name)
+    limits = parse_limits(
+        rate=rate,
+        rate_per_key=rate_per_key,
+        concurrency_per_key=concurrency_per_key,
+        key_header=key_header,
+    )
+    kept = {"max_messages": max_messages, "max_rss": max_rss, "max_age": max_age}
+    return ConsumerSpec(
+        queue=queue,
+        group=group,
+        name=name,
+        function=function,
+        signature=signature,
+        type=type,
+        concurrency=concurrency,
+        timeout=parse_timeout(timeout),
+        batch=batch,
+        linger=_linger(linger, batch),
+        prefetch=_prefetch(prefetch, batch, has_rate=bool(rate or rate_per_key)),
+        limits=limits,
+        retry=retry,
+        compete=compete,
+        uses_processes=pool == "process",
+        harness=harness,
+        **_recycling(pool, kept),
+    )
+
+
+def _max_concurrency(signature: Signature, batch: int | None, pool: str | None) -> int:
+    if pool == "process":
+        return PROCESSES_MAX
+    return TASKS_MAX if signature.is_async and batch is None else THREADS_MAX
+
+
+def _check_type(kind: object, queue: str) -> None:
+    """Reject a queue type that would dead-letter every message as undecodable."""
+    unsupported = None if kind in _UNTYPED else unsupported_type(kind)
+    if unsupported is not None:
+        raise InvalidOption(
+            f"queue {queue!r} has the unsupported body type {unsupported}",
+            hint="use a type that can be decoded from JSON, or annotate the handler",
+            argument="type",
+        )
+
+
+def _check_pool(pool: object, *, is_async: bool) -> None:
+    if pool not in (None, "thread", "process"):
+        raise _invalid("pool", pool, '"thread" or "process"', "omit pool= to use threads")
+    if pool == "thread" and is_async:
+        raise _invalid("pool", pool, '"process" or omitted for an async def', "remove pool=")
+
+
+def _recycling(pool: object, options: Mapping[str, object]) -> dict[str, Any]:
+    """Validate the options that recycle worker processes."""
+    given = {name: value for name, value in options.items() if value is not None}
+    if given and pool != "process":
+        name, value = next(iter(given.items()))
+        raise _invalid(name, value, 'used with pool="process"')
+    found: dict[str, Any] = {}
+    if "max_messages" in given:
+        check_int("max_messages", given["max_messages"], 1, 1_000_000_000)
+        found["max_messages"] = given["max_messages"]
+    if "max_rss" in given:
+        found["max_rss"] = _parse_size("max_rss", given["max_rss"])
+    if "max_age" in given:
+        seconds = parse_duration(given["max_age"], "max_age")  # type: ignore[arg-type]
+        if seconds < _AGE_MIN_S:
+            raise _invalid("max_age", given["max_age"], f"{_AGE_MIN_S:g} seconds or more")
+        found["max_age"] = seconds
+    return found
+
+
+def _parse_size(argument: str, value: object) -> int:
+    """Parse a byte count or a string such as "500MB" or "2GiB"."""
+    size = parse_size(value, argument)
+    if size < _RSS_MIN:
+        raise _invalid(argument, value, f"at least {_RSS_MIN >> 20} MiB")
+    return size
+
+
+def parse_timeout(value: Duration | None) -> float | None:
+    """Return a handler timeout in seconds. Raises InvalidOption."""
+    if value is None:
+        return None
+    seconds = parse_duration(value, "timeout")
+    if not 0 < seconds <= LIMITS.delay_max_s:
+        expected = f"positive and at most {LIMITS.delay_max_s:g} seconds"
+        raise _invalid("timeout", value, expected, "use None for no timeout")
+    return seconds
+
+
+def _linger(value: Duration | None, batch: int | None) -> float:
+    if value is None:
+        return 0.0
+    if batch is None:
+        raise _invalid("linger", value, "used with batch=", "add batch=100")
+    seconds = parse_duration(value, "linger")
+    if seconds > _LINGER_MAX_S:
+        raise _invalid("linger", value, f"at most {_LINGER_MAX_S:g} seconds")
+    return seconds
+
+
+def _prefetch(value: int | None, batch: int | None, *, has_rate: bool) -> int | None:
+    if value is not None:
+        check_int("prefetch", value, 1, PREFETCH_MAX)
+        if batch is not None:
+            raise _invalid("prefetch", value, "omitted with batch=", "remove prefetch=")
+        if has_rate and value > 1:
+            raise _invalid("prefetch", value, "1 with a rate", "remove prefetch=")
+    return value
+
+
+def check_int(argument: str, value: object, low: int, high: int) -> None:
+    """Raise InvalidOption unless `value` is an integer from `low` to `high`."""
+    if type(value) is not int or not low <= value <= high:
+        raise _invalid(argument, value, f"an integer from {low} to {high}")
+
+
+def _check_retry(value: object) -> None:
+    if value is not None and not isinstance(value, RetryPolicy):
+        raise _invalid("retry", value, "a RetryPolicy", "write retry=RetryPolicy(max_attempts=3)")
+
+
+def _check_name(value: object) -> None:
+    if value is not None and (not isinstance(value, str) or not value):
+        raise _invalid("name", value, "a non-empty str", "omit it to use the function's name")
+
+
+def _check_bool(argument: str, value: object) -> None:
+    if type(value) is not bool:
+        raise _invalid(argument, value, "True or False")
+
+
+def _invalid(
+    argument: str, value: object, expected: str, hint: str | None = None
+) -> InvalidOption:
+    return InvalidOption(
+        f"consumer option {argument} must be {expected}, got {short_repr(value)}",
+        hint=hint,
+        argument=argument,
+    )
+
+
+def _name_of(function: Callable[..., object]) -> str:
+    name = getattr(function, "__qualname__", None) or getattr(
+        getattr(function, "func", None), "__qualname__", None
+    )
+    return str(name or type(function).__qualname__).rpartition("<locals>.")[2]
+
+
+def spark_harness(factory: object, function: object, pool: object) -> Harness | None:
+    """Return the harness for `consumer(spark=factory)`, or None without a factory.
+
+    Raises:
+        InvalidOption: The options cannot be combined with Spark.
+        MissingExtra: PySpark is not installed.
+    """
+    if factory is None:
+        return None
+    if not callable(factory) or isinstance(factory, type):
+        raise InvalidOption(
+            f"spark must be a function that returns a session, got {short_repr(factory)}",
+            hint="write spark=lambda: embedq.spark.session('jobs')",
+            argument="spark",
+        )
+    if pool == "process":
+        raise InvalidOption(
+            "spark= cannot be combined with pool='process': jobs run on threads of the driver",
+            hint="remove pool=; Spark distributes the work itself",
+            argument="pool",
+        )
+    if callable(function) and is_async(function):
+        raise InvalidOption(
+            "spark= cannot be used with an async handler: it would block the event loop",
+            hint="declare the handler with def",
+            argument="spark",
+        )
+    from embedq.spark.consumers.harness import SparkHarness  # noqa: PLC0415  # optional
+
+    return SparkHarness(factory)
