@@ -10,11 +10,13 @@ from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from embedq.app.offline import OfflineAdmin
 from embedq.broker.monitoring.consumer_metrics import BUCKETS, ConsumerMetrics, Histogram
-from embedq.errors import EmbedqError, MissingExtra, NoHost
+from embedq.errors import EmbedqError, MissingExtra
 from embedq.ipc.address import is_address
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.runtime_dir import find_host
+from embedq.storage.read.readonly import ReadOnlyStore
 from embedq.support.extras import install_hint
 
 try:
@@ -68,7 +70,7 @@ class Collector:
 
     Args:
         broker: The application's broker. The collector never makes it the host: if it is not
-            open, each scrape connects to the running host.
+            open, each scrape connects to the running host, or reads the file if there is none.
     """
 
     def __init__(self, broker: Broker) -> None:
@@ -79,22 +81,24 @@ class Collector:
         return [_up(healthy=False)]
 
     def collect(self) -> list[Metric]:
-        """Return the current metrics, or only `embedq_up 0` if the broker is unavailable."""
+        """Return the current metrics, or only `embedq_up 0` if the database is unavailable."""
+        path = self._broker.holder.path
         try:
             with self._connect() as backend:
-                scrape = _Scrape(backend, self._broker.holder.path, backend.admin.stats())
-                return list(scrape.collect())
+                admin = OfflineAdmin(ReadOnlyStore(path)) if backend is None else backend.admin
+                return list(_Scrape(backend, path, admin.stats()).collect())
         except EmbedqError:
             return self.describe()
 
     @contextmanager
-    def _connect(self) -> Iterator[Backend]:
+    def _connect(self) -> Iterator[Backend | None]:
         holder = self._broker.holder
         if not holder.may_become_host:
             yield holder.backend
             return
         if find_host(holder.path) is None:
-            raise NoHost(f"no process is hosting {holder.path}")
+            yield None
+            return
         # A permanent connection would keep a sidecar running after its application has stopped.
         with closing(RemoteEngine(holder.path, name=f"metrics-{os.getpid()}")) as client:
             client.open(_HOST_TIMEOUT_S)
