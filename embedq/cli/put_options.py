@@ -152,7 +152,7 @@ def parse_message_options(options: dict[str, Any]) -> PutOptions:
 
 
 def _parse_at(text: str) -> float:
-    at = 0.0 if text == "0" else parse_time(text, "--at").timestamp()
+    at = 0.0 if text in {"0", "0.0"} else parse_time(text, "--at").timestamp()
     if at - SystemClock().time() > LIMITS.delay_max_s:
         raise InvalidOption(
             f"--at {text!r} is more than a year in the future",

@@ -160,6 +160,12 @@ def test_at_accepts_a_compact_date(embedq):
     assert datetime.fromisoformat(at).astimezone().date() == day
 
 
+@pytest.mark.parametrize("zero", ["0", "0.0"])
+def test_at_zero_does_not_delay(embedq, zero):
+    embedq.ok("put", "q", "x", "--at", zero)
+    assert embedq.ok("get", "q").strip() == "x"
+
+
 def test_at_in_the_past_gives_a_warning(embedq):
     assert "past" in embedq("put", "q", "x", "--at", "2020-01-01").stderr
 
