@@ -80,8 +80,10 @@ class DeadLetterFilter(msgspec.Struct, frozen=True):
     #: Dead-letter numbers; missing ones are skipped. Takes precedence over `ids`, which callers
     #: must also send because 0.1.0 hosts ignore this field.
     numbers: tuple[int, ...] = ()
-    #: Whether a redrive that skips a job raises UniqueKeyHeld. With `ids`, it always does.
+    #: Whether a redrive that skips a job raises UniqueKeyHeld.
     strict: bool = False
+    #: Whether a redrive also returns the negated seq of each skipped job's key holder.
+    report_skipped: bool = False
 
     def validate(self) -> None:
         """Raise InvalidOption or InvalidName if a field is invalid."""
@@ -183,10 +185,10 @@ def check_limit(limit: int) -> None:
         )
 
 
-def _check_strict(strict: object) -> None:
-    if not isinstance(strict, bool):
-        message = f"strict must be True or False, got {short_repr(strict)}"
-        raise InvalidOption(message, argument="strict")
+def _check_flag(value: object, argument: str) -> None:
+    if not isinstance(value, bool):
+        message = f"{argument} must be True or False, got {short_repr(value)}"
+        raise InvalidOption(message, argument=argument)
 
 
 def _check_after(after: int) -> None:
@@ -363,6 +365,7 @@ class DeadLetters(DeadLetterReader):
         by: str = "program",
         progress: Progress | None = None,
         strict: bool = False,
+        report_skipped: bool = False,
     ) -> list[Receipt]:
         """Put matching dead letters back on the queue as new messages.
 
@@ -382,21 +385,26 @@ class DeadLetters(DeadLetterReader):
             by: Who requested the redrive, for the `redriven` event.
             progress: Called with (done, total) after each batch. The total is not known in
                 advance, so both values are the number moved so far.
-            strict: Raise `UniqueKeyHeld` even if no ids are given.
+            strict: Raise `UniqueKeyHeld` if a job was skipped.
+            report_skipped: Return receipts for skipped jobs even if no ids are given.
 
         Returns:
-            The receipts of the new messages.
+            The receipts of the new messages. For each id that was skipped, a receipt follows that
+                has `duplicate` set and refers to the call that holds the key.
 
         Raises:
             InvalidOption: An argument is invalid.
             UnknownMessage: An id does not identify a dead letter. Nothing was moved.
-            UniqueKeyHeld: A job that was selected by id was skipped. All others were moved.
+            UniqueKeyHeld: With `strict`, a job was skipped. All others were moved.
         """
         selection = self._filter(ids, reason, since, group, error, limit)
-        _check_strict(strict)
-        selection = msgspec.structs.replace(selection, strict=strict)
+        _check_flag(strict, "strict")
+        _check_flag(report_skipped, "report_skipped")
+        selection = msgspec.structs.replace(
+            selection, strict=strict, report_skipped=bool(ids or report_skipped)
+        )
         seqs = self._admin.redrive(self._queue.name, selection, by, progress=progress)
-        return [Receipt(self._ids, seq) for seq in seqs]
+        return [Receipt(self._ids, abs(seq), seq < 0) for seq in seqs]
 
     def redrive_edited(
         self, message_id: str, body: bytes, *, group: str | None = None, by: str = "program"
@@ -528,9 +536,9 @@ def redrive_dead_letters(
             engine.events.emit(
                 "redrive_skipped", times=count, queue=queue.name, count=count, by=by
             )
-    if skipped and (selection.ids or selection.strict):
+    if skipped and selection.strict:
         raise unique_key_held(len(skipped), len(seqs), *map(engine.ids.encode, skipped[0]))
-    return seqs
+    return seqs + [-holder for _, holder in skipped if selection.report_skipped]
 
 
 def unique_key_held(skipped: int, redriven: int, id: str, holder: str) -> UniqueKeyHeld:

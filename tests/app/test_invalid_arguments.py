@@ -304,6 +304,7 @@ INVALID: dict[str, tuple[Call, dict[str, list[Any]]]] = {
             "limit": [0, -1, True, "5"],
             "by": [5, None, b"me"],
             "strict": ["no", None],
+            "report_skipped": ["no", None],
             "progress": [5, "bar"],
         },
     ),

@@ -211,7 +211,7 @@ def redrive(main, wait):
     record("repaired")
     rival = app.using("main", delay="30d").enqueue("main", "rival")
     try:
-        dead.redrive(main.id)
+        dead.redrive(main.id, strict=True)
     except UniqueKeyHeld:
         rival.cancel()
         dead.redrive(main.id)

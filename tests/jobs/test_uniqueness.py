@@ -33,13 +33,15 @@ def test_redrive_skips_calls_whose_key_is_held_and_moves_the_others(idle):
     holder, dead, events = job.using(unique_key="a").enqueue(1), idle.queue("settle").dead, []
     idle.on("redrive_skipped", events.append)
     with pytest.raises(UniqueKeyHeld) as caught:
-        dead.redrive(failed[0].id, failed[3].id)
+        dead.redrive(failed[0].id, failed[3].id, strict=True)
     details = {"skipped": 1, "redriven": 1, "id": failed[0].id, "holder": holder.id}
     assert caught.value.details == details
     assert len(dead.redrive()) == 1
     assert states(failed) == ["failed", "queued", "failed", "queued"]
     idle.backend.events.flush()
     assert [event.fields["count"] for event in events] == [1, 2]
+    (skipped,) = dead.redrive(failed[0].id)
+    assert (skipped.id, skipped.duplicate, failed[0].status().state) == (holder.id, True, "failed")
     holder.cancel()
     (receipt,) = dead.redrive(failed[0].id)
     assert job.using(unique_key="a").enqueue(2).id == receipt.id
@@ -71,8 +73,11 @@ def test_edited_call_gets_the_limit_key_of_its_new_arguments():
 def test_command_reports_skipped_calls(idle, path):
     job, failed = fail(idle, "a", "b")
     job.using(unique_key="a").enqueue(1)
-    assert Command(path).error("dead", "redrive", "settle", "--all")[0] == Exit.STORE
+    assert Command(path).error("dead", "redrive", "settle", "--all", "--strict")[0] == Exit.STORE
     assert states(failed) == ["failed", "queued"]
+    done = Command(path)("dead", "redrive", "settle", "--all")
+    assert "0 dead letters redriven" in done.stdout
+    assert "skipped 1 job" in done.stderr
 
 
 @pytest.mark.parametrize(("until", "runs"), [("start", 4), ("finish", 1)])

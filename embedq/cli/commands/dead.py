@@ -308,6 +308,7 @@ def _ids_by_group(
 @click.argument("queue")
 @click.argument("ids", metavar="[ID|NO]...", nargs=-1)
 @_selection_options
+@click.option("--strict", is_flag=True, help="Exit with code 4 if a job was skipped.")
 @global_options
 @pass_global_options
 def redrive(
@@ -318,13 +319,14 @@ def redrive(
     limit: int | None,
     *,
     select_all: bool,
+    strict: bool,
     **filters: str | None,
 ) -> None:
     """Requeue dead letters of QUEUE as new messages, selected by ID, NO, filter or --all.
 
     Each new message has a redriven-from header. Dead letters are moved in atomic batches; after an
     interruption, run the same command again to move the rest. A failed job is skipped while an
-    unfinished call holds its unique key; the command then exits with code 4.
+    unfinished call holds its unique key, and the command prints a warning.
     """
     from embedq.broker.dead_letters import DeadLetters  # noqa: PLC0415
 
@@ -337,17 +339,27 @@ def redrive(
         letters = DeadLetters(backend, database.require_queue(backend, queue))
         total = min(limit or len(letters), len(letters)) if select_all else 0
         receipts: list[Receipt] = []
+        skipped = 0
         for group, selected in _ids_by_group(letters, queue, ids, filters["group"]).items():
-            receipts += letters.redrive(
+            found = letters.redrive(
                 *selected,
                 **_parse_filters({**filters, "group": group}),
                 limit=limit and limit - len(receipts),
                 by=_MOVED_BY,
-                strict=True,
+                strict=strict,
+                report_skipped=True,
                 progress=lambda done, _total: bar(done, total),
             )
+            receipts += [receipt for receipt in found if not receipt.duplicate]
+            skipped += sum(receipt.duplicate for receipt in found)
             if len(receipts) == limit:
                 break
+    if skipped:
+        output.note(
+            f"warning: skipped {pluralize(skipped, 'job')} whose unique key is held by an "
+            "unfinished call; redrive again when it has finished, or purge the dead letters",
+            as_json=common.json,
+        )
     if common.json:
         data = [{"id": receipt.id, "seq": receipt.seq} for receipt in receipts]
         output.print_json({"queue": queue, "redriven": len(receipts), "messages": data})

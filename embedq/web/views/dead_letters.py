@@ -151,7 +151,9 @@ def redrive(context: Context) -> Response:
 
     def move(admin: Admin, queue: str, chosen: DeadLetterFilter) -> int:
         try:
-            return len(admin.redrive(queue, chosen, _REQUESTED_BY))
+            return len(
+                admin.redrive(queue, msgspec.structs.replace(chosen, strict=True), _REQUESTED_BY)
+            )
         except UniqueKeyHeld as error:
             if "number" in context.params:
                 raise
