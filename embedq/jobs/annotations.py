@@ -5,29 +5,33 @@ from __future__ import annotations
 import ast
 import inspect
 import linecache
+import sys
 import typing
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
 from importlib import import_module
 from importlib.util import resolve_name
+from pathlib import Path
+from types import ModuleType
 from typing import Any, NamedTuple
 
 from embedq.payload import resolve_alias
 
 
 class Resolved(NamedTuple):
-    """An evaluated annotation. `is_global` is false if it needed names from outside its module."""
+    """An evaluated annotation, which may be None."""
 
     hint: Any
-    is_global: bool
 
 
-def resolve(annotation: object, function: Callable[..., object]) -> Resolved | None:
+def resolve(
+    annotation: object, function: Callable[..., object], *, search: bool
+) -> Resolved | None:
     """Evaluate an annotation of `function`, or return None if that is impossible.
 
-    A name that the module lacks is taken from the function's closure, or imported as the module's
-    `if TYPE_CHECKING:` block specifies.
+    With `search`, a name that the module lacks is taken from the function's closure, or imported
+    as the module's `if TYPE_CHECKING:` block specifies.
     """
     while isinstance(function, partial):
         function = function.func
@@ -40,13 +44,13 @@ def resolve(annotation: object, function: Callable[..., object]) -> Resolved | N
     while True:
         try:
             hints = typing.get_type_hints(holder, namespace, dict(found), include_extras=True)
-            return Resolved(resolve_alias(hints["value"]), is_global=not found)
+            return Resolved(resolve_alias(hints["value"]))
         except NameError as error:
-            if not error.name or error.name in found:
+            if not search or not error.name or error.name in found:
                 return None
             try:
                 found[error.name] = _find(error.name, function, namespace)
-            except Exception:  # noqa: BLE001 - importing a module can raise anything
+            except (Exception, SystemExit):  # noqa: BLE001 - an import can raise anything
                 return None
         except (AttributeError, TypeError, SyntaxError):
             return None
@@ -71,16 +75,23 @@ def _find(name: str, function: Any, namespace: dict[str, Any]) -> object:  # noq
             if (each.asname or each.name.partition(".")[0]) != name:
                 continue
             if isinstance(statement, ast.Import):
-                module = import_module(each.name)
-                return module if each.asname else import_module(name)
+                module = _import(each.name)
+                return module if each.asname else _import(name)
             parent = resolve_name(
                 "." * statement.level + (statement.module or ""), namespace.get("__package__")
             )
             try:
-                return getattr(import_module(parent), each.name)
+                return getattr(_import(parent), each.name)
             except AttributeError:
-                return import_module(f"{parent}.{each.name}")
+                return _import(f"{parent}.{each.name}")
     raise NameError(name)
+
+
+def _import(name: str) -> ModuleType:
+    """Import a module. The running script is not executed a second time."""
+    main = sys.modules["__main__"]
+    script = getattr(main.__spec__, "name", None) or Path(getattr(main, "__file__", "")).stem
+    return main if name == script and name not in sys.modules else import_module(name)
 
 
 @lru_cache(maxsize=32)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, lru_cache
 from typing import Any, Final, NamedTuple
@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from embedq.errors import InvalidPayload
-from embedq.jobs.values import ValueCodec, annotation_codec, result_codec
+from embedq.jobs.values import UNTYPED, DeferredCodec, ValueCodec, annotation_codec, result_codec
 from embedq.jobs.wrappers import POSITIONAL, Supplied, supplied_parameters
 from embedq.workers.signature import inspect_signature
 
@@ -26,6 +26,8 @@ class Call(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
             0 means the last one.
         imported_as: For a script inside a package, the job's name when the script is imported.
         offset: The number of leading parameters that a decorator is assumed to supply.
+        typed: The positions and keywords, or True for all, that are also decoded by an annotation
+            that only type checkers see. Other arguments with such an annotation are plain JSON.
     """
 
     job: str
@@ -34,6 +36,7 @@ class Call(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     instance: int = 0
     imported_as: str = ""
     offset: int = 0
+    typed: list[int | str] | bool = False
 
 
 parse_call = msgspec.json.Decoder(Call).decode
@@ -72,7 +75,18 @@ class CallCodec:
     @cached_property
     def signature(self) -> inspect.Signature:
         """The parameters that the caller provides."""
-        omitted = {self._injected, *self._supplied.names}
+        return self._signature_without(self._supplied.names)
+
+    def signature_for(self, callback: Callable[..., object]) -> inspect.Signature:
+        """Return `signature`, with the supplied parameters if `callback` names one of them."""
+        if self._supplied.names:
+            with suppress(ValueError):  # Some built-in functions have no signature.
+                if not self._supplied.names.isdisjoint(inspect_signature(callback).parameters):
+                    return self._signature_without(())
+        return self.signature
+
+    def _signature_without(self, names: Iterable[str]) -> inspect.Signature:
+        omitted = {self._injected, *names}
         parameters = inspect_signature(self._function).parameters.values()
         return inspect.Signature([each for each in parameters if each.name not in omitted])
 
@@ -149,24 +163,34 @@ class CallCodec:
 
     def _call(self, offset: int, args: Sequence[object], kwargs: Mapping[str, object]) -> Call:
         codecs = self._plan(offset, len(args), *kwargs).codecs
+        typed: list[int | str] = []
 
         def raw(key: int | str, value: object) -> msgspec.Raw:
             codec, what = codecs[key]
-            return msgspec.Raw(codec.encode(value, what))
+            if not isinstance(codec, DeferredCodec):
+                return msgspec.Raw(codec.encode(value, what))
+            data, is_typed = codec.encode_argument(value, what)
+            if is_typed:
+                typed.append(key)
+            return msgspec.Raw(data)
 
         positional = [raw(index, value) for index, value in enumerate(args)]
         named = {key: raw(key, value) for key, value in kwargs.items()}
-        return Call(self._name, positional, named, self.instance, self.imported_as, offset)
+        return Call(
+            self._name, positional, named, self.instance, self.imported_as, offset, typed or False
+        )
 
     def decode(self, call: Call) -> tuple[list[Any], dict[str, Any]]:
         """Return the arguments of a call. Raises TypeError or InvalidPayload."""
-        args, kwargs = [], {}
         offset = call.offset if call.offset and call.offset in self._offsets else 0
         codecs = self._plan(offset, len(call.args), *call.kwargs).codecs
-        for index, data in enumerate(call.args):
-            codec, what = codecs[index]
-            args.append(codec.decode(data, what))
-        for key, data in call.kwargs.items():
+        typed = codecs if call.typed is True else call.typed or ()
+
+        def value(key: int | str, data: msgspec.Raw) -> object:
             codec, what = codecs[key]
-            kwargs[key] = codec.decode(data, what)
-        return args, kwargs
+            if type(codec) is DeferredCodec and key not in typed:
+                codec = UNTYPED
+            return codec.decode(data, what)
+
+        args = [value(index, data) for index, data in enumerate(call.args)]
+        return args, {key: value(key, data) for key, data in call.kwargs.items()}

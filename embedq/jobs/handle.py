@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
@@ -23,6 +23,7 @@ from embedq.ids import MessageIds
 from embedq.jobs.host import JobBroker
 from embedq.jobs.status import JobStatus, job_status
 from embedq.jobs.values import ValueCodec
+from embedq.message import Receipt
 from embedq.policy import Duration
 from embedq.storage.read.jobs import FINAL_STATES, JobRecord
 from embedq.support.serializable import Serializable
@@ -53,15 +54,15 @@ class JobHandle(Serializable, Generic[R]):
     def __init__(
         self,
         broker: JobBroker,
+        id: str,
         codec_for: Callable[[str], ValueCodec],
-        origin: MessageIds | str,
-        seq: int = 0,
-        duplicate: bool = False,  # noqa: FBT001, FBT002  # a keyword slows down `enqueue_many`
+        *,
+        duplicate: bool = False,
     ) -> None:
         self._broker = broker
         self._codec_for = codec_for
-        self._origin = origin  # the id, or what computes it from `seq`, which is slow
-        self._seq = seq
+        self._origin: MessageIds | str = id  # the id, or what computes it from `_seq`
+        self._seq = 0
         self.duplicate = duplicate
 
     @property
@@ -191,6 +192,20 @@ class JobHandle(Serializable, Generic[R]):
 
     def __repr__(self) -> str:
         return f"<JobHandle {self.id}>"
+
+
+def handles_for(
+    broker: JobBroker, codec_for: Callable[[str], ValueCodec], receipts: Iterable[Receipt]
+) -> list[JobHandle[Any]]:
+    """Return the handles of stored calls. Computing an id is slow, so it waits for first use."""
+    handles: list[JobHandle[Any]] = []
+    for receipt in receipts:
+        handle = object.__new__(JobHandle)
+        handle._broker, handle._codec_for = broker, codec_for
+        handle._origin, handle._seq = receipt.origin, receipt.seq
+        handle.duplicate = receipt.duplicate
+        handles.append(handle)
+    return handles
 
 
 def job_seq(ids: MessageIds, id: str) -> int:

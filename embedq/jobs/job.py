@@ -224,7 +224,7 @@ class Job(Generic[P, C, R]):
         """Return the limit key of a call, or None if the job has no `limit_key`."""
         if self._limit_key is None:
             return None
-        call = self.codec.signature.bind(*args, **kwargs)
+        call = self.codec.signature_for(self._limit_key).bind(*args, **kwargs)
         call.apply_defaults()
         return str(self._limit_key(*call.args, **call.kwargs))
 

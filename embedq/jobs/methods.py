@@ -35,7 +35,7 @@ class MethodJob(Job[P, C, R]):
             owner = self.__qualname__.rpartition(".")[0]
             classes = type(args[0]).__mro__ if args and args[0] is not None else None
             is_explicit = classes is None or any(cls.__qualname__ == owner for cls in classes)
-        if not is_explicit:
+        if not is_explicit and self._accepts(None, *args, **kwargs):
             raise InvalidOption(
                 f"job {self.name!r} is declared on a method, and a call cannot store its object",
                 hint="declare the job on a function, or on the method of one object: "
@@ -43,6 +43,13 @@ class MethodJob(Job[P, C, R]):
                 argument="function",
             )
         return super().encode(args, kwargs)
+
+    def _accepts(self, /, *args: object, **kwargs: object) -> bool:
+        try:
+            self.codec.signature.bind(*args, **kwargs)
+        except TypeError:
+            return False
+        return True
 
 
 def is_unbound_method(function: Callable[..., object]) -> bool:

@@ -18,7 +18,7 @@ from embedq.jobs.aliases import ScriptAliases
 from embedq.jobs.call import CallBatch, JobCall
 from embedq.jobs.consumer import consumer_spec, queue_options
 from embedq.jobs.foreign import job_of
-from embedq.jobs.handle import JobHandle, job_seq
+from embedq.jobs.handle import JobHandle, handles_for, job_seq
 from embedq.jobs.host import BatchProducer, JobBroker
 from embedq.jobs.job import AnyJob, Job, JobOptions
 from embedq.jobs.limit_keys import LimitKeyService
@@ -363,11 +363,10 @@ class Jobs:
             self._register(queue)
 
     def _handle(self, id: str) -> JobHandle[Any]:
-        return JobHandle(self._broker, self._result_codec, id)
+        return JobHandle(self._broker, id, self._result_codec)
 
     def _new_handles(self, receipts: Iterable[Receipt]) -> builtins.list[JobHandle[Any]]:
-        broker, codec = self._broker, self._result_codec
-        return [JobHandle(broker, codec, r.origin, r.seq, r.duplicate) for r in receipts]
+        return handles_for(self._broker, self._result_codec, receipts)
 
     def _result_codec(self, name: str) -> ValueCodec:
         job = self._jobs.get(name)

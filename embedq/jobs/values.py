@@ -6,7 +6,8 @@ import inspect
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from functools import lru_cache
+from decimal import Decimal
+from functools import cached_property, lru_cache
 from types import NoneType
 from typing import Any, Final
 
@@ -25,6 +26,10 @@ RESULT_BYTES_MAX: Final = 1 << 20
 _UNTYPED_HINT: Final = "use JSON values, or annotate the exact type, such as a dataclass"
 _SCALARS: Final = (int, bool, NoneType)
 _encode = msgspec.json.Encoder().encode
+#: msgspec writes the exponent of a float in lower case. See `_decimals_as_numbers`.
+_decode_with_decimals = msgspec.json.Decoder(
+    float_hook=lambda text: Decimal(text) if "E" in text else float(text)
+).decode
 
 
 class ValueCodec:
@@ -114,35 +119,78 @@ def _reason(error: Exception) -> str:
 UNTYPED: Final = ValueCodec()
 
 
-class _LenientCodec(ValueCodec):
-    """For an annotation that only type checkers see. JSON values need not match it."""
+def _is_json(value: Any) -> bool:  # noqa: ANN401
+    """Return whether `value` consists only of the classes that plain JSON is decoded to."""
+    with suppress(RecursionError):
+        if type(value) is dict:
+            return all(type(key) is str and _is_json(item) for key, item in value.items())
+        if type(value) is list:
+            return all(map(_is_json, value))
+    return type(value) in (*_SCALARS, str, float)
 
-    def encode(self, value: object, what: str, *, exact: bool = True) -> bytes:
+
+class DeferredCodec(ValueCodec):
+    """For an annotation that uses names from outside its module, such as a TYPE_CHECKING import.
+
+    The names are looked up only when a value needs them. JSON values need not match the type.
+    """
+
+    def __init__(self, make_codec: Callable[[], ValueCodec]) -> None:
+        super().__init__()
+        self._make_codec = make_codec
+
+    @cached_property
+    def _resolved(self) -> ValueCodec:
+        return self._make_codec()
+
+    def encode_argument(self, value: object, what: str) -> tuple[bytes, bool]:
+        """Return `value` as JSON, and whether it must be decoded by the annotation."""
+        if _is_json(value):
+            return UNTYPED.encode(value, what), False
         try:
-            return super().encode(value, what, exact=exact)
+            return self._resolved.encode(value, what), True
         except InvalidPayload:
             with suppress(InvalidPayload):
-                return UNTYPED.encode(value, what, exact=exact)
+                return UNTYPED.encode(value, what), False
             raise
 
+    def encode_result(self, value: object, what: str) -> bytes:
+        """See `ValueCodec.encode_result`."""
+        if not _is_json(value):
+            with suppress(InvalidPayload):
+                return self._resolved.encode_result(value, what)
+        return UNTYPED.encode_result(value, what)
+
+    def encode_step_result(self, value: object, what: str) -> bytes:
+        """See `ValueCodec.encode_step_result`."""
+        if not _is_json(value):
+            with suppress(InvalidPayload):
+                return self._resolved.encode_step_result(value, what)
+        return UNTYPED.encode_result(value, what)
+
     def decode(self, data: bytes | msgspec.Raw, what: str) -> Any:  # noqa: ANN401
+        """Decode by the annotation if that converts something, and otherwise as plain JSON."""
+        plain = UNTYPED.decode(data, what)
+        if plain is None or isinstance(plain, bool):
+            return plain
         try:
-            return super().decode(data, what)
+            value = self._resolved.decode(data, what)
         except InvalidPayload:
-            return UNTYPED.decode(data, what)
+            return plain
+        return plain if _is_json(value) else value  # a TypedDict would drop undeclared keys
 
 
 class _UnusableCodec(ValueCodec):
     """For an annotation that cannot be resolved or decoded. Values arrive in their JSON form.
 
-    A value that turns into a string is refused, because code can use it without an error.
+    A `Decimal` keeps its type where possible, because arithmetic on a string raises no error.
     """
 
-    def __init__(self, problem: str, *, allows_text: bool) -> None:
+    def __init__(self, problem: str, *, text_is_decimal: bool = False) -> None:
         super().__init__()
-        self._problem = problem
         self._remedy = f"{problem}; use JSON values, or a module-level type such as a dataclass"
-        self._allows_text = allows_text
+        self._text_is_decimal = text_is_decimal
+        self._decode_plain = _decode_with_decimals
         self._warned = False
 
     def _hint(self, _error: InvalidPayload, _value: object, /) -> str:
@@ -151,26 +199,34 @@ class _UnusableCodec(ValueCodec):
     def encode_result(self, value: object, what: str) -> bytes:
         data = super().encode_result(value, what)
         # Failing a job that has finished its work would be worse, and its result may be unused.
-        if not self._warned and (name := _turned_into_text(value, UNTYPED.decode(data, what))):
+        if not self._warned and (name := _turned_into_text(value, self.decode(data, what))):
             self._warned = True
             _log.warning("%s: a %s is stored as a string. %s", what, name, self._remedy)
         return data
 
     def encode_step_result(self, value: object, what: str) -> bytes:
-        data = super().encode_result(value, what)
-        if name := _turned_into_text(value, UNTYPED.decode(data, what)):
-            text = f"cannot encode {what}: {name} would arrive as str, and {self._problem}"
-            raise InvalidPayload(text, hint=_UNTYPED_HINT)
-        return data
+        with suppress(RecursionError):  # reported by the encoder
+            value = _decimals_as_numbers(value)
+        return self.encode_result(value, what)
 
     def decode(self, data: bytes | msgspec.Raw, what: str) -> Any:  # noqa: ANN401
         value = super().decode(data, what)
-        if isinstance(value, str) and not self._allows_text:
-            raise InvalidPayload(
-                f"cannot decode {what}: it is stored as a string, and {self._problem}",
-                hint="annotate the exact type, or read the JSON value from the job's status",
-            )
+        if self._text_is_decimal and isinstance(value, str):
+            with suppress(ArithmeticError):
+                return Decimal(value)
         return value
+
+
+def _decimals_as_numbers(value: object) -> object:
+    """Replace each finite `Decimal` in built-in containers with a JSON number such as 150E-2."""
+    if isinstance(value, Decimal) and value.is_finite():
+        sign, digits, exponent = value.as_tuple()
+        return msgspec.Raw(f"{'-' * sign}{''.join(map(str, digits))}E{exponent}".encode())
+    if isinstance(value, dict):
+        return {key: _decimals_as_numbers(item) for key, item in value.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return list(map(_decimals_as_numbers, value))
+    return value
 
 
 def _turned_into_text(sent: object, received: object) -> str | None:
@@ -185,23 +241,24 @@ def _turned_into_text(sent: object, received: object) -> str | None:
     return next(filter(None, map(_turned_into_text, before, after)), None)
 
 
-def _allows_text(annotation: object) -> bool:
+def _allows(annotation: object, cls: type) -> bool:
+    """Return whether the annotation is known to include instances of `cls`."""
     for member in map(strip_metadata, union_members(annotation)):
-        try:
-            if isinstance("", member) or issubclass(member, str):  # type: ignore[arg-type]
+        with suppress(TypeError):  # not a class
+            if issubclass(cls, member):  # type: ignore[arg-type]
                 return True
-        except TypeError:  # not a class
-            return True
     return False
 
 
-def _codec_for(hint: object, *, is_result: bool, is_global: bool = True) -> ValueCodec:
+def _codec_for(hint: object, *, is_result: bool) -> ValueCodec:
     if hint is object or hint is Any:
         return UNTYPED
-    if unsupported_type(list[hint]) is not None:  # type: ignore[valid-type]
-        problem = f"JSON cannot be decoded to the annotation {inspect.formatannotation(hint)}"
-        return _UnusableCodec(problem, allows_text=not is_result or _allows_text(hint))
-    return ValueCodec(hint) if is_global else _LenientCodec(hint)
+    if unsupported_type(list[hint]) is None:  # type: ignore[valid-type]
+        return ValueCodec(hint)
+    return _UnusableCodec(
+        f"JSON cannot be decoded to the annotation {inspect.formatannotation(hint)}",
+        text_is_decimal=is_result and _allows(hint, Decimal) and not _allows(hint, str),
+    )
 
 
 def annotation_codec(
@@ -214,13 +271,20 @@ def annotation_codec(
     """Return the codec for one of a function's annotations, which may be a string."""
     if annotation is inspect.Parameter.empty:
         return UNTYPED
-    if (resolved := resolve(annotation, function)) is not None:
+
+    def evaluate(*, search: bool) -> ValueCodec | None:
+        if (resolved := resolve(annotation, function, search=search)) is None:
+            return None
         hint = resolved.hint
         with suppress(NameError, AttributeError, TypeError):
             hint = hint | None if optional and hint not in (Any, object) else hint
-            return _codec_for(hint, is_result=is_result, is_global=resolved.is_global)
+            return _codec_for(hint, is_result=is_result)
+        return None
+
     problem = f"the annotation {annotation!r} cannot be resolved at run time"
-    return _UnusableCodec(problem, allows_text=True)
+    return evaluate(search=False) or DeferredCodec(
+        lambda: evaluate(search=True) or _UnusableCodec(problem)
+    )
 
 
 def step_codec(function: Callable[..., object]) -> ValueCodec:

@@ -1,4 +1,4 @@
-"""Names, signatures, error codes, events and CLI flags of release 0.1.0 still exist."""
+"""Names, signatures, error codes, events and CLI flags of the releases still exist."""
 
 import json
 import subprocess
@@ -6,6 +6,8 @@ import sys
 from pathlib import Path
 
 import pytest
+
+from tests.released import COMMITS
 
 
 def describe(folder, env=None):
@@ -28,8 +30,9 @@ def breaking_changes(released, current):
 
 
 @pytest.mark.spark
-def test_released_api_is_intact(tmp_path, released_env):
-    released, current = describe(tmp_path, released_env), describe(tmp_path)
+@pytest.mark.parametrize("version", COMMITS)
+def test_released_api_is_intact(tmp_path, release_envs, version):
+    released, current = describe(tmp_path, release_envs[version]), describe(tmp_path)
     assert released["file"] != current["file"]
     assert list(breaking_changes(released["api"], current["api"])) == []
 

@@ -5,14 +5,17 @@ from __future__ import annotations
 import collections
 import decimal
 import enum
+import functools
 import numbers
 from dataclasses import dataclass
+from datetime import date
 from typing import TYPE_CHECKING
 
 import numpy as np
 import pytest
 
-from embedq import InvalidPayload, JobFailed, RetryPolicy, current_job, step
+from embedq import InvalidPayload, RetryPolicy, current_job, step
+from tests.cli.conftest import Command
 from tests.processes import TIMEOUT_S
 
 if TYPE_CHECKING:
@@ -34,8 +37,19 @@ def test_imports_for_type_checking_are_resolved(broker):
         assert current_job().attempt == 2
         return price * 3 - discount, days[0].year
 
-    result = total.enqueue(decimal.Decimal(1), ["2026-01-02"]).result(TIMEOUT_S)
+    result = total.enqueue(decimal.Decimal(1), [date(2026, 1, 2)]).result(TIMEOUT_S)
     assert result == (decimal.Decimal(35), 2026)
+
+
+def test_command_line_arguments_are_decoded_by_an_import_for_type_checking(idle, path):
+    @idle.job(name="triple")
+    def triple(price: Decimal) -> str:
+        return str(price * 3)
+
+    idle.start()
+    idle.wait_until_served()
+    job_id = Command(path).ok("jobs", "enqueue", "triple", '"12"').strip()
+    assert idle.get_job(job_id).result(TIMEOUT_S) == "36"
 
 
 def test_json_value_need_not_match_an_import_for_type_checking(broker):
@@ -67,11 +81,22 @@ def undecodable(value: numbers.Number) -> numbers.Number:
 
 @pytest.mark.parametrize(("function", "name"), [(unresolvable, "Money"), (undecodable, "Number")])
 class TestUnusableAnnotation:
-    @pytest.mark.parametrize("value", [PRICE, [PRICE], {"a": (b"x",)}, {PRICE}])
-    def test_step_result_does_not_turn_into_a_string(self, broker, function, name, value):
-        handle = broker.job(lambda: step("price", function, value), name="total").enqueue()
-        with pytest.raises(JobFailed, match=name):
-            handle.result(TIMEOUT_S)
+    @pytest.mark.parametrize("text", ["12", "-1.50", "0.00", "1E+30", "0.1234567890123456789012"])
+    def test_decimal_result_of_a_step_keeps_its_type(self, broker, function, name, text):
+        value = decimal.Decimal(text)
+
+        @broker.job(retry=RetryPolicy(2, base=0.001))
+        def total():
+            found = [step(name, function, value), step("nested", function, {"a": (value, 1e30)})]
+            assert current_job().attempt == 2
+            return repr(found)
+
+        assert total.enqueue().result(TIMEOUT_S) == repr([value, {"a": [value, 1e30]}])
+
+    def test_step_result_that_becomes_a_string_is_logged(self, function, name, caplog):
+        assert step("day", functools.partial(function), [date.min]) == ["0001-01-01"]
+        assert "date is stored as a string" in caplog.text
+        assert name in caplog.text
 
     def test_argument_that_would_change_is_refused(self, idle, function, name):
         with pytest.raises(InvalidPayload, match=name):
@@ -82,16 +107,14 @@ class TestUnusableAnnotation:
         assert broker.job(function).enqueue({"a": ["b"]}).result(TIMEOUT_S) == {"a": ["b"]}
 
 
-def test_job_succeeds_but_its_changed_result_is_not_returned(broker, caplog):
+def test_result_of_a_job_is_a_decimal_if_the_annotation_allows_no_string(broker):
     @broker.job
     def price() -> numbers.Number:
         return PRICE
 
     handle = price.enqueue()
-    with pytest.raises(InvalidPayload, match="Number"):
-        handle.result(TIMEOUT_S)
-    assert (handle.status().state, handle.status().result) == ("succeeded", "12")
-    assert "Decimal is stored as a string" in caplog.text
+    assert handle.result(TIMEOUT_S) * 3 == 36
+    assert handle.status().result == "12"
 
 
 class Text(str):

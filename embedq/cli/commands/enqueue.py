@@ -113,7 +113,7 @@ def enqueue(
 
 
 def _parse_arguments(name: str, arguments: Sequence[str]) -> Call:
-    call = Call(name, [], {})
+    call = Call(name, [], {}, typed=True)
     for argument in arguments:
         keyword = _KEYWORD.fullmatch(argument)
         text = os.fsencode(keyword[2] if keyword else argument).strip()

@@ -95,6 +95,7 @@ def set_schedule(common: GlobalOptions, /, name: str, job: str, **options: Any) 
         "job": job,
         "args": _parse_json(options["args"], "--args", list[msgspec.Raw], "array"),
         "kwargs": _parse_json(options["kwargs"], "--kwargs", dict[str, msgspec.Raw], "object"),
+        "typed": True,
     }
     timetable = Timetable(options["cron"], options["every"], options["tz"])
     with database.open_backend(common) as backend:
