@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, get_origin
 
 from embedq.errors import InvalidOption, short_repr
 from embedq.payload import CONTENT_TYPES, JSON
-from embedq.spark.datasource.options import invalid_option, parse_read_options
+from embedq.spark.datasource.options import invalid_option, parse_read_options, resolve_options
 from embedq.spark.dependencies import require_data_source
 from embedq.spark.sessions import register
 
@@ -68,7 +67,7 @@ def read(
     """
     register(spark)
     shape = _shape(queue, schema)
-    return _load(spark.read, _options(queue, options), shape, metadata, malformed)
+    return _load(spark.read, resolve_options(queue, options, "queue"), shape, metadata, malformed)
 
 
 def read_stream(
@@ -99,7 +98,9 @@ def read_stream(
     """
     register(spark)
     shape = _shape(queue, schema)
-    return _load(spark.readStream, _options(queue, options), shape, metadata, malformed)
+    return _load(
+        spark.readStream, resolve_options(queue, options, "queue"), shape, metadata, malformed
+    )
 
 
 def write(
@@ -127,7 +128,7 @@ def write(
     """
     register(df.sparkSession)
     writer = _to_messages(df, _shape(queue, schema), metadata).write.format("embedq")
-    writer.mode("append").options(**_options(queue, options)).save()
+    writer.mode("append").options(**resolve_options(queue, options, "queue")).save()
 
 
 def write_stream(
@@ -163,19 +164,10 @@ def write_stream(
     """
     register(df.sparkSession)
     writer = _to_messages(df, _shape(queue, schema), metadata).writeStream.format("embedq")
-    writer = writer.options(**_options(queue, options), checkpointLocation=os.fspath(checkpoint))
+    writer = writer.options(
+        **resolve_options(queue, options, "queue"), checkpointLocation=os.fspath(checkpoint)
+    )
     return (writer.trigger(**trigger) if trigger else writer).outputMode(output_mode).start()
-
-
-def _options(
-    queue: Queue[Any] | Mapping[str, str], options: Mapping[str, object]
-) -> dict[str, str]:
-    merged = {**queue, **options} if isinstance(queue, Mapping) else queue.spark_options(**options)
-    return {
-        name.lower(): json.dumps(value) if isinstance(value, dict) else str(value)
-        for name, value in merged.items()
-        if value is not None
-    }
 
 
 def _shape(queue: object, schema: object) -> shapes.Shape | None:

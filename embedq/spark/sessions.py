@@ -533,6 +533,31 @@ def _translate_errors() -> Iterator[None]:
         raise _unwrap_error(error) from error
 
 
+@contextmanager
+def expose_embedq_errors() -> Iterator[None]:
+    """Shorten a Spark exception that wraps an embedq error, and add that error's class.
+
+    The new exception is an instance of both classes, and its text names the embedq class, because
+    existing programs catch Spark's exception and search its text.
+    """
+    try:
+        yield
+    except EmbedqError:
+        raise
+    except Exception as error:
+        from_spark = type(error).__module__.startswith(("pyspark.", "py4j."))
+        if not from_spark or isinstance(inner := _unwrap_error(error), SparkFailed):
+            raise
+        text = f"{errors.__name__}.{type(inner).__name__}: {inner}"
+        members = {"__module__": type(error).__module__, "__str__": lambda _: text}
+        kind = type(type(error).__name__, (type(inner), type(error)), members)
+        # The constructors of the two classes take different arguments, so neither is called.
+        combined: Exception = type(inner).__new__(kind)
+        combined.args = inner.args
+        vars(combined).update(vars(error) | vars(inner))
+        raise combined from None
+
+
 def _unwrap_error(error: Exception) -> EmbedqError:
     """Return the embedq error that a Spark exception wraps, or SparkFailed."""
     text = str(error)

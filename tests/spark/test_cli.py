@@ -42,6 +42,8 @@ def pipeline(spark, tmp_path, monkeypatch):
         done = CliRunner().invoke(program, ["pipeline", *words], prog_name="embedq")
         assert done.exit_code == code, (done.output, done.exception)
         assert done.stderr == "" or code
+        if code > 1:
+            return done.stderr
         return json.loads(done.stdout) if "--json" in words else done.stdout
 
     return run
@@ -71,8 +73,12 @@ def test_archive_of_a_replaced_database_needs_allow_data_loss(pipeline, monkeypa
     with open_engine("new.db", maintenance=False) as engine:
         engine.put_many(engine.queue("orders", QueuePolicy(retain_ms=86_400_000)), [b"x"] * 8)
     monkeypatch.setenv("EMBEDQ_PATH", "new.db")
-    pipeline(*command, code=4)
-    assert pipeline(*command, "--allow-data-loss", "--json")["written"]["messages"]["rows"] == 8
+    error, hint = pipeline(*command, code=4).splitlines()
+    assert error.startswith("error: offset 6 belongs to database")
+    assert hint.endswith("or use a new checkpoint")
+    result = pipeline(*command, "--allow-data-loss", "--json")
+    assert result["written"]["messages"]["rows"] == 8
+    assert "recreated or replaced" in result["warnings"][0]
 
 
 def test_triage_replay_and_redrive(pipeline):

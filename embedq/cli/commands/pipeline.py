@@ -5,6 +5,7 @@ Arguments are validated before Spark starts, because starting it takes several s
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -112,6 +113,24 @@ def _subscribe_options(queues: Sequence[str]) -> dict[str, str]:
     return {"subscribePattern": "|".join(map(re.escape, queues)) or "(?s:.*)"}
 
 
+@contextmanager
+def _collect_warnings() -> Iterator[list[str]]:
+    """Collect a pipeline's warnings for its JSON result, because --json does not print them."""
+    warnings: list[str] = []
+
+    def collect(record: logging.LogRecord) -> bool:
+        if record.levelno >= logging.WARNING:
+            warnings.append(record.getMessage())
+        return True
+
+    logger = logging.getLogger("embedq.spark")
+    logger.addFilter(collect)
+    try:
+        yield warnings
+    finally:
+        logger.removeFilter(collect)
+
+
 _DATASETS = ("history", "messages", "dead")
 
 
@@ -172,7 +191,10 @@ def archive(
     if job_columns is not None:
         options["jobColumns"] = str(job_columns)
     done = {}
-    with _spark_session(common, conf, quiet=quiet) as (spark, steps):
+    with (
+        _spark_session(common, conf, quiet=quiet) as (spark, steps),
+        _collect_warnings() as warnings,
+    ):
         for dataset in dict.fromkeys(include):
             label = f"archiving {dataset}: rows"
             steps(label)
@@ -189,7 +211,8 @@ def archive(
             dataset: {"batches": result.batches, "rows": result.rows}
             for dataset, result in done.items()
         }
-        output.print_json({"folder": os.path.abspath(folder), "written": data})  # noqa: PTH100
+        absolute = os.path.abspath(folder)  # noqa: PTH100
+        output.print_json({"folder": absolute, "written": data, "warnings": warnings})
         return
     for dataset, result in done.items():
         where = escape_controls(os.path.join(folder, dataset))  # noqa: PTH118

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections.abc import Callable, Mapping
 from difflib import get_close_matches
-from typing import Final, Literal, NamedTuple, TypeVar, cast
+from pathlib import Path
+from typing import Final, Literal, NamedTuple, Protocol, TypeVar, cast, runtime_checkable
 
 from embedq.clock import parse_duration
 from embedq.errors import InvalidName, InvalidOption, short_repr
@@ -29,6 +31,19 @@ READ_OPTIONS: Final = (
 ).split()
 _WRITE_OPTIONS: Final = "queue sinkId batchId mode olderBatches".split()
 _FEEDS: Final = ("messages", "history", "dead")
+
+
+@runtime_checkable
+class SparkQueue(Protocol):
+    """The part of `Queue` that identifies it to Spark."""
+
+    def spark_options(self, **overrides: object) -> dict[str, str]:
+        """Return the queue's read and write options."""
+        ...
+
+
+#: A queue, or options such as those from `queue.spark_options()`.
+QueueOrOptions = SparkQueue | Mapping[str, str]
 
 
 class Offset(NamedTuple):
@@ -78,6 +93,45 @@ def invalid_option(option: str, value: object, requirement: str) -> InvalidOptio
         hint=f"correct the option `{option}`; see docs/spark.md",
         argument=option,
     )
+
+
+def resolve_options(
+    queue: object, overrides: Mapping[str, object], argument: str
+) -> dict[str, str]:
+    """Merge the options of a queue or a mapping with overrides, and lowercase their names.
+
+    None removes an option. Raises InvalidOption, which names `argument`, for any other `queue`.
+    """
+    merged: Mapping[str, object]
+    if isinstance(queue, Mapping):
+        merged = {name.lower(): value for name, value in (*queue.items(), *overrides.items())}
+    elif isinstance(queue, SparkQueue):
+        merged = queue.spark_options(**overrides)
+    else:
+        raise InvalidOption(
+            f"{argument} must be a Queue or a mapping of options, got {short_repr(queue)}",
+            hint="pass broker.queue(name) or its spark_options()",
+            argument=argument,
+        )
+    return {
+        name.lower(): json.dumps(value) if isinstance(value, dict) else str(value)
+        for name, value in merged.items()
+        if value is not None
+    }
+
+
+def resolve_source(source: object, overrides: Mapping[str, object]) -> str | Path | dict[str, str]:
+    """Return an archive directory unchanged, or else read options. Raises InvalidOption."""
+    if not isinstance(source, str | os.PathLike):
+        return resolve_options(source, overrides, "source")
+    if overrides:
+        name = min(overrides)
+        raise InvalidOption(
+            f"unexpected argument {name!r}: read options do not apply to an archive directory",
+            hint="remove the argument, or pass a queue as the source",
+            argument=name,
+        )
+    return source if isinstance(source, str) else Path(source)
 
 
 def parse_read_options(options: Mapping[str, str]) -> ReadOptions:

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
 
 from embedq.errors import InvalidOption
-from embedq.spark.sessions import register
+from embedq.spark.datasource.options import QueueOrOptions, resolve_options
+from embedq.spark.sessions import expose_embedq_errors, register
 from embedq.support.fingerprints import error_location, fingerprint
 
 if TYPE_CHECKING:
     from pyspark.sql import Column, DataFrame, SparkSession
 
+    from embedq import Queue
     from embedq.message import Receipt
 
 #: Sample message ids per cause.
@@ -59,12 +61,14 @@ class Redrivable(Protocol):
         ...
 
 
-def triage(spark: SparkSession, options: Mapping[str, str]) -> list[Cause]:
+@expose_embedq_errors()
+def triage(spark: SparkSession, options: QueueOrOptions, **overrides: object) -> list[Cause]:
     """Count dead letters by cause, without reading their bodies.
 
     Args:
         spark: The session.
-        options: Read options from `queue.spark_options()`. `states` filters by reason.
+        options: The queue, or read options.
+        **overrides: Read options to add or replace, such as `states`, which filters by reason.
 
     Returns:
         The causes, most frequent first.
@@ -72,7 +76,7 @@ def triage(spark: SparkSession, options: Mapping[str, str]) -> list[Cause]:
     Raises:
         MissingExtra: PySpark 4.0 or later is not installed.
     """
-    letters = _read_dead_letters(spark, options)
+    letters = _read_dead_letters(spark, resolve_options(options, overrides, "options"))
     from pyspark.sql import functions as f  # noqa: PLC0415
 
     first = f.min_by(f.struct("type", "place", "message"), sort_key("died_at", "id"))
@@ -101,13 +105,15 @@ def triage(spark: SparkSession, options: Mapping[str, str]) -> list[Cause]:
     ]
 
 
+@expose_embedq_errors()
 def redrive(
     spark: SparkSession,
-    options: Mapping[str, str],
-    letters: Redrivable,
+    options: QueueOrOptions,
+    letters: Redrivable | Queue[Any],
     fingerprints: Sequence[str],
     *,
     by: str = "pipeline",
+    **overrides: object,
 ) -> int:
     """Redrive the dead letters of one queue that match the given fingerprints.
 
@@ -115,10 +121,11 @@ def redrive(
 
     Args:
         spark: The session.
-        options: Read options from `queue.spark_options()`.
-        letters: `queue.dead` of the same queue.
+        options: The queue, or read options.
+        letters: The same queue, or its `dead` attribute.
         fingerprints: Fingerprints from `triage`.
         by: The actor to record for the redrive.
+        **overrides: Read options to add or replace, such as `states`.
 
     Returns:
         The number of redriven messages.
@@ -134,20 +141,21 @@ def redrive(
             hint="pass fingerprints returned by triage()",
             argument="fingerprints",
         )
-    dead_letters = _read_dead_letters(spark, options)
+    dead_letters = _read_dead_letters(spark, resolve_options(options, overrides, "options"))
     matching = dead_letters.where(dead_letters.fingerprint.isin(list(fingerprints))).select(
         "id", "group"
     )
     by_group: dict[str | None, list[str]] = {}
     for row in matching.collect():
         by_group.setdefault(row["group"], []).append(row["id"])
-    return sum(len(letters.redrive(*ids, group=group, by=by)) for group, ids in by_group.items())
+    dead = cast("Redrivable", getattr(letters, "dead", letters))
+    return sum(len(dead.redrive(*ids, group=group, by=by)) for group, ids in by_group.items())
 
 
 def _read_dead_letters(spark: SparkSession, options: Mapping[str, str]) -> DataFrame:
     """Return the dead letters with their fingerprints; `type` and `message` are never NULL."""
     register(spark)
-    settings = {name.lower(): value for name, value in options.items()} | {"include": "dead"}
+    settings = {**options, "include": "dead"}
     read = spark.read.format("embedq").options(**settings).schema(_COLUMNS).load()
     return with_fingerprints(read, "reason", "detail")
 

@@ -14,10 +14,16 @@ from embedq.clock import Clock, SystemClock
 from embedq.errors import InvalidOption, NotRetained, short_repr
 from embedq.lifecycle import Outcome
 from embedq.spark.datasource.job_columns import REPLAYED_FROM
-from embedq.spark.datasource.options import invalid_option, parse_read_options
+from embedq.spark.datasource.options import (
+    QueueOrOptions,
+    invalid_option,
+    parse_read_options,
+    resolve_options,
+    resolve_source,
+)
 from embedq.spark.datasource.scanner import open_scanner
 from embedq.spark.pipelines.causes import with_fingerprints
-from embedq.spark.sessions import register
+from embedq.spark.sessions import expose_embedq_errors, register
 from embedq.storage.read.scan import ScanSource
 
 if TYPE_CHECKING:
@@ -340,10 +346,11 @@ class _Batch(NamedTuple):
     messages: int
 
 
+@expose_embedq_errors()
 def replay(
     spark: SparkSession,
-    source: Source,
-    to: Mapping[str, str],
+    source: str | Path | QueueOrOptions,
+    to: QueueOrOptions,
     *,
     queues: Sequence[str] = (),
     since: TimeBound | None = None,
@@ -355,6 +362,7 @@ def replay(
     same_queue: bool = False,
     progress: Progress | None = None,
     clock: Clock | None = None,
+    **overrides: object,
 ) -> Replayed:
     """Copy stored or archived messages into another queue.
 
@@ -367,8 +375,8 @@ def replay(
 
     Args:
         spark: The session.
-        source: Read options from `queue.spark_options()`, or an archive directory.
-        to: `spark_options()` of the target queue.
+        source: A queue, read options, or an archive directory.
+        to: The target queue, or its `spark_options()`.
         queues: Copy only from these queues.
         since: Copy messages put at or after this time. A timedelta means that long ago.
         until: Copy messages put before this time.
@@ -380,6 +388,7 @@ def replay(
         same_queue: Allow the target to be a source queue. Copies are then not copied again.
         progress: Called after each batch with the copied and the total message count.
         clock: The clock for relative times.
+        **overrides: Read options to add or replace, such as `minPartitions`.
 
     Returns:
         The number of matching and copied messages.
@@ -395,8 +404,8 @@ def replay(
     filters = ReplayFilter.of(
         queues, since, until, dead=dead, outcomes=outcomes, fingerprints=fingerprints
     )
-    target = _Target(to, name or "")
-    reader = ReplaySource(spark, source)
+    target = _Target(resolve_options(to, {}, "to"), name or "")
+    reader = ReplaySource(spark, resolve_source(source, overrides))
     target.name = name or filters.name(reader.place)
     last_position = target.last_position()
     source_queues = reader.queues(filters)
@@ -443,7 +452,7 @@ class _Target:
     """The target queue and the replay name."""
 
     def __init__(self, options: Mapping[str, str], name: str) -> None:
-        self._options = {key.lower(): value for key, value in options.items()}
+        self._options = options
         self.queue = self._options.get("queue", "")
         self.name = name
         if not self.queue or not (self._options.get("endpoint") or self._options.get("path")):

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from embedq.clock import SystemClock
+from embedq.spark.datasource.options import QueueOrOptions, resolve_source
 from embedq.spark.dependencies import require
 from embedq.spark.pipelines.archiving import local_folder
-from embedq.spark.sessions import register
+from embedq.spark.sessions import expose_embedq_errors, register
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -40,13 +41,15 @@ class Reported(NamedTuple):
     letters: int
 
 
+@expose_embedq_errors()
 def report(
     spark: SparkSession,
-    source: str | Path | Mapping[str, str],
+    source: str | Path | QueueOrOptions,
     folder: str | Path,
     *,
     title: str = "Queue report",
     progress: Progress | None = None,
+    **overrides: object,
 ) -> Reported:
     """Write a latency and failure report for the history of one or more queues.
 
@@ -55,11 +58,12 @@ def report(
 
     Args:
         spark: The session.
-        source: An archive directory, or read options from `queue.spark_options()`. Use
-            `startingTimestamp` and `endingTimestamp` to limit the period.
+        source: An archive directory, a queue, or read options.
         folder: A local output directory.
         title: The page title.
         progress: Called with a description of each step before it starts.
+        **overrides: Read options to add or replace, such as `startingTimestamp` and
+            `endingTimestamp`, which limit the period.
 
     Returns:
         The paths of the files and the number of rows analyzed.
@@ -74,7 +78,7 @@ def report(
 
     target = local_folder(folder)
     notify = progress or (lambda _: None)
-    data = aggregate(load_input(spark, source), notify)
+    data = aggregate(load_input(spark, resolve_source(source, overrides)), notify)
     notify("writing tables, plots and the page")
     return write_report(data, target, title=title)
 
