@@ -31,12 +31,13 @@ def resolve(
     """Evaluate an annotation of `function`, or return None if that is impossible.
 
     With `search`, a name that the module lacks is taken from the function's closure, or imported
-    as the module's `if TYPE_CHECKING:` block specifies.
+    as the module's `if TYPE_CHECKING:` block specifies, and a callable object uses the module of
+    its `__call__` method.
     """
     while isinstance(function, partial):
         function = function.func
     function = inspect.unwrap(function)
-    if not inspect.isroutine(function):
+    if search and not inspect.isroutine(function):
         function = inspect.unwrap(type(function).__call__)
     namespace = getattr(function, "__globals__", {})
     holder = type("holder", (), {"__annotations__": {"value": annotation}})

@@ -27,6 +27,18 @@ class MethodJob(Job[P, C, R]):
         bound.function = MethodType(self.function, instance)
         return bound
 
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> C:
+        """Call the method directly. A caller may also pass `self` explicitly."""
+        function: Callable[..., C] = self.function
+        if (
+            isinstance(function, MethodType)
+            and args
+            and (args[0] is None or args[0] is function.__self__)
+            and not self._accepts(None, *args, **kwargs)
+        ):
+            function = function.__func__
+        return function(*args, **kwargs)
+
     def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
         """Refuse a call whose first argument would become `self` by mistake."""
         if isinstance(self.function, MethodType):

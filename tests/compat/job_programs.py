@@ -130,6 +130,28 @@ def class_as_a_namespace(broker):
 
 
 @program
+def direct_call_of_a_method_with_an_explicit_self(broker):
+    class Archive:
+        @broker.job
+        def prune(self, days):
+            return days
+
+    archive = Archive()
+    return archive.prune(archive, 3)
+
+
+@program
+def string_for_a_parameter_of_a_callable_object(broker):
+    class Reminder:
+        def __call__(self, day: dt.date):
+            return dt.date.fromisoformat(day).year
+
+    return (
+        broker.job(Reminder(), name="remind", retry=ONCE).enqueue("2026-01-02").result(TIMEOUT_S)
+    )
+
+
+@program
 def limit_key_that_names_a_supplied_parameter(broker):
     def with_session(function):
         @functools.wraps(function)

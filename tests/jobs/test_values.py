@@ -7,6 +7,8 @@ import decimal
 import enum
 import functools
 import numbers
+import subprocess
+import sys
 from dataclasses import dataclass
 from datetime import date
 from typing import TYPE_CHECKING
@@ -58,6 +60,22 @@ def test_json_value_need_not_match_an_import_for_type_checking(broker):
         return value
 
     assert echo.enqueue({"a": 1}).result(TIMEOUT_S) == {"a": 1}
+
+
+def test_type_of_the_running_script_is_not_imported_again(tmp_path):
+    (tmp_path / "helper.py").write_text(
+        "from __future__ import annotations\n"
+        "from typing import TYPE_CHECKING\n"
+        "if TYPE_CHECKING:\n    from script import Point\n"
+        "def same(point) -> Point:\n    return point\n"
+    )
+    (tmp_path / "script.py").write_text(
+        "import dataclasses, embedq, helper\n"
+        "@dataclasses.dataclass\nclass Point:\n    x: int\n"
+        "print(embedq.step('same', helper.same, Point(1)) == Point(1))\n"
+    )
+    command = [sys.executable, "script.py"]
+    assert subprocess.check_output(command, cwd=tmp_path, timeout=TIMEOUT_S) == b"True\n"
 
 
 def test_local_class_that_the_function_uses_is_resolved():
