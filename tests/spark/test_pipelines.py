@@ -98,6 +98,22 @@ def test_triage_counts_causes_and_redrive_moves_the_selected_ones(spark, path):
         assert queue.stats().dead == 4
 
 
+def test_redrive_does_not_count_a_job_whose_unique_key_is_held(spark, tmp_path):
+    from embedq.spark.pipelines import redrive, triage
+
+    broker = Broker(tmp_path / "jobs.db")
+    job, queue = broker.job(lambda: None, name="orders"), broker.queue("orders")
+    try:
+        for _ in range(2):
+            job.using(unique_key="k").enqueue()
+            queue.get(timeout=0).reject("failed")
+        (cause,) = triage(spark, queue)
+        assert redrive(spark, queue, queue.dead, [cause.fingerprint]) == 1
+        assert queue.stats().dead == 1
+    finally:
+        broker.stop()
+
+
 def test_triage_breaks_timestamp_ties_by_id(spark, tmp_path):
     from embedq.spark.pipelines import triage
 

@@ -128,7 +128,7 @@ def redrive(
         **overrides: Read options to add or replace, such as `states`.
 
     Returns:
-        The number of redriven messages.
+        The number of redriven messages. It excludes jobs whose unique key another call holds.
 
     Raises:
         MissingExtra: PySpark 4.0 or later is not installed.
@@ -149,7 +149,8 @@ def redrive(
     for row in matching.collect():
         by_group.setdefault(row["group"], []).append(row["id"])
     dead = cast("Redrivable", getattr(letters, "dead", letters))
-    return sum(len(dead.redrive(*ids, group=group, by=by)) for group, ids in by_group.items())
+    receipts = [dead.redrive(*ids, group=group, by=by) for group, ids in by_group.items()]
+    return sum(not receipt.duplicate for group in receipts for receipt in group)
 
 
 def _read_dead_letters(spark: SparkSession, options: Mapping[str, str]) -> DataFrame:
