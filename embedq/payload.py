@@ -47,11 +47,11 @@ _NO_TYPE: Final = (None, object, Any)
 # The MessagePack prefixes of infinity and NaN.
 _NON_FINITE: Final = (b"\xcb\x7f\xf0", b"\xcb\xff\xf0", b"\xcb\x7f\xf8", b"\xcb\xff\xf8")
 _SHOWN: Final = 200
-#: Queue types that say nothing about the values inside a body.
 UNSUPPORTED_TYPE_HINT: Final = (
     "use a type that can be decoded from JSON; a union of classes needs pydantic models or tagged "
     "msgspec structs"
 )
+#: Queue types that say nothing about the values inside a body.
 _UNVERIFIED: Final = (*_NO_TYPE, dict, list)
 _ERROR_PATH: Final = re.compile(r" - at `\$([^`]*)`")
 
