@@ -317,7 +317,9 @@ def test_mutated_input_never_raises():
             assert isinstance(event, Received | Write | Upgraded | Malformed | Fault | Closed)
 
 
-@pytest.mark.parametrize("data", [b"", PUB[:-1], UPGRADE + frame("{}")[:-1]])
+@pytest.mark.parametrize(
+    "data", [b"", PUB[:-1], UPGRADE + frame("{}")[:-1]], ids=["nothing", "request", "frame"]
+)
 def test_closed_codec_is_freed_without_the_garbage_collector(data):
     wire = ServerWire(SMALL)
     wire.feed(data)
