@@ -228,7 +228,10 @@ class _WarningHandler(logging.Handler):
             note(_json({"event": "attempt_failed", "text": record.getMessage()}), as_json=False)
             return
         text = f"{record.levelname.lower()}: {record.getMessage()}"
-        note(text, as_json=self._as_json, keep="\n\t" if record.name == "embedq.attempts" else "")
+        if record.name == "embedq.attempts":
+            note(text, as_json=self._as_json, keep="\n\t")
+        else:  # the text of an EmbedqError has its hint on a second line
+            note(text.replace("\nhint: ", "; hint: "), as_json=self._as_json, keep="")
 
 
 def show_warnings(*, as_json: bool) -> None:
