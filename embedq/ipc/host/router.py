@@ -380,14 +380,22 @@ class TcpEndpoint:
         self.port = int(endpoint.rpartition(":")[2])
         self._engine.events.emit("reachable", endpoint=endpoint)
 
-    def on_handshake_failed(self, code: int) -> None:
-        """Report a handshake that failed before authentication."""
+    def on_handshake_failed(self, code: int, *, after_pause: bool = False) -> None:
+        """Report a handshake that failed before authentication.
+
+        `after_pause` means that the host was not responding, so valid clients have timed out.
+        """
         if code == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
             reason = "the client does not use encryption"
         elif code == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC:
             reason = "the client uses the public key of another host"
         elif code < zmq.PROTOCOL_ERROR_ZMTP_UNSPECIFIED:  # an errno
-            reason = "the client disconnected during the handshake; it may not use encryption"
+            if after_pause:
+                return
+            reason = (
+                "the peer disconnected during the handshake; it timed out, is not an embedq "
+                "client, or does not use encryption"
+            )
         else:
             reason = f"the peer is not an embedq client (ZMTP error {code:#x})"
         self.authenticator.refuse("", reason)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import threading
 from collections.abc import Mapping
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger("embedq.ipc")
 
 _WATCHDOG_INTERVAL_S: Final = 0.25
+#: A gap of this length between two checks means that the server was paused.
+_PAUSE_S: Final = 1.5
 #: With fewer free descriptors than this, the server stops accepting connections.
 _RESERVED_DESCRIPTORS: Final = 12
 #: Limit on messages read per loop iteration, so that responses are not delayed.
@@ -56,7 +59,16 @@ class SocketWatchdog:
         self._path = path
         self._endpoint = runtime_dir.endpoint_of(path)
         self._suspended = False
+        self._monotonic = asyncio.get_running_loop().time
+        self._checked_at = self._monotonic()
+        self._resumed_at = -math.inf
         self._schedule()
+
+    @property
+    def was_paused(self) -> bool:
+        """Whether the server has just resumed, for example after the process was suspended."""
+        now = self._monotonic()
+        return now - self._checked_at > _PAUSE_S or now - self._resumed_at < _PAUSE_S
 
     def _schedule(self) -> None:
         self._timer = asyncio.get_running_loop().call_later(_WATCHDOG_INTERVAL_S, self._check)
@@ -66,6 +78,9 @@ class SocketWatchdog:
         self._timer.cancel()
 
     def _check(self) -> None:
+        previous, self._checked_at = self._checked_at, self._monotonic()
+        if self._checked_at - previous > _PAUSE_S:
+            self._resumed_at = self._checked_at
         try:
             if not descriptors.are_free(_RESERVED_DESCRIPTORS):
                 self._suspend()
@@ -327,7 +342,8 @@ class Server:
             elif kind == "closed":
                 disconnected = connections.closed(fd)
             elif self._tcp is not None:
-                self._tcp.on_handshake_failed(fd)
+                paused = self._watchdog is not None and self._watchdog.was_paused
+                self._tcp.on_handshake_failed(fd, after_pause=paused)
             if disconnected is not None:
                 self._sessions.on_connection_closed(disconnected)
 

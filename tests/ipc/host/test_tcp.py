@@ -7,6 +7,7 @@ import os
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -298,3 +299,25 @@ def test_forked_child_does_not_keep_the_port(unstarted_tcp: TcpHost) -> None:
         unstarted_tcp.serve()  # the child is still running
         wait_until(lambda: unstarted_tcp.events("reachable"))
         unstarted_tcp.remote("bob").put(unstarted_tcp.queue_id, b"x")
+
+
+def test_handshake_that_timed_out_while_the_host_was_paused_is_not_a_refusal(
+    tcp_host: TcpHost,
+) -> None:
+    server, port = tcp_host.server, int(tcp_host.endpoint.rpartition(":")[2])
+    paused, resume = threading.Event(), threading.Event()
+
+    def pause() -> None:
+        paused.set()
+        resume.wait(20)
+        server._watchdog._checked_at -= 14
+
+    server._loop.call_soon_threadsafe(pause)
+    assert paused.wait(20)
+    with socket.create_connection(("127.0.0.1", port), timeout=20) as abandoned:
+        abandoned.shutdown(socket.SHUT_WR)
+        while abandoned.recv(100):
+            pass
+    resume.set()
+    tcp_host.remote().put(tcp_host.queue_id, b"x")
+    assert (tcp_host.events("client_refused"), server.stats.refused) == ([], 0)
