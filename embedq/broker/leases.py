@@ -172,6 +172,8 @@ class RecoveredLeases:
         self._callback: Callable[[RecoveredLease], object] = self._buffered.append
         #: The fencing tokens of all leases recovered so far.
         self.counters: set[int] = set()
+        #: The number of unstarted deliveries that were released at startup, by session id.
+        self.released: dict[int, int] = {}
 
     def notify(self, recovered: RecoveredLease) -> None:
         """Record a recovered lease and pass it to the subscriber."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Final
 
@@ -64,7 +65,16 @@ def recover_progress(engine: Engine) -> None:
 class _RecoverProgress(Task):
     """Settle the open deliveries of exited sessions that were not running."""
 
-    __slots__ = ("_acks", "_engine", "_hosts", "_progress", "_results", "_rows", "_store")
+    __slots__ = (
+        "_acks",
+        "_engine",
+        "_hosts",
+        "_progress",
+        "_released",
+        "_results",
+        "_rows",
+        "_store",
+    )
 
     exclusive = True  # `prepare` reads the open deliveries from the store
 
@@ -88,6 +98,7 @@ class _RecoverProgress(Task):
         groups = {group.id: group for group in self._engine.groups()}
         self._rows: list[tuple[GroupState, DeliveryRow]] = []
         self._acks: dict[GroupState, Ack] = {}
+        self._released: Counter[int] = Counter()
         ops: list[Op] = []
         results: list[tuple[int, int, JobResult]] = []
         for row in self._store.read(lambda db: open_deliveries_of(db, self._progress)):
@@ -100,6 +111,7 @@ class _RecoverProgress(Task):
                 progress = Progress.DONE
             if progress is None:
                 ops.append(Release(group.id, [(row.seq, row.attempt)]))
+                self._released[session] += 1
             elif progress is Progress.DONE:
                 self._acks.setdefault(group, Ack(group.id, now, [])).seqs.append(row.seq)
             elif progress is Progress.FAILED:
@@ -115,6 +127,7 @@ class _RecoverProgress(Task):
     def apply(self) -> None:
         recovered = self._engine.recovered_leases
         if recovered is not None:
+            recovered.released.update(self._released)
             for session in self._hosts:  # their running deliveries count as a crash of the host
                 recovered.sessions.pop(session, None)
         for group, row in self._rows:

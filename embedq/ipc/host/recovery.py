@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -17,7 +18,7 @@ from embedq.broker.idempotence import RequestLog
 from embedq.broker.lease_recovery import PresentedLease, ReissueTask
 from embedq.broker.leases import RecoveredLease, RecoveredLeases
 from embedq.broker.state import Lease
-from embedq.errors import StoreFailed
+from embedq.errors import EmbedqError, StoreFailed
 from embedq.ipc import protocol, runtime_dir
 from embedq.ipc.host.session import Session, SessionLease
 from embedq.ipc.progress.results import SUFFIX as RESULTS
@@ -27,7 +28,8 @@ from embedq.ipc.protocol import KILLED_FOR_TIMEOUT, WorkerExit
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.storage.ops import CloseSession, StopAwaiting
-from embedq.storage.rows import CrashReport
+from embedq.storage.read.open_deliveries import open_deliveries_of
+from embedq.storage.rows import CrashReport, DeliveryRow
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -38,6 +40,13 @@ _REPORT_TIMEOUT_S: Final = 0.3
 _MAX_REPORTS: Final = 256
 #: Limit on the message IDs in a `worker_died` event.
 _MAX_EVENT_IDS: Final = 5
+
+
+class DeliverySummary(NamedTuple):
+    """The seqs of an ended session's running deliveries, and the number of released ones."""
+
+    started: list[int]
+    released: int
 
 
 class OrphanedDeliveries(NamedTuple):
@@ -59,6 +68,10 @@ class OrphanedDeliveries(NamedTuple):
     def started(self) -> list[Lease]:
         """The deliveries that were in progress when the session ended."""
         return [*self.crashed, *self.timed_out]
+
+    def summary(self) -> DeliverySummary:
+        """Return the figures for an event."""
+        return DeliverySummary([lease.seq for lease in self.started], self.released)
 
 
 def classify_deliveries(
@@ -135,6 +148,7 @@ class SessionCleanup:
         self._loop = asyncio.get_running_loop()
         self._reports: dict[bytes, asyncio.Future[WorkerExit]] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
+        self._recovered_rows: list[DeliveryRow] | None = None
         self._share_recalls()
 
     def _share_recalls(self) -> None:
@@ -171,22 +185,24 @@ class SessionCleanup:
 
     async def after_exit(self, session: Session) -> None:
         """Settle the leases of a client process that exited, and emit `worker_died`."""
+        recovered = self._recovered_summary(session)
         report: WorkerExit | None = None
         if session.supervisor is not None:
             with suppress(TimeoutError):
                 future = asyncio.shield(self._report_future(session.token))
                 report = await asyncio.wait_for(future, _REPORT_TIMEOUT_S)
         self._reports.pop(session.token, None)
-        crash = CrashReport(pid=session.pid)
+        crash = CrashReport(pid=session.pid or None)
         if report is not None:
             crash = crash._replace(code=report.code, fatal=report.fatal, frames=report.frames)
         cause = describe_crash(crash, "worker")
         if report is not None and report.killed_for == KILLED_FOR_TIMEOUT:
             cause = timeout_error(report.timeout_s)
         orphans = await self._settle(session, cause, report)
+        started, released = recovered or orphans.summary()
         self._remove_progress_table(session)
         await self._engine.arun(ExclusiveOpsTask([CloseSession(session.id)]))
-        if report is not None and report.in_order and not orphans.started:
+        if report is not None and report.in_order and not started:
             return  # a clean exit whose Bye frame the host did not read in time
         self._engine.events.emit(
             "worker_died",
@@ -194,24 +210,48 @@ class SessionCleanup:
             pid=session.pid,
             cause=crash_summary(cause),
             rss=0 if report is None else report.rss,
-            started=len(orphans.started),
-            released=orphans.released,
-            messages=[
-                self._engine.ids.encode(lease.seq) for lease in orphans.started[:_MAX_EVENT_IDS]
-            ],
+            started=len(started),
+            released=released,
+            messages=[self._engine.ids.encode(seq) for seq in started[:_MAX_EVENT_IDS]],
+        )
+
+    def _recovered_summary(self, session: Session) -> DeliverySummary | None:
+        """Summarize the deliveries of a session that never reconnected to this host.
+
+        They are read from the store, because the engine loads their leases lazily. Returns None
+        for other sessions.
+        """
+        recovered = self._engine.recovered_leases
+        if recovered is None or not session.recovering:
+            return None
+        if self._recovered_rows is None:  # one scan serves all sessions
+            query = partial(open_deliveries_of, sessions=set(recovered.sessions))
+            try:
+                self._recovered_rows = self._engine.store.query(query)
+            except EmbedqError as error:
+                _log.warning("cannot count the deliveries of %s: %s", session, error)
+                return None
+        rows = [row for row in self._recovered_rows if row.session == session.id]
+        progress = session.progress_of_rows(rows)
+        running = {Progress.STARTED, Progress.LISTENER}
+        return DeliverySummary(
+            [row.seq for row, state in zip(rows, progress, strict=True) if state in running],
+            progress.count(None) + recovered.released.get(session.id, 0),
         )
 
     async def after_timeout(self, session: Session, grace_s: float) -> None:
         """Settle the leases of a client that did not reconnect, and emit `client_lost`."""
         text = f"{session} was suspended or disconnected and did not reconnect within {grace_s} s"
+        recovered = self._recovered_summary(session)
         orphans = await self._settle(session, ErrorInfo.capped("ClientLost", text))
+        started, released = recovered or orphans.summary()
         self._engine.events.emit(
             "client_lost",
             client=session.name,
             pid=session.pid,
             seconds=grace_s,
-            started=len(orphans.started),
-            released=orphans.released,
+            started=len(started),
+            released=released,
         )
 
     async def stop_awaiting(self, session: Session) -> None:

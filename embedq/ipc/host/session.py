@@ -25,6 +25,7 @@ from embedq.ipc.progress.table import (
 )
 from embedq.ipc.protocol import Hello, LeaseToken, Response, WireDisposition
 from embedq.message import ErrorInfo
+from embedq.storage.rows import DeliveryRow
 
 _log = logging.getLogger("embedq.ipc")
 
@@ -228,7 +229,7 @@ class Session:
             if counter in self._old_counters:
                 progress = self._reissued_progress(words, counter, held.slot)
             elif counter in self.recovered:
-                progress = self._recovered_progress(table_epoch, states, counter)
+                progress = _recovered_progress(table_epoch, states, *self.recovered[counter])
             else:
                 progress = states.get(counter) if table_epoch in {0, epoch} else None
             if progress is None and (not has_slot or counter in self.known_started):
@@ -242,16 +243,14 @@ class Session:
         states = decode_words(words[slot : slot + 1] if slot >= 0 else ())
         return states.get(counter, states.get(self._old_counters[counter]))
 
-    def _recovered_progress(
-        self, table_epoch: int, states: Mapping[int, Progress], counter: int
-    ) -> Progress | None:
-        issued_epoch, original_counter = self.recovered[counter]
-        if 0 < table_epoch < issued_epoch:
-            # A host reissued the lease, and both exited before the client updated its table.
-            if is_unique_counter(original_counter):
-                return states.get(original_counter)  # reissuing preserves unique counters
-            return Progress.STARTED if states else None
-        return states.get(original_counter) if table_epoch in {0, issued_epoch} else None
+    def progress_of_rows(self, rows: Sequence[DeliveryRow]) -> list[Progress | None]:
+        """Return the progress of deliveries from previous hosts, or None for unstarted ones."""
+        self.snapshot_progress()
+        if not self._words:
+            return [Progress.STARTED] * len(rows)
+        table_epoch, *words = self._words
+        states = decode_words(words)
+        return [_recovered_progress(table_epoch, states, row.epoch, row.counter) for row in rows]
 
     def snapshot_progress(self) -> None:
         """Read the progress table once, after the client has stopped writing to it."""
@@ -345,6 +344,17 @@ class Session:
             unsubscribe()
         self.subscriptions.clear()
         self.clear_outbox()
+
+
+def _recovered_progress(
+    table_epoch: int, states: Mapping[int, Progress], issued_epoch: int, original_counter: int
+) -> Progress | None:
+    if 0 < table_epoch < issued_epoch:
+        # A host reissued the lease, and both exited before the client updated its table.
+        if is_unique_counter(original_counter):
+            return states.get(original_counter)  # reissuing preserves unique counters
+        return Progress.STARTED if states else None
+    return states.get(original_counter) if table_epoch in {0, issued_epoch} else None
 
 
 def _matches(held: SessionLease, token: LeaseToken | WireDisposition | protocol.HeldLease) -> bool:
