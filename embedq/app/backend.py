@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import sys
 import threading
+import weakref
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, ClassVar, TypeAlias
@@ -72,6 +74,7 @@ class BackendHolder:
         self._stopped = False
         self._closed_memory: RetainedMemoryStore | None = None
         self._pid = os.getpid()
+        self._finalizer_pid = 0
         on_fork(self)
 
     @property
@@ -226,7 +229,20 @@ class BackendHolder:
             self._queues = queues
             self._stopped = False
             self._closed_memory = None
+            self._close_when_child_exits()
             return node
+
+    def _close_when_child_exits(self) -> None:
+        """Register an exit handler in a `multiprocessing` child, which skips those of `atexit`."""
+        multiprocessing = sys.modules.get("multiprocessing")
+        if multiprocessing is None or multiprocessing.parent_process() is None:
+            return
+        if self._finalizer_pid != os.getpid():
+            from multiprocessing.util import Finalize  # noqa: PLC0415
+
+            self._finalizer_pid = os.getpid()
+            # A negative priority runs it after the child has joined its own children.
+            Finalize(None, _close_if_unused, (weakref.ref(self),), exitpriority=-1)
 
     def close(self) -> None:
         """Close the database or the connection. Idempotent."""
@@ -340,3 +356,11 @@ class EventSubscriptions:
             detachers, self._detachers = self._detachers, {}
         for detach in detachers.values() if unsubscribe else ():
             detach()
+
+
+def _close_if_unused(reference: weakref.ref[BackendHolder]) -> None:
+    """Close a broker, unless its consumers or a thread that delays the exit may still use it."""
+    holder, current = reference(), threading.current_thread()
+    others = [each for each in threading.enumerate() if each is not current and not each.daemon]
+    if holder is not None and holder.runner is None and not others:
+        holder.close()

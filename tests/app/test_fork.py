@@ -42,7 +42,7 @@ def run(path, source):
     script.write_text(PRELUDE + source)
     command = [sys.executable, "-W", "ignore::DeprecationWarning", script, path]
     done = processes.run(command, capture_output=True, text=True)
-    # multiprocessing ends its children with os._exit, which the host reports.
+    # The host reports the children that a pool terminates.
     errors = [line for line in done.stderr.splitlines() if "0 deliveries had started" not in line]
     assert (done.returncode, errors) == (0, [])
     assert not [each for each in check(path).findings if each.severity == "damage"]
@@ -178,3 +178,40 @@ ours.send("stopped")
 assert os.waitpid(child, 0)[1] == 0
 """
     assert run(path, source) == ["parent", "child"]
+
+
+@pytest.mark.parametrize("parent", ["host", "absent"])
+def test_multiprocessing_child_closes_its_broker_when_it_returns(path, parent):
+    source = f"""
+warnings = []
+for name in ("worker_died", "unclean_start"):
+    broker.on(name, warnings.append)
+if {parent == "host"}:
+    orders.put("parent")
+    broker.wait_until_served()
+child = multiprocessing.get_context("fork").Process(target=orders.put, args=("child",))
+child.start()
+child.join()
+assert not [name for name in os.listdir(path + ".ipc") if name.endswith(".marks")]
+broker.backend.events.flush()
+assert not warnings, warnings
+"""
+    assert run(path, source)[-1] == "child"
+
+
+def test_thread_of_a_multiprocessing_child_can_put_after_the_target_returns(path):
+    source = """
+def late():
+    threading.main_thread().join()
+    orders.put("thread")
+
+def target():
+    orders.put("target")
+    threading.Thread(target=late).start()
+
+broker.start()
+child = multiprocessing.get_context("fork").Process(target=target)
+child.start()
+child.join()
+"""
+    assert run(path, source) == ["target", "thread"]
