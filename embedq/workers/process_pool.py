@@ -69,8 +69,10 @@ _EXIT_S: Final = 0.5
 _RUN, _STOP, _INTERRUPT, _KILL = range(4)
 
 _UNGUARDED_TEXT: Final = (
-    "the program opens its broker at import time, so every worker process would run it again; "
-    'move the startup code under `if __name__ == "__main__":`. No workers will be started'
+    "the program uses its broker at import time, for example to put or enqueue, and every worker "
+    'process would repeat that. In a script, move that code under `if __name__ == "__main__":`. '
+    "Under a WSGI or ASGI server, move it to a separate module that the server loads and that the "
+    "modules with handlers do not import. No workers will be started"
 )
 
 

@@ -22,11 +22,21 @@ def is_worker() -> bool:
     )
 
 
+def is_importing_handlers() -> bool:
+    """Whether this is a worker process that is importing a module other than the main one."""
+    # `multiprocessing` sets the parent process after it has imported the main module.
+    return (
+        CURRENT_WORKER.backend is None
+        and is_worker()
+        and sys.modules["multiprocessing.process"].parent_process() is not None
+    )
+
+
 def exit_if_importing() -> None:
     """Exit if a worker process opens a broker while it imports the application.
 
-    The program lacks a `__main__` guard, so every worker would repeat its puts. The pool reports
-    this once, based on the exit code.
+    Every worker would repeat the program's puts. The pool reports this once, based on the exit
+    code.
     """
     if CURRENT_WORKER.backend is None and is_worker():
         raise SystemExit(EXIT_UNGUARDED)
