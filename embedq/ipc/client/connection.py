@@ -61,6 +61,8 @@ _MAX_YIELDS: Final = 10
 _MAX_ERRORS: Final = 5
 #: Seconds after which an inline request leaves the waiting to the connection thread.
 _INLINE_WAIT_S: Final = 0.1
+#: Limit on remembered abandoned requests. A host runs at most this many for one session.
+_MAX_ABANDONED: Final = 4_096
 BuildRequest = Callable[[int, int], Request]
 
 
@@ -108,13 +110,16 @@ class PendingRequest:
 class RequestTable:
     """A session's in-flight requests and unsent frames. Guarded by the connection's lock."""
 
-    __slots__ = ("_last", "_pending", "_resend_up_to", "outbox")
+    __slots__ = ("_last", "_pending", "_resend_up_to", "abandoned", "outbox")
 
     def __init__(self) -> None:
         self._pending: dict[int, PendingRequest] = {}
         self._last = 0
         self._resend_up_to = 0
         self.outbox: deque[Request] = deque()
+        #: The requests that failed in this process after they were sent, and that the host may
+        #: still be running. The value is the group ID of a claim, and otherwise None.
+        self.abandoned: dict[int, int | None] = {}
 
     def __len__(self) -> int:
         return len(self._pending)
@@ -188,7 +193,15 @@ class RequestTable:
         sent = [pending for pending in self._pending.values() if pending.sent]
         for pending in sent:
             del self._pending[pending.n]
+            self._abandon(pending)
         return sent
+
+    def _abandon(self, pending: PendingRequest) -> None:
+        frame = pending.frame
+        is_claim = isinstance(frame, protocol.SettleAndClaim) and frame.most > 0
+        self.abandoned[pending.n] = getattr(frame, "group", None) if is_claim else None
+        if len(self.abandoned) > _MAX_ABANDONED:
+            del self.abandoned[next(iter(self.abandoned))]
 
     def begin_resend(self) -> None:
         """Start a new connection. Frames queued before `resend` precede the resent requests."""
@@ -196,7 +209,11 @@ class RequestTable:
         self._resend_up_to = self._last
 
     def resend(self) -> None:
-        """Queue the requests that were in flight at `begin_resend`, in their original order."""
+        """Queue the requests that were in flight at `begin_resend`, in their original order.
+
+        Abandoned requests are cancelled first, because a session outlives its connections.
+        """
+        self.outbox.extend(map(protocol.Cancel, self.abandoned))
         for pending in self._pending.values():
             if pending.n > self._resend_up_to:
                 break
@@ -209,6 +226,9 @@ class RequestTable:
         self.outbox.clear()
         everything = list(self._pending.values())
         self._pending.clear()
+        for pending in everything:
+            if pending.sent:
+                self._abandon(pending)
         return everything
 
 
@@ -264,6 +284,8 @@ class Connection:
         host_timeout: Seconds without a host until requests raise NoHost, or None for no limit.
         on_welcome: Called after each handshake, before requests are resent.
         on_push: Called with each Event, LeasesLost and Shutdown frame.
+        on_late_claim: Called with the group ID and the leases if the host responds to a claim
+            that has already failed, for example with NoHost.
         on_lost: Called when the connection is lost.
         on_tick: Called periodically while connected. Returns the seconds until the next call.
         on_missing: Called repeatedly while there is no host.
@@ -280,6 +302,7 @@ class Connection:
         clock: Clock | None = None,
         on_welcome: Callable[[protocol.Welcome], object] = lambda _: None,
         on_push: Callable[[Response], object] = lambda _: None,
+        on_late_claim: Callable[[int, list[protocol.WireLease]], object] = lambda *_: None,
         on_lost: Callable[[], object] = lambda: None,
         on_tick: Callable[[], float] = lambda: TICK_S,
         on_missing: Callable[[], object] = lambda: None,
@@ -292,11 +315,13 @@ class Connection:
         self._monotonic = (clock or SystemClock()).monotonic
         self._on_welcome = on_welcome
         self._on_push = on_push
+        self._on_late_claim = on_late_claim
         self._on_lost = on_lost
         self._on_tick = on_tick
         self._on_missing = on_missing
         self._on_failure = on_failure
         self._errors = 0
+        self._epoch = 0
         self._lock = reentry.new_guard()
         self._requests = RequestTable()
         #: The socket, while the connection thread is blocked and it may be borrowed.
@@ -334,6 +359,12 @@ class Connection:
     def closed(self) -> bool:
         """Whether the connection was closed, refused or aborted."""
         return self._closing
+
+    @property
+    def has_abandoned_claims(self) -> bool:
+        """Whether a running host may still issue leases for a claim that has failed."""
+        groups = list(self._requests.abandoned.values())
+        return any(group is not None for group in groups) and self._find_host() is not None
 
     def request(
         self, build: BuildRequest, *, idempotent: bool = True, progress: OnProgress | None = None
@@ -651,6 +682,9 @@ class Connection:
     def _handle_welcome(self, welcome: protocol.Welcome) -> None:
         with self._lock:
             self._requests.begin_resend()
+            if welcome.epoch != self._epoch:
+                self._requests.abandoned.clear()  # they ended with the previous host
+        self._epoch = welcome.epoch
         self.welcome = welcome
         self._on_welcome(welcome)
         with self._lock:
@@ -722,6 +756,12 @@ class Connection:
             pending = self._requests.get(n)
             if pending is not None and pending.progress is not None:
                 pending.progress(response.done, response.total)
+            return
+        if n in self._requests.abandoned:
+            with self._lock:
+                group = self._requests.abandoned.pop(n, None)
+            if group is not None and isinstance(response, protocol.SettleAndClaimResult):
+                self._on_late_claim(group, response.leases)
             return
         with self._lock:
             pending = self._requests.pop(n)
