@@ -84,3 +84,10 @@ def test_put_warns_about_rows_in_a_job_queue(run, worker):
     assert "jobs enqueue" in run("put", "shared", "text").stderr
     assert "jobs enqueue" not in run("put", "plain", "-", "--csv", stdin=rows).stderr
     assert "jobs enqueue" not in run("put", "shared", '{"job":"ship","args":[1]}').stderr
+
+
+def test_queue_is_found_from_a_schedule_while_no_worker_runs(run, idle):
+    idle.jobs.set_schedule("s", idle.job(ship, name="ship", queue="q"), every="300d", args=[1])
+    assert run.json("schedules", "set", "s", "ship", "--every=200d")["queue"] == "q"
+    assert run.json("schedules", "set", "t", "ship", "--every=200d")["queue"] == "q"
+    assert run.json("jobs", "enqueue", "ship", "1")["queue"] == "q"

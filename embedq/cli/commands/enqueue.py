@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from embedq.broker.backend import Backend
     from embedq.message import Receipt
 
+QUEUE_HELP: Final = "The job's queue. Default: found from workers, stored calls and schedules."
 _KEYWORD: Final = re.compile(r"([^\W\d]\w*)=(.*)", re.DOTALL)
 _parse_row = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
@@ -51,7 +52,7 @@ _parse_row = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 @click.command()
 @click.argument("name")
 @click.argument("arguments", nargs=-1)
-@click.option("--queue", help="The job's queue. Default: found from workers and stored calls.")
+@click.option("--queue", help=QUEUE_HELP)
 @click.option(
     "--csv",
     metavar="FILE",
@@ -182,7 +183,7 @@ class _Producer:
 
 
 def find_job_queue(backend: Backend, name: str) -> str:
-    """Return a job's queue from running workers or stored calls. Raises QueueNotFound."""
+    """Return a job's queue from workers, stored calls or schedules. Raises QueueNotFound."""
     admin = backend.admin
     declared = {
         job: consumer.queue
@@ -197,10 +198,13 @@ def find_job_queue(backend: Backend, name: str) -> str:
         return name
     for record in admin.job_list(None, name, None, None, 1):
         return record.queue
+    for schedule in admin.schedule_list():
+        if schedule.definition.job == name:
+            return schedule.definition.queue
     similar = get_close_matches(name, [*declared, *queues], 1)
     raise QueueNotFound(
         f"cannot find the queue of job {name!r}: no running worker declares the job, and the "
-        "database has no call of it",
+        "database has no call or schedule of it",
         hint=(f"did you mean {similar[0]}? Otherwise " if similar else "check the name, or ")
         + "pass --queue; by default, a job's queue has the name of the job",
     )

@@ -9,7 +9,7 @@ import click
 import msgspec
 
 from embedq.cli import database, output
-from embedq.cli.commands.enqueue import find_job_queue
+from embedq.cli.commands.enqueue import QUEUE_HELP, find_job_queue
 from embedq.cli.formatting import table, timestamp
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
 from embedq.errors import InvalidOption, short_repr
@@ -61,11 +61,7 @@ def list_schedules(common: GlobalOptions) -> None:
 @click.option(
     "--kwargs", default="{}", metavar="JSON", help="The keyword arguments, as an object."
 )
-@click.option(
-    "--queue",
-    metavar="NAME",
-    help="The job's queue. Default: found from workers and stored calls.",
-)
+@click.option("--queue", metavar="NAME", help=QUEUE_HELP)
 @click.option(
     "--catch-up",
     type=click.Choice(["latest", "all", "skip"]),
