@@ -156,20 +156,21 @@ CATALOGUE: Final[Mapping[str, EventSpec]] = {
     ),
     "handler_failed": _spec(
         INFO,
-        "queue group consumer id seq attempt error",
-        _MESSAGE + ": {consumer} failed attempt {attempt}: {error}",
-        "a handler raised an exception; `retried` or `dead` follows",
+        "queue group consumer id seq attempt error handler",
+        _MESSAGE + ": {handler} failed attempt {attempt}: {error}",
+        "a handler raised an exception; `retried` or `dead` follows; `handler` is the name of the "
+        "job, or else of the consumer",
     ),
     "handler_timeout": _spec(
         WARNING,
-        "queue group consumer id seq attempt timeout_s",
-        _MESSAGE + ": {consumer} exceeded its timeout of {timeout_s} s",
+        "queue group consumer id seq attempt timeout_s handler",
+        _MESSAGE + ": {handler} exceeded its timeout of {timeout_s} s",
         "a handler ran longer than its timeout",
     ),
     "stuck_slot": _spec(
         ERROR,
-        "queue group consumer id seq thread",
-        _MESSAGE + ": {consumer} did not return after cancellation; abandoning thread {thread}",
+        "queue group consumer id seq thread handler",
+        _MESSAGE + ": {handler} did not return after cancellation; abandoning thread {thread}",
         "a handler thread ignored cancellation and cannot be stopped",
     ),
     "job_progress": _spec(

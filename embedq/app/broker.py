@@ -407,7 +407,8 @@ class Broker:
         """Declare a function as a background job. Use it as a decorator, with or without options.
 
         Args:
-            function: A `def` or `async def` function.
+            function: A `def` or `async def` function, or a job to declare under a further `name`,
+                such as its name before a rename. That declaration inherits the job's options.
             **options: See Keyword Args. The options `concurrency`, `pool`, `prefetch`,
                 `max_messages`, `max_rss`, `max_age` and `spark` of `Queue.consumer` are also
                 accepted, and apply to the job's whole queue.

@@ -158,6 +158,13 @@ class Admin:
         """Override the queue's default `max_attempts` for one group; 0 means unlimited."""
         self._group(queue, group).max_attempts_override = limit
 
+    @requires(Feature.JOB_ATTEMPTS)
+    def set_job_attempts(self, queue: str, group: str, limits: dict[str, int | None]) -> None:
+        """Set attempt limits by job name; 0 means unlimited, and None the queue's default."""
+        found = self._group(queue, group)
+        with self._engine.writer.entry, self._engine.writer.lock:
+            found.update_job_attempts(limits)
+
     @requires(Feature.LIMITS)
     def set_limits(self, queue: str, group: str, limits: list[DeliveryLimit]) -> None:
         """Replace a group's rate and concurrency limits. They survive restarts."""

@@ -136,6 +136,9 @@ class Backend(Protocol):
     def set_max_attempts(self, group: Any, limit: int) -> None:
         """Override the queue's default `max_attempts` for one group; 0 means unlimited."""
 
+    def set_job_attempts(self, group: Any, limits: Mapping[str, int | None]) -> None:
+        """Set attempt limits by job name, for calls without their own. See `AttemptLimits`."""
+
     def put(self, queue: Any, body: bytes, kind: int = ...) -> int:
         """Store a plain message; return its seq once it is durable."""
 

@@ -181,9 +181,8 @@ class ClaimTask(Task):
         policy = group.queue.policy
         rest = []
         for seq, entry in others:
-            max_attempts = group.max_attempts if entry.max_attempts is None else entry.max_attempts
             crashed = bool(policy.max_crashes) and entry.crashes >= policy.max_crashes
-            if crashed or (max_attempts and entry.attempt >= max_attempts):
+            if crashed or group.is_exhausted(seq, entry):
                 last_crashed = entry.crashes and entry.open_outcome is Outcome.CRASHED
                 reason = Reason.CRASHED if crashed or last_crashed else Reason.MAX_ATTEMPTS
                 detail = f"{entry.attempt} attempts started, {entry.crashes} crashes"

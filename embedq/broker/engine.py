@@ -219,6 +219,10 @@ class Engine:
         """Override the queue's default `max_attempts` for one group; 0 means unlimited."""
         group.max_attempts_override = limit
 
+    def set_job_attempts(self, group: GroupState, limits: Mapping[str, int | None]) -> None:
+        """Set attempt limits by job name, for calls without their own. See `AttemptLimits`."""
+        self.admin.set_job_attempts(group.queue.name, group.name, dict(limits))
+
     def pause(self, queue: QueueState, *, paused: bool = True) -> None:
         """Pause or resume deliveries from a queue. The state survives restarts."""
         registry.pause_queue(self, queue, paused=paused)

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
+from embedq.broker.attempt_limits import AttemptLimits
 from embedq.broker.dispositions import Disposition
 from embedq.broker.ready import Entry, ReadyIndex
 from embedq.errors import QueueNotFound
@@ -17,6 +18,7 @@ from embedq.policy import QueuePolicy
 from embedq.storage import reentry
 from embedq.storage.ops import PutPlain
 from embedq.storage.read import ranges
+from embedq.storage.read.limits import bodies_of
 from embedq.storage.rows import GroupRow, QueueRow, Stored, Tally
 from embedq.storage.store import Store
 from embedq.support.locks import new_lock
@@ -92,7 +94,10 @@ class Lease:
     def max_attempts(self) -> int:
         """The effective attempt limit; 0 means unlimited."""
         own = self._message_max_attempts
-        return self.group.max_attempts if own is None else own
+        if own is not None:
+            return own
+        message = getattr(self, "message", None)
+        return self.group.max_attempts_for(self.seq, b"" if message is None else message.body)
 
     @property
     def _message_max_attempts(self) -> int | None:
@@ -382,10 +387,11 @@ class QueueState:
             self.blocked_puts.wake(count)
 
 
-class GroupState:
+class GroupState(AttemptLimits):
     """A consumer group in the host's memory. `settled` counts stored messages it has settled."""
 
     __slots__ = (
+        "_store",
         "acked",
         "delivered",
         "expired_claims",
@@ -399,7 +405,6 @@ class GroupState:
         "leases",
         "loading",
         "loading_guard",
-        "max_attempts_override",
         "name",
         "queue",
         "rescan_keys",
@@ -408,7 +413,11 @@ class GroupState:
         "waiters",
     )
 
+    queue: QueueState
+
     def __init__(self, row: GroupRow, queue: QueueState, store: Store, head_max: int) -> None:
+        super().__init__()
+        self._store = store
         self.id = row.id
         self.name = row.name
         self.queue = queue
@@ -419,8 +428,6 @@ class GroupState:
         self.retired = 0  # how far retention has scanned the group's history
         self.leases: dict[int, Lease] = {}
         self.waiters = Waiters()
-        #: A consumer's replacement for the queue's default `max_attempts`.
-        self.max_attempts_override: int | None = None
         self.is_watched = False  # a limiter or a join must learn of settlements
         self.isolated = False  # a leased suspect must run alone
         #: The latest commit that put messages with options. They are not indexed until it is
@@ -448,14 +455,17 @@ class GroupState:
     def __repr__(self) -> str:
         return f"<Group {self.queue.name!r}/{self.name!r}: {self.waiting} waiting>"
 
-    @property
-    def max_attempts(self) -> int:
-        """The attempt limit for messages without their own; 0 means unlimited."""
-        return (
-            self.queue.policy.max_attempts
-            if self.max_attempts_override is None
-            else self.max_attempts_override
-        )
+    def _read_body(self, seq: int) -> bytes:
+        return self._store.query(lambda db: bodies_of(db, [seq], 0))[seq]
+
+    def is_exhausted(self, seq: int, entry: Entry) -> bool:
+        """Return whether a waiting message has reached its attempt limit."""
+        limit = entry.max_attempts
+        if limit is None:
+            if not 0 < self.lowest_max_attempts <= entry.attempt:
+                return False
+            limit = self.max_attempts_for(seq)
+        return 0 < limit <= entry.attempt
 
     @property
     def ack_deletes(self) -> bool:
@@ -539,7 +549,7 @@ class GroupState:
     def _is_final_attempt(self, seq: int) -> bool:
         """Return whether exactly one more crash would dead-letter the message."""
         entry = self.index.entries[seq]
-        limit = self.max_attempts if entry.max_attempts is None else entry.max_attempts
+        limit = self.max_attempts_for(seq) if entry.max_attempts is None else entry.max_attempts
         crashes_left = (self.queue.policy.max_crashes or entry.crashes + 2) - entry.crashes
         attempts_left = (limit or entry.attempt + 2) - entry.attempt
         return min(crashes_left, attempts_left) == 1

@@ -101,7 +101,11 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
         options: Any = {key.lower(): value for key, value in self.options.items()}
         options = {"retry": _DEFAULT_RETRY, **options, "name": task.module_path, "queue": queue}
         try:
-            job = get_broker().jobs.add(_functions[task.module_path], options)
+            job = get_broker().jobs.add(
+                _functions[task.module_path],
+                options,
+                is_default_queue=queue == _tasks[task.module_path].queue_name,
+            )
         except InvalidOption as error:
             raise ImproperlyConfigured(f"invalid TASKS[{self.alias!r}]: {error}") from error
         job.codec = TaskCodec(job.name, job.function, None)

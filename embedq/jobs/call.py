@@ -90,7 +90,7 @@ class CallBatch:
                 f"and {limits.batch_bytes} bytes",
                 hint="split the calls into several batches; each batch is one transaction",
             )
-        options = list(map(_options, found))
+        self.options = options = list(map(_options, found))
         self._positions: dict[str, list[int]] = {job.queue: [] for job in jobs}
         self.by_queue = dict.fromkeys(self._positions, (bodies, options))
         if len(self._positions) > 1:

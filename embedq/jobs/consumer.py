@@ -39,10 +39,18 @@ class JobRouter:
             return None
         return self._routes.get(job) or self._routes.setdefault(job, self._make_route(job))
 
+    def attempt_limits(self) -> dict[str, int | None]:
+        """Return each job's attempt limit; 0 means unlimited, and None the queue's default."""
+        return {
+            name: None if job.retry is None else job.retry.stored_max_attempts
+            for name, job in dict(self._jobs).items()  # another thread may declare a job
+        }
+
     def _make_route(self, job: AnyJob) -> Route:
         is_async = self._signature.is_async or _runs_on_loop(job)
         call = make_handler(self._jobs, is_async=True) if is_async else self._signature.call
-        return Route(call, is_async, job.timeout, job.retry or RetryPolicy(), strict_timeout=True)
+        retry = job.retry or RetryPolicy()
+        return Route(call, is_async, job.timeout, retry, strict_timeout=True, job=job.name)
 
 
 def _runs_on_loop(job: AnyJob) -> bool:
@@ -70,7 +78,7 @@ def consumer_spec(
         **options,
     )
     spec.router = JobRouter(spec, members, jobs)
-    spec.jobs = tuple(job.name for job in members)
+    spec.jobs = tuple(job.name for job in members if job.is_default_queue)
     spec.modules = tuple(dict.fromkeys(job.__module__ for job in members))
     limits = [limit for job in members for limit in job.limits]
     if len(members) == 1:  # also limit calls without the job header, such as a network client's

@@ -110,6 +110,9 @@ class Job(Generic[P, C, R]):
         functools.update_wrapper(self, function)
         self.producer = producer
         self.function = function
+        self.declared_options = options
+        #: False for the declarations of a Django task in the queues that it does not name.
+        self.is_default_queue = True
         self.name = options["name"] if "name" in options else default_name(function)
         check_key(self.name, "job name")
         self.queue = options.get("queue", self.name)
@@ -256,6 +259,23 @@ def key_digest(name: str, key: str, instance: int = 0) -> str:
     return blake2b(f"{scope}\0{key}".encode(), digest_size=16).hexdigest()
 
 
+def inherit_options(job: AnyJob, options: JobOptions) -> JobOptions:
+    """Return the options for declaring `job` under a further name. `options` take precedence."""
+    if "name" not in options:
+        raise InvalidOption(
+            f"a job must be a function, got {job!r}, which is already declared",
+            hint="remove the second declaration, or pass name= to declare it under another name",
+            argument="function",
+        )
+    inherited: Any = dict(job.declared_options)
+    if options.get("queue", job.queue) not in (job.queue, options["name"]):
+        # These would reconfigure the other jobs of that queue. `spark` supplies an argument.
+        for key in {*QueueWideOptions.__annotations__, "retain"} - {_SPARK}:
+            inherited.pop(key, None)
+    merged: JobOptions = inherited | options
+    return merged
+
+
 def _check_function(function: object) -> None:
     generates = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
     if generates or not callable(function) or isinstance(function, type | Job):
@@ -312,7 +332,7 @@ def _default_put_options(options: JobOptions) -> dict[str, Any]:
         found["priority"] = draft(b"", priority=options["priority"]).priority
     retry: object = options.get("retry")
     if isinstance(retry, RetryPolicy):
-        # The limit travels with the message, because the jobs of one queue can have their own.
+        # The message stores the limit, because a host of 0.2.0 has no attempt limits by job.
         found["max_attempts"] = retry.max_attempts
     elif retry is not None:
         raise InvalidOption(

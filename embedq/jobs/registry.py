@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import builtins
 import inspect
+import logging
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -17,10 +18,11 @@ from embedq.errors import EmbedqError, InvalidOption, short_repr
 from embedq.jobs.aliases import ScriptAliases
 from embedq.jobs.call import CallBatch, JobCall
 from embedq.jobs.consumer import consumer_spec, queue_options
+from embedq.jobs.context import CURRENT_JOB
 from embedq.jobs.foreign import job_of
 from embedq.jobs.handle import JobHandle, handles_for, job_seq
 from embedq.jobs.host import BatchProducer, JobBroker
-from embedq.jobs.job import AnyJob, Job, JobOptions
+from embedq.jobs.job import AnyJob, Job, JobOptions, inherit_options
 from embedq.jobs.limit_keys import LimitKeyService
 from embedq.jobs.methods import MethodJob, is_unbound_method, number_instances
 from embedq.jobs.schedule_definition import make_definition
@@ -41,6 +43,7 @@ if TYPE_CHECKING:
     from embedq.broker.jobs.timetable import Timetable
 
 R = TypeVar("R")
+_log = logging.getLogger("embedq.jobs")
 
 
 class Jobs:
@@ -175,9 +178,15 @@ class Jobs:
 
     # Declarations
 
-    def add(self, function: Callable[..., Any], options: JobOptions) -> AnyJob:
+    def add(
+        self, function: Callable[..., Any], options: JobOptions, *, is_default_queue: bool = True
+    ) -> AnyJob:
         """Declare a job and update the consumer of its queue. See `Broker.job`."""
+        if isinstance(function, Job):
+            options = inherit_options(function, options)
+            function = function.function
         job = self._make_job(function, options)
+        job.is_default_queue = is_default_queue
         self._add(job)
         if "name" not in options:
             with self._lock:
@@ -304,7 +313,8 @@ class Jobs:
             return []
         for queue in batch.by_queue:
             self._register(queue)
-        return self._new_handles(batch.in_call_order(self._batches.put(batch.by_queue, timeout)))
+        receipts = self._batches.put(batch.by_queue, timeout)
+        return self._new_handles(batch.in_call_order(receipts), batch.options)
 
     async def aenqueue_many(
         self, calls: Iterable[JobCall[R]], *, timeout: Duration | None = None
@@ -316,13 +326,13 @@ class Jobs:
         for queue in batch.by_queue:
             await self._aregister(queue)
         receipts = await self._batches.aput(batch.by_queue, timeout)
-        return self._new_handles(batch.in_call_order(receipts))
+        return self._new_handles(batch.in_call_order(receipts), batch.options)
 
     def put(self, queue: str, body: msgspec.Raw, options: Mapping[str, Any]) -> JobHandle[Any]:
         """Store an encoded call. See `Job.enqueue`."""
         self._register(queue)
         receipt = self._queues[queue].put(body, **options)
-        return self._new_handles([receipt])[0]
+        return self._new_handles([receipt], [options])[0]
 
     async def aput(
         self, queue: str, body: msgspec.Raw, options: Mapping[str, Any]
@@ -330,7 +340,7 @@ class Jobs:
         """Async variant of `put`."""
         await self._aregister(queue)
         receipt = await self._queues[queue].aput(body, **options)
-        return self._new_handles([receipt])[0]
+        return self._new_handles([receipt], [options])[0]
 
     def _host(self) -> tuple[object, object]:
         backend = self._broker.backend
@@ -365,7 +375,19 @@ class Jobs:
     def _handle(self, id: str) -> JobHandle[Any]:
         return JobHandle(self._broker, id, self._result_codec)
 
-    def _new_handles(self, receipts: Iterable[Receipt]) -> builtins.list[JobHandle[Any]]:
+    def _new_handles(
+        self, receipts: Sequence[Receipt], options: Sequence[Mapping[str, Any]]
+    ) -> builtins.list[JobHandle[Any]]:
+        if (running := CURRENT_JOB.get()) is not None:
+            for receipt, each in zip(receipts, options, strict=True):
+                if receipt.duplicate and "unique_key" in each and receipt.id == running.id:
+                    _log.warning(
+                        "call %s enqueued its own job with the unique key that the call holds "
+                        "until it finishes, so no new call was stored; to enqueue a successor, "
+                        'pass unique_until="start" with every call, including the first',
+                        running.id,
+                    )
+                    break
         return handles_for(self._broker, self._result_codec, receipts)
 
     def _result_codec(self, name: str) -> ValueCodec:

@@ -77,6 +77,8 @@ class InlineConsumer(Runner):
         self._errors: dict[Invocation, BaseException] = {}
         if spec.retry is not None:
             engine.set_max_attempts(self._group, spec.retry.stored_max_attempts)
+        if spec.router is not None:
+            engine.set_job_attempts(self._group, spec.router.attempt_limits())
         apply_limits(engine.admin, spec.queue, spec.group, spec.limits)
         rng = random.Random(0)  # noqa: S311 - reproducible retry jitter
         super().__init__(engine, self._group, spec, rng, broker.consumers.hooks)

@@ -91,7 +91,8 @@ class FailureLog:
         text = f"failed attempt {lease.attempt}{total} for message {id_}; {retry}"
         if outcome.error is not None:
             text += "\n" + self._format(outcome.error, with_traceback=with_traceback)
-        self._write(text, id=id_, attempt=lease.attempt, delay_s=delay_s)
+        name = self._spec.handler_name(lease.message.body)
+        self._write(text, name, id=id_, attempt=lease.attempt, delay_s=delay_s)
 
     def _format(self, error: ErrorInfo, *, with_traceback: bool) -> str:
         redact = safe_redactor(self._backend.redact)
@@ -101,9 +102,9 @@ class FailureLog:
             return f"Traceback (most recent call last):\n{frames}\n{summary}"
         return summary
 
-    def _write(self, text: str, **fields: object) -> None:
+    def _write(self, text: str, name: str = "", /, **fields: object) -> None:
         spec = self._spec
         self.write(
-            f"queue {spec.queue!r}, group {spec.group!r}: {spec.name} {text}",
+            f"queue {spec.queue!r}, group {spec.group!r}: {name or spec.name} {text}",
             {"queue": spec.queue, "group": spec.group, "consumer": spec.name, **fields},
         )

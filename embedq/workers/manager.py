@@ -133,6 +133,8 @@ class ConsumerManager:
         apply_limits(self._backend.admin, spec.queue, spec.group, spec.limits)
         if spec.retry is not None:
             self._backend.set_max_attempts(group, spec.retry.stored_max_attempts)
+        if spec.router is not None:
+            self._backend.set_job_attempts(group, spec.router.attempt_limits())
         runner = Runner(self._backend, group, spec, self._rng, self._hooks)
         pool = self._make_pool(spec, runner)
         with self._lock:

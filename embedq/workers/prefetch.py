@@ -228,7 +228,7 @@ class PrefetchBuffer:
     def _count_prefetchable(self, leases: Sequence[Lease]) -> int:
         """Count the messages before the first one that must be claimed on its own."""
         is_serial = self._runner.spec.concurrency == 1
-        default_attempts = leases[0].group.max_attempts if leases else 0
+        default_attempts = leases[0].group.lowest_max_attempts if leases else 0
         for count, lease in enumerate(leases):
             is_plain = lease.entry is None and lease.message.max_attempts is None
             if is_plain and lease.attempt < default_attempts:  # A fast path for the usual case.

@@ -413,7 +413,9 @@ class Runner:
 
     def _emit_for_message(self, invocation: Invocation, event: str, **fields: object) -> None:
         for lease in invocation.leases[:1]:
-            self.emit(event, id=self.backend.ids.encode(lease.seq), seq=lease.seq, **fields)
+            id_ = self.backend.ids.encode(lease.seq)
+            handler = invocation.route.job or self.spec.name
+            self.emit(event, id=id_, seq=lease.seq, handler=handler, **fields)
 
     def report_error(self, error: Exception) -> bool:
         """Emit `consumer_error` and return whether the error is permanent.

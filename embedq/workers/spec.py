@@ -29,6 +29,8 @@ class Route:
     retry: RetryPolicy
     #: Whether the attempt also fails if the function returns normally after its timeout.
     strict_timeout: bool = False
+    #: The name of the job, or None for the consumer's own handler.
+    job: str | None = None
 
 
 class Router(Protocol):
@@ -39,6 +41,10 @@ class Router(Protocol):
 
     def route(self, body: bytes) -> Route | None:
         """Return a message's route, or None to use the consumer's handler. Must not raise."""
+        ...
+
+    def attempt_limits(self) -> dict[str, int | None]:
+        """Return each job's attempt limit; 0 means unlimited, and None the queue's default."""
         ...
 
 
@@ -71,7 +77,7 @@ class ConsumerSpec:
     harness: Harness | None = None
     #: With a router, `timeout` is the shortest timeout of the routes.
     router: Router | None = None
-    #: The names of the jobs that are declared on the queue, or None for a plain consumer.
+    #: The names of the jobs whose default queue this is, or None for a plain consumer.
     jobs: tuple[str, ...] | None = None
     #: Further modules that a worker process must import to register this consumer.
     modules: tuple[str, ...] = ()
@@ -88,6 +94,11 @@ class ConsumerSpec:
     def uses_loop(self) -> bool:
         """Whether any handler needs an event loop."""
         return self.signature.is_async if self.router is None else self.router.uses_loop
+
+    def handler_name(self, body: bytes) -> str:
+        """Return the name of the job that a message calls, or else the consumer's name."""
+        route = self.router and self.router.route(body)
+        return (route and route.job) or self.name
 
     def __repr__(self) -> str:
         return f"<Consumer {self.name!r} of {self.queue!r}/{self.group!r}>"

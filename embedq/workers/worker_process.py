@@ -164,6 +164,8 @@ class Worker:
         group = backend.group(backend.declare(spec.queue, {}), spec.group)
         if spec.retry is not None:
             group.max_attempts_override = spec.retry.stored_max_attempts
+        if spec.router is not None:
+            group.update_job_attempts(spec.router.attempt_limits())
         runner = Runner(backend, group, spec, hooks=self._hooks)
         runner.failure_log.write = lambda text, fields: self._sender.send(
             Notification("log", text, fields=fields)

@@ -217,3 +217,26 @@ def test_values_exceptions_and_results_match_those_of_django(tmp_path, options):
 
 def test_schedules_and_the_sandbox_accept_tasks(tmp_path):
     run_project(tmp_path, SANDBOX, {})
+
+
+DEFAULT_QUEUE = """
+import django
+django.setup()
+from django.tasks import task
+from embedq.cli.commands.enqueue import find_job_queue
+from embedq.contrib.django import broker
+from shop.tasks import echo
+
+@task(queue_name="mail")
+def confirm():
+    pass
+
+with broker:
+    echo.using(queue_name="mail").enqueue(1)
+    assert find_job_queue(broker.backend, echo.module_path) == "default"
+    assert find_job_queue(broker.backend, confirm.module_path) == "mail"
+"""
+
+
+def test_commands_use_the_queue_that_a_task_declares(tmp_path):
+    run_project(tmp_path, DEFAULT_QUEUE, {})

@@ -1,12 +1,13 @@
 """Limits, unique keys and schedules beside a process of release 0.2.0."""
 
+import os
 import subprocess
 import sys
 from contextlib import contextmanager
 
 import pytest
 
-from embedq import Broker, UnsupportedOption
+from embedq import Broker, RetryPolicy, UnsupportedOption
 from tests import processes
 from tests.polling import wait_until
 
@@ -79,3 +80,14 @@ def test_released_host_refuses_only_the_features_that_it_lacks(released, path):
             assert broker.jobs.get_schedule("s").args == ["a"]
             broker.jobs.remove_schedule("s")
         assert broker.queue("q").dead.redrive(strict=True) == []
+
+
+def test_worker_applies_a_lower_attempt_limit_beside_a_released_host(released, path):
+    broker = Broker(path)
+    broker.job(lambda: None, name="tidy", queue="q")
+    broker.job(lambda: 1 / 0, name="divide", queue="q", retry=RetryPolicy(max_attempts=1))
+    code = "broker = Broker('q.db'); broker.queue('q').put({'job': 'divide'}); broker.start()"
+    with released(code), broker:
+        assert broker.backend.host_pid != os.getpid()
+        wait_until(lambda: broker.jobs.list(state="failed"))
+        assert broker.jobs.list()[0].attempts == 1

@@ -68,6 +68,10 @@ def ignores_signals():
         signal.signal(number, signal.SIG_IGN)
 
 
+def raises():
+    raise OSError("down")
+
+
 def never_returns():
     threading.Event().wait()
 
@@ -87,6 +91,29 @@ def test_async_calls_share_one_loop_beside_a_def_job(job_folder, pool):
     with broker:
         results = [job.enqueue().result(TIMEOUT_S) for job in [*jobs.values()] * 2]
     assert results == [1, "done"] * 2
+
+
+@pytest.mark.parametrize("pool", [None, pytest.param("process", marks=pytest.mark.slow)])
+def test_log_lines_name_the_job(job_folder, caplog, pool):
+    caplog.set_level("INFO", "embedq")
+    options = {
+        hangs: {"name": "slow", "timeout": SHORT_S, "retry": ONCE},
+        raises: {"name": "broken", "retry": ONCE},
+    }
+    broker, jobs = deploy(declare, pool, options)
+    lines = [
+        "slow exceeded its timeout",
+        "slow failed attempt 1 of 1",
+        "broken failed attempt 1: OSError",
+        "broken failed attempt 1 of 1",
+    ]
+    with broker:
+        for job in jobs.values():
+            job.enqueue()
+        wait_until(lambda: all(line in caplog.text for line in lines))
+    fields = [each.embedq for each in caplog.records if "handler" in getattr(each, "embedq", ())]
+    names = {(each["consumer"], each["handler"]) for each in fields}
+    assert names == {("q jobs", "slow"), ("q jobs", "broken")}
 
 
 @pytest.mark.slow

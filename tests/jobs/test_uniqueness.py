@@ -106,3 +106,26 @@ def test_invalid_unique_until(idle, options):
     with pytest.raises(InvalidOption) as caught:
         idle.job(settle).using(**options)
     assert caught.value.details["argument"] == "unique_until"
+
+
+@pytest.mark.parametrize("method", ["enqueue", "aenqueue", "enqueue_many"])
+@pytest.mark.parametrize("until", ["start", "finish"])
+def test_warning_if_the_running_call_holds_the_key_of_its_successor(path, caplog, method, until):
+    broker = Broker(path)
+
+    @broker.job(name="poll")
+    async def poll():
+        successor = poll.using(unique_key="a", unique_until="start", delay="5m")
+        for _ in range(2):  # a duplicate of a waiting successor is not reported
+            if method == "enqueue":
+                successor.enqueue()
+            elif method == "aenqueue":
+                await successor.aenqueue()
+            else:
+                broker.jobs.enqueue_many([successor.call()])
+
+    with Sandbox() as sandbox:
+        poll.using(unique_key="a", unique_until=until).enqueue()
+        sandbox.run_until_idle()
+        assert bool(broker.jobs.list(state="delayed")) == (until == "start")
+    assert ('unique_until="start"' in caplog.text) == (until == "finish")

@@ -18,7 +18,8 @@ REPORT_TTL_S: Final = 7.0
 class ConsumerInfo(msgspec.Struct, frozen=True, kw_only=True):
     """One consumer. `pool` is "thread", "async" or "process"; `pids` are its worker processes.
 
-    `jobs` names the jobs of a job queue. It is None for other consumers and in release 0.2.0.
+    `jobs` names the jobs whose default queue this is. It is None for a consumer that runs no
+    jobs, and in release 0.2.0.
     """
 
     name: str

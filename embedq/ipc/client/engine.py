@@ -8,6 +8,7 @@ import socket
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
@@ -22,7 +23,7 @@ from embedq.broker.settle import SettlePairs
 from embedq.broker.state import Lease, Waiter
 from embedq.catalogue import CATALOGUE
 from embedq.clock import Clock, SystemClock
-from embedq.errors import GroupNotFound, StaleLease, StoreBusy, StoreFailed
+from embedq.errors import GroupNotFound, StaleLease, StoreBusy, StoreFailed, UnsupportedOption
 from embedq.events import Events, Listener, Notice
 from embedq.ids import MessageIds
 from embedq.ipc import protocol
@@ -354,6 +355,11 @@ class RemoteEngine:
                         "bound_attempts", queue.name, group.name, group.max_attempts_override
                     )
                     self._connection.send(_call("bound_attempts", args), _ignore_response)
+                if group.job_attempts and self.supports(Feature.JOB_ATTEMPTS):
+                    args = encode_arguments(
+                        "set_job_attempts", queue.name, group.name, group.job_attempts
+                    )
+                    self._connection.send(_call("set_job_attempts", args), _ignore_response)
 
     def _on_push(self, response: protocol.Response) -> None:
         if isinstance(response, protocol.Event):
@@ -501,6 +507,12 @@ class RemoteEngine:
         """Set a group's attempt limit for messages without their own; 0 means unlimited."""
         group.max_attempts_override = limit
         self.admin.bound_attempts(group.queue.name, group.name, limit)
+
+    def set_job_attempts(self, group: RemoteGroup, limits: Mapping[str, int | None]) -> None:
+        """Set attempt limits by job name, for calls without their own. See `AttemptLimits`."""
+        group.update_job_attempts(limits)
+        with suppress(UnsupportedOption):  # an older host applies the group's limit
+            self.admin.set_job_attempts(group.queue.name, group.name, dict(limits))
 
     def put(self, queue: RemoteQueue, body: bytes, kind: int = 0) -> int:
         """Store a message without options, and return its seq once it is durable."""

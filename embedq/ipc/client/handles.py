@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from embedq.broker.admin import GroupInfo, QueueInfo
+from embedq.broker.attempt_limits import AttemptLimits
 from embedq.broker.ready import Entry
 from embedq.broker.state import Lease
 from embedq.ipc.progress.table import Progress, encode_word
@@ -44,27 +45,19 @@ class RemoteQueue:
         return f"<RemoteQueue {self.name!r}>"
 
 
-class RemoteGroup:
+class RemoteGroup(AttemptLimits):
     """A consumer group. `leases` contains only the leases of this process, by seq."""
 
-    __slots__ = ("id", "leases", "max_attempts_override", "name", "queue")
+    __slots__ = ("id", "leases", "name", "queue")
+
+    queue: RemoteQueue
 
     def __init__(self, info: GroupInfo, queue: RemoteQueue) -> None:
+        super().__init__()
         self.id = info.id
         self.name = info.name
         self.queue = queue
         self.leases: dict[int, Lease] = {}
-        #: A consumer's attempt limit, which takes precedence over the queue's.
-        self.max_attempts_override: int | None = None
-
-    @property
-    def max_attempts(self) -> int:
-        """The attempt limit for messages without their own; 0 means unlimited."""
-        return (
-            self.queue.policy.max_attempts
-            if self.max_attempts_override is None
-            else self.max_attempts_override
-        )
 
     def __repr__(self) -> str:
         return f"<RemoteGroup {self.queue.name!r}/{self.name!r}>"
