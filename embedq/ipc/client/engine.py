@@ -119,7 +119,7 @@ class _HostNotice(Notice):
 
 
 class PendingReleases:
-    """Releases leases claimed by callers that were interrupted or cancelled. Thread-safe."""
+    """Releases leases whose callers were interrupted, cancelled or timed out. Thread-safe."""
 
     def __init__(self, connection: Connection, held_leases: HeldLeases) -> None:
         self._connection = connection
@@ -139,22 +139,24 @@ class PendingReleases:
             ):
                 return  # nothing was claimed, or closing the session releases it
             self._held_leases.drop(lease for lease, _ in pairs)
-            leases = completed.response.leases
-            if leases:
-                self._held_leases.drop_counters(lease.counter for lease in leases)
-                group = cast("protocol.SettleAndClaim", completed.frame).group
-                self._send(
-                    [
-                        protocol.WireDisposition(
-                            group, lease.message.seq, lease.counter, protocol.RELEASE_CODE
-                        )
-                        for lease in leases
-                    ]
-                )
+            group = cast("protocol.SettleAndClaim", completed.frame).group
+            self.release(group, completed.response.leases)
 
         for pending in submitted:
             if self._connection.replace_callback(pending, release):
                 self._connection.cancel(pending.n)
+
+    def release(self, group: int, leases: Sequence[protocol.WireLease]) -> None:
+        """Release leases that no caller will receive, without counting an attempt."""
+        if leases and not self._connection.closed:
+            self._held_leases.drop_counters(lease.counter for lease in leases)
+            code = protocol.RELEASE_CODE
+            self._send(
+                [
+                    protocol.WireDisposition(group, lease.message.seq, lease.counter, code)
+                    for lease in leases
+                ]
+            )
 
     def _send(self, dispositions: list[protocol.WireDisposition]) -> None:
         self._connection.send(
@@ -266,6 +268,7 @@ class RemoteEngine:
             clock=self.clock,
             on_welcome=self._on_welcome,
             on_push=self._on_push,
+            on_late_claim=self._on_late_claim,
             on_tick=self._on_tick,
             on_missing=on_missing,
             on_failure=self._on_failure,
@@ -345,6 +348,19 @@ class RemoteEngine:
         self._clock_offset_ms = welcome.now_ms - int(self.clock.time() * 1000)
         if self.events.names:
             self._connection.notify(protocol.Subscribe(self.events.names))
+        self._resend_renewals()
+
+    def _resend_renewals(self) -> None:
+        """Tell the host which leases to renew, because a disconnect discards notifications."""
+        sent: dict[Lease, bool] = {}
+        # Repeat if another thread changed a lease, because its frame may precede this one.
+        while changed := self.held_leases.renewals().items() - sent.items():
+            for lease, on in changed:
+                self._connection.notify(protocol.AutoRenew(_token(lease), on=on))
+            sent.update(changed)
+
+    def _on_late_claim(self, group: int, leases: list[protocol.WireLease]) -> None:
+        self._releases.release(group, leases)
 
     def _resend_max_attempts(self) -> None:
         """Send the groups' attempt limits to a new host, because they are not persisted."""
@@ -902,10 +918,13 @@ class RemoteEngine:
     def close(self) -> None:
         """Disconnect and release all leases. Idempotent.
 
-        If there is no host, the progress table is kept so that the next host can settle them.
+        If no host responds, the progress table is kept so that a host can settle them later.
         """
-        unreported = self.host_pid is None and bool(self.held_leases)
+        disconnected = self.host_pid is None
         self._connection.close()
+        unreported = disconnected and (
+            bool(self.held_leases) or self._connection.has_abandoned_claims
+        )
         self.events.close()
         if self._progress is not None:
             with self._progress_lock:

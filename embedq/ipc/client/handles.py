@@ -202,6 +202,11 @@ class HeldLeases:
         with self._lock:
             return self._renewed.pop(lease, None) is not None
 
+    def renewals(self) -> dict[Lease, bool]:
+        """Return, for each lease, whether the host must renew it."""
+        with self._lock:
+            return {lease: lease in self._renewed for lease in self._by_counter.values()}
+
     def pop_abandoned(self) -> list[Lease]:
         """Return the leases whose liveness check now fails, and stop checking them."""
         with self._lock:

@@ -464,7 +464,7 @@ class RequestHandler:
         stale = cached if isinstance(cached, list) else _stale_positions(found, expired)
         session.cache_result(n, stale)
         wire_leases, size = await self._deliver(session, leases, request)
-        while leases and not wire_leases and session.address is not None:
+        while leases and not wire_leases and session.is_connected:
             # The leases were released because the client was not reading. Claim again later.
             await session.wait_writable()
             leases, _ = await self._claim(session, request, ())
@@ -501,7 +501,7 @@ class RequestHandler:
         undelivered: list[Lease] = []
         engine, alive = self._engine, session.is_alive
         now, limit = engine.monotonic(), engine.limits.batch_bytes
-        can_receive = session.address is not None and not session.is_backpressured
+        can_receive = session.is_connected and not session.is_backpressured
         deadline, remaining_ms = 0.0, 0
         group_attempts = leases[0].group.max_attempts if leases else 0
         for lease in leases:

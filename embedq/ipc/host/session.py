@@ -62,6 +62,8 @@ class Session:
         self.id = request_log.session
         #: The client's routing address, or None while it is disconnected.
         self.address: bytes | None = None
+        #: True once the connection has closed. `address` stays set until its frames are read.
+        self.connection_closed = False
         self.ended = False
         #: True until the client's leases from previous hosts have been reissued.
         self.recovering = recovering
@@ -106,6 +108,11 @@ class Session:
 
     def __str__(self) -> str:
         return f"{self.name} (process {self.pid})" if self.pid else self.name
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether a response can still reach the client."""
+        return self.address is not None and not self.connection_closed
 
     def is_alive(self) -> bool:
         """Return whether to keep renewing leases. Called with the writer lock held."""

@@ -176,7 +176,7 @@ class SessionManager:
         self._stop_timer(session)
         session.clear_outbox()
         session.update(hello)
-        session.address = address
+        session.address, session.connection_closed = address, False
         self.by_address[address] = session
         self._watch(session, fd)
         session.enqueue(self._welcome(session, hello, version), 1024 + 16 * len(hello.held))
@@ -280,6 +280,8 @@ class SessionManager:
     def on_connection_closed(self, address: bytes) -> None:
         """Handle a disconnect, after allowing time to read the connection's last messages."""
         self.opening.pop(address, None)
+        if (session := self.by_address.get(address)) is not None:
+            session.connection_closed = True
         self._loop.call_later(_DRAIN_S, self._disconnected, address)
 
     def _disconnected(self, address: bytes) -> None:

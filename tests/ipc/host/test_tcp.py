@@ -321,3 +321,18 @@ def test_handshake_that_timed_out_while_the_host_was_paused_is_not_a_refusal(
     resume.set()
     tcp_host.remote().put(tcp_host.queue_id, b"x")
     assert (tcp_host.events("client_refused"), server.stats.refused) == ([], 0)
+
+
+def test_claim_of_a_closed_connection_costs_no_attempt(
+    tcp_host: TcpHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The message becomes ready while the host still reads the connection's last frames.
+    monkeypatch.setattr("embedq.ipc.host.session_manager._DRAIN_S", 60)
+    group, peer = tcp_host.group, tcp_host.remote()
+    claim = protocol.SettleAndClaim(1, [], group.id, 1, None, None, True)
+    peer.socket.send(protocol.encode([claim]))
+    wait_until(lambda: group.waiters)
+    peer.close()
+    wait_until(lambda: not tcp_host.server.stats.connections)
+    tcp_host.engine.put(tcp_host.queue, b"x")
+    assert [lease.attempt for lease in tcp_host.engine.wait_claim(group, 1, 10)] == [1]
