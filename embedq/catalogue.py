@@ -34,6 +34,19 @@ def _spec(level: int, fields: str, text: str, note: str) -> EventSpec:
     return EventSpec(level, tuple(fields.split()), text, note)
 
 
+def log_template(name: str, fields: Mapping[str, object]) -> str:
+    """Return the log template of an event, without the parts that its fields leave unknown."""
+    text = CATALOGUE[name].text
+    if name == "worker_died" and str(fields["cause"]).startswith("WorkerDied:"):
+        # Without an exit status, the process may also have ended normally.
+        text = text.replace("died: {cause}", "exited or was killed without closing its broker")
+    if not fields.get("pid"):
+        text = text.replace(" (process {pid})", "")
+    if not fields.get("address"):
+        text = text.replace(" from {address!r}", "")
+    return text
+
+
 _MESSAGE: Final = "queue {queue!r}, group {group!r}: message {id}"
 
 #: Names, levels and fields are public API. Add fields, but never rename one.

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
-from embedq.catalogue import CATALOGUE, COUNTED, REDACTED_FIELDS
+from embedq.catalogue import CATALOGUE, COUNTED, REDACTED_FIELDS, log_template
 from embedq.clock import Clock, SystemClock
 from embedq.errors import InvalidOption, short_repr
 from embedq.names import check_queue_name
@@ -39,7 +39,7 @@ class Notice(NamedTuple):
     def text(self) -> str:
         """The log message. Control characters are escaped, because fields hold external text."""
         known = dict.fromkeys(CATALOGUE[self.name].fields) | dict(self.fields)
-        return escape_controls(CATALOGUE[self.name].text.format_map(known), keep="\n\t")
+        return escape_controls(log_template(self.name, known).format_map(known), keep="\n\t")
 
     @property
     def queue(self) -> str | None:

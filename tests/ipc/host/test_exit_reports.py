@@ -32,3 +32,5 @@ def test_event_counts_deliveries_that_are_not_loaded_yet(hosts, name):
     if name == "worker_died":
         assert event.fields["messages"] == [hosts.engine.ids.encode(seqs[0])]
         assert "process 0" not in event.fields["cause"]
+        assert "process 0" not in event.text
+        assert "died" not in event.text  # the exit status is unknown
