@@ -32,7 +32,7 @@ from embedq.storage.disk.files import check_platform
 from embedq.storage.fork import detect_fork, on_fork
 from embedq.workers.registry import Consumers, Service
 from embedq.workers.spec import ConsumerSpec
-from embedq.workers.worker_context import is_worker
+from embedq.workers.worker_context import is_importing_handlers, is_worker
 
 if TYPE_CHECKING:
     import asyncio
@@ -514,12 +514,16 @@ class Broker:
     def start(self) -> None:
         """Open the database and start consumers and listeners in the background.
 
+        A module may call this at import time. The call has no effect when a worker process of a
+        process pool imports that module.
+
         Raises:
             UsageError: The broker is already running.
             StorageError: The database cannot be opened, or its host cannot be reached.
             ListenFailed: A listener cannot bind its address.
         """
-        self._start(None)
+        if not is_importing_handlers():
+            self._start(None)
 
     def _start(
         self, loop: asyncio.AbstractEventLoop | None, signals: Signals | None = None

@@ -124,3 +124,28 @@ def test_every_request_is_stored_once_and_the_server_stops(tmp_path, name):
         stored = [each.body.decode() for each in all_messages(broker.queue("orders"))]
     assert stored[0] == "import"
     assert sorted(each for each in stored if each != "import") == sorted(sent)
+
+
+ONE_MODULE = """
+{startup}
+
+def application(environ, start_response):
+    body = upper.enqueue(environ["PATH_INFO"]).result(50).encode()
+    start_response("200 OK", [("Content-Length", str(len(body)))])
+    return [body]
+"""
+
+
+@pytest.mark.parametrize("command", [UWSGI, GUNICORN], ids=["uwsgi", "gunicorn"])
+def test_wsgi_module_can_declare_a_process_pool_and_start_the_broker(tmp_path, command):
+    if command[0] == "uwsgi":
+        uwsgi = shutil.which("uwsgi") or pytest.skip("uwsgi is not installed")
+        command = [os.path.abspath(uwsgi), *command[1:]]  # noqa: PTH100
+    declarations = QUEUES.format(arguments="", pool="pool='process', concurrency=1")
+    (tmp_path / "wsgi.py").write_text(declarations + ONE_MODULE.format(startup=START))
+    with (
+        run_server(tmp_path, command) as (_, port),
+        closing(HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)) as connection,
+    ):
+        connection.request("GET", "/order")
+        assert connection.getresponse().read() == b"/ORDER"
