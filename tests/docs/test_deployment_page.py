@@ -24,8 +24,8 @@ PAGE = (ROOT / "docs" / "deployment.md").read_text(encoding="utf-8")
 WSGI = ROOT / "examples" / "wsgi"
 
 
-def only_block(info: str) -> str:
-    (text,) = [block.text for block in blocks(PAGE) if block.info == info]
+def only_block(info: str, containing: str = "") -> str:
+    (text,) = [each.text for each in blocks(PAGE) if each.info == info and containing in each.text]
     return text
 
 
@@ -94,7 +94,8 @@ def code(source: str) -> str:
 
 
 def test_the_hooks_on_the_page_are_those_of_the_example() -> None:
-    assert code(only_block("python no-run")) == code((WSGI / "gunicorn.conf.py").read_text())
+    hooks = only_block("python no-run", containing="post_worker_init")
+    assert code(hooks) == code((WSGI / "gunicorn.conf.py").read_text())
 
 
 def put(port: int, path: str) -> bytes:
