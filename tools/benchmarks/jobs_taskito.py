@@ -3,6 +3,7 @@
 taskito always uses `synchronous=NORMAL`, so embedq runs with `durability="normal"` here.
 """
 
+import logging
 import threading
 from importlib import import_module
 from typing import Any
@@ -39,6 +40,7 @@ def drain(run: Run) -> float:
 
 def taskito_queue(run: Run, settings: dict[str, int]) -> tuple[Any, Any]:
     """Return a taskito queue and its task."""
+    logging.disable(logging.INFO)  # By default, it logs two lines for each task.
     queue = import_module("taskito").Queue(db_path=str(run.path), workers=2, **settings)
     return queue, queue.task()(add)
 
