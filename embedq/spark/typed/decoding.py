@@ -23,8 +23,8 @@ from embedq.spark.typed.shapes import Field, Shape
 _VARIANT: Final = t.VariantType()
 _OPTIONS: Final = {"timeZone": "UTC", "allowSingleQuotes": "false"}
 _CORRUPT: Final = "_embedq_corrupt_record"
-#: How `from_json` renders values other than strings in a string column.
-_JSON_VALUE: Final = r'\A(?:[{\[]|(?:-?\d[\d.eE+-]*+|true|false|"?(?:NaN|-?Infinity)"?)\z)'
+#: How `from_json` renders a number in a string column.
+_JSON_NUMBER: Final = r'\A(?:-?\d[\d.eE+-]*+|"?(?:NaN|-?Infinity)"?)\z'
 #: Keys that JSON encoders write without escapes.
 _PLAIN_KEY: Final = re.compile(r"[\w -]+", re.ASCII)
 
@@ -136,8 +136,10 @@ def _and_then(condition: Column, expensive: Column) -> Column:
 
 def _resembles_json(value: Column) -> Column:
     """Return whether a string could be the text of a number, constant, array or object."""
-    # Most strings are ruled out by their first character, which is cheaper than a pattern.
-    return f.lit('0123456789-{[tfNI"').contains(value.substr(1, 1)) & value.rlike(_JSON_VALUE)
+    # Comparisons rule out most strings, and allocate nothing. Digits, "-" and '"' precede ":".
+    is_constant = value.isin("true", "false", "NaN", "Infinity")
+    is_container = value.startswith("{") | value.startswith("[")
+    return is_constant | is_container | ((value < ":") & value.rlike(_JSON_NUMBER))
 
 
 def _is_absent(text: Column, field: Field) -> Column:
