@@ -397,6 +397,7 @@ FIELDS: Final[Mapping[str, str]] = {
     "queue": "queue name",
     "group": "consumer group name",
     "consumer": "name of the handler function",
+    "handler": "name of the job, or of the consumer for other messages",
     "id": "message id",
     "seq": "message sequence number",
     "attempt": "attempt number, starting at 1",

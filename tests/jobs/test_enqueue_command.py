@@ -88,6 +88,7 @@ def test_put_warns_about_rows_in_a_job_queue(run, worker):
 
 def test_queue_is_found_from_a_schedule_while_no_worker_runs(run, idle):
     idle.jobs.set_schedule("s", idle.job(ship, name="ship", queue="q"), every="300d", args=[1])
+    idle.wait_until_served()  # a command does not wait for a host that started long ago
     assert run.json("schedules", "set", "s", "ship", "--every=200d")["queue"] == "q"
     assert run.json("schedules", "set", "t", "ship", "--every=200d")["queue"] == "q"
     assert run.json("jobs", "enqueue", "ship", "1")["queue"] == "q"
