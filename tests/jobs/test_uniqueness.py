@@ -73,6 +73,7 @@ def test_edited_call_gets_the_limit_key_of_its_new_arguments():
 def test_command_reports_skipped_calls(idle, path):
     job, failed = fail(idle, "a", "b")
     job.using(unique_key="a").enqueue(1)
+    idle.wait_until_served()
     assert Command(path).error("dead", "redrive", "settle", "--all", "--strict")[0] == Exit.STORE
     assert states(failed) == ["failed", "queued"]
     done = Command(path)("dead", "redrive", "settle", "--all")
