@@ -340,7 +340,9 @@ class LineChecker:
         yield from self._already_settled(line, start, message, track)
         yield from self._concurrency(line, start, track)
         yield from self._attempt(line, start, message, track)
-        if message.queue in self.rules.ordered and not track.deliveries and not start.origin:
+        # A host crash can hide the first attempt from the journal.
+        is_first = start.attempt == 1 and not track.deliveries
+        if message.queue in self.rules.ordered and is_first and not start.origin:
             yield from self._order(line, start, message)
 
     @staticmethod
