@@ -102,7 +102,7 @@ def main(config: WorkerConfig, channels: WorkerChannels) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     # The pool blocked it before spawning.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
-    faulthandler.enable(channels.crash_log.fileno())
+    faulthandler.enable(channels.crash_log.fileno(), all_threads=False)  # as in CrashLog.listen
     sender = NotificationSender(channels.pipe)
     try:
         worker = Worker(config, channels, sender)

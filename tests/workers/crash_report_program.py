@@ -85,7 +85,7 @@ all_started = threading.Barrier(3 if VARIANT == "concurrent" else 1)
 ended = threading.Event()
 handlers: dict[str, Callable[..., object]] = {"thread": handle, "async": ahandle}
 if VARIANT == "faulthandler":
-    faulthandler.enable()
+    faulthandler.enable(all_threads=False)
 elif VARIANT == "planted":
     CrashLog.listen = lambda self: "kept"  # type: ignore[method-assign]
 elif VARIANT == "two":
@@ -100,10 +100,6 @@ if HOW == "stack overflow":
 broker = Broker(PATH)
 orders = broker.queue("orders", str)
 orders.stats()
-# faulthandler can crash while it reads the stack of a running thread, so finish starting first.
-for thread in threading.enumerate():
-    if thread.name == "embedq-ipc-start":
-        thread.join()
 if VARIANT != "no consumers":
     orders.consumer(concurrency=4)(handlers[KIND])
 

@@ -128,6 +128,13 @@ def test_concurrent_messages_record_the_same_crash(tmp_path):
         assert "crash_now" in cause.traceback
 
 
+def test_crash_log_does_not_read_the_stacks_of_other_threads(tmp_path):
+    # Reading a running thread's stack can cause a second crash, which truncates the log.
+    scenario = Scenario(tmp_path, "n0", "k", "n1")
+    assert scenario.run("abort", variant="concurrent")[0] == -6
+    assert scenario.crash_log.read_text().count(" in handle\n") == 1
+
+
 def test_application_faulthandler_is_preserved(tmp_path):
     scenario = Scenario(tmp_path, "k")
     code, errors = scenario.run("null pointer", variant="faulthandler")

@@ -34,7 +34,10 @@ _MAX_BYTES: Final = 1 << 20
 _HEADER: Final = "embedq last words, epoch {epoch}, process {pid}\n"
 _HEADER_PATTERN: Final = re.compile(r"embedq last words, epoch (\d{1,18}), process (\d{1,18})\n")
 _FATAL: Final = re.compile(r"^Fatal Python error: (.{1,200})$", re.MULTILINE)
-_CURRENT: Final = re.compile(r"^Current thread .*\(most recent call first\):\n", re.MULTILINE)
+#: The heading of the crashing thread. Earlier releases logged all threads, with the second form.
+_CURRENT: Final = re.compile(
+    r"^(?:Stack|Current thread .*) \(most recent call first\):\n", re.MULTILINE
+)
 
 
 class CrashRecord(NamedTuple):
@@ -115,7 +118,8 @@ class CrashLog:
             output = _Output(self._fd)
             self._output = _process.output = weakref.ref(output)
             fork.on_fork(self)
-            faulthandler.enable(output, all_threads=True)
+            # Reading the stack of a running thread can cause a second crash.
+            faulthandler.enable(output, all_threads=False)
             return RECORDING
 
     @property
