@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, ClassVar, TypeAlias
 
@@ -23,7 +24,7 @@ from embedq.app.settings import (
 )
 from embedq.broker.features import Feature
 from embedq.clock import Clock
-from embedq.errors import ForkedBroker, NotRunning, UsageError
+from embedq.errors import ForkedBroker, NotRunning, StorageError, UsageError
 from embedq.events import Events, Listener, check_listener
 from embedq.limits import Limits
 from embedq.storage.fork import detect_fork, immortalise, on_fork
@@ -32,6 +33,7 @@ from embedq.support.locks import new_lock, new_rlock
 if TYPE_CHECKING:
     from embedq.app.offline import OfflineBackend
     from embedq.broker.backend import Backend, QueueHandle
+    from embedq.broker.redaction_rules import Rule
     from embedq.storage.retained_memory import RetainedMemoryStore
     from embedq.workers.manager import ConsumerManager
 
@@ -71,6 +73,9 @@ class BackendHolder:
         #: The queues that this broker marks as job queues again if it recreates them.
         self.job_queues: set[str] = set()
         self._deleted: set[str] = set()
+        #: By job name: returns the names of the job's positional parameters.
+        self.job_parameters: dict[str, Callable[[], Sequence[str]]] = {}
+        self._stored_rules: object = None
         self._stopped = False
         self._closed_memory: RetainedMemoryStore | None = None
         self._pid = os.getpid()
@@ -220,6 +225,8 @@ class BackendHolder:
                     for name, changes in self._declarations.items()
                     if name not in self._deleted
                 }
+                self._stored_rules = None
+                self.store_redaction(backend)
                 node.serve()
             except BaseException:
                 self.subscriptions.detach()
@@ -231,6 +238,30 @@ class BackendHolder:
             self._closed_memory = None
             self._close_when_child_exits()
             return node
+
+    def redaction_rules(self) -> list[Rule]:
+        """Return the rules for this broker's redaction settings and jobs."""
+        redact, names = self.settings.redact, self.settings.redact_args
+        if redact is None and not names:
+            return []
+        from embedq.broker.redaction_rules import position_rules, setting_rules  # noqa: PLC0415
+
+        rules = list(setting_rules(redact, names))
+        for job, parameters in dict(self.job_parameters).items() if names else ():
+            rules += position_rules(job, parameters(), names)
+        return rules
+
+    def store_redaction(self, backend: Backend) -> None:
+        """Store the redaction rules for other processes, unless this host already has them."""
+        rules = self.redaction_rules()
+        stored = (backend.host_pid, rules) if rules else None
+        if stored and stored != self._stored_rules and backend.supports(Feature.REDACTION_RULES):
+            try:
+                backend.admin.redaction_add(rules)
+            except StorageError as error:  # Consumers must be able to start on a full disk.
+                logging.getLogger("embedq").warning("cannot store the redaction rules: %s", error)
+            else:
+                self._stored_rules = stored
 
     def _close_when_child_exits(self) -> None:
         """Register an exit handler in a `multiprocessing` child, which skips those of `atexit`."""

@@ -79,7 +79,9 @@ class Broker:
             and "client" never becomes the host.
         grace: How long running handlers may take to finish at shutdown (default 30 seconds).
         redact: Regular expressions, or a function from str to str, that remove secrets from error
-            texts in the database, events, logs and dead-letter views.
+            texts in the database, events and logs, and from what the dashboard and commands show.
+        redact_args: The names of job arguments and of fields in JSON bodies whose values are
+            hidden in the same places.
         sidecar: Run the host in a separate process, so that it does not share this process's GIL.
         endpoint: A "tcp://address:port" on which the host also accepts remote clients.
         keys: The key directory for TCP connections, or a client's secret key file in it.
@@ -98,6 +100,7 @@ class Broker:
         role: Role | None = None,
         grace: Duration | None = None,
         redact: Redact | Sequence[str] | None = None,
+        redact_args: Sequence[str] | None = None,
         sidecar: bool | None = None,
         endpoint: str | None = None,
         keys: str | os.PathLike[str] | None = None,
@@ -110,6 +113,7 @@ class Broker:
             "role": role,
             "grace": grace,
             "redact": redact,
+            "redact_args": redact_args,
             "sidecar": sidecar,
             "endpoint": endpoint,
             "keys": keys,

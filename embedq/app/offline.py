@@ -37,6 +37,7 @@ class OfflineAdmin:
         self.job_get = store.job_get
         self.job_list = store.job_list
         self.schedule_list = store.schedule_list
+        self.redaction_rules = store.redaction_rules
 
     def info(self, queue: str) -> QueueInfo:
         """Return the settings and groups of a queue."""

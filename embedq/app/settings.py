@@ -54,6 +54,7 @@ class Settings:
     endpoint: str | None
     keys: str | None
     sources: Mapping[str, str]
+    redact_args: tuple[str, ...] = ()
 
     def grace_or(self, given: Duration | None) -> float:
         """Return `given` in seconds, or the configured grace period if `given` is None."""
@@ -163,6 +164,16 @@ def _parse_redact(value: object, label: str) -> Redact | None:
     return Patterns(patterns, label) if patterns else None
 
 
+def _parse_names(value: object, label: str) -> tuple[str, ...]:
+    names = value.split(",") if isinstance(value, str) else value
+    if not isinstance(names, list | tuple | set | frozenset) or not all(
+        isinstance(name, str) and name.strip() and name.isprintable() for name in names
+    ):
+        hint = 'for example, redact_args = ["password", "card_number"]'
+        raise invalid_value(label, value, "a list of argument names", hint)
+    return tuple(name.strip() for name in names)
+
+
 def _parse_boolean(value: object, label: str) -> bool:
     parsed = _BOOLEANS.get(value.strip().lower()) if isinstance(value, str) else value
     if not isinstance(parsed, bool):
@@ -195,6 +206,7 @@ _PARSERS: Final[Mapping[str, Callable[[object, str], object]]] = {
     "role": _parse_role,
     "grace": parse_grace,
     "redact": _parse_redact,
+    "redact_args": _parse_names,
     "sidecar": _parse_boolean,
     "endpoint": _parse_endpoint,
     "keys": _parse_keys,
@@ -204,6 +216,7 @@ _DEFAULTS: Final[Mapping[str, object]] = {
     "role": "auto",
     "grace": DEFAULT_GRACE_S,
     "redact": None,
+    "redact_args": (),
     "sidecar": False,
     "endpoint": None,
     "keys": None,
@@ -285,6 +298,7 @@ def resolve(
         role=cast("Role", values["role"]),
         grace=cast("float", values["grace"]),
         redact=cast("Redact | None", values["redact"]),
+        redact_args=cast("tuple[str, ...]", values["redact_args"]),
         sidecar=cast("bool", values["sidecar"]),
         endpoint=cast("str | None", values["endpoint"]),
         keys=cast("str | None", values["keys"]),

@@ -61,6 +61,7 @@ from embedq.broker.successors import KeyHead, claim_successors, settle_successor
 from embedq.errors import InvalidOption
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import EndStep, MarkJobQueue, SaveProgress, SaveStep
+from embedq.storage.ops.redaction import AddRedactionRules, ClearRedactionRules
 from embedq.storage.read import browse, jobs as job_queries, scan
 from embedq.storage.read.jobs import (
     JOB_GROUP,
@@ -359,6 +360,24 @@ class Admin:
     ) -> int:
         """Delete dead letters and return their number. See `DeadLetters.purge`."""
         return purge_dead_letters(self._engine, self._queue(queue), selection, progress)
+
+    # Redaction
+
+    @requires(Feature.REDACTION_RULES)
+    def redaction_rules(self) -> list[tuple[str, str]]:
+        """Return the stored redaction rules."""
+        return self._engine.reader.redaction_rules()
+
+    @requires(Feature.REDACTION_RULES)
+    def redaction_add(self, rules: list[tuple[str, str]]) -> None:
+        """Store redaction rules in addition to those of other processes and earlier runs."""
+        if not set(self.redaction_rules()).issuperset(rules):
+            self._engine.writer.run(StoreOnlyTask(AddRedactionRules(rules)))
+
+    @requires(Feature.REDACTION_RULES)
+    def redaction_clear(self) -> None:
+        """Delete the stored redaction rules."""
+        self._engine.writer.run(StoreOnlyTask(ClearRedactionRules()))
 
     # Jobs and schedules
 

@@ -24,6 +24,7 @@ class Feature(Enum):
     PROTOCOL_DEFAULTS = "replaceable queue defaults of network protocols"
     PREFETCH = "prefetching"
     QUEUE_DELETION = "deleting queues"
+    REDACTION_RULES = "redaction rules that are stored in the database"
     REMOTE_LISTING = "listing queues and messages over TCP"
     RUNTIME_SCHEDULES = "schedules that are set at run time"
     SEEK = "reading or moving a group's position"

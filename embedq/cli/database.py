@@ -26,12 +26,15 @@ if TYPE_CHECKING:
     from embedq.broker.admin import QueueInfo
     from embedq.broker.backend import Backend, QueueHandle
     from embedq.broker.engine import Engine
+    from embedq.broker.redaction import Redact
+    from embedq.broker.redactor import Redactor, RuleSource
     from embedq.cli.remote_reader import RemoteReader
     from embedq.ipc.client.engine import RemoteEngine
     from embedq.storage.read.reader import StoredQueue
     from embedq.storage.read.readonly import ReadOnlyStore
 
 MEMORY: Final = ":memory:"
+_REDACT_FUNCTION: Final = "EMBEDQ_REDACT_FUNCTION"
 
 #: How long to wait for another command to release the database. Restarts for each new holder.
 WAIT_S: Final = 3.0
@@ -52,6 +55,35 @@ def load_settings(common: GlobalOptions, name: str = "--db") -> Settings:
 
     with path_errors(common.db, name):
         return resolve({"path": common.db})
+
+
+def redactor(common: GlobalOptions, source: RuleSource) -> Redactor:
+    """Return a redactor for the rules in a database and the settings of this process."""
+    from embedq.broker.redactor import Redactor  # noqa: PLC0415
+
+    settings = load_settings(common)
+    if common.no_redact:
+        return Redactor()
+    return Redactor.load(source, redact_setting(settings), settings.redact_args)
+
+
+def redact_setting(settings: Settings) -> Redact | None:
+    """Return the `redact` setting, combined with the function in EMBEDQ_REDACT_FUNCTION."""
+    name = os.environ.get(_REDACT_FUNCTION)
+    if not name:
+        return settings.redact
+    import pkgutil  # noqa: PLC0415
+
+    message = f"{_REDACT_FUNCTION} must name a function, such as shop.logs:scrub, got {name!r}"
+    try:
+        function = pkgutil.resolve_name(name)
+    except (ImportError, AttributeError, ValueError) as error:
+        hint = "correct the name, or add the application's directory to PYTHONPATH"
+        raise InvalidOption(f"{message}: {error}", hint=hint, argument="redact") from error
+    if not callable(function):
+        raise InvalidOption(message, hint="correct the name", argument="redact")
+    configured = settings.redact or str
+    return lambda text: configured(function(text))
 
 
 @contextmanager

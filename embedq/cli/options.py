@@ -14,10 +14,11 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 @dataclass(slots=True)
 class GlobalOptions:
-    """The values of --db and --json."""
+    """The values of --db, --json and --no-redact."""
 
     db: str | None = None
     json: bool = False
+    no_redact: bool = False
 
 
 #: Passes the GlobalOptions to a command as its first argument.
@@ -45,6 +46,17 @@ def json_option(command: F) -> F:
     """Add --json."""
     return click.option(
         "--json", is_flag=True, expose_value=False, callback=_store_value, help="Print JSON."
+    )(command)
+
+
+def no_redact_option(command: F) -> F:
+    """Add --no-redact, which `database.redactor` observes."""
+    return click.option(
+        "--no-redact",
+        is_flag=True,
+        expose_value=False,
+        callback=_store_value,
+        help="Show the data as it is stored, including secrets.",
     )(command)
 
 

@@ -216,6 +216,16 @@ schedules = LazyGroup(
     no_args_is_help=True,
 )
 
+redaction = LazyGroup(
+    {
+        "list": _command("redaction.list_rules", "List the stored redaction rules."),
+        "clear": _command("redaction.clear", "Delete the stored redaction rules."),
+    },
+    name="redaction",
+    help="List and delete stored redaction rules.",
+    no_args_is_help=True,
+)
+
 keys = LazyGroup(
     {
         "new": _command("keys.new", "Create a key pair for a host or a client."),
@@ -274,6 +284,7 @@ COMMANDS: Final = {
     "check": _command("recovery.check", "Verify the integrity of the whole database."),
     "backup": _command("recovery.backup", "Copy the database, even while it is in use."),
     "salvage": _command("recovery.salvage", "Recover data from a corrupt database."),
+    "redaction": _group(redaction),
     "keys": _group(keys),
     "users": _group(users),
     "config": _command("config", "Show the effective settings and their sources."),

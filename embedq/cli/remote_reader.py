@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from embedq.broker.features import Feature
 from embedq.storage.rows import DeadRow, DeliveryRow, Stored
 
 if TYPE_CHECKING:
@@ -29,6 +30,11 @@ class RemoteReader:
         self.job_list = admin.job_list
         self.schedule_list = admin.schedule_list
         self.stored_counts = admin.stored_counts
+        self._supports = backend.supports
+
+    def redaction_rules(self) -> list[tuple[str, str]]:
+        """Return the stored redaction rules. A host of an older version has none."""
+        return self._admin.redaction_rules() if self._supports(Feature.REDACTION_RULES) else []
 
     def range(self, queue: int, after: int, limit: int) -> list[Stored]:
         """Return messages of a queue in seq order, whatever their state."""

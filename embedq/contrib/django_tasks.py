@@ -24,11 +24,12 @@ from embedq.contrib.django.task_values import TaskCodec, from_json, to_json
 from embedq.decisions import Reject
 from embedq.errors import InvalidOption, InvalidPayload, JobNotFound
 from embedq.jobs.context import current_job
-from embedq.jobs.job import AnyJob
+from embedq.jobs.job import AnyJob, positional_names
 from embedq.jobs.status import to_datetime
 from embedq.jobs.values import UNTYPED
 from embedq.message import ErrorInfo
 from embedq.policy import RetryPolicy
+from embedq.workers.signature import inspect_signature
 
 _USES_BACKPORT: Final = django.VERSION < (6,) or (
     settings.configured and "django_tasks" in settings.INSTALLED_APPS
@@ -147,6 +148,8 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
 
         # Copy only the names: Django passes plain JSON values, whatever the annotations say.
         run.__module__, run.__qualname__ = task.func.__module__, task.func.__qualname__
+        names = positional_names(inspect_signature(task.func))
+        vars(run)["embedq_positional_names"] = names[1:] if task.takes_context else names
         return run
 
     def _finish(self, result: object, status: str, value: object) -> None:

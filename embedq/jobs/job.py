@@ -209,6 +209,12 @@ class Job(Generic[P, C, R]):
         """Return the message body for a call."""
         return self.codec.encode(args, kwargs)
 
+    def positional_names(self) -> list[str]:
+        """Return the parameters that take a call's positional arguments, such as `a` and `*b`."""
+        if (names := getattr(self.function, "embedq_positional_names", None)) is not None:
+            return list(names)
+        return positional_names(self.codec.signature)
+
     def _is_unique_until_start(self) -> bool:
         return "unique_key" in self._options and bool(self._options["unique_key"].until_start)
 
@@ -251,6 +257,15 @@ class Job(Generic[P, C, R]):
 
     def __repr__(self) -> str:
         return f"<Job {self.name!r} on queue {self.queue!r}>"
+
+
+def positional_names(signature: inspect.Signature) -> list[str]:
+    """Return the names of the positional parameters, with an asterisk before a variadic one."""
+    return [
+        f"*{each.name}" if each.kind is each.VAR_POSITIONAL else each.name
+        for each in signature.parameters.values()
+        if each.kind not in (each.KEYWORD_ONLY, each.VAR_KEYWORD)
+    ]
 
 
 def key_digest(name: str, key: str, instance: int = 0) -> str:

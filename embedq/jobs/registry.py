@@ -220,6 +220,7 @@ class Jobs:
             spec = consumer_spec(job.queue, tuple(members.values()), self._jobs)
             declared = queue_options(job.queue, tuple(members.values()))
             queue = self._broker.queue(job.queue, **declared)
+            self._broker.holder.job_parameters[job.name] = job.positional_names
             self._jobs[job.name] = job  # before a running consumer can receive a call
             self._broker.add_consumer(spec)
             self._members[job.queue] = members
@@ -241,6 +242,7 @@ class Jobs:
         if self._broker.holder.current is not None:
             with suppress(EmbedqError):  # the scheduler retries and logs it
                 self._register(job.queue)
+                self._broker.holder.store_redaction(self._broker.backend)
 
     def compute_keys(self, queue: str) -> bool:
         """Compute missing limit keys on this thread. Return whether there were any."""
@@ -356,6 +358,7 @@ class Jobs:
             host = self._host()
             self._broker.holder.job_queues.add(queue)
             self._broker.backend.admin.job_register(queue)
+            self._broker.holder.store_redaction(self._broker.backend)
             self._registered[queue] = host
 
     async def _aregister(self, queue: str) -> None:

@@ -267,6 +267,13 @@ CREATE TABLE rate_usage (
   deliveries INTEGER NOT NULL,
   PRIMARY KEY (grp, expires, window)
 ) WITHOUT ROWID;
+
+-- What applications hide, for processes that display the data without the application's settings.
+CREATE TABLE redaction (
+  id   INTEGER PRIMARY KEY,
+  kind TEXT NOT NULL,                      -- see embedq.broker.redaction_rules
+  rule TEXT NOT NULL
+);
 """
 
 

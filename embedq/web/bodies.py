@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from embedq.broker.redaction import Redact
+from embedq.broker.redactor import Redactor
 from embedq.payload import JSON
 from embedq.support.humanize import truncate
 
@@ -33,19 +33,19 @@ class BodyView(NamedTuple):
     not_editable: str
 
 
-def preview(body: bytes, redact: Redact) -> str:
+def preview(body: bytes, redact: Redactor) -> str:
     """Return the start of a body on one line."""
-    text = redact(body[:PREVIEW_BYTES].decode(errors="surrogateescape"))
+    text = _redacted(body[:PREVIEW_BYTES], redact)
     with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
         text = redact(msgspec.json.format(text, indent=0))  # the same spacing as in `view`
     text = truncate(text, _PREVIEW_CHARS)
     return "(binary)" if _BINARY.search(text) else " ".join(text.split()) or "(empty)"
 
 
-def view(body: bytes, kind: int, redact: Redact) -> BodyView:
+def view(body: bytes, kind: int, redact: Redactor) -> BodyView:
     """Return a body as indented JSON, plain text or a hex dump."""
     original = body.decode(errors="surrogateescape")
-    text = redact(original)
+    text = _redacted(body, redact)
     if _BINARY.search(text, 0, TEXT_LIMIT):
         data = text[: _BINARY_BYTES + 1].encode(errors="surrogateescape")
         dump = _hex_dump(data[:_BINARY_BYTES])
@@ -65,6 +65,12 @@ def view(body: bytes, kind: int, redact: Redact) -> BodyView:
     elif "\r" in text:
         reason = "a browser would change its line endings"
     return BodyView(text[:TEXT_LIMIT], False, truncated, reason)
+
+
+def _redacted(body: bytes, redact: Redactor) -> str:
+    # `Redactor.body` takes time in proportion to the number of values in a body.
+    shown = redact.body(body) if len(body) <= TEXT_LIMIT else redact.arguments(body)
+    return redact.for_body(body)(shown.decode(errors="surrogateescape"))
 
 
 def _hex_dump(data: bytes) -> str:

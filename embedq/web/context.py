@@ -18,9 +18,9 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from embedq.broker.monitoring.stats import QueueStats
-from embedq.broker.redaction import Redact, safe_redactor
+from embedq.broker.redactor import Redactor
 from embedq.clock import SystemClock
-from embedq.errors import QueueNotFound, short_repr
+from embedq.errors import EmbedqError, QueueNotFound, short_repr
 from embedq.payload import JSON, content_type
 from embedq.storage.read.reader import DatabaseReader, StoredQueue
 from embedq.support import humanize
@@ -141,9 +141,18 @@ class Context:
     # Presentation
 
     @cached_property
-    def redact(self) -> Redact:
-        """The function that removes secrets from user-supplied text."""
-        return safe_redactor(self.source.redact)
+    def redact(self) -> Redactor:
+        """Removes secrets from user-supplied text and data."""
+        try:
+            rules = self.reader.redaction_rules()
+        except EmbedqError:  # An error page is still shown, without application data.
+            rules = [("function", "unknown")]
+        return self.source.redactor(rules)
+
+    def hide_values_of(self, *shown: bytes) -> None:
+        """Hide the secret arguments of the page's bodies wherever their values appear."""
+        for body in shown:
+            self.redact = self.redact.for_body(body)
 
     def preview(self, body: bytes) -> str:
         """Return the redacted start of a body."""

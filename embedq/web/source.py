@@ -10,7 +10,7 @@ import os
 import threading
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import Final
@@ -19,6 +19,7 @@ from embedq.app.broker import Broker
 from embedq.app.roles import open_node
 from embedq.broker.backend import Backend
 from embedq.broker.redaction import Redact
+from embedq.broker.redactor import Redactor
 from embedq.errors import InvalidOption, short_repr
 from embedq.ipc.address import is_address
 from embedq.ipc.client.engine import RemoteEngine
@@ -38,10 +39,9 @@ class Source(ABC):
     def path(self) -> str:
         """The database path, or ":memory:"."""
 
-    @property
     @abstractmethod
-    def redact(self) -> Redact | None:
-        """The function that removes secrets from displayed text."""
+    def redactor(self, stored: Sequence[tuple[str, str]]) -> Redactor:
+        """Return a redactor for the `stored` rules and the settings of this process."""
 
     @abstractmethod
     def backend(self) -> Backend | None:
@@ -78,10 +78,10 @@ class BrokerSource(Source):
         """The broker's current path, which a test fixture may change."""
         return self._broker.holder.path
 
-    @property
-    def redact(self) -> Redact | None:
-        """The broker's `redact` setting."""
-        return self._broker.settings.redact
+    def redactor(self, stored: Sequence[tuple[str, str]]) -> Redactor:
+        """Add the broker's rules, which are not stored until it has opened the database."""
+        rules = {*stored, *self._broker.holder.redaction_rules()}
+        return Redactor(sorted(rules), self._broker.settings.redact)
 
     def backend(self) -> Backend | None:
         """Return the broker's backend, unless it is a client that has lost its host."""
@@ -109,7 +109,7 @@ class BrokerSource(Source):
     def _open_temporarily(self) -> Iterator[Backend]:
         holder = self._broker.holder
         with closing(open_node(holder.pinned_settings, holder.clock, holder.limits)) as node:
-            node.backend.redact = self.redact
+            node.backend.redact = holder.settings.redact
             yield node.backend
 
     def reader(self) -> DatabaseReader:
@@ -132,10 +132,13 @@ class FileSource(Source):
         path: str,
         open_backend: Callable[[], AbstractContextManager[Backend]],
         redact: Redact | None = None,
+        redact_args: Sequence[str] = (),
+        additional: Redact | None = None,
     ) -> None:
         self._path = ReadOnlyStore(path).path  # also validates the file
         self._open_backend = open_backend
-        self._redact = redact
+        self._settings = redact, redact_args
+        self._additional = additional
         self._observer = _ObserverConnection()
 
     @property
@@ -143,10 +146,10 @@ class FileSource(Source):
         """The absolute database path."""
         return self._path
 
-    @property
-    def redact(self) -> Redact | None:
-        """The configured redaction function."""
-        return self._redact
+    def redactor(self, stored: Sequence[tuple[str, str]]) -> Redactor:
+        """Add the settings and the patterns of the command line."""
+        redactor = Redactor(stored, *self._settings)
+        return redactor if self._additional is None else redactor.adding(self._additional)
 
     def backend(self) -> Backend | None:
         """Return a connection to the current host, reconnecting if the host has changed."""

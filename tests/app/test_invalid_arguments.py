@@ -89,6 +89,7 @@ INVALID: dict[str, tuple[Call, dict[str, list[Any]]]] = {
             "role": ["boss", 3, [1]],
             "grace": ["soon", -1, math.nan, True, [1], b"1"],
             "redact": ["(", 3, [3], ["("]],
+            "redact_args": [3, [3], [""]],
             "endpoint": ["127.0.0.1:5555", "tcp://host", "ipc:///x", 3, "tcp://h:70000", ""],
             "keys": [3, "", b"keys", "a\0b", [1]],
             "clock": [3, "now"],

@@ -59,6 +59,7 @@ def _settings(common: GlobalOptions) -> list[tuple[str, object, str]]:
     ]
     patterns = list(found.redact.texts) if isinstance(found.redact, Patterns) else None
     rows.append(("redact", patterns, found.sources["redact"]))
+    rows.append(("redact_args", list(found.redact_args) or None, found.sources["redact_args"]))
     variables = [name for name in os.environ if name.startswith("EMBEDQ_")]
     unknown = sorted(set(variables) - _KNOWN_VARIABLES)
     rows += [(name, os.environ[name], "unknown variable, ignored") for name in unknown]
@@ -71,6 +72,8 @@ _KNOWN_VARIABLES = {
     "EMBEDQ_ROLE",
     "EMBEDQ_GRACE",
     "EMBEDQ_REDACT",
+    "EMBEDQ_REDACT_ARGS",
+    "EMBEDQ_REDACT_FUNCTION",
     "EMBEDQ_SIDECAR",
     "EMBEDQ_ENDPOINT",
     "EMBEDQ_KEYS",

@@ -22,7 +22,7 @@ from embedq.cli.formatting import (
     timestamp,
     truncate,
 )
-from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.options import GlobalOptions, global_options, no_redact_option, pass_global_options
 from embedq.cli.output import confirm
 from embedq.cli.values import parse_identifier, parse_past_time
 from embedq.errors import InvalidOption, UnknownMessage
@@ -32,7 +32,6 @@ from embedq.support.printable import escape_controls
 
 if TYPE_CHECKING:
     from embedq.broker.dead_letters import DeadLetterReader
-    from embedq.broker.redaction import Redact
     from embedq.cli.remote_reader import RemoteReader
     from embedq.message import AttemptRecord, DeadLetter, Receipt
     from embedq.storage.read.readonly import ReadOnlyStore
@@ -67,12 +66,10 @@ def _parse_filters(filters: dict[str, str | None]) -> dict[str, Any]:
     return {**filters, "since": parse_past_time(filters["since"], "--since")}
 
 
-def _reader(
-    view: ReadOnlyStore | RemoteReader, queue: str, redact: Redact | None
-) -> DeadLetterReader:
+def _reader(view: ReadOnlyStore | RemoteReader, queue: str) -> DeadLetterReader:
     from embedq.broker.dead_letters import DeadLetterReader  # noqa: PLC0415
 
-    return DeadLetterReader(find_queue(view, queue), view, view.ids, view.now_ms, lambda: redact)
+    return DeadLetterReader(find_queue(view, queue), view, view.ids, view.now_ms)
 
 
 @click.command("list")
@@ -86,6 +83,7 @@ def _reader(
     help="Maximum number of dead letters.",
 )
 @click.option("--after", metavar="ID|NO", default="0", help="Start after this dead letter.")
+@no_redact_option
 @global_options
 @pass_global_options
 def list_letters(
@@ -95,14 +93,14 @@ def list_letters(
     view = database.open_reader(common)
     names = [queue] if queue is not None else view.queues()
     criteria = _parse_filters(filters)
-    redact = database.load_settings(common).redact
-    readers = [_reader(view, name, redact) for name in names]
+    readers = [_reader(view, name) for name in names]
     start = _start_number(readers, after, filters["group"])
     found: list[DeadLetter] = []
     for letters in readers:
         # Numbers are shared by all queues, so --after needs the lowest ones across them.
         found += letters.list(limit=limit, after=start, **criteria)
         found = sorted(found, key=lambda letter: letter.number)[:limit]
+    found = list(map(database.redactor(common, view).dead_letter, found))
     if common.json:
         data = [_json_letter(letter, detailed=False) for letter in found]
         output.print_json({"letters": data})
@@ -155,19 +153,22 @@ def _last_error(letter: DeadLetter) -> str:
 @click.argument("id", metavar="ID|NO")
 @click.option("--group", help="Select the dead letter of this consumer group.")
 @click.option("--raw", is_flag=True, help="Write only the body, unchanged.")
+@no_redact_option
 @global_options
 @pass_global_options
 def show(common: GlobalOptions, queue: str, id: str, group: str | None, *, raw: bool) -> None:
     """Show the reason, headers, attempts and body of a dead letter in QUEUE.
 
-    Identify it by message ID or by its number, the NO column of `embedq dead list`. The `redact`
-    setting is applied to error texts and headers, but not to the body.
+    Identify it by message ID or by its number, the NO column of `embedq dead list`. Secrets are
+    hidden, except with --raw or --no-redact.
     """
-    redact = database.load_settings(common).redact
-    letter = _find(_reader(database.open_reader(common), queue, redact), queue, id, group)
+    view = database.open_reader(common)
+    letter = _find(_reader(view, queue), queue, id, group)
     if raw:
         output.write_bytes(letter.body)
-    elif common.json:
+        return
+    letter = database.redactor(common, view).dead_letter(letter)
+    if common.json:
         output.print_json(_json_letter(letter, detailed=True))
     else:
         output.echo(_letter_text(letter))

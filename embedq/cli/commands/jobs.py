@@ -7,14 +7,12 @@ from typing import Any
 
 import click
 
-from embedq.broker.redaction import safe_redactor
 from embedq.cli import database, output
 from embedq.cli.formatting import ABSENT, age, fields, table, timestamp, truncate
-from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.options import GlobalOptions, global_options, no_redact_option, pass_global_options
 from embedq.errors import JobError
 from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.status import job_status
-from embedq.message import ErrorInfo
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.jobs import JobProgress, JobRecord
 from embedq.support.printable import escape_controls
@@ -32,14 +30,14 @@ from embedq.support.printable import escape_controls
     show_default=True,
     help="Maximum number of jobs.",
 )
+@no_redact_option
 @global_options
 @pass_global_options
 def list_jobs(common: GlobalOptions, /, before: str | None, **filters: Any) -> None:  # noqa: ANN401
     """List jobs, newest first."""
     view = database.open_reader(common)
     now, seq = view.now_ms(), None if before is None else job_seq(view.ids, before)
-    records = view.job_list(before=seq, **filters)
-    _redact(common, records)
+    records = list(map(database.redactor(common, view).job, view.job_list(before=seq, **filters)))
     if common.json:
         output.print_json({"jobs": [job_status(each, view.ids).to_dict() for each in records]})
         return
@@ -60,14 +58,14 @@ def list_jobs(common: GlobalOptions, /, before: str | None, **filters: Any) -> N
 
 @click.command()
 @click.argument("job_id", metavar="ID")
+@no_redact_option
 @global_options
 @pass_global_options
 def show(common: GlobalOptions, job_id: str) -> None:
     """Show a job's arguments, progress, steps, and result or error."""
     view = database.open_reader(common)
     seq = job_seq(view.ids, job_id)
-    record = existing(view.job_get(seq), job_id)
-    _redact(common, [record])
+    record = database.redactor(common, view).job(existing(view.job_get(seq), job_id))
     status = job_status(record, view.ids)
     if common.json:
         output.print_json(status.to_dict())
@@ -111,17 +109,6 @@ def cancel(common: GlobalOptions, job_id: str, *, force: bool) -> None:
         output.print_json({"id": job_id, "state": state})
     else:
         output.echo(f"job {job_id} is cancelled")
-
-
-def _redact(common: GlobalOptions, records: list[JobRecord]) -> None:
-    """Apply the `redact` setting, which may be newer than the stored errors."""
-    hide = safe_redactor(database.load_settings(common).redact)
-    for record in records:
-        record.reason = hide(record.reason)
-        record.errors = [
-            ErrorInfo(each.type, hide(each.message), hide(each.traceback))
-            for each in record.errors[-1:]
-        ]
 
 
 def _json(value: object) -> str:

@@ -29,7 +29,7 @@ def list_schedules(common: GlobalOptions) -> None:
     when no process runs jobs.
     """
     view = database.open_reader(common)
-    records = view.schedule_list()
+    records = list(map(database.redactor(common, view).schedule, view.schedule_list()))
     statuses = [schedule_status(record, view.ids, view.now_ms()) for record in records]
     if common.json:
         output.print_json({"schedules": [status.to_dict() for status in statuses]})

@@ -21,13 +21,13 @@ from embedq.cli.formatting import (
     timestamp,
     truncate,
 )
-from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.options import GlobalOptions, global_options, no_redact_option, pass_global_options
 from embedq.cli.remote_reader import RemoteReader
 from embedq.cli.values import parse_identifier
 from embedq.message import ErrorInfo
 
 if TYPE_CHECKING:
-    from embedq.broker.redaction import Redact
+    from embedq.broker.redactor import Redactor
     from embedq.storage.disk.lockfile import Owner
     from embedq.storage.read.counts import OfflineStats, QueueCount
     from embedq.storage.rows import DeliveryRow
@@ -48,6 +48,7 @@ _DeadCounts = dict[tuple[str, str], int]
 )
 @click.option("--after", metavar="ID|NO", help="Show only messages put after this one.")
 @click.option("--full", is_flag=True, help="Do not truncate bodies and errors.")
+@no_redact_option
 @global_options
 @pass_global_options
 def peek(common: GlobalOptions, queue: str, count: int, after: str | None, *, full: bool) -> None:
@@ -65,8 +66,11 @@ def peek(common: GlobalOptions, queue: str, count: int, after: str | None, *, fu
     deliveries: dict[int, list[DeliveryRow]] = {message.seq: [] for message in messages}
     for delivery in view.deliveries(list(deliveries)):
         deliveries[delivery.seq].append(delivery)
-    redact = database.load_settings(common).redact
-    found = [(message, *_attempts(deliveries[message.seq], redact)) for message in messages]
+    redact = database.redactor(common, view)
+    found = [
+        (redact.message(each), *_attempts(deliveries[each.seq], redact.for_body(each.body)))
+        for each in messages
+    ]
     if common.json:
         data = [
             {**json_message(view.ids, queue, message), "attempts": attempts, "last_error": error}
@@ -96,15 +100,13 @@ def peek(common: GlobalOptions, queue: str, count: int, after: str | None, *, fu
     output.echo(table(head, rows, right="NO AGE PRIORITY ATTEMPTS BYTES"))
 
 
-def _attempts(deliveries: list[DeliveryRow], redact: Redact | None) -> tuple[int, str | None]:
+def _attempts(deliveries: list[DeliveryRow], redact: Redactor) -> tuple[int, str | None]:
     """Return a message's attempt count and its redacted last error."""
-    from embedq.broker.redaction import safe_redactor  # noqa: PLC0415
-
     count = max((each.attempt for each in deliveries), default=0)
     errors = [(each.ended or 0, each.attempt, each.error) for each in deliveries if each.error]
     if not errors:
         return count, None
-    return count, safe_redactor(redact)(error_summary(ErrorInfo.decode(max(errors)[-1])))
+    return count, redact(error_summary(ErrorInfo.decode(max(errors)[-1])))
 
 
 @click.command()

@@ -80,12 +80,13 @@ def web(
     )
     if not is_loopback(host):
         _check_network_access(host, secret)
-    configured = database.load_settings(common).redact or str
-    additional = Patterns(patterns, "--redact")
+    settings = database.load_settings(common)
     opened = source.FileSource(
         database.existing_path(common),
         partial(database.open_backend, common),
-        lambda text: additional(configured(text)),
+        database.redact_setting(settings),
+        settings.redact_args,
+        Patterns(patterns, "--redact") if patterns else None,
     )
     with closing(opened), server.bind(host, port) as listener:
         name = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)  # noqa: S104

@@ -34,6 +34,7 @@ from embedq.storage.ops.jobs import (
 from embedq.storage.ops.limits import PruneUsage, RecordUsage, SaveLimits
 from embedq.storage.ops.messages import Cancel, JoinRows, PruneDedup, PutPlain, PutRows, SetExpiry
 from embedq.storage.ops.queues import DeclareQueue, DeleteQueue, Pause, SaveGaps, SaveState
+from embedq.storage.ops.redaction import AddRedactionRules, ClearRedactionRules
 from embedq.storage.ops.retention import PruneRetained, PruneScanned, PruneSettled
 from embedq.storage.ops.schedules import DeleteSchedule, SaveSchedule
 from embedq.storage.ops.sessions import (
@@ -57,8 +58,10 @@ __all__ = [
     "RECORD_TTL_MS",
     "SESSION_TTL_MS",
     "Ack",
+    "AddRedactionRules",
     "AdvanceOffset",
     "Cancel",
+    "ClearRedactionRules",
     "CloseSession",
     "DeclareGroup",
     "DeclareQueue",

@@ -126,6 +126,11 @@ class DatabaseReader:
         """Return all schedules in name order."""
         return self.read(jobs.schedules)
 
+    def redaction_rules(self) -> list[tuple[str, str]]:
+        """Return the kind and text of each stored redaction rule."""
+        query = "SELECT kind,rule FROM redaction ORDER BY id"
+        return self.read(lambda db: db.execute(query).fetchall())
+
     def iter_messages(self, queue: int) -> Iterator[Stored]:
         """Yield the stored messages of a queue in put order."""
         last = self.read(lambda db: db.execute(browse.LAST_SEQ).fetchone()[0]) or 0

@@ -57,6 +57,7 @@ _CONSEQUENCES: Final = {
     "job_key": "a unique job may be enqueued twice",
     "step_run": "the history lacks some steps",
     "rate_usage": "a rate limit may be exceeded for one period",
+    "redaction": "commands may show secrets until the application has started",
     "schedule": "some schedules will not catch up on missed ticks",
 }
 

@@ -50,13 +50,15 @@ def group_list(context: Context) -> Response:
             indexed += index.size
             groups += [(group, queue) for group in index.groups()[: end + 1]]
     groups.sort(key=lambda each: each[0], reverse=True)
+    size = bodies.PREVIEW_BYTES
     rows = reader.read(
         lambda db: [
             (group, queue, letters[0], letters[-1])
             for group, queue in groups[offset:end]
-            if (letters := browse.dead_by_number(db, queue.id, [group.first, group.last], 0))
+            if (letters := browse.dead_by_number(db, queue.id, [group.first, group.last], size))
         ]
     )
+    context.hide_values_of(*(last.body for *_, last in rows))
     return context.render(
         "dead_groups.html",
         rows=rows,
@@ -82,7 +84,7 @@ def group_detail(context: Context) -> Response:
         queue=queue,
         fingerprint=key,
         size=len(numbers),
-        latest=next(iter(_rows(context, queue, numbers[-1:], 0)), None),
+        latest=next(iter(_rows(context, queue, numbers[-1:], bodies.PREVIEW_BYTES)), None),
         rows=rows,
         total=total,
         indexed=index.size,
@@ -119,7 +121,7 @@ def confirm(context: Context) -> Response:
     else:
         queue = context.reader.queue(context.text("queue"))
         numbers = _group_numbers(context, queue, None)
-        latest = _rows(context, queue, numbers[-1:], 0)
+        latest = _rows(context, queue, numbers[-1:], bodies.PREVIEW_BYTES)
         if not latest:
             raise UnknownMessage(
                 "these dead letters have already been redriven or purged", hint=""
@@ -259,7 +261,9 @@ def _editable_text(context: Context, queue: StoredQueue, row: DeadRow) -> str:
 def _rows(
     context: Context, queue: StoredQueue, numbers: Sequence[int], body_bytes: int | None
 ) -> list[DeadRow]:
-    return context.reader.read(browse.dead_by_number, queue.id, numbers, body_bytes)
+    rows = context.reader.read(browse.dead_by_number, queue.id, numbers, body_bytes)
+    context.hide_values_of(*(row.body for row in rows))
+    return rows
 
 
 def _letter(context: Context) -> tuple[StoredQueue, DeadRow]:

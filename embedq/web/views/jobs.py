@@ -37,7 +37,7 @@ def job_list(context: Context) -> Response:
     shown = records[:PAGE_SIZE]
     return context.render(
         "jobs.html",
-        jobs=[job_status(record, reader.ids) for record in shown],
+        jobs=[job_status(context.redact.job(record), reader.ids) for record in shown],
         state=state,
         states=job_queries.STATES,
         next_url=len(records) > PAGE_SIZE and context.current_url(before=shown[-1].seq),
@@ -64,7 +64,7 @@ def job_detail(context: Context) -> Response:
     job_group = next((each.id for each in groups if each.name == job_queries.JOB_GROUP), None)
     return context.render(
         "job.html",
-        job=job_status(record, reader.ids),
+        job=job_status(context.redact.job(record), reader.ids),
         has_result=record.result is not None,
         letter=next((each for each in letters if each.group == job_group), None),
     )
@@ -105,7 +105,8 @@ def schedule_list(context: Context) -> Response:
     return context.render(
         "schedules.html",
         schedules=[
-            schedule_status(each, reader.ids, reader.now_ms()) for each in records[offset:end]
+            schedule_status(context.redact.schedule(each), reader.ids, reader.now_ms())
+            for each in records[offset:end]
         ],
         next_url=end < len(records) and context.current_url(offset=end),
     )

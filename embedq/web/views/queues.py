@@ -70,6 +70,7 @@ def queue_detail(context: Context) -> Response:
         (record, group_statuses(record, queue.groups, reader.now_ms()))
         for record in reader.read(browse.messages, seqs, bodies.PREVIEW_BYTES)
     ]
+    context.hide_values_of(*(record.row.body for record, _ in rows))
     return context.render(
         "queue.html",
         queue=stats,
@@ -139,6 +140,7 @@ def message_detail(context: Context) -> Response:
     if not records:
         return context.redirect("/dead/letter", queue=name, number=letters[0].id)
     queue, row = reader.queue(name), records[0].row
+    context.hide_values_of(row.body)
     names = {group.id: group.name for group in queue.groups}
     return context.render(
         "message.html",

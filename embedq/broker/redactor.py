@@ -1,0 +1,342 @@
+"""`Redactor`: applies redaction rules to the jobs, bodies and errors that are displayed.
+
+Stored data is not changed. A command or dashboard combines the rules that the application has
+stored in the database with its own settings, so it needs no running application.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, Final, Protocol
+from urllib.parse import quote, quote_plus
+
+import msgspec
+from msgspec.structs import replace
+
+from embedq.broker.redaction import HIDDEN, Patterns, Redact, safe_redactor
+from embedq.broker.redaction_rules import Literals, Rule, parse_position
+from embedq.errors import InvalidOption
+from embedq.message import DeadLetter, ErrorInfo
+from embedq.storage.read.jobs import JobRecord, ScheduleRecord
+from embedq.storage.rows import Stored
+
+#: Replaces application data if the application's redact function is not available.
+UNAVAILABLE: Final = "[hidden: the application's redact function is not available here]"
+#: A shorter value is hidden only where it is a whole word.
+_SUBSTRING_CHARS: Final = 6
+_ABSENT: Final = object()
+_encode = msgspec.json.encode
+
+
+class RuleSource(Protocol):
+    """A `DatabaseReader` or `Admin`."""
+
+    def redaction_rules(self) -> list[Rule]:
+        """Return the rules that applications have stored."""
+
+
+class Redactor:
+    """Hides secrets. Calling it redacts a text. It is false if it has nothing to hide.
+
+    Args:
+        rules: The stored rules.
+        redact: The `redact` setting of this process.
+        names: The `redact_args` setting of this process.
+    """
+
+    def __init__(
+        self, rules: Iterable[Rule] = (), redact: Redact | None = None, names: Iterable[str] = ()
+    ) -> None:
+        found: dict[str, list[str]] = {}
+        for kind, text in rules:
+            found.setdefault(kind, []).append(text)
+        own = redact.texts if isinstance(redact, Patterns) else ()
+        self._filters: list[Redact] = [] if redact is None else [safe_redactor(redact)]
+        if patterns := [text for text in found.get("pattern", ()) if text not in own]:
+            try:
+                self._filters.append(Patterns(patterns))
+            except InvalidOption:  # The application runs a newer version of Python.
+                self._filters.append(lambda _: HIDDEN)
+        if "literal" in found:
+            self._filters.append(safe_redactor(Literals(found["literal"])))
+        self._names = {name.casefold() for name in (*names, *found.get("name", ()))}
+        self._positions: dict[str, list[range]] = {}
+        for job, positions in map(parse_position, found.get("position", ())):
+            self._positions.setdefault(job, []).append(positions)
+        #: Whether all application data is hidden. Errors were redacted before they were stored.
+        self.hides_all = "function" in found and isinstance(redact, Patterns | None)
+
+    @classmethod
+    def load(
+        cls, source: RuleSource, redact: Redact | None = None, names: Iterable[str] = ()
+    ) -> Redactor:
+        """Return a redactor for the current rules of a database and the given settings."""
+        return cls(source.redaction_rules(), redact, names)
+
+    def __bool__(self) -> bool:
+        return bool(self._filters or self._names or self.hides_all)
+
+    def __call__(self, text: str) -> str:
+        """Redact an error text."""
+        for hide in self._filters:
+            text = hide(text)
+        return text
+
+    def adding(self, redact: Redact) -> Redactor:
+        """Return a redactor that also applies `redact`."""
+        extended = copy.copy(self)
+        extended._filters = [*self._filters, redact]  # noqa: SLF001
+        return extended
+
+    def for_body(self, body: bytes | None) -> Redactor:
+        """Return a redactor that also hides the values of a body's secret arguments in text."""
+        if not self._names or not body:
+            return self
+        secrets: list[object] = []
+        with suppress(ValueError, RecursionError):
+            self._hide_arguments(msgspec.json.decode(body), secrets)
+        values = _Values(secrets)
+        if not values.texts:
+            return self
+        extended = copy.copy(self)
+        # First, because a pattern could replace a part of a value.
+        extended._filters = [values, *self._filters]  # noqa: SLF001
+        return extended
+
+    def text(self, text: str) -> str:
+        """Redact a text that was stored unchanged, such as a progress message or a key."""
+        return UNAVAILABLE if self.hides_all and text else self(text)
+
+    def error(self, error: ErrorInfo) -> ErrorInfo:
+        """Redact the message and traceback of an error."""
+        return ErrorInfo(error.type, self(error.message), self(error.traceback))
+
+    def headers(self, headers: Mapping[str, str]) -> dict[str, str]:
+        """Redact message headers."""
+        return {
+            self(name): HIDDEN if name.casefold() in self._names else self.text(value)
+            for name, value in headers.items()
+        }
+
+    def arguments(self, body: bytes) -> bytes:
+        """Hide the secret arguments in a body or the start of one. Patterns are not applied."""
+        if self.hides_all:
+            return _encode(UNAVAILABLE)
+        if not self._names:
+            return body
+        secrets: list[object] = []
+        try:
+            shown = self._hide_arguments(msgspec.json.decode(body), secrets)
+            return _encode(shown) if secrets else body
+        except (ValueError, RecursionError):
+            keys = "|".join(map(re.escape, [*self._names, *(["args"] if self._positions else [])]))
+            text = body.decode(errors="surrogateescape")
+            found = re.search(rf'"(?:{keys})"\s*:', text, re.IGNORECASE)
+            if found is None:
+                return body
+            return (text[: found.end()] + HIDDEN).encode(errors="surrogateescape")
+
+    def body(self, body: bytes) -> bytes:
+        """Redact a body or result. Valid JSON remains valid, and a call remains a call."""
+        if not self:
+            return body
+        hide = self.for_body(body)
+        try:
+            original = msgspec.json.decode(body)
+            shown = hide._document(self._hide_arguments(original, []))  # noqa: SLF001
+            return body if shown == original else _encode(shown)
+        except (ValueError, RecursionError):
+            text = self.arguments(body).decode(errors="surrogateescape")
+            return self(text).encode(errors="surrogateescape")
+
+    def job(self, record: JobRecord) -> JobRecord:
+        """Return a job as it may be displayed or searched."""
+        if not self:
+            return record
+        hide, progress = self.for_body(record.body), record.progress
+        return replace(
+            record,
+            body=record.body and self.body(record.body),
+            headers=hide._stored_headers(record.headers),  # noqa: SLF001
+            reason=hide(record.reason),
+            errors=[hide.error(each) for each in record.errors],
+            progress=progress and replace(progress, message=hide.text(progress.message)),
+            steps=[(hide.text(name), at) for name, at in record.steps],
+            result=record.result and hide._json(record.result),  # noqa: SLF001
+        )
+
+    def message(self, row: Stored) -> Stored:
+        """Return a message as it may be displayed."""
+        if not self:
+            return row
+        hide = self.for_body(row.body)
+        return row._replace(
+            body=self.body(row.body),
+            headers=hide._stored_headers(row.headers),  # noqa: SLF001
+            key=row.key and hide.text(row.key),
+        )
+
+    def dead_letter(self, letter: DeadLetter) -> DeadLetter:
+        """Return a dead letter as it may be displayed."""
+        hide = self.for_body(letter.body)
+        return replace(
+            letter,
+            body=self.body(letter.body),
+            detail=hide(letter.detail),
+            headers=letter.headers and hide.headers(letter.headers),
+            ordering_key=letter.ordering_key and hide.text(letter.ordering_key),
+            attempts=tuple(
+                replace(each, error=each.error and hide.error(each.error))
+                for each in letter.attempts
+            ),
+        )
+
+    def schedule(self, record: ScheduleRecord) -> ScheduleRecord:
+        """Return a schedule as it may be displayed."""
+        message = record.definition.message
+        message = replace(message, body=self.body(message.body))
+        return replace(record, definition=replace(record.definition, message=message))
+
+    def _stored_headers(self, data: bytes | None) -> bytes | None:
+        try:
+            headers = msgspec.msgpack.decode(data or b"", type=dict[str, str])
+        except ValueError:
+            return None
+        return msgspec.msgpack.encode(self.headers(headers))
+
+    def _json(self, data: bytes) -> bytes:
+        redacted = self.body(data)
+        try:
+            msgspec.json.decode(redacted)
+        except (ValueError, RecursionError):
+            return _encode(HIDDEN)
+        return redacted
+
+    def _hide_arguments(self, value: Any, secrets: list[object]) -> Any:  # noqa: ANN401
+        """Return a decoded body without its secret arguments, which are added to `secrets`."""
+        if _is_call(value) and (spans := self._positions.get(value["job"])):
+            offset = value.get("offset")
+            args = list(value.get("args", ()))
+            for index, each in enumerate(args):
+                position = index + (offset if isinstance(offset, int) else 0)
+                if any(position in span for span in spans):
+                    secrets.append(each)
+                    args[index] = HIDDEN
+            value = {**value, "args": args} if args else value
+        if _is_call(value):  # The names of a call's own fields are not argument names.
+            return {key: self._hide_names(each, secrets) for key, each in value.items()}
+        return self._hide_names(value, secrets)
+
+    def _hide_names(self, value: object, secrets: list[object]) -> object:
+        if isinstance(value, list):
+            return [self._hide_names(each, secrets) for each in value]
+        if not isinstance(value, dict):
+            return value
+        shown: dict[str, object] = {}
+        for key, each in value.items():
+            if key.casefold() in self._names:
+                secrets.append(each)
+                shown[key] = HIDDEN
+            else:
+                shown[key] = self._hide_names(each, secrets)
+        return shown
+
+    def _document(self, value: Any) -> object:  # noqa: ANN401
+        if not _is_call(value):
+            return UNAVAILABLE if self.hides_all and value is not None else self._walk(value)[0]
+        args, kwargs = value.get("args", []), value.get("kwargs", {})
+        hidden = UNAVAILABLE if self.hides_all else HIDDEN
+        shown = dict(value)
+        if args:
+            found = None if self.hides_all else self._walk(args)[0]
+            shown["args"] = found if isinstance(found, list) else [hidden] * len(args)
+        if kwargs:
+            found = None if self.hides_all else self._walk(kwargs)[0]
+            shown["kwargs"] = found if isinstance(found, dict) else dict.fromkeys(kwargs, hidden)
+        for key in value.keys() - {"job", "args", "kwargs"}:
+            shown[key] = hidden if self.hides_all else self._walk(value[key])[0]
+        return shown
+
+    def _walk(self, value: object) -> tuple[object, object]:
+        """Return a redacted JSON value, and the part of it that is not hidden yet.
+
+        A pattern can match inside a string, or match JSON text such as `"pin": 1234`. The latter
+        hides the smallest value that contains the match.
+        """
+        if not self._filters:
+            return value, value
+        shown: Any
+        visible: Any
+        if isinstance(value, dict):
+            shown, visible = {}, {}
+            for key, each in value.items():
+                name, (item, rest) = self(key), self._walk(each)
+                if rest is not _ABSENT and self._matches({name: rest}):
+                    item, rest = HIDDEN, _ABSENT
+                shown[name] = item
+                if rest is not _ABSENT:
+                    visible[name] = rest
+        elif isinstance(value, list):
+            pairs = [self._walk(each) for each in value]
+            shown = [item for item, _ in pairs]
+            visible = [rest for _, rest in pairs if rest is not _ABSENT]
+        else:
+            shown = visible = self(value) if isinstance(value, str) else value
+        if shown == HIDDEN or self._matches(visible):
+            return HIDDEN, _ABSENT
+        return shown, visible
+
+    def _matches(self, value: object) -> bool:
+        compact = _encode(value).decode()
+        texts = {compact}
+        if isinstance(value, dict | list):
+            texts.add(msgspec.json.format(compact, indent=0))
+        return any(self(text) != text for text in texts)
+
+
+def _is_call(value: object) -> bool:
+    return (
+        isinstance(value, dict)
+        and isinstance(value.get("job"), str)
+        and isinstance(value.get("args", []), list)
+        and isinstance(value.get("kwargs", {}), dict)
+    )
+
+
+class _Values:
+    """A redaction function for known values, also in their quoted and escaped forms."""
+
+    def __init__(self, values: Iterable[object]) -> None:
+        forms = {form for text in _scalars(list(values)) for form in _forms(text)}
+        self.texts = sorted(forms - {HIDDEN}, key=len, reverse=True)
+
+    def __call__(self, text: str) -> str:
+        for value in self.texts:
+            if value not in text:
+                continue
+            parts = text.split(HIDDEN)  # A value can be a part of the replacement.
+            if len(value) >= _SUBSTRING_CHARS:
+                parts = [part.replace(value, HIDDEN) for part in parts]
+            else:
+                word = re.compile(rf"(?<![^\W_]){re.escape(value)}(?![^\W_])")
+                parts = [word.sub(HIDDEN, part) for part in parts]
+            text = HIDDEN.join(parts)
+        return text
+
+
+def _scalars(pending: list[object]) -> Iterator[str]:
+    while pending:
+        value = pending.pop()
+        if isinstance(value, dict | list):
+            pending.extend(value.values() if isinstance(value, dict) else value)
+        elif value is not None and not isinstance(value, bool) and str(value).strip():
+            yield str(value)
+
+
+def _forms(text: str) -> set[str]:
+    quoted = (repr(text), ascii(text), json.dumps(text), repr(text.encode())[1:])
+    return {text, quote(text), quote_plus(text), *(each[1:-1] for each in quoted)}
