@@ -239,6 +239,13 @@ CATALOGUE: Final[Mapping[str, EventSpec]] = {
         "{error}",
         "a worker process could not import its consumer and will be restarted",
     ),
+    "hook_missing": _spec(
+        WARNING,
+        "queue group consumer hook reason",
+        "queue {queue!r}, group {group!r}: the worker processes of {consumer} run without "
+        "{hook}: {reason}",
+        "a worker process could not register one of the application's hooks",
+    ),
     "worker_recycled": _spec(
         INFO,
         "queue group consumer number pid reason",
@@ -398,6 +405,7 @@ FIELDS: Final[Mapping[str, str]] = {
     "group": "consumer group name",
     "consumer": "name of the handler function",
     "handler": "name of the job, or of the consumer for other messages",
+    "hook": "the kind and name of a hook",
     "id": "message id",
     "seq": "message sequence number",
     "attempt": "attempt number, starting at 1",

@@ -1,17 +1,19 @@
-"""Import the broker that a MODULE:BROKER argument refers to."""
+"""Load the broker that a MODULE:BROKER or MODULE:FACTORY() argument refers to."""
 
 from __future__ import annotations
 
 import importlib
 import importlib.util
+import inspect
 import os
 import sys
 import traceback
 from types import ModuleType
 from typing import Final
 
-from embedq.app.broker import Broker
+from embedq.app.broker import Broker, all_brokers
 from embedq.errors import UsageError
+from embedq.workers import origin
 
 _HINT: Final = "pass the module and the name of its broker, such as shop.queues:broker"
 
@@ -30,7 +32,9 @@ class NoApplication(UsageError):
 def load(reference: str) -> Broker:
     """Import `module:broker` and return the broker, or raise NoApplication.
 
-    The name is optional if the module has one broker. The working directory is searched first.
+    The name is optional if the module has one broker. It can also name an application that was
+    passed to `init_app`, or be a call of an application factory with literal arguments. The
+    working directory is searched first.
     """
     module_name, _, name = reference.partition(":")
     _check_module_name(reference, module_name)
@@ -38,6 +42,8 @@ def load(reference: str) -> Broker:
         sys.path.insert(0, "")
     importlib.invalidate_caches()
     module = _import(module_name)
+    if "(" in name:
+        return _call_factory(module, name)
     return _named_broker(module, name) if name else _only_broker(module)
 
 
@@ -93,14 +99,14 @@ def _format_traceback(error: BaseException) -> str:
         frame
         for frame in frames
         if not frame.filename.startswith("<frozen")
-        and frame.filename not in {__file__, importlib.__file__}
+        and frame.filename not in {__file__, importlib.__file__, origin.__file__}
     ]
     lines = traceback.format_list(application_frames)
     lines += traceback.format_exception_only(error)
     return "Traceback (most recent call last):\n" + "".join(lines)
 
 
-def _named_broker(module: ModuleType, name: str) -> Broker:
+def _attribute(module: ModuleType, name: str) -> object:
     found: object = module
     for part in name.split("."):
         if not hasattr(found, part):
@@ -108,12 +114,57 @@ def _named_broker(module: ModuleType, name: str) -> Broker:
                 f"module {module.__name__!r} has no attribute {name!r}", _brokers_hint(module)
             )
         found = getattr(found, part)
-    if isinstance(found, Broker):
-        return found
-    kind = type(found).__name__
-    raise NoApplication(
-        f"{module.__name__}:{name} must be a Broker, got {kind}", _brokers_hint(module)
-    )
+    return found
+
+
+def _broker_of(value: object) -> Broker | None:
+    """Return a broker, or the broker of an application that was passed to `init_app`."""
+    extensions = inspect.getattr_static(value, "extensions", None)
+    found = extensions.get("embedq") if type(extensions) is dict else value
+    return found if isinstance(found, Broker) else None
+
+
+def _named_broker(module: ModuleType, name: str) -> Broker:
+    found = _attribute(module, name)
+    if (broker := _broker_of(found)) is not None:
+        return broker
+    reference, hint = f"{module.__name__}:{name}", _brokers_hint(module)
+    if inspect.isfunction(found):
+        hint = f"to call an application factory, add parentheses and quotes: '{reference}()'"
+    raise NoApplication(f"{reference} must be a Broker, got {type(found).__name__}", hint)
+
+
+def _call_factory(module: ModuleType, expression: str) -> Broker:
+    try:
+        factory = origin.parse_call(module.__name__, expression)
+    except ValueError:
+        raise NoApplication(
+            f"expected a function call with literal arguments, got {expression!r}",
+            """for example, 'shop:create_app()' or 'shop:create_app("production", debug=False)'""",
+        ) from None
+    _attribute(module, factory.factory)
+    try:
+        result = factory.load()
+    except (Exception, SystemExit) as error:
+        raise NoApplication(
+            f"{factory} failed: {type(error).__name__}: {error}",
+            "see the traceback for the location of the error",
+            _format_traceback(error),
+        ) from error
+    broker = _broker_of(result)
+    if broker is None:
+        candidates = set(_brokers(module).values()) or {
+            each for each in all_brokers() if len(each.consumers)
+        }
+        if len(candidates) != 1:
+            raise NoApplication(
+                f"{factory} must return a Broker or an application that has one, "
+                f"got {type(result).__name__}",
+                "return the broker, or call embedq.contrib.flask.init_app(app, broker)",
+            )
+        (broker,) = candidates
+    broker.consumers.hooks.factory = factory
+    return broker
 
 
 def _only_broker(module: ModuleType) -> Broker:
@@ -129,7 +180,11 @@ def _only_broker(module: ModuleType) -> Broker:
 
 
 def _brokers(module: ModuleType) -> dict[str, Broker]:
-    return {name: each for name, each in vars(module).items() if isinstance(each, Broker)}
+    """Return the module's brokers by name or, if it has none, those of its applications."""
+    variables = vars(module).items()
+    return {name: each for name, each in variables if isinstance(each, Broker)} or {
+        name: broker for name, each in variables if (broker := _broker_of(each)) is not None
+    }
 
 
 def _brokers_hint(module: ModuleType) -> str | None:

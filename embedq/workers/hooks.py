@@ -4,17 +4,50 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
-from typing import Any, TypeVar
+from collections.abc import Callable, Iterable
+from contextlib import (
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
+from dataclasses import dataclass
+from types import FrameType
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from embedq.errors import InvalidOption, short_repr
+from embedq.workers.origin import Origin, current_factory_call, current_origin
 from embedq.workers.signature import inspect_signature, is_async
 
 _log = logging.getLogger("embedq.workers")
 
 Hook = Callable[[], Any]
 _HookT = TypeVar("_HookT", bound=Hook)
+_APPLICATION: Final = "init_app"
+
+
+class HookReference(NamedTuple):
+    """Describes a hook to a worker process. `origin` is the code that registered it, if known."""
+
+    kind: str
+    name: str
+    origin: Origin | None
+
+    @property
+    def label(self) -> str:
+        """The hook's name in messages, which is the same in every process."""
+        return self.kind if self.kind == _APPLICATION else f"{self.kind}({self.name})"
+
+
+@dataclass(eq=False, slots=True)
+class Registration:
+    """A hook, and the call of an application factory during which it was registered."""
+
+    hook: Hook
+    reference: HookReference
+    factory_call: FrameType | None
 
 
 class Hooks:
@@ -23,46 +56,89 @@ class Hooks:
     def __init__(self) -> None:
         #: "module:function" names that a worker process calls before it imports its handler.
         self.worker_setup: list[str] = []
-        #: Maps each `around_handler` hook to a function that returns its context manager.
-        self.around: dict[Hook, Hook] = {}
-        self._start: list[Hook] = []
-        self._stop: list[Hook] = []
+        #: The application factory that a worker process calls before it imports its handler.
+        self.factory: Origin | None = None
+        self.registrations: tuple[Registration, ...] = ()
+        #: The functions that return the context managers around a handler, outermost first.
+        self.around: tuple[Hook, ...] = ()
 
     def on_worker_start(self, hook: _HookT) -> _HookT:
         """Register a function that each process calls before its first handler."""
         _check_hook("on_worker_start", hook)
-        if hook not in self._start:
-            self._start.append(hook)
+        self._register("on_worker_start", hook)
         return hook
 
     def on_worker_stop(self, hook: _HookT) -> _HookT:
         """Register a function that each process calls after its last handler."""
         _check_hook("on_worker_stop", hook)
-        if hook not in self._stop:
-            self._stop.append(hook)
+        self._register("on_worker_stop", hook)
         return hook
 
     def around_handler(self, hook: _HookT) -> _HookT:
         """Register a context manager factory, or a generator function that yields once."""
         _check_hook("around_handler", hook, may_yield=True)
-        factory: Hook = hook
-        if inspect.isgeneratorfunction(factory):
-            factory = contextmanager(factory)
-        elif inspect.isasyncgenfunction(factory):
-            factory = asynccontextmanager(factory)
-        self.around = {**self.around, hook: factory}  # Running handlers iterate over the old dict.
+        self._register("around_handler", hook)
         return hook
+
+    def init_app(self, context: Hook) -> None:
+        """Set the context manager factory that encloses all handlers and other hooks.
+
+        This removes the hooks of earlier calls of the running application factory.
+        """
+        if (call := current_factory_call()) is not None:
+            self.set_registrations(
+                each
+                for each in self.registrations
+                if (other := each.factory_call or call) is call or other.f_code is not call.f_code
+            )
+        self._register(_APPLICATION, context)
+
+    def _register(self, kind: str, hook: Hook) -> None:
+        reference = HookReference(kind, _name_of(hook), current_origin())
+        new = Registration(hook, reference, current_factory_call())
+        for known in self.registrations:
+            if known.reference.kind != kind:
+                continue
+            if known.hook == hook:
+                known.factory_call = known.factory_call and new.factory_call
+                return
+            # Only the innermost application context has an effect.
+            if kind == _APPLICATION or (_is_app_context(hook) and _is_app_context(known.hook)):
+                self.set_registrations(new if h is known else h for h in self.registrations)
+                return
+        self.set_registrations([*self.registrations, new])
+
+    def set_registrations(self, registrations: Iterable[Registration]) -> None:
+        """Replace all hooks. Running handlers keep the previous ones."""
+        self.registrations = tuple(registrations)
+        around = [*self._of_kind(_APPLICATION), *self._of_kind("around_handler")]
+        self.around = tuple(map(_as_context_manager, around))
+
+    def references(self) -> tuple[HookReference, ...]:
+        """Describe the hooks, in registration order."""
+        return tuple(each.reference for each in self.registrations)
+
+    def _of_kind(self, kind: str) -> list[Hook]:
+        return [each.hook for each in self.registrations if each.reference.kind == kind]
+
+    def _application_context(self) -> AbstractContextManager[object]:
+        context: Hook = next(iter(self._of_kind(_APPLICATION)), nullcontext)
+        return cast("AbstractContextManager[object]", context())
 
     def run_start(self) -> None:
         """Call the start hooks in registration order. Exceptions propagate."""
-        for hook in self._start:
-            hook()
+        called = 0
+        while called < len(hooks := self._of_kind("on_worker_start")):  # a hook may add another
+            with self._application_context():
+                hooks[called]()
+            called += 1
 
     def run_stop(self) -> None:
         """Call the stop hooks in reverse order, logging their exceptions."""
-        for hook in reversed(self._stop):
+        for hook in reversed(self._of_kind("on_worker_stop")):
             try:
-                hook()
+                with self._application_context():
+                    hook()
             except Exception:  # noqa: BLE001 - shutdown must continue
                 _log.exception("on_worker_stop hook %r failed", hook)
 
@@ -70,7 +146,7 @@ class Hooks:
         """Call a `def` handler inside the synchronous `around_handler` hooks."""
         result = None
         with ExitStack() as stack:
-            for factory in self.around.values():
+            for factory in self.around:
                 manager = factory()
                 if hasattr(manager, "__enter__") or not hasattr(manager, "__aenter__"):
                     stack.enter_context(manager)
@@ -81,7 +157,7 @@ class Hooks:
         """Await an `async def` handler inside all `around_handler` hooks."""
         result: object = None
         async with AsyncExitStack() as stack:
-            for factory in self.around.values():
+            for factory in self.around:
                 manager = factory()
                 if hasattr(manager, "__aenter__"):
                     await stack.enter_async_context(manager)
@@ -89,6 +165,27 @@ class Hooks:
                     stack.enter_context(manager)
             result = await handler(*arguments)
         return result  # noqa: RET504
+
+
+def _as_context_manager(hook: Hook) -> Hook:
+    if inspect.isgeneratorfunction(hook):
+        return contextmanager(hook)
+    return asynccontextmanager(hook) if inspect.isasyncgenfunction(hook) else hook
+
+
+def _is_app_context(hook: Hook) -> bool:
+    """Return whether a hook is the `app_context` method of a Flask application."""
+    owner = type(getattr(hook, "__self__", None))
+    return getattr(hook, "__name__", "") == "app_context" and any(
+        base.__module__ == "flask.app" for base in owner.__mro__
+    )
+
+
+def _name_of(hook: Hook) -> str:
+    function = getattr(hook, "func", hook)  # functools.partial
+    named = function if hasattr(function, "__qualname__") else type(function)
+    module = getattr(named, "__module__", None) or "builtins"
+    return f"{module.replace('__mp_main__', '__main__')}.{named.__qualname__}"
 
 
 def _check_hook(name: str, hook: Hook, *, may_yield: bool = False) -> None:

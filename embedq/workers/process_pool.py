@@ -16,7 +16,7 @@ import secrets
 import signal
 import threading
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from multiprocessing import Pipe, resource_tracker
 from multiprocessing.connection import Connection, wait
@@ -34,6 +34,7 @@ from embedq.storage.fork import on_fork
 from embedq.support.processes import process_exists, python_executable
 from embedq.workers import worker_process
 from embedq.workers.failure_log import write_record
+from embedq.workers.hooks import Hooks
 from embedq.workers.process_tree import descendants, resident_bytes, send_signal
 from embedq.workers.runner import Runner
 from embedq.workers.spec import ConsumerSpec, reference_to
@@ -149,8 +150,9 @@ class WorkerHandle:
         self._crash_log = b""
         self._status = WorkerStatus([0.0] * CELLS)
 
-    def start(self, halt_flag: HaltFlag, setup: Sequence[str] = ()) -> None:
-        """Spawn the process. It calls the `setup` functions before it imports the handler."""
+    def start(self, halt_flag: HaltFlag, hooks: Hooks | None = None) -> None:
+        """Spawn the process, which loads the handler and the application's `hooks`."""
+        hooks = hooks or Hooks()
         spec, application = self._spec, self._application
         self._session = secrets.token_bytes(16)
         name = f"{WORKER_NAME_PREFIX}{spec.name}-{self.number}"
@@ -165,7 +167,9 @@ class WorkerHandle:
             parent_session=application.token,
             max_messages=spec.max_messages,
             max_rss=spec.max_rss,
-            setup=tuple(setup),
+            setup=tuple(hooks.worker_setup),
+            factory=hooks.factory,
+            hooks=hooks.references(),
             modules=spec.modules,
         )
         context = multiprocessing.get_context("spawn")
@@ -360,6 +364,7 @@ class ProcessPool:
         self._monotonic = runner.backend.monotonic
         self._requested_stage = self._applied_stage = _RUN
         self._spawning_disabled = False
+        self._reported_hooks: set[str] = set()
         #: Where workers start if the application's working directory has been removed.
         self._directories = [Path(runner.backend.key_file or application.path).parent]
         with suppress(FileNotFoundError):
@@ -473,7 +478,7 @@ class ProcessPool:
             with _spawn_lock, _allow_children(), _valid_working_directory(self._directories):
                 multiprocessing.set_executable(python_executable())
                 _block_sigint()
-                worker.start(self._halt_flag, self.runner.hooks.worker_setup)
+                worker.start(self._halt_flag, self.runner.hooks)
         except Exception as error:  # noqa: BLE001 - reported, then retried with backoff
             self._report_startup_error(
                 worker, f"cannot spawn the process: {type(error).__name__}: {error}"
@@ -515,6 +520,9 @@ class ProcessPool:
             self._forward_event(notification.text, times=1, **dict(notification.fields))
         elif notification.kind == "log":
             write_record(notification.text, notification.fields)
+        elif notification.kind == "hook" and notification.text not in self._reported_hooks:
+            self._reported_hooks.add(notification.text)
+            self._emit("hook_missing", hook=notification.text, **notification.fields)
         elif notification.kind == "recycle":
             worker.recycle_reason = notification.text
         elif notification.kind == "refused":

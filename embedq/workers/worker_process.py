@@ -30,7 +30,10 @@ from embedq.errors import EmbedqError
 from embedq.ipc.client.engine import Fetch, RemoteEngine
 from embedq.ipc.keys import client_keys
 from embedq.workers.claims import Claimer
+from embedq.workers.hook_loading import load_hooks
+from embedq.workers.hooks import HookReference
 from embedq.workers.metrics_reporter import MetricsReporter
+from embedq.workers.origin import Origin
 from embedq.workers.prefetch import PrefetchBuffer, Prefetcher
 from embedq.workers.process_tree import SubprocessCleanup, descendants, resident_bytes, send_signal
 from embedq.workers.registry import Consumers
@@ -75,6 +78,8 @@ class WorkerConfig(NamedTuple):
     setup: tuple[str, ...] = ()
     modules: tuple[str, ...] = ()
     key_file: str | None = None  # set if `path` is a TCP address
+    factory: Origin | None = None
+    hooks: tuple[HookReference, ...] = ()
 
 
 class WorkerChannels(NamedTuple):
@@ -128,12 +133,11 @@ class Worker:
         self._halted = as_doubles(channels.halt_flag.cell)
         self._recycle_requested = False
         self._timer = threading.Event()
-        for name in config.setup:
-            pkgutil.resolve_name(name)()
-        for name in config.modules:
-            importlib.import_module(name)
-        spec, consumers = load_consumer(config.reference, config.path, config.key_file)
+        spec, consumers = _load_application(config)
         self._hooks = consumers.hooks
+        for label, reason in load_hooks(self._hooks, config.hooks).items():
+            sender.send(Notification("hook", label, fields={"reason": reason}))
+        consumers.set_path(config.path, config.key_file)  # A factory may have changed it.
         backend = self._backend = self._make_backend(consumers)
         backend.open(CONNECT_TIMEOUT_S)
         CURRENT_WORKER.backend = backend
@@ -254,6 +258,22 @@ class LoadedConsumer(NamedTuple):
 
     spec: ConsumerSpec
     consumers: Consumers
+
+
+def _load_application(config: WorkerConfig) -> LoadedConsumer:
+    """Run the application code that registers the worker's consumer."""
+    for name in config.setup:
+        pkgutil.resolve_name(name)()
+    # Until the consumer is found, these may be the only references to its broker.
+    applications = [] if config.factory is None else [config.factory.load()]
+    for name in config.modules:
+        importlib.import_module(name)
+    for origin in (each.origin for each in config.hooks if each.origin):
+        try:
+            return load_consumer(config.reference, config.path, config.key_file)
+        except NoHandler:
+            applications.append(origin.load())
+    return load_consumer(config.reference, config.path, config.key_file)
 
 
 def load_consumer(

@@ -117,8 +117,8 @@ class WorkerStatus:
 class Notification(msgspec.Struct, frozen=True, array_like=True):
     """A message from a worker to its pool.
 
-    `kind` is "ready", "event", "log", "recycle", "halt" or "refused" (startup failed). `text` is
-    the event name, the log message or the reason.
+    `kind` is "ready", "event", "log", "recycle", "halt", "hook" (a hook is missing) or "refused"
+    (startup failed). `text` is the event name, the log message, the hook or the reason.
     """
 
     kind: str

@@ -330,7 +330,7 @@ SCENARIOS: dict[str, Callable[[Scenario], object]] = {
 IPC_EVENTS = frozenset(
     """
     client_lost client_refused connected not_hosted not_served reachable
-    worker_died worker_recycled worker_refused
+    hook_missing worker_died worker_recycled worker_refused
     """.split()
 )
 

@@ -96,3 +96,37 @@ def test_name_is_required_unless_there_is_exactly_one_broker(write):
 def test_file_path_gets_a_module_name_suggestion(write):
     assert "shop.queues:broker" in refused("./shop/queues.py").hint
     assert "':broker'" in refused(":broker").message
+
+
+FACTORIES = """
+def create(name="default", *, suffix=""):
+    return Broker(f"{name}{suffix}.db")
+def configure(): pass
+def fail(password): raise KeyError("DATABASE_URL")
+"""
+
+
+def test_factory_is_called_with_literal_arguments(write):
+    write("loaded_factory.py", APP + FACTORIES)
+    assert load("loaded_factory:create()").settings.path == "default.db"
+    assert load("loaded_factory:create('a:b', suffix='(1)')").settings.path == "a:b(1).db"
+    assert load("loaded_factory:configure()") is load("loaded_factory:broker")
+
+
+@pytest.mark.parametrize(
+    "call", ["create(", "create(name)", "create(*[])", "create(**{})", "create()()", "create().x"]
+)
+def test_factory_call_must_have_literal_arguments(write, call):
+    write("loaded_call.py", APP + FACTORIES)
+    assert "literal arguments" in refused(f"loaded_call:{call}").message
+
+
+def test_factory_errors(write):
+    write("loaded_errors.py", APP + FACTORIES + "other = Broker('r.db')")
+    assert "'loaded_errors:create()'" in refused("loaded_errors:create").hint
+    assert "no attribute 'typo'" in refused("loaded_errors:typo()").message
+    assert "init_app" in refused("loaded_errors:configure()").hint
+    error = refused("loaded_errors:fail('secret')")
+    assert error.message == "loaded_errors:fail(...) failed: KeyError: 'DATABASE_URL'"
+    assert "in fail" in error.traceback
+    assert "origin.py" not in error.traceback

@@ -1,0 +1,96 @@
+"""Register the application's hooks in a worker process.
+
+Hooks cannot be sent to another process. The worker instead repeats the import or factory call that
+registered them, if importing the handlers was not enough.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from embedq.workers.hooks import HookReference, Hooks
+from embedq.workers.origin import Origin
+from embedq.workers.worker_context import EXIT_UNGUARDED
+
+_NO_ORIGIN: Final = (
+    "it was not registered by an import or by an application factory that a worker can call. "
+    "Register it, or create the application, at the top level of a module and not below "
+    "`if __name__ == \"__main__\"`, or use `embedq run 'module:create_app()'`"
+)
+
+
+def load_hooks(hooks: Hooks, expected: Sequence[HookReference]) -> dict[str, str]:
+    """Make `hooks` match the application's, and return the reason for each hook that is missing.
+
+    A module or factory that fails is skipped, because the handlers may not need its hooks.
+    """
+    attempted: list[Origin] = []
+    reasons: dict[str, str] = {}
+    for reference in expected:
+        origin = reference.origin
+        if origin and origin not in attempted and _needs_origin(reference, hooks, expected):
+            attempted.append(origin)
+            reasons[str(origin)] = _load(origin, hooks)
+    _sort(hooks, expected)
+    return {
+        each.label: reasons.get(str(each.origin), _NO_ORIGIN) for each in _missing(hooks, expected)
+    }
+
+
+def _needs_origin(
+    reference: HookReference, hooks: Hooks, expected: Sequence[HookReference]
+) -> bool:
+    """Return whether the hook is missing, or belongs to an application created elsewhere."""
+    origins = [each.origin for each in hooks.references() if each.label == reference.label]
+    wanted = sum(each.label == reference.label for each in expected)
+    return len(origins) < wanted or not (None in origins or reference.origin in origins)
+
+
+def _load(origin: Origin, hooks: Hooks) -> str:
+    """Load an origin, and return the reason to report if its hooks are still missing."""
+    before = hooks.registrations
+    try:
+        origin.load()
+    except (Exception, SystemExit) as error:  # noqa: BLE001 - reported to the application
+        # The hooks of a module that was partly executed may refer to undefined names.
+        added = (each for each in hooks.registrations if each not in before)
+        hooks.set_registrations([*before, *(h for h in added if h.reference.origin != origin)])
+        if isinstance(error, SystemExit) and error.code == EXIT_UNGUARDED:
+            return (
+                f"{origin} registers it but also uses the broker, for example to put or enqueue, "
+                "and every worker would repeat that. Move the hook or that call to another module"
+            )
+        return (
+            f"{origin} registers it but fails in a worker with {type(error).__name__}: {error}. "
+            "Fix the error, or register the hook in the module of the handlers"
+        )
+    return (
+        f"{origin} does not register it in a worker. Register it unconditionally, or in the "
+        "module of the handlers"
+    )
+
+
+def _numbered(references: Iterable[HookReference]) -> list[tuple[str, int]]:
+    """Return a key for each hook. Several hooks, such as lambdas, can have the same label."""
+    seen: Counter[str] = Counter()
+    keys = []
+    for each in references:
+        seen[each.label] += 1
+        keys.append((each.label, seen[each.label]))
+    return keys
+
+
+def _missing(hooks: Hooks, expected: Sequence[HookReference]) -> list[HookReference]:
+    present = set(_numbered(hooks.references()))
+    pairs = zip(_numbered(expected), expected, strict=True)
+    return [each for key, each in pairs if key not in present]
+
+
+def _sort(hooks: Hooks, expected: Sequence[HookReference]) -> None:
+    """Restore the application's order. A hook that only the worker has keeps its position."""
+    present = dict(zip(_numbered(hooks.references()), hooks.registrations, strict=True))
+    shared = [key for key in _numbered(expected) if key in present]
+    ordered = iter(shared)
+    hooks.set_registrations([present[next(ordered) if key in shared else key] for key in present])
