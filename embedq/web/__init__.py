@@ -10,12 +10,14 @@ from embedq.errors import MissingExtra
 from embedq.support.extras import install_hint
 
 if TYPE_CHECKING:
+    from wsgiref.types import WSGIApplication
+
     from starlette.types import ASGIApp
 
     from embedq.app.broker import Broker
     from embedq.web.security import Authenticator
 
-__all__ = ["app"]
+__all__ = ["app", "wsgi_app"]
 
 
 def app(
@@ -51,6 +53,27 @@ def app(
 
     policy = AccessPolicy(token=token, auth=auth, read_only=read_only, allowed_hosts=allowed_hosts)
     return Dashboard(BrokerSource(broker), policy)
+
+
+def wsgi_app(
+    broker: Broker,
+    *,
+    token: str | None = None,
+    auth: Authenticator | Literal["none"] | None = None,
+    read_only: bool = False,
+    allowed_hosts: Iterable[str] = (),
+) -> WSGIApplication:
+    """Return the dashboard as a WSGI application. Its prefix is the request's SCRIPT_NAME.
+
+    The arguments and errors are those of `app`, except that `auth` cannot be async. It runs on the
+    server's thread, and finds the WSGI environment in `request.scope["wsgi_environ"]`.
+    """
+    require_extra()
+    from embedq.web.blocking import BlockingDashboard  # noqa: PLC0415
+    from embedq.web.security import AccessPolicy  # noqa: PLC0415
+
+    policy = AccessPolicy(token=token, auth=auth, read_only=read_only, allowed_hosts=allowed_hosts)
+    return BlockingDashboard(broker, policy)
 
 
 def require_extra(*additional: str) -> None:

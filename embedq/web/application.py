@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import cache
+from functools import cache, partial
 from hashlib import sha256
 from http import HTTPStatus
 from importlib.resources import files
 from typing import Final
 
-from starlette.concurrency import run_in_threadpool
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import PlainTextResponse, RedirectResponse, Response
@@ -107,10 +106,11 @@ class Dashboard:
         )
         context.authenticated = allowed is True
         if context.path == "/healthz":
-            return await run_in_threadpool(monitoring.health, context)
+            return await security.run_blocking(request, partial(monitoring.health, context))
         if not context.authenticated:
             return allowed if isinstance(allowed, Response) else self._deny(context)
-        return await run_in_threadpool(self._view(context.path, is_post=is_post), context)
+        view = self._view(context.path, is_post=is_post)
+        return await security.run_blocking(request, partial(view, context))
 
     def _view(self, path: str, *, is_post: bool) -> View:
         if path in ACTIONS:
@@ -143,6 +143,11 @@ class Dashboard:
         response = context.render("login.html", HTTPStatus.UNAUTHORIZED, target=target)
         response.headers["WWW-Authenticate"] = 'Bearer realm="embedq"'
         return response
+
+
+def is_route(path: str) -> bool:
+    """Return whether the dashboard serves a path."""
+    return any(path in each for each in (PAGES, ACTIONS, _STATIC_TYPES, {"/healthz", "/logout"}))
 
 
 def _url_after_sign_in(context: Context) -> str:

@@ -9,8 +9,9 @@ import re
 import secrets
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from fnmatch import fnmatchcase
+from functools import partial
 from http import HTTPStatus
-from typing import Final, Literal
+from typing import Final, Literal, TypeVar
 from urllib.parse import parse_qsl, quote
 
 from starlette.concurrency import run_in_threadpool
@@ -20,6 +21,7 @@ from starlette.responses import Response
 
 from embedq.errors import InvalidOption, short_repr
 
+T = TypeVar("T")
 Authenticator = Callable[[Request], bool | Response | Awaitable[bool | Response]]
 
 SECURITY_HEADERS: Final = {
@@ -35,7 +37,9 @@ SECURITY_HEADERS: Final = {
     "X-Frame-Options": "DENY",
 }
 CSRF_COOKIE: Final = "embedq_csrf"
-_FORM_BYTES: Final = 1 << 20
+FORM_BYTES: Final = 1 << 20
+#: A key in the ASGI scope of a request that is handled without an event loop.
+BLOCKING: Final = "embedq.blocking"
 _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::(\d{1,5}))?", re.ASCII)
 
 
@@ -60,6 +64,7 @@ class AccessPolicy:
         self._session = hmac.new((token or "").encode(), b"embedq session", "sha256").hexdigest()
         self.read_only = read_only
         self.uses_token = token is not None
+        self.has_async_auth = inspect.iscoroutinefunction(auth)
 
     def check_host(self, request: Request) -> None:
         """Reject unknown host names. This prevents DNS rebinding, which cannot use an address."""
@@ -95,7 +100,7 @@ class AccessPolicy:
             return True
         if self._auth is None:
             return False
-        result: object = await run_in_threadpool(self._auth, request)
+        result: object = await run_blocking(request, partial(self._auth, request))
         if inspect.isawaitable(result):
             result = await result
         return result if isinstance(result, Response) else result is True
@@ -121,6 +126,11 @@ class AccessPolicy:
                 HTTPStatus.FORBIDDEN,
                 "The CSRF token is missing or incorrect. Reload the page and try again.",
             )
+
+
+async def run_blocking(request: Request, function: Callable[[], T]) -> T:
+    """Call a blocking function, in a thread if the request runs on an event loop."""
+    return function() if BLOCKING in request.scope else await run_in_threadpool(function)
 
 
 def csrf_token(request: Request) -> str:
@@ -158,8 +168,8 @@ async def read_form(request: Request) -> dict[str, str]:
     body = bytearray()
     async for chunk in request.stream():
         body += chunk
-        if len(body) > _FORM_BYTES:
-            raise HTTPException(413, f"The form exceeds the limit of {_FORM_BYTES:,} bytes.")
+        if len(body) > FORM_BYTES:
+            raise HTTPException(413, f"The form exceeds the limit of {FORM_BYTES:,} bytes.")
     try:
         return dict(
             parse_qsl(body.decode(), keep_blank_values=True, errors="strict", max_num_fields=20)

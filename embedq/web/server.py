@@ -14,6 +14,7 @@ import uvicorn
 from embedq.errors import EmbedqError, ListenFailed
 from embedq.web.application import Dashboard
 from embedq.web.monitor import Monitor
+from embedq.web.root_path import with_root_path
 
 _SAMPLE_EVERY_S: Final = 2.0
 _SHUTDOWN_TIMEOUT_S: Final = 5
@@ -36,10 +37,15 @@ def bind(host: str, port: int) -> socket.socket:
     return listener
 
 
-def serve(dashboard: Dashboard, listener: socket.socket, on_ready: Callable[[], object]) -> None:
+def serve(
+    dashboard: Dashboard,
+    listener: socket.socket,
+    on_ready: Callable[[], object],
+    root_path: str = "",
+) -> None:
     """Serve until SIGINT or SIGTERM. Must be called from the main thread."""
     config = uvicorn.Config(
-        dashboard,
+        with_root_path(dashboard, root_path),
         access_log=False,  # a URL can contain the token
         log_level="warning",
         lifespan="off",

@@ -35,6 +35,12 @@ _MIN_NETWORK_TOKEN: Final = 16
     envvar="EMBEDQ_WEB_TOKEN",
     help="The access token. Default: EMBEDQ_WEB_TOKEN, or a random token.",
 )
+@click.option(
+    "--root-path",
+    default="",
+    metavar="PATH",
+    help="The URL prefix at which a reverse proxy serves the dashboard, such as /queues.",
+)
 @click.option("--read-only", is_flag=True, help="Disable all actions.")
 @click.option(
     "--allow-host",
@@ -58,6 +64,7 @@ def web(
     host: str,
     port: int,
     token: str | None,
+    root_path: str,
     read_only: bool,
     allowed_hosts: tuple[str, ...],
     patterns: tuple[str, ...],
@@ -71,7 +78,9 @@ def web(
     from embedq.broker.redaction import Patterns  # noqa: PLC0415
     from embedq.net.config import is_loopback  # noqa: PLC0415
     from embedq.web import application, security, server, source  # noqa: PLC0415
+    from embedq.web.root_path import parse_root_path  # noqa: PLC0415
 
+    prefix = parse_root_path(root_path)
     if not host:  # an empty address would bind all interfaces
         raise InvalidOption("--host must not be empty", hint="omit it to listen on 127.0.0.1")
     secret = secrets.token_urlsafe(24) if token is None else token
@@ -90,11 +99,12 @@ def web(
     )
     with closing(opened), server.bind(host, port) as listener:
         name = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)  # noqa: S104
-        url = f"http://{f'[{name}]' if ':' in name else name}:{listener.getsockname()[1]}/"
+        address = f"{f'[{name}]' if ':' in name else name}:{listener.getsockname()[1]}"
+        url = f"http://{address}{prefix}/"
         if token is None:  # a configured token is long-lived, so keep it out of service logs
             url += f"?{urlencode({'token': secret})}"
         dashboard = application.Dashboard(opened, policy)
-        server.serve(dashboard, listener, partial(_announce, common, url))
+        server.serve(dashboard, listener, partial(_announce, common, url), prefix)
 
 
 def _check_network_access(host: str, token: str) -> None:
