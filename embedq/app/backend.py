@@ -98,6 +98,11 @@ class BackendHolder:
         return f"Broker({self._arguments['path']!r})" if "path" in self._arguments else "Broker()"
 
     @property
+    def arguments(self) -> Mapping[str, object]:
+        """The settings that were passed as arguments."""
+        return dict(self._arguments)
+
+    @property
     def settings(self) -> Settings:
         """The effective settings, resolved on first access."""
         if self._settings is None:

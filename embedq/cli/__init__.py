@@ -6,14 +6,21 @@ Commands, and the storage and engine modules they use, are imported on demand to
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
+from typing import Any
 
 
 def main() -> None:
     """Run the command in sys.argv and exit with its exit code."""
+    run(sys.argv[1:], "embedq")
+
+
+def run(arguments: Sequence[str], name: str, **context: Any) -> None:  # noqa: ANN401
+    """Run a command of the program `name` and exit. `context` configures the click context."""
     from embedq.cli.exits import stop_at_sigterm  # noqa: PLC0415
     from embedq.cli.output import show_warnings  # noqa: PLC0415
     from embedq.cli.program import program, wants_json  # noqa: PLC0415
 
-    show_warnings(as_json=wants_json(sys.argv[1:]))
+    show_warnings(as_json=wants_json(arguments))
     with stop_at_sigterm():
-        program(prog_name="embedq")
+        program(arguments, name, **context)

@@ -54,7 +54,7 @@ def load_settings(common: GlobalOptions, name: str = "--db") -> Settings:
     from embedq.app.settings import resolve  # noqa: PLC0415
 
     with path_errors(common.db, name):
-        return resolve({"path": common.db})
+        return resolve({**common.settings, **({} if common.db is None else {"path": common.db})})
 
 
 def redactor(common: GlobalOptions, source: RuleSource) -> Redactor:

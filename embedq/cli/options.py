@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 import click
@@ -19,6 +19,8 @@ class GlobalOptions:
     db: str | None = None
     json: bool = False
     no_redact: bool = False
+    #: The broker arguments of a Django project. They take precedence over the environment.
+    settings: Mapping[str, object] = field(default_factory=dict)
 
 
 #: Passes the GlobalOptions to a command as its first argument.

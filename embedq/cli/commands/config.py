@@ -48,9 +48,9 @@ def _settings(common: GlobalOptions) -> list[tuple[str, object, str]]:
     except InvalidOption as error:
         if error.details.get("argument") != "path":
             raise
-        found = resolve({"path": "-"})  # a placeholder path, to resolve the other settings
+        found = resolve({**common.settings, "path": "-"})  # a placeholder, for the other settings
         path, source = None, _NOT_SET
-    if source == "argument":
+    if source == "argument" and common.db is not None:
         source = "--db"
     rows: list[tuple[str, object, str]] = [("path", path, source)]
     rows += [

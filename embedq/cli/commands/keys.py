@@ -37,8 +37,9 @@ def _key_directory(given: str | None) -> Path:
 
     if given is not None:
         return expand_path(given)
+    common = click.get_current_context().ensure_object(GlobalOptions)
     try:
-        found = resolve({"path": "-"}).keys
+        found = resolve({**common.settings, "path": "-"}).keys
     except EmbedqError:  # for example, an endpoint whose keys are not configured yet
         found = None
     directory = Path(found or _DEFAULT_DIRECTORY)

@@ -7,6 +7,7 @@ import signal
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from queue import SimpleQueue
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
@@ -73,8 +74,10 @@ def serve(
             argument="listen",
         )
     given, name = _choose_path(path, common.db, parsed.path)
-    database.load_settings(GlobalOptions(given), name)  # validate with command-line wording
-    broker = Broker(given, durability=parsed.durability)
+    database.load_settings(replace(common, db=given), name)  # validate with command-line wording
+    broker = Broker()
+    broker.override(**common.settings)
+    broker.override(path=given, durability=parsed.durability)
     for name, options in parsed.queues.items():
         with error_context(f"{config}: queues.{name}"):
             broker.queue(name, **options)
