@@ -36,6 +36,7 @@ class OfflineAdmin:
         self.dead_letter = store.dead_letter
         self.job_get = store.job_get
         self.job_list = store.job_list
+        self.job_scan = store.job_scan
         self.schedule_list = store.schedule_list
         self.redaction_rules = store.redaction_rules
 

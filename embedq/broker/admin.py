@@ -27,6 +27,7 @@ from embedq.broker.expiry import set_expiry
 from embedq.broker.features import Feature
 from embedq.broker.idle import IdleState, IdleWait, Target
 from embedq.broker.jobs import schedules, tasks as job_tasks
+from embedq.broker.jobs.run_now import run_now
 from embedq.broker.jobs.waiting import await_job, wait_for_job
 from embedq.broker.limits import keys as limit_keys
 from embedq.broker.limits.limiter import limits_of, set_limits
@@ -63,6 +64,7 @@ from embedq.policy import QueuePolicy
 from embedq.storage.ops import EndStep, MarkJobQueue, SaveProgress, SaveStep
 from embedq.storage.ops.redaction import AddRedactionRules, ClearRedactionRules
 from embedq.storage.read import browse, jobs as job_queries, scan
+from embedq.storage.read.job_scan import JobFilter, ScanResult
 from embedq.storage.read.jobs import (
     JOB_GROUP,
     JobProgress,
@@ -409,6 +411,22 @@ class Admin:
                 state, name, queue, before, limit, live_spans=self._spans
             )
 
+    @requires(Feature.JOB_SEARCH)
+    def job_scan(self, selection: JobFilter, before: int | None, limit: int) -> ScanResult:
+        """Return up to `limit` of the next jobs that may match, or count them if it is 0."""
+        engine = self._engine
+        if selection.words and selection.state is None:  # a long search must not stop prefetching
+            found = engine.reader.job_scan(selection, before, limit, live_spans=self._spans)
+            if all(record.state != "running" for record in found.records):
+                return found
+        with engine.prefetched.recalled(engine.queues.get(selection.queue or "")):
+            return engine.reader.job_scan(selection, before, limit, live_spans=self._spans)
+
+    @requires(Feature.RUN_NOW)
+    def job_run_now(self, seqs: list[int]) -> list[int]:
+        """Make jobs due now, and return those of `seqs` that were delayed or retrying."""
+        return run_now(self._engine, seqs)
+
     @requires(Feature.JOB_DISCOVERY)
     def job_queues(self) -> list[str]:
         """Return the names of the queues whose messages are jobs."""
@@ -498,14 +516,21 @@ class Admin:
     @requires(Feature.RUNTIME_SCHEDULES)
     def schedule_get(self, name: str) -> ScheduleRecord | None:
         """Return a schedule, or None if it does not exist."""
-        return schedules.get_schedule(self._engine, name)
+        record = schedules.get_schedule(self._engine, name)
+        return record and self._with_last_state(record)
+
+    def _with_last_state(self, record: ScheduleRecord) -> ScheduleRecord:
+        engine = self._engine
+        return engine.reader.read(job_queries.with_last_state, record, engine.now_ms())
 
     @requires(Feature.RUNTIME_SCHEDULES)
     def schedule_set(self, name: str, definition: ScheduleDefinition) -> ScheduleRecord:
         """Create or change a schedule that no process needs to declare, and return it."""
         from embedq.broker.jobs import dynamic_schedules  # noqa: PLC0415  # loads cronsim
 
-        return dynamic_schedules.set_schedule(self._engine, name, definition)
+        return self._with_last_state(
+            dynamic_schedules.set_schedule(self._engine, name, definition)
+        )
 
     @requires(Feature.RUNTIME_SCHEDULES)
     def schedule_run_due(self) -> tuple[int, int | None]:

@@ -263,6 +263,7 @@ class Maintenance:
             self._run_step(sweep_staged, self._engine)
             self._run_step(self._session_sweeper.sweep)
             self._run_step(self._job_cleanup.delete_orphans)
+            self._run_step(self._job_cleanup.delete_old_failures)
 
     def _save_or_compact(self) -> None:
         """Periodically save the counts and prune dedup keys; compact the database when idle."""

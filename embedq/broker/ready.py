@@ -336,6 +336,21 @@ class ReadyIndex:
         timeline = self.retries if entry.key is None else self.keyed
         self._schedule(timeline, due, seq, entry)
 
+    def make_due(self, seq: int, entry: Entry, now: int) -> None:
+        """Reschedule a delayed message or a retry whose stored due time was changed to `now`."""
+        if entry.key is not None:
+            # Only the first message of a key is here. The others are read when their turn comes.
+            if self.keyed.discard(seq):
+                self.requeue(seq, self.entries[seq])
+            return
+        timeline = self.retries if entry.attempt else self.delayed
+        if timeline.discard(seq):
+            del self.entries[seq]
+        if seq not in self.entries:
+            if self._discarded is not None:
+                self._discarded.add(seq)  # a concurrent read may return the old due time
+            self._schedule(timeline, now, seq, entry)
+
     def to_tail(self, due: int, seq: int, entry: Entry) -> None:
         """Requeue a message at the tail. `due` encodes its place; see `Tail`."""
         self._schedule(self.tail, due, seq, entry)

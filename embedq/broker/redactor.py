@@ -158,12 +158,15 @@ class Redactor:
         if not self:
             return record
         hide, progress = self.for_body(record.body), record.progress
+        if record.expired and record.body is None and self._names:
+            hide = hide.adding(lambda text: text and HIDDEN)  # its secret values are not known
         return replace(
             record,
             body=record.body and self.body(record.body),
             headers=hide._stored_headers(record.headers),  # noqa: SLF001
             reason=hide(record.reason),
             errors=[hide.error(each) for each in record.errors],
+            failures=[replace(each, error=hide.error(each.error)) for each in record.failures],
             progress=progress and replace(progress, message=hide.text(progress.message)),
             steps=[(hide.text(name), at) for name, at in record.steps],
             result=record.result and hide._json(record.result),  # noqa: SLF001

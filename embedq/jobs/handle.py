@@ -1,4 +1,4 @@
-"""`JobHandle`: inspect, wait for or cancel one job."""
+"""`JobHandle`: inspect, wait for, start or cancel one job."""
 
 from __future__ import annotations
 
@@ -132,8 +132,27 @@ class JobHandle(Serializable, Generic[R]):
         record = backend.admin.job_cancel(job_seq(backend.ids, self.id), force=force)
         return existing(record, self.id).state == "cancelled"
 
+    def run_now(self) -> bool:
+        """End the wait of a delayed or retrying job. The change is durable when this returns.
+
+        The job keeps its priority and its count of attempts. It still waits for a worker, for its
+        rate and concurrency limits, and for earlier jobs with the same ordering key.
+
+        Returns:
+            Whether the job was delayed or retrying. A job in any other state is not changed.
+
+        Raises:
+            UnsupportedOption: The host runs an older version of embedq.
+        """
+        backend = self._broker.backend
+        if backend.admin.job_run_now([job_seq(backend.ids, self.id)]):
+            return True
+        self._record()  # raises JobNotFound
+        return False
+
     astatus = async_variant(status)
     acancel = async_variant(cancel)
+    arun_now = async_variant(run_now)
 
     def _record(self) -> JobRecord:
         backend = self._broker.holder.reader

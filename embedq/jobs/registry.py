@@ -14,7 +14,10 @@ import msgspec
 
 from embedq.broker.async_variant import async_variant
 from embedq.broker.jobs.schedules import schedule_not_found
-from embedq.errors import EmbedqError, InvalidOption, short_repr
+from embedq.broker.redactor import Redactor
+from embedq.clock import parse_duration
+from embedq.errors import EmbedqError, InvalidOption, UnsupportedOption, short_repr
+from embedq.jobs import actions
 from embedq.jobs.aliases import ScriptAliases
 from embedq.jobs.call import CallBatch, JobCall
 from embedq.jobs.consumer import consumer_spec, queue_options
@@ -27,13 +30,15 @@ from embedq.jobs.limit_keys import LimitKeyService
 from embedq.jobs.methods import MethodJob, is_unbound_method, number_instances
 from embedq.jobs.schedule_definition import make_definition
 from embedq.jobs.scheduler import Schedule, Scheduler, find_schedule
-from embedq.jobs.status import JobStatus, ScheduleStatus, job_status, schedule_status
+from embedq.jobs.search import JobSearch, PastTime, as_listed, make_filter
+from embedq.jobs.status import JobPage, JobStatus, ScheduleStatus, job_status, schedule_status
 from embedq.jobs.unknown import UnknownCallCheck
 from embedq.jobs.values import UNTYPED, ValueCodec
 from embedq.message import Receipt
 from embedq.names import check_key
 from embedq.policy import Duration
-from embedq.storage.read.jobs import JobState, ScheduleDefinition
+from embedq.storage.read.job_scan import JobFilter
+from embedq.storage.read.jobs import JobState, ScheduleDefinition, check_page_size
 from embedq.support.locks import new_rlock
 from embedq.workers.signature import describe_handler
 
@@ -84,8 +89,15 @@ class Jobs:
         queue: str | None = None,
         before: str | None = None,
         limit: int = 50,
+        search: str | None = None,
+        since: PastTime | None = None,
+        until: PastTime | None = None,
+        errors: bool = False,
     ) -> builtins.list[JobStatus]:
         """Return jobs, newest first. Steps, results and arguments above 16 KiB are omitted.
+
+        With `search`, a time or `errors`, jobs that have failed attempts are also returned after
+        their results have expired.
 
         Args:
             state: Only jobs in this state.
@@ -93,11 +105,131 @@ class Jobs:
             queue: Only jobs in this queue.
             before: The id of the last job on the previous page.
             limit: The page size, at most 1,000.
+            search: Words that must all occur, in any case, in the job's name, arguments, errors
+                or short id. Redacted text never matches.
+            since: Only jobs that were enqueued, finished or failed an attempt at or after this
+                time: an aware datetime, or an age such as "12h".
+            until: Like `since`, but before this time.
+            errors: Only jobs with a failed attempt, which must be in the period if one is given.
+
+        Raises:
+            InvalidOption: An argument is invalid.
+            UnsupportedOption: The host runs a version of embedq that lacks one of the filters.
         """
+        selection = self._filter(state, name, queue, search, since, until, errors=errors)
+        try:
+            return self._page(selection, before, limit, None).jobs
+        except UnsupportedOption:
+            if selection.includes_expired:
+                raise
         backend = self._broker.holder.reader
         seq = None if before is None else job_seq(backend.ids, before)
         records = backend.admin.job_list(state, name, queue, seq, limit)
         return [job_status(record, backend.ids) for record in records]
+
+    def search(
+        self,
+        text: str = "",
+        *,
+        state: JobState | None = None,
+        name: str | None = None,
+        queue: str | None = None,
+        since: PastTime | None = None,
+        until: PastTime | None = None,
+        errors: bool = False,
+        before: str | None = None,
+        limit: int = 50,
+        timeout: Duration | None = 0.5,
+    ) -> JobPage:
+        """Like `list(search=text)`, but stop after `timeout`, even if the page is not full.
+
+        Returns:
+            A page with the `jobs` found so far. Unless its `before` is None, pass that to the
+                next call to continue.
+        """
+        selection = self._filter(state, name, queue, text, since, until, errors=errors)
+        seconds = None if timeout is None else parse_duration(timeout, "timeout")
+        return self._page(selection, before, limit, seconds)
+
+    def counts(
+        self,
+        *,
+        name: str | None = None,
+        queue: str | None = None,
+        search: str | None = None,
+        since: PastTime | None = None,
+        until: PastTime | None = None,
+    ) -> dict[str, int]:
+        """Count what `list` finds in each state, and under "errors" with `errors=True`."""
+        selection = self._filter(None, name, queue, search, since, until, errors=False)
+        return {key: count.jobs for key, count in self._search(selection).counts().items()}
+
+    def _filter(
+        self,
+        state: JobState | None,
+        name: str | None,
+        queue: str | None,
+        search: str | None,
+        since: PastTime | None,
+        until: PastTime | None,
+        *,
+        errors: bool,
+    ) -> JobFilter:
+        backend = self._broker.holder.reader
+        return make_filter(
+            backend.ids,
+            backend.now_ms(),
+            state=state,
+            name=name,
+            queue=queue,
+            search=search,
+            since=since,
+            until=until,
+            errors=errors,
+        )
+
+    def _search(self, selection: JobFilter) -> JobSearch:
+        holder = self._broker.holder
+        backend, redactor = holder.reader, Redactor()
+        if selection.words:
+            rules = {*backend.admin.redaction_rules(), *holder.redaction_rules()}
+            redactor = Redactor(sorted(rules), holder.settings.redact)
+        return JobSearch(backend.admin.job_scan, backend.ids, redactor, selection)
+
+    def _page(
+        self, selection: JobFilter, before: str | None, limit: int, timeout: float | None
+    ) -> JobPage:
+        check_page_size(limit)
+        ids = self._broker.holder.reader.ids
+        seq = None if before is None else job_seq(ids, before)
+        found = self._search(selection).page(seq, limit, timeout)
+        jobs = [job_status(as_listed(record), ids) for record in found.records]
+        return JobPage(jobs, None if found.before is None else ids.encode(found.before))
+
+    # Actions on a selection
+
+    def run_now(self, ids: Iterable[str]) -> builtins.list[str]:
+        """Call `JobHandle.run_now` for several jobs. Return the delayed and retrying ones' ids."""
+        backend = self._broker.backend
+        seqs = actions.run_now(backend, actions.selected_seqs(backend.ids, ids))
+        return [backend.ids.encode(seq) for seq in seqs]
+
+    def cancel(self, ids: Iterable[str], *, force: bool = False) -> builtins.list[str]:
+        """Call `JobHandle.cancel` for several jobs. Return the ids that this call cancelled."""
+        backend = self._broker.backend
+        seqs = actions.cancel(backend, actions.selected_seqs(backend.ids, ids), force=force)
+        return [backend.ids.encode(seq) for seq in seqs]
+
+    def redrive(self, ids: Iterable[str]) -> builtins.list[str]:
+        """Redrive the failed jobs among `ids` and return those ids, which remain valid for a week.
+
+        A job is skipped while an unfinished call holds its unique key.
+        """
+        backend = self._broker.backend
+        seqs = actions.redrive(backend, actions.selected_seqs(backend.ids, ids), by="program")
+        return [backend.ids.encode(seq) for seq in seqs]
+
+    # Schedules
 
     def schedules(self) -> builtins.list[ScheduleStatus]:
         """Return the stored schedules in name order."""
@@ -172,6 +304,11 @@ class Jobs:
         self.scheduler.remove(name)
 
     aget = async_variant(get)
+    asearch = async_variant(search)
+    acounts = async_variant(counts)
+    arun_now = async_variant(run_now)
+    acancel = async_variant(cancel)
+    aredrive = async_variant(redrive)
     aset_schedule = async_variant(set_schedule)
     aremove_schedule = async_variant(remove_schedule)
     alist = async_variant(list)  # noqa: A003

@@ -28,6 +28,15 @@ class StepStatus(Serializable, msgspec.Struct, frozen=True):
     finished_at: datetime
 
 
+class FailedAttempt(Serializable, msgspec.Struct, frozen=True):
+    """A failed attempt of a job. The numbers start at 1 again after a redrive."""
+
+    attempt: int
+    started_at: datetime | None
+    failed_at: datetime
+    error: ErrorInfo
+
+
 class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     """A snapshot of a job.
 
@@ -50,6 +59,10 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         result: The return value of a successful job, as a JSON value.
         error: The `type`, `message` and `traceback` of the latest error, until the job succeeds.
         reason: Why a failed job was dead-lettered.
+        duration_s: How long the last attempt of a successful or failed job took, or None.
+        failures: The `attempt`, `started_at`, `failed_at` and `error` of up to 20 failed attempts
+            of the past week, oldest first. They remain after a retry or a redrive.
+        expired: Whether the result has expired, and the job is listed only for its failures.
     """
 
     id: str
@@ -70,6 +83,9 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     result: Any
     error: ErrorInfo | None
     reason: str
+    duration_s: float | None = None
+    failures: list[FailedAttempt] = []
+    expired: bool = False
 
     @property
     def finished(self) -> bool:
@@ -77,12 +93,25 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         return self.state in FINAL_STATES
 
 
+class JobPage(Serializable, msgspec.Struct, frozen=True):
+    """The result of `Jobs.search`.
+
+    Attributes:
+        jobs: The jobs that were found, newest first.
+        before: The value of `before` that continues the search, or None if it is complete.
+    """
+
+    jobs: list[JobStatus]
+    before: str | None
+
+
 class ScheduleStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     """A snapshot of a schedule.
 
     `overdue` means that the next run is more than a minute late, usually because no running
     process declares the schedule. `dynamic` means that it was set at run time. `args` and `kwargs`
-    are the job's arguments as JSON values.
+    are the job's arguments as JSON values. `last_state` is the state of the last run's job, also
+    after its result has expired. It is None if there was no run or the waiting job was purged.
     """
 
     name: str
@@ -100,6 +129,7 @@ class ScheduleStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     dynamic: bool = False
     args: list[Any] = []
     kwargs: dict[str, Any] = {}
+    last_state: JobState | None = None
 
 
 class _Arguments(msgspec.Struct):
@@ -142,7 +172,20 @@ def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
         result=msgspec.json.decode(record.result or b"null"),
         error=record.errors[-1] if record.errors else None,
         reason=record.reason.removesuffix(": "),
+        duration_s=_duration_s(record),
+        failures=[
+            FailedAttempt(f.attempt, to_datetime(f.started), to_datetime(f.failed), f.error)
+            for f in record.failures
+        ],
+        expired=record.expired,
     )
+
+
+def _duration_s(record: JobRecord) -> float | None:
+    ended = record.ended if record.state == "failed" else record.finished
+    if record.state == "cancelled" or record.started is None or ended is None:
+        return None
+    return max(0, ended - record.started) / 1000
 
 
 def schedule_status(record: ScheduleRecord, ids: MessageIds, now_ms: int) -> ScheduleStatus:
@@ -164,6 +207,7 @@ def schedule_status(record: ScheduleRecord, ids: MessageIds, now_ms: int) -> Sch
         paused=record.paused,
         overdue=record.next_tick is not None and record.next_tick + MISSED_AFTER_MS < now_ms,
         dynamic=record.dynamic,
+        last_state=record.last_state,
         args=call.args,
         kwargs=call.kwargs,
     )

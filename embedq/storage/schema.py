@@ -235,6 +235,9 @@ ALTER TABLE session ADD COLUMN awaited INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE schedule ADD COLUMN dynamic INTEGER NOT NULL DEFAULT 0;
 -- 1: removed, although an application may still declare it.
 ALTER TABLE schedule ADD COLUMN removed INTEGER NOT NULL DEFAULT 0;
+-- The final state of the job `last_seq`, once that job has been deleted.
+ALTER TABLE schedule ADD COLUMN last_state TEXT;
+CREATE INDEX schedule_run ON schedule (last_seq) WHERE last_seq IS NOT NULL;
 CREATE INDEX schedule_due ON schedule (next_tick) WHERE dynamic AND next_tick IS NOT NULL;
 
 -- The unique key of each job. Of the jobs with the same key, only the newest can hold it.
@@ -258,6 +261,33 @@ CREATE TABLE step_run (
   failed  INTEGER NOT NULL DEFAULT 0       -- 1: the step raised an exception
 );
 CREATE INDEX step_run_name ON step_run (seq, name);
+
+-- The failed attempts of jobs. A redrive moves them to the new seq.
+CREATE TABLE job_failure (
+  id      INTEGER PRIMARY KEY,
+  seq     INTEGER NOT NULL,
+  origin  INTEGER NOT NULL,                -- the seq of the job when it failed
+  attempt INTEGER NOT NULL,                -- 0: dead-lettered while it was waiting
+  started INTEGER,                         -- ms
+  failed  INTEGER NOT NULL,                -- ms
+  error   BLOB NOT NULL                    -- MessagePack, see embedq.message.ErrorInfo
+);
+CREATE INDEX job_failure_seq ON job_failure (seq);
+CREATE INDEX job_failure_time ON job_failure (failed);
+
+-- Finished jobs whose results have expired, for as long as they have rows in job_failure.
+CREATE TABLE expired_job (
+  seq      INTEGER PRIMARY KEY,
+  state    TEXT NOT NULL,
+  name     TEXT NOT NULL,
+  queue    TEXT NOT NULL,
+  enqueued INTEGER NOT NULL,               -- ms
+  started  INTEGER,                        -- ms
+  finished INTEGER NOT NULL,               -- ms
+  attempts INTEGER NOT NULL,
+  priority INTEGER NOT NULL,
+  body     BLOB                            -- NULL: too large
+);
 
 -- Recent deliveries that count against the rate limits of a group.
 CREATE TABLE rate_usage (
@@ -355,7 +385,16 @@ FIRST_TABLES = ("meta", "queue", "consumer_group", "msg", "delivery", "dead", "d
 
 _SECOND_TABLES = (*FIRST_TABLES, "stage", "sink")
 TABLES = tuple(dict.fromkeys([*_SECOND_TABLES, *(each.table for each in _ADDITIONS)]))
-JOB_TABLES = ("job", "job_step", "job_progress", "job_key", "step_run", "schedule")
+JOB_TABLES = (
+    "job",
+    "job_step",
+    "job_progress",
+    "job_key",
+    "step_run",
+    "schedule",
+    "job_failure",
+    "expired_job",
+)
 #: The job tables that have a result and its checksum.
 RESULT_TABLES = JOB_TABLES[:2]
 

@@ -146,6 +146,10 @@ def use_every_table(engine, clock, name):
     engine.ack(*engine.claim(group))
     clock.advance(61)
     engine.maintenance.run_once()  # records in `meta` what retention has deleted
+    engine.put(queue, b"{}")
+    engine.fail(*engine.claim(group), delay_s=0)
+    engine.settle([(*engine.claim(group), AckWithResult(("job", b"1", engine.now_ms(), 0)))])
+    engine.maintenance.run_once()  # the result expires, and the failure remains
     admin.feed_register(name, "spark")
     admin.set_limits(name, "default", parse_limits(rate="100/h", rate_per_key="100/h"))
     engine.put_drafts(queue, [Draft(b"{}", dedup_key=key, unique_key=key) for key in "abcdefg"])

@@ -530,6 +530,9 @@ def _redirect_job(state: State, letter: DeadRow, new: int, now: int) -> None:
         for table in jobs.details:
             for key in [key for key in table if key[0] == letter.seq]:
                 table[new, *key[1:]] = table.pop(key)
+        for name, (last_tick, last_seq, paused) in jobs.schedules.items():
+            if last_seq == letter.seq:
+                jobs.schedules[name] = (last_tick, new, paused)
 
 
 def _redriven(letter: DeadRow, origin: str, now: int) -> Stored:

@@ -8,9 +8,11 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from embedq import Broker, InvalidPayload, UnsupportedOption, current_job, step
+from embedq import Broker, InvalidPayload, RetryPolicy, UnsupportedOption, current_job, step
+from embedq.broker.core import StoreOnlyTask
 from embedq.storage import schema
 from embedq.storage.inspect import check
+from embedq.storage.ops import DeleteJobs
 from embedq.storage.read.limits import stored_usage
 from embedq.storage.salvage import salvage
 from embedq.storage.verify import Verifier
@@ -25,11 +27,17 @@ def work(n: int) -> str:
 
 
 def populate(path, backup=None):
+    divisors = iter([0, 1])
     with Broker(path, durability="normal") as broker:
         job = broker.schedule("0 0 29 2 *", args=[0])(broker.job(work, name="work", retain="1d"))
         handles = [job.using(unique_key=str(n)).enqueue(n) for n in range(3)]
         broker.jobs.run_schedule("work").result(TIMEOUT_S)
         job.using(delay="1h").enqueue(3).cancel()
+        flaky = broker.job(lambda: 1 / next(divisors), name="flaky", retry=RetryPolicy(base=0))
+        expired = flaky.enqueue()
+        expired.result(TIMEOUT_S)
+        expire = DeleteJobs([broker.backend.ids.decode(expired.id)])
+        broker.backend.writer.run(StoreOnlyTask(expire))
         if backup:
             broker.backend.backup(backup)
     return [handle.id for handle in handles]

@@ -14,8 +14,8 @@ KINDS = [
     for kind in vars(ops).values()
     if isinstance(kind, type) and issubclass(kind, Op) and kind is not Op
 ]
-#: The oracle has no step history or redaction rules, and does not record awaited sessions.
-NOT_MODELLED = {ops.StartStep, ops.EndStep, ops.StopAwaiting}
+#: The oracle has no step history, failures, redaction rules, awaited sessions or `run_now`.
+NOT_MODELLED = {ops.StartStep, ops.EndStep, ops.StopAwaiting, ops.DeleteFailures, ops.MakeDue}
 NOT_MODELLED |= {ops.AddRedactionRules, ops.ClearRedactionRules}
 ORACLE_KINDS = [kind for kind in KINDS if kind not in NOT_MODELLED]
 

@@ -6,8 +6,9 @@ from functools import partial
 from typing import Final
 
 from embedq.broker.core import Core, StoreOnlyTask
-from embedq.storage.ops import DeleteJobs
+from embedq.storage.ops import DeleteFailures, DeleteJobs
 from embedq.storage.read import jobs as job_queries
+from embedq.storage.read.job_failures import outdated_failures
 
 _BATCH_SIZE: Final = 1_000
 _BATCHES_PER_PASS: Final = 50
@@ -20,7 +21,7 @@ class JobCleanup:
     def __init__(self, engine: Core) -> None:
         self._engine = engine
         self._checked_commit = -1
-        self._scanned = dict.fromkeys((*job_queries.DETAIL_TABLES, "step_run"), 0)
+        self._scanned = dict.fromkeys((*job_queries.DETAIL_TABLES, "step_run", "job_failure"), 0)
 
     def wake_waiters(self) -> None:
         """Wake the waiters whose job was purged."""
@@ -48,8 +49,15 @@ class JobCleanup:
                 return
             engine.writer.run(StoreOnlyTask(DeleteJobs(seqs)))
 
+    def delete_old_failures(self) -> None:
+        """Delete the failed attempts that are older than a week."""
+        engine = self._engine
+        outdated = partial(outdated_failures, now=engine.now_ms(), limit=_BATCH_SIZE)
+        while ids := engine.store.query(outdated):
+            engine.writer.run(StoreOnlyTask(DeleteFailures(ids)))
+
     def delete_orphans(self) -> None:
-        """Scan the next steps, progress reports and unique keys; delete those of purged jobs."""
+        """Scan the next steps, progress, keys and failures; delete those of purged jobs."""
         engine = self._engine
         for table, after in self._scanned.items():
             rows = engine.store.query(

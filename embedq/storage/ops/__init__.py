@@ -22,9 +22,11 @@ from embedq.storage.ops.groups import (
     RemoveGroup,
     Rewind,
 )
+from embedq.storage.ops.job_failures import DeleteFailures
 from embedq.storage.ops.jobs import (
     RECORD_TTL_MS,
     DeleteJobs,
+    MakeDue,
     MarkJobQueue,
     SaveCancellation,
     SaveProgress,
@@ -65,6 +67,7 @@ __all__ = [
     "CloseSession",
     "DeclareGroup",
     "DeclareQueue",
+    "DeleteFailures",
     "DeleteJobs",
     "DeleteQueue",
     "DeleteSchedule",
@@ -72,6 +75,7 @@ __all__ = [
     "Expire",
     "Fail",
     "JoinRows",
+    "MakeDue",
     "MarkJobQueue",
     "MarkOffsetGroup",
     "MoveToDead",

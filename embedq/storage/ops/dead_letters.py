@@ -12,6 +12,7 @@ from embedq.limits import LIMITS
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage import statements as sql
 from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.ops.job_failures import move_failures, record_failure
 from embedq.storage.ops.jobs import record_redrive
 from embedq.storage.ops.messages import delete_messages, delete_settled
 from embedq.storage.read import jobs as job_queries, queries
@@ -71,6 +72,9 @@ class MoveToDead(Op, msgspec.Struct):
         message = found[0]
         open_row = rows[-1] if rows and rows[-1].ended is None else None
         values = _dead_letter_values(tx.connection, self, message, rows)
+        if open_row is not None:
+            cause = self.error or ErrorInfo.capped(self.reason, self.detail).encode()
+            record_failure(tx, self.group, self.seq, self.ended, cause)
         self.replaced = tx.execute(DEAD_DELETE_ONE, (self.seq, self.group)).rowcount
         self.dead_id = tx.execute(DEAD_ADD, values).lastrowid
         if self.group in tx.catalogue.sole:
@@ -261,7 +265,8 @@ class Redrive(Op, msgspec.Struct):
             tx.execute(sql.insert_rows(1), message)
             tx.execute(DEAD_DELETE, (dead_id, self.queue))
             resume = self.body is None  # step results are not valid for edited arguments
-            record_redrive(tx.connection, letter.seq, seq, self.put_at, resume=resume)
+            if record_redrive(tx.connection, letter.seq, seq, self.put_at, resume=resume):
+                move_failures(tx, letter, seq)
             self.seqs.append(seq)
 
 
@@ -274,5 +279,10 @@ class PurgeDead(Op, msgspec.Struct):
 
     def execute(self, tx: Transaction) -> None:
         self.removed = 0
+        tx.execute(
+            "UPDATE schedule SET last_state='failed' WHERE last_seq IN (SELECT seq FROM dead "
+            "WHERE id IN (SELECT value FROM json_each(?)) AND +queue=?)",
+            (str(self.dead_ids), self.queue),
+        )
         for dead_id in self.dead_ids:
             self.removed += tx.execute(DEAD_DELETE, (dead_id, self.queue)).rowcount

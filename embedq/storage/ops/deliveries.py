@@ -11,6 +11,7 @@ from embedq.lifecycle import Outcome
 from embedq.storage import statements as sql, tail
 from embedq.storage.fanout import deletion_candidates
 from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.ops.job_failures import record_failure
 from embedq.storage.ops.messages import PutPlain, PutRows, delete_messages, delete_settled
 from embedq.storage.read import queries
 from embedq.storage.rows import Stored
@@ -120,6 +121,7 @@ class Start(Op):
         counter, closing = self.counter + len(fresh), tx.closing_of(self.group)
         for number, again in enumerate(self.again, counter):
             seq, attempt, crashes, error, outcome = again
+            record_failure(tx, self.group, seq, self.started, error or outcome, (1, attempt - 1))
             tx.execute(
                 CLOSE_EARLIER,
                 {
@@ -206,6 +208,7 @@ class Fail(Op, msgspec.Struct):
     error: bytes | None = None
 
     def execute(self, tx: Transaction) -> None:
+        _record_failure(tx, self, self.outcome)
         closing = tx.closing_of(self.group)
         tx.execute(
             FAIL,
@@ -274,6 +277,7 @@ class ToTail(Op, msgspec.Struct):
             return
         self.due = due = tail.due_of(self.priority, tx.take_seqs(1))
         if self.outcome is not None:
+            _record_failure(tx, self, self.outcome)
             closing = tx.closing_of(self.group)
             tx.execute(
                 FAIL, (self.ended, self.outcome, due, self.error, closing, self.outcome, *key)
@@ -285,6 +289,10 @@ class ToTail(Op, msgspec.Struct):
         ).rowcount:
             undelivered = (self.seq, self.group, tx.epoch, self.ended, self.ended, due)
             tx.execute(ADD_TAIL_POSITION, undelivered)
+
+
+def _record_failure(tx: Transaction, op: Fail | ToTail, outcome: Outcome) -> None:
+    record_failure(tx, op.group, op.seq, op.ended, op.error or outcome, (op.attempt, op.attempt))
 
 
 REISSUE = (

@@ -14,6 +14,7 @@ import msgspec
 
 from embedq.storage import statements as sql
 from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.ops.job_failures import delete_orphaned_failures, keep_failed_calls
 from embedq.storage.ops.step_runs import EndStep, delete_orphaned_step_runs
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.jobs import DETAIL_TABLES, JOB_NAME
@@ -109,30 +110,78 @@ class SaveProgress(Op, msgspec.Struct):
 
 
 class DeleteJobs(Op, msgspec.Struct):
-    """Delete the results, steps, progress and unique keys of jobs. Retained history is kept."""
+    """Delete the results, steps, progress and unique keys of jobs.
+
+    Retained history is kept, as are the failures of finished jobs and the outcomes of schedules.
+    """
 
     seqs: list[int]
 
     def execute(self, tx: Transaction) -> None:
+        keep_failed_calls(tx, self.seqs)
+        _keep_schedule_outcomes(tx, "seq IN (SELECT value FROM json_each(?))", str(self.seqs))
         for size, part in sql.in_chunks(self.seqs):
             for table in ("job", *DETAIL_TABLES):
                 tx.execute(f"DELETE FROM {table} WHERE seq IN ({','.join('?' * size)})", part)
             delete_orphaned_step_runs(tx, part)
+        delete_orphaned_failures(tx, self.seqs)
+
+
+def _keep_schedule_outcomes(tx: Transaction, condition: str, value: str) -> None:
+    """Copy the states of finished jobs that are about to be deleted to their schedules."""
+    tx.execute(
+        "UPDATE schedule SET last_state=(SELECT state FROM job WHERE seq=last_seq) "
+        f"WHERE last_seq IN (SELECT seq FROM job WHERE {condition})",
+        (value,),
+    )
+
+
+class MakeDue(Op, msgspec.Struct):
+    """Set the due time of a delayed message, or of the retry of a `group`, to `now`.
+
+    Result: `moved`, which is None if it was already due, and otherwise its priority, ordering key,
+    attempt limit, attempts and crashes.
+    """
+
+    seq: int
+    now: int
+    group: int | None = None
+    moved: tuple[int, str | None, int | None, int, int] | None = None
+
+    def execute(self, tx: Transaction) -> None:
+        self.moved = None
+        values = {"seq": self.seq, "now": self.now, "grp": self.group}
+        update = "UPDATE msg SET due=:now WHERE seq=:seq AND due>:now"
+        if self.group is not None:
+            update = "UPDATE delivery SET due=:now WHERE seq=:seq AND grp=:grp AND +due>:now"
+        if tx.execute(update, values).rowcount:
+            self.moved = tx.execute(
+                "SELECT priority,okey,max_attempts,ifnull(attempt,0),ifnull(crashes,0) FROM msg m "
+                "LEFT JOIN delivery d ON d.seq=m.seq AND d.grp=:grp WHERE m.seq=:seq "
+                "ORDER BY attempt DESC LIMIT 1",
+                values,
+            ).fetchone()
 
 
 def delete_jobs_of_queue(tx: Transaction, queue: int) -> None:
     """Delete the results, steps and progress of a queue that has no messages or dead letters."""
     name = tx.execute("SELECT name FROM queue WHERE id=? AND is_job", (queue,)).fetchone()
     if name is not None:
+        _keep_schedule_outcomes(tx, "queue=?", name[0])
         tx.execute("DELETE FROM job WHERE queue=?", name)
+        tx.execute("DELETE FROM expired_job WHERE queue=?", name)
+        delete_orphaned_failures(tx)
         # These rows do not name their queue, and their jobs may have been purged earlier.
         gone = " AND ".join(f"seq NOT IN (SELECT seq FROM {t})" for t in ("job", "msg", "dead"))
         for table in DETAIL_TABLES:
             tx.execute(f"DELETE FROM {table} WHERE {gone}")
 
 
-def record_redrive(db: sqlite3.Connection, old: int, new: int, now: int, *, resume: bool) -> None:
-    """Point a redriven job's id at its new message. With `resume`, it also keeps its steps."""
+def record_redrive(db: sqlite3.Connection, old: int, new: int, now: int, *, resume: bool) -> bool:
+    """Point a redriven job's id at its new message. With `resume`, it also keeps its steps.
+
+    Returns whether the message is a job.
+    """
     is_job = db.execute(
         f"{_INSERT} 'redriven',?,?,'',NULL,?,0,0,x'',m.seq,q.name,m.put_at,0,NULL,x'' "
         f"FROM msg m JOIN queue q ON q.id=m.queue WHERE m.seq=? AND q.is_job "
@@ -142,3 +191,5 @@ def record_redrive(db: sqlite3.Connection, old: int, new: int, now: int, *, resu
     if is_job:
         for table in DETAIL_TABLES if resume else ("job_key",):
             db.execute(f"UPDATE {table} SET seq=? WHERE seq=?", (new, old))
+        db.execute("UPDATE schedule SET last_seq=? WHERE last_seq=?", (new, old))
+    return bool(is_job)

@@ -22,9 +22,10 @@ class SaveSchedule(Op, msgspec.Struct):
         record = self.record
         if self.enqueued is not None:
             record.last_run, record.last_seq = self.enqueued.put_at, self.enqueued.seqs[0]
+            record.last_state = None
         tx.execute(
             "INSERT OR REPLACE INTO schedule(name,last_tick,next_tick,last_run,last_seq,paused,"
-            "dynamic,removed,definition) VALUES (?,?,?,?,?,?,?,?,?)",
+            "dynamic,removed,last_state,definition) VALUES (?,?,?,?,?,?,?,?,?,?)",
             (
                 record.name,
                 record.last_tick,
@@ -34,6 +35,7 @@ class SaveSchedule(Op, msgspec.Struct):
                 record.paused,
                 record.dynamic,
                 record.removed,
+                record.last_state,
                 msgspec.msgpack.encode(record.definition),
             ),
         )

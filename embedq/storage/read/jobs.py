@@ -9,7 +9,7 @@ import sqlite3
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, Final, Literal, get_args
+from typing import Any, Final, Literal, NamedTuple, get_args
 from zlib import crc32
 
 import msgspec
@@ -17,6 +17,7 @@ import msgspec
 from embedq.errors import InvalidOption, InvalidPayload, short_repr
 from embedq.message import AttemptRecord, Draft, ErrorInfo
 from embedq.storage.read import ranges
+from embedq.storage.read.job_failures import FailureRecord, failures_of
 from embedq.support.serializable import Serializable
 
 JobState = Literal["delayed", "queued", "running", "retrying", "succeeded", "failed", "cancelled"]
@@ -26,11 +27,12 @@ FINAL_STATES: Final = frozenset({"succeeded", "failed", "cancelled"})
 JOB_GROUP: Final = "default"
 #: Tables whose rows belong to the job in their `seq` column.
 DETAIL_TABLES: Final = ("job_step", "job_progress", "job_key")
+_JOB_OWNERS: Final = ("job", "msg", "dead", "expired_job")
 #: A tick of a schedule that is later than this counts as missed.
 MISSED_AFTER_MS: Final = 60_000
 PAGE_MAX: Final = 1_000
 #: Lists omit larger arguments and headers, which bounds the size of a page.
-_LISTED_BYTES: Final = 16 << 10
+LISTED_BYTES: Final = 16 << 10
 _FEW_FAILED: Final = 2_000
 _UNLIMITED: Final = 1 << 62
 
@@ -47,18 +49,18 @@ _CALL: Final = (
     "m.priority, CASE WHEN length(m.headers)<=:size THEN m.headers END, "
     "CASE WHEN length(m.body)<=:size THEN m.body END"
 )
-# Each of these three queries returns the leading fields of JobRecord, then error data.
-_FINISHED: Final = f"""
+# Each of these queries returns the leading fields of JobRecord, then error data.
+FINISHED: Final = f"""
 SELECT seq, name, queue, state, {_CALL}, attempts, enqueued, NULL, started, finished, '', NULL
 FROM job m NOT INDEXED WHERE state IN ('succeeded','cancelled') AND expires>:now
 """
-_FAILED: Final = f"""
+FAILED: Final = f"""
 SELECT m.seq AS seq, {JOB_NAME} AS name, q.name AS queue, 'failed' AS state, {_CALL},
   0, m.put_at, NULL, NULL, m.died, m.reason||': '||m.detail, m.attempts
 FROM dead m CROSS JOIN queue q ON q.id=m.queue {_JOIN_GROUP}
 WHERE q.is_job AND m.grp=ifnull(g.id,m.grp)
 """
-_PENDING: Final = f"""
+PENDING: Final = f"""
 SELECT m.seq AS seq, {JOB_NAME} AS name, q.name AS queue,
   CASE WHEN d.attempt AND d.ended IS NULL THEN 'running' WHEN d.attempt THEN 'retrying'
     WHEN m.due>:now THEN 'delayed' ELSE 'queued' END AS state,
@@ -71,15 +73,20 @@ LEFT JOIN delivery d ON d.seq=m.seq AND d.grp=g.id
   AND d.attempt=(SELECT max(attempt) FROM delivery WHERE seq=m.seq AND grp=g.id)
 WHERE q.is_job AND {_UNSETTLED}
 """
-_SOURCES: Final = (_FINISHED, _FAILED, _PENDING)
-_CANCELLED: Final = _FINISHED.replace("NOT INDEXED", "INDEXED BY job_cancelled").replace(
+EXPIRED: Final = """
+SELECT seq, name, queue, state, priority, NULL, body, attempts, enqueued, NULL, started, finished,
+  '', NULL
+FROM expired_job m WHERE 1
+"""
+_SOURCES: Final = (FINISHED, FAILED, PENDING)
+_CANCELLED: Final = FINISHED.replace("NOT INDEXED", "INDEXED BY job_cancelled").replace(
     "IN ('succeeded','cancelled')", "= 'cancelled'"
 )
-_DELIVERED: Final = f"{_PENDING} AND m.seq IN (SELECT seq FROM delivery)"
+_DELIVERED: Final = f"{PENDING} AND m.seq IN (SELECT seq FROM delivery)"
 _SOURCE_BY_STATE: Final = {
-    "succeeded": _FINISHED,
+    "succeeded": FINISHED,
     "cancelled": _CANCELLED,
-    "failed": _FAILED,
+    "failed": FAILED,
     "running": _DELIVERED,
     "retrying": _DELIVERED,
 }
@@ -94,7 +101,10 @@ class JobProgress(Serializable, msgspec.Struct, frozen=True):
 
 
 class JobRecord(msgspec.Struct):
-    """A job as stored. `result` is None for a successful job whose result is damaged."""
+    """A job as stored. `result` is None for a successful job whose result is damaged.
+
+    An `expired` job has no result, headers or steps, and is kept only for its `failures`.
+    """
 
     seq: int
     name: str
@@ -113,6 +123,18 @@ class JobRecord(msgspec.Struct):
     progress: JobProgress | None = None
     steps: list[tuple[str, int]] = []
     result: bytes | None = None
+    failures: list[FailureRecord] = []
+    expired: bool = False
+    #: When the last attempt of a failed job ended. The job may have expired in its queue later.
+    ended: int | None = None
+
+
+class JobLocation(NamedTuple):
+    """The current seq, queue and state of a job."""
+
+    seq: int
+    queue: str
+    state: JobState
 
 
 class Backlog(msgspec.Struct, frozen=True):
@@ -139,7 +161,8 @@ class ScheduleRecord(msgspec.Struct):
     """A stored schedule. All ticks up to `last_tick` have been enqueued or skipped.
 
     A `dynamic` schedule was set at run time. A `removed` one is kept, so that the ticks of the
-    processes that still declare it can be ignored.
+    processes that still declare it can be ignored. `last_state` is the state of the job
+    `last_seq`, or None if it is unknown.
     """
 
     name: str
@@ -151,6 +174,7 @@ class ScheduleRecord(msgspec.Struct):
     paused: bool = False
     dynamic: bool = False
     removed: bool = False
+    last_state: JobState | None = None
 
 
 def is_pending(db: sqlite3.Connection, seq: int) -> bool:
@@ -195,14 +219,47 @@ def get_job(db: sqlite3.Connection, seq: int, now: int) -> JobRecord | None:
     while (stored := db.execute(find, (seq,)).fetchone()) and (stored[0] or 0) > seq:
         seq = stored[0]
     values = {"seq": seq, "now": now, "size": _UNLIMITED}
-    for source in (_FINISHED,) if stored else (_PENDING, _FAILED):
+    for source in (FINISHED,) if stored else (PENDING, FAILED):
         row = db.execute(f"{source} AND m.seq=:seq", values).fetchone()
         if row is not None:
-            record = _record(db, row)
+            record = to_record(db, row)
             record.steps = steps(db, seq)
+            record.failures = failures_of(db, seq)
             if record.state == "succeeded" and is_intact(*stored[1:]):
                 record.result = stored[2]
             return record
+    return None
+
+
+def check_state(state: str | None) -> None:
+    """Raise InvalidOption unless `state` is a job state or None."""
+    if state is not None and state not in STATES:
+        message = f"state must be one of {', '.join(STATES)}, got {short_repr(state)}"
+        raise InvalidOption(message, argument="state")
+
+
+def check_page_size(limit: int) -> None:
+    """Raise InvalidOption unless `limit` is a valid number of jobs per page."""
+    if type(limit) is not int or not 1 <= limit <= PAGE_MAX:
+        message = f"limit must be an integer from 1 to {PAGE_MAX}, got {short_repr(limit)}"
+        raise InvalidOption(message, argument="limit")
+
+
+def current_seq(db: sqlite3.Connection, seq: int) -> int:
+    """Return the seq that a job has after its redrives."""
+    find = "SELECT successor FROM job WHERE seq=? AND successor>seq"
+    while row := db.execute(find, (seq,)).fetchone():
+        seq = row[0]
+    return seq
+
+
+def locate(db: sqlite3.Connection, seq: int, now: int) -> JobLocation | None:
+    """Like `get_job`, but without reading the call, and until an expired job is deleted."""
+    values = {"seq": current_seq(db, seq), "now": now, "size": 0}
+    for source in (FINISHED.replace("expires>:now", "1"), PENDING, FAILED):
+        query = f"SELECT seq,queue,state FROM ({source} AND m.seq=:seq)"
+        if row := db.execute(query, values).fetchone():
+            return JobLocation(*row)
     return None
 
 
@@ -223,24 +280,20 @@ def list_jobs(
     `candidates` can list the seqs of all unfinished jobs, which avoids a scan of all messages.
     `live_spans` returns the current spans of a queue. By default, the saved ones are used.
     """
-    if state is not None and state not in STATES:
-        message = f"state must be one of {', '.join(STATES)}, got {short_repr(state)}"
-        raise InvalidOption(message, argument="state")
-    if type(limit) is not int or not 1 <= limit <= PAGE_MAX:
-        message = f"limit must be an integer from 1 to {PAGE_MAX}, got {short_repr(limit)}"
-        raise InvalidOption(message, argument="limit")
+    check_state(state)
+    check_page_size(limit)
     filters = {"state": state, "name": name, "queue": queue}
     where = "".join(f" AND {key}=:{key}" for key, value in filters.items() if value is not None)
-    values = {"now": now, "size": _LISTED_BYTES, **filters}
+    values = {"now": now, "size": LISTED_BYTES, **filters}
     newest = (before or _UNLIMITED) - 1
     rows: list[Any] = []
-    for source in _SOURCES if state is None else (_SOURCE_BY_STATE.get(state, _PENDING),):
+    for source in _SOURCES if state is None else (_SOURCE_BY_STATE.get(state, PENDING),):
         seqs = None
-        if source not in (_FINISHED, _CANCELLED):
-            seqs = _few_failed_jobs(db) if source is _FAILED else candidates
+        if source not in (FINISHED, _CANCELLED):
+            seqs = few_failed_jobs(db) if source is FAILED else candidates
         among = "" if seqs is None else "AND m.seq IN (SELECT value FROM json_each(:seqs))"
-        is_scan = source is _PENDING and seqs is None
-        spans = _job_spans(db, queue, live_spans) if is_scan else [(0, newest)]
+        is_scan = source is PENDING and seqs is None
+        spans = job_spans(db, queue, live_spans) if is_scan else [(0, newest)]
         wanted = len(rows) + limit
         for low, high in reversed(spans):
             window = {"low": low, "high": min(high, newest), "limit": wanted - len(rows)}
@@ -252,7 +305,7 @@ def list_jobs(
             if len(rows) == wanted:
                 break
     rows.sort(key=lambda row: row[0], reverse=True)
-    return [_record(db, row) for row in rows[:limit]]
+    return [to_record(db, row) for row in rows[:limit]]
 
 
 def backlog(
@@ -268,7 +321,7 @@ def backlog(
         f"WHERE q.is_job AND m.seq>? AND m.seq<=? AND {_UNSETTLED} ORDER BY m.seq LIMIT ?) "
         "GROUP BY queue,name"
     )
-    for span in _job_spans(db, None, live_spans):
+    for span in job_spans(db, None, live_spans):
         if limit <= 0:
             break
         for queue, name, count in db.execute(query, (*span, limit)).fetchall():
@@ -277,7 +330,7 @@ def backlog(
     return [Backlog(*key, count) for key, count in sorted(counts.items()) if key[1]]
 
 
-def _job_spans(
+def job_spans(
     db: sqlite3.Connection, queue: str | None, live: Callable[[str], list[ranges.Range]] | None
 ) -> list[ranges.Range]:
     """Return the ranges that contain the unfinished jobs of one queue or of all queues."""
@@ -289,7 +342,7 @@ def _job_spans(
     )
 
 
-def _few_failed_jobs(db: sqlite3.Connection) -> list[int] | None:
+def few_failed_jobs(db: sqlite3.Connection) -> list[int] | None:
     """Return the seqs of all failed jobs, or None if scanning the dead letters is cheaper."""
     query = "SELECT seq FROM queue q CROSS JOIN dead ON queue=q.id WHERE q.is_job LIMIT ?"
     seqs = [seq for (seq,) in db.execute(query, (_FEW_FAILED,))]
@@ -301,7 +354,8 @@ def job_queues(db: sqlite3.Connection) -> list[str]:
     return [name for (name,) in db.execute("SELECT name FROM queue q WHERE q.is_job")]
 
 
-def _record(db: sqlite3.Connection, row: tuple[Any, ...]) -> JobRecord:
+def to_record(db: sqlite3.Connection, row: tuple[Any, ...]) -> JobRecord:
+    """Convert a row of one of the job queries."""
     record, errors = JobRecord(*row[:-1]), row[-1]
     progress = db.execute("SELECT report FROM job_progress WHERE seq=?", row[:1]).fetchone()
     with suppress(msgspec.DecodeError, UnicodeError):  # damaged details must not hide the job
@@ -310,6 +364,7 @@ def _record(db: sqlite3.Connection, row: tuple[Any, ...]) -> JobRecord:
         elif errors is not None:
             for attempt in msgspec.msgpack.decode(errors, type=list[AttemptRecord]):
                 record.attempts, record.started = attempt.attempt, attempt.started_ms
+                record.ended = attempt.ended_ms
                 record.errors += [attempt.error] if attempt.error else []
         if progress is not None:
             record.progress = msgspec.json.decode(progress[0], type=JobProgress)
@@ -349,7 +404,7 @@ def detail_owners(
     db: sqlite3.Connection, table: str, after: int, limit: int
 ) -> list[tuple[int, bool]]:
     """Return the next seqs in one of `DETAIL_TABLES`, and whether each job still exists."""
-    exists = " OR ".join(f"seq IN (SELECT seq FROM {each})" for each in ("job", "msg", "dead"))
+    exists = " OR ".join(f"seq IN (SELECT seq FROM {each})" for each in _JOB_OWNERS)
     query = f"SELECT seq,{exists} FROM {table} WHERE seq>? GROUP BY seq ORDER BY seq LIMIT ?"
     return db.execute(query, (after, limit)).fetchall()
 
@@ -362,6 +417,12 @@ def schedules(db: sqlite3.Connection) -> list[ScheduleRecord]:
 def schedule(db: sqlite3.Connection, name: str) -> ScheduleRecord | None:
     """Return a schedule, even if it has been removed."""
     return next(iter(_schedules(db, "name=?", name)), None)
+
+
+def with_last_state(db: sqlite3.Connection, record: ScheduleRecord, now: int) -> ScheduleRecord:
+    """Return a schedule with the current state of its last run, if that job still exists."""
+    job = None if record.last_seq is None else locate(db, record.last_seq, now)
+    return record if job is None else msgspec.structs.replace(record, last_state=job.state)
 
 
 def due_schedules(db: sqlite3.Connection, now: int) -> list[ScheduleRecord]:
@@ -378,8 +439,8 @@ def next_dynamic_tick(db: sqlite3.Connection, after: int) -> int | None:
 
 def _schedules(db: sqlite3.Connection, where: str, *values: object) -> list[ScheduleRecord]:
     rows = db.execute(
-        "SELECT name,definition,last_tick,next_tick,last_run,last_seq,paused,dynamic,removed "
-        f"FROM schedule WHERE {where}",
+        "SELECT name,definition,last_tick,next_tick,last_run,last_seq,paused,dynamic,removed,"
+        f"last_state FROM schedule WHERE {where}",
         values,
     )
     records = []
@@ -387,6 +448,7 @@ def _schedules(db: sqlite3.Connection, where: str, *values: object) -> list[Sche
         with suppress(msgspec.DecodeError, UnicodeError):  # the next declaration replaces it
             definition = msgspec.msgpack.decode(row[1], type=ScheduleDefinition)
             record = ScheduleRecord(row[0], definition, *row[2:6])
-            record.paused, record.dynamic, record.removed = map(bool, row[6:])
+            record.paused, record.dynamic, record.removed = map(bool, row[6:9])
+            record.last_state = row[9] if row[9] in FINAL_STATES else None
             records.append(record)
     return records

@@ -11,7 +11,7 @@ from embedq.errors import QueueNotFound, short_repr
 from embedq.ids import MessageIds
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
-from embedq.storage.read import browse, jobs, queries, ranges
+from embedq.storage.read import browse, job_scan, jobs, queries, ranges
 from embedq.storage.rows import DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
 
 P = ParamSpec("P")
@@ -122,9 +122,33 @@ class DatabaseReader:
             live_spans=live_spans,
         )
 
+    def job_scan(
+        self,
+        selection: job_scan.JobFilter,
+        before: int | None,
+        limit: int,
+        *,
+        candidates: list[int] | None = None,
+        live_spans: job_scan.LiveSpans | None = None,
+    ) -> job_scan.ScanResult:
+        """Filter or count the next jobs. See `job_scan.scan`."""
+        return self.read(
+            job_scan.scan,
+            self.ids,
+            self.now_ms(),
+            selection,
+            before,
+            limit,
+            candidates=candidates,
+            live_spans=live_spans,
+        )
+
     def schedule_list(self) -> list[jobs.ScheduleRecord]:
         """Return all schedules in name order."""
-        return self.read(jobs.schedules)
+        now = self.now_ms()
+        return self.read(
+            lambda db: [jobs.with_last_state(db, each, now) for each in jobs.schedules(db)]
+        )
 
     def redaction_rules(self) -> list[tuple[str, str]]:
         """Return the kind and text of each stored redaction rule."""

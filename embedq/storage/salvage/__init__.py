@@ -55,6 +55,8 @@ _CONSEQUENCES: Final = {
     "job": "some job results are lost",
     "job_step": "some finished steps will run again",
     "job_key": "a unique job may be enqueued twice",
+    "job_failure": "some earlier errors of jobs are lost",
+    "expired_job": "some jobs that had errors are no longer listed",
     "step_run": "the history lacks some steps",
     "rate_usage": "a rate limit may be exceeded for one period",
     "redaction": "commands may show secrets until the application has started",

@@ -1,0 +1,92 @@
+"""Ending the wait of delayed and retrying jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import ExitStack
+from typing import Final
+
+from embedq.broker.core import Core
+from embedq.broker.ready import Entry
+from embedq.broker.state import GroupState, QueueState
+from embedq.storage.ops import MakeDue, Op
+from embedq.storage.read import jobs as job_queries
+from embedq.storage.read.jobs import JOB_GROUP, JobLocation
+from embedq.storage.writer import Task
+
+#: Jobs per commit, so that other calls can run in between.
+_BATCH_SIZE: Final = 200
+
+
+def run_now(engine: Core, seqs: Sequence[int]) -> list[int]:
+    """Implement `Admin.job_run_now`."""
+    changed = []
+    for start in range(0, len(seqs), _BATCH_SIZE):
+        batch = seqs[start : start + _BATCH_SIZE]
+        jobs = _locate(engine, batch, engine.now_ms()).values()
+        leased = [job for job in jobs if job.state == "running"]
+        task = RunNowTask(engine, batch)
+        with ExitStack() as stack:
+            for name in {job.queue for job in leased}:
+                among = [job.seq for job in leased]
+                stack.enter_context(engine.prefetched.recalled(engine.queues.get(name), among))
+            engine.writer.run(task)
+        changed += task.changed
+    return changed
+
+
+def _locate(engine: Core, seqs: Sequence[int], now: int) -> dict[int, JobLocation]:
+    return engine.store.query(
+        lambda db: {seq: job for seq in seqs if (job := job_queries.locate(db, seq, now))}
+    )
+
+
+class RunNowTask(Task):
+    """Set the due time of delayed and retrying jobs to the present. `changed` lists them."""
+
+    __slots__ = ("_engine", "_planned", "_seqs", "changed")
+
+    exclusive = True  # `prepare` reads the states from the store
+
+    def __init__(self, engine: Core, seqs: Sequence[int]) -> None:
+        super().__init__(64 * len(seqs))
+        self._engine = engine
+        self._seqs = seqs
+        self.changed: list[int] = []
+
+    def prepare(self) -> Sequence[Op]:
+        """Return one operation per waiting job."""
+        engine, now = self._engine, self._engine.now_ms()
+        self.changed = []
+        self._planned: dict[int, tuple[QueueState, list[GroupState], MakeDue]] = {}
+        for seq, job in _locate(engine, self._seqs, now).items():
+            queue = engine.queues.get(job.queue)
+            if queue is None or job.state not in {"delayed", "retrying"}:
+                continue
+            self.changed.append(seq)
+            if job.state == "retrying":
+                groups = [group for group in queue.groups if group.name == JOB_GROUP]
+                op = MakeDue(job.seq, now, groups[0].id)
+            else:  # all groups share the due time of a message
+                unsettled = engine.store.unsettled(job.seq)
+                groups = [group for group in queue.groups if group.id in unsettled]
+                op = MakeDue(job.seq, now)
+            self._planned[job.seq] = queue, groups, op
+        return [op for _, _, op in self._planned.values()]
+
+    def apply(self) -> None:
+        """Move the jobs in the ready indexes, and wake the workers."""
+        queues = set()
+        for queue, groups, op in self._planned.values():
+            if op.moved is None:
+                continue
+            queues.add(queue)
+            priority, key, max_attempts, attempt, crashes = op.moved
+            for group in groups:
+                if op.seq not in group.leases:
+                    entry = Entry(priority, attempt, crashes, key, max_attempts)
+                    group.index.make_due(op.seq, entry, op.now)
+                    group.waiters.wake()
+        for queue in queues:
+            queue.joiners.wake_all()
+            self._engine.recalls.recall(queue.id)  # the jobs may precede prefetched messages

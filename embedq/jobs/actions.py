@@ -1,0 +1,55 @@
+"""Actions on a selection of jobs. Each returns the seqs that it changed, and skips the others."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+
+from embedq.broker.backend import Backend
+from embedq.broker.dead_letters import DeadLetterFilter
+from embedq.errors import InvalidOption, UnknownMessage, short_repr
+from embedq.ids import MessageIds
+from embedq.jobs.handle import job_seq
+from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, PAGE_MAX
+
+
+def selected_seqs(ids: MessageIds, job_ids: Iterable[str]) -> list[int]:
+    """Decode job ids and remove duplicates. Raises JobNotFound if one is not a job id."""
+    if isinstance(job_ids, str | bytes) or not isinstance(job_ids, Iterable):
+        raise InvalidOption(
+            f"ids must be a list of job ids, got {short_repr(job_ids)}",
+            hint="for example, [job.id for job in broker.jobs.list(state='retrying')]",
+            argument="ids",
+        )
+    return list(dict.fromkeys(job_seq(ids, each) for each in job_ids))
+
+
+def run_now(backend: Backend, seqs: Sequence[int]) -> list[int]:
+    """End the wait of delayed and retrying jobs."""
+    batches = (list(seqs[at : at + PAGE_MAX]) for at in range(0, len(seqs), PAGE_MAX))
+    return [seq for batch in batches for seq in backend.admin.job_run_now(batch)]
+
+
+def cancel(backend: Backend, seqs: Sequence[int], *, force: bool = False) -> list[int]:
+    """Cancel waiting jobs, and with `force` also running ones."""
+    cancelled = []
+    for seq in sorted(seqs, reverse=True):  # cancelling a job can start the next one of its key
+        record = backend.admin.job_get(seq)
+        if record is not None and record.state not in FINAL_STATES:
+            record = backend.admin.job_cancel(seq, force=force)
+            if record is not None and record.state == "cancelled":
+                cancelled.append(seq)
+    return cancelled[::-1]
+
+
+def redrive(backend: Backend, seqs: Sequence[int], *, by: str) -> list[int]:
+    """Redrive failed jobs, oldest first, except those whose unique key another call holds."""
+    redriven = []
+    for seq in sorted(seqs):
+        record = backend.admin.job_get(seq)
+        if record is not None and record.state == "failed":
+            letter = DeadLetterFilter((backend.ids.encode(record.seq),), group=JOB_GROUP)
+            with suppress(UnknownMessage):  # another process has redriven or purged it
+                if backend.admin.redrive(record.queue, letter, by):
+                    redriven.append(seq)
+    return redriven

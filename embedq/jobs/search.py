@@ -1,0 +1,250 @@
+"""Searching and counting jobs, for `Jobs`, the command line and the dashboard.
+
+The database returns the jobs that may match. Their text is compared here, after redaction, so that
+a search cannot reveal what a page would hide.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from datetime import datetime, timedelta
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from embedq.broker.redaction import HIDDEN
+from embedq.broker.redactor import UNAVAILABLE, Redactor
+from embedq.clock import SystemClock, parse_duration
+from embedq.errors import InvalidOption, UnknownMessage, short_repr
+from embedq.ids import MessageIds
+from embedq.storage.read.job_scan import JobFilter, ScanResult, is_short_id
+from embedq.storage.read.jobs import LISTED_BYTES, PAGE_MAX, STATES, JobRecord, check_state
+
+#: An aware datetime, or an age such as "12h".
+PastTime = datetime | timedelta | str | float
+#: `DatabaseReader.job_scan` or `Admin.job_scan`.
+Scan = Callable[[JobFilter, int | None, int], ScanResult]
+
+SEARCH_CHARS: Final = 200
+#: The key of `JobSearch.counts` for jobs that have failed at least once.
+ERRORS: Final = "errors"
+#: The jobs per scan of a search by words, some of which turn out not to match.
+_CANDIDATES: Final = 100
+_MARKERS: Final = (UNAVAILABLE, HIDDEN, "(hidden: the redact= function failed)")
+_monotonic = SystemClock.monotonic
+
+
+class Found(NamedTuple):
+    """Jobs, not yet redacted, and the seq before which the search continues, or None."""
+
+    records: list[JobRecord]
+    before: int | None
+
+
+class Count(NamedTuple):
+    """A number of jobs. Unless it is `exact`, there may be more."""
+
+    jobs: int
+    exact: bool
+
+
+def make_filter(
+    ids: MessageIds,
+    now_ms: int,
+    *,
+    state: str | None = None,
+    name: str | None = None,
+    queue: str | None = None,
+    search: str | None = None,
+    since: PastTime | None = None,
+    until: PastTime | None = None,
+    errors: bool = False,
+) -> JobFilter:
+    """Check the filters of `Jobs.list` and convert them. Raises InvalidOption."""
+    check_state(state)
+    if type(errors) is not bool:
+        message = f"errors must be True or False, got {short_repr(errors)}"
+        raise InvalidOption(message, argument="errors")
+    since_ms, until_ms = _time_ms(since, "since", now_ms), _time_ms(until, "until", now_ms)
+    if since_ms is not None and until_ms is not None and since_ms > until_ms:
+        raise InvalidOption(
+            "the period ends before it starts: since is later than until",
+            hint="swap the two times",
+            argument="since",
+        )
+    words, seq = _words(search), None
+    if len(words) == 1:
+        with suppress(UnknownMessage):
+            seq = ids.decode(words[0])
+            words = ()
+    return JobFilter(state, name, queue, words, since_ms, until_ms, errors, seq)
+
+
+def _words(search: object) -> tuple[str, ...]:
+    if search is None:
+        return ()
+    with suppress(UnicodeEncodeError):
+        if isinstance(search, str) and len(search) <= SEARCH_CHARS:
+            search.encode()  # rejects lone surrogates
+            # Pages put an ellipsis before a short id and after truncated text.
+            words = (word.strip("…") for word in search.lower().split())
+            return tuple(dict.fromkeys(filter(None, words)))
+    raise InvalidOption(
+        f"search must be text of at most {SEARCH_CHARS} characters, got {short_repr(search)}",
+        hint="search for a few words, such as an order number",
+        argument="search",
+    )
+
+
+def _time_ms(time: PastTime | None, name: str, now_ms: int) -> int | None:
+    if time is None:
+        return None
+    if not isinstance(time, datetime):
+        return max(0, now_ms - round(parse_duration(time, name) * 1000))
+    if time.utcoffset() is None:
+        raise InvalidOption(
+            f"{name}={time.isoformat()} has no time zone",
+            hint='pass an aware datetime, such as datetime.now(UTC), or an age, such as "2h"',
+            argument=name,
+        )
+    return round(time.timestamp() * 1000)
+
+
+def find_expired(scan: Scan, seq: int) -> JobRecord | None:
+    """Return a job that is kept only for its failures, or None."""
+    return next(iter(scan(JobFilter(seq=seq), None, 1).records), None)
+
+
+class JobSearch:
+    """The jobs that match a filter, newest first."""
+
+    def __init__(
+        self, scan: Scan, ids: MessageIds, redactor: Redactor, selection: JobFilter
+    ) -> None:
+        self._scan = scan
+        self._ids = ids
+        self._redactor = redactor
+        self._selection = selection
+
+    def page(self, before: int | None, limit: int, timeout: float | None = None) -> Found:
+        """Return up to `limit` jobs below the seq `before`, or fewer after `timeout` seconds."""
+        records: list[JobRecord] = []
+        for record, position in self._steps(self._selection, before, limit, timeout):
+            before = position
+            if record is not None:
+                records.append(record)
+            if len(records) == limit:
+                break
+        return Found(records, before)
+
+    def __iter__(self) -> Iterator[JobRecord]:
+        steps = self._steps(self._selection, None, PAGE_MAX, None)
+        return (record for record, _ in steps if record is not None)
+
+    def _steps(
+        self, selection: JobFilter, before: int | None, size: int, timeout: float | None
+    ) -> Iterator[tuple[JobRecord | None, int | None]]:
+        """Yield each match or None, with the position that the search has reached."""
+        deadline = math.inf if timeout is None else _monotonic() + timeout
+        while True:
+            found = self._scan(selection, before, _CANDIDATES if selection.words else size)
+            for record in found.records:
+                yield record if self._matches(record) else None, record.seq
+                if selection.words and _monotonic() >= deadline:
+                    return
+            before = found.before
+            yield None, before
+            if before is None or _monotonic() >= deadline:
+                return
+
+    def _matches(self, record: JobRecord) -> bool:
+        if not self._selection.words:
+            return True
+        text = _searchable_text(self._redactor.job(record))
+        seqs = {record.seq, *(failure.origin for failure in record.failures)}
+        return all(
+            word in text
+            or (is_short_id(word) and any(self._ids.encode(seq).endswith(word) for seq in seqs))
+            for word in self._selection.words
+        )
+
+    def counts(self, limit: float = math.inf, timeout: float | None = None) -> dict[str, Count]:
+        """Count the jobs in each state, and under `ERRORS` those that have failed at least once.
+
+        The filter's own state is ignored. Counting stops at `limit` jobs or after `timeout`.
+        """
+        everything = replace(self._selection, state=None)
+        filters = {state: replace(everything, state=state) for state in STATES}
+        filters[ERRORS] = replace(everything, errors=True)
+        totals: Counter[str] = Counter()
+        if everything.words:
+            position = None
+            for record, reached in self._steps(everything, None, _CANDIDATES, timeout):
+                position = reached
+                if record is not None:
+                    totals[record.state] += 1
+                    totals[ERRORS] += _has_failed(record, everything)
+            return {key: Count(totals[key], position is None) for key in filters}
+        deadline = math.inf if timeout is None else _monotonic() + timeout
+        exact = set()
+        pending: deque[tuple[str, int | None]] = deque((key, None) for key in filters)
+        while pending:  # in turns, so that one large state does not use all the time
+            key, before = pending.popleft()
+            if before is None or (totals[key] < limit and _monotonic() < deadline):
+                found = self._scan(filters[key], before, 0)
+                totals[key] += found.count
+                if found.before is None:
+                    exact.add(key)
+                else:
+                    pending.append((key, found.before))
+        return {key: Count(totals[key], key in exact) for key in filters}
+
+
+def as_listed(record: JobRecord) -> JobRecord:
+    """Omit large arguments, which a scan includes so that they can be searched and redacted."""
+    return replace(record, body=None) if len(record.body or b"") > LISTED_BYTES else record
+
+
+def _has_failed(record: JobRecord, selection: JobFilter) -> bool:
+    """Return whether a job also matches `selection` with `errors` set."""
+    times = [failure.failed for failure in record.failures]
+    if record.state == "failed":
+        times.append(record.finished or 0)
+    if not selection.has_period:
+        return bool(times or record.errors)
+    until = math.inf if selection.until_ms is None else selection.until_ms
+    return any((selection.since_ms or 0) <= time < until for time in times)
+
+
+class _Arguments(msgspec.Struct):
+    args: list[object] = []
+    kwargs: dict[str, object] = {}
+
+
+def _searchable_text(record: JobRecord) -> str:
+    """Return the name, arguments and errors of a redacted job, in lowercase."""
+    errors = (*record.errors, *(failure.error for failure in record.failures))
+    parts = [record.name, record.reason, *(f"{each.type}: {each.message}" for each in errors)]
+    with suppress(ValueError, RecursionError):  # any producer can put a malformed body
+        call = msgspec.json.decode(record.body or b"{}", type=_Arguments)
+        pending: list[object] = [each for each in (call.args, call.kwargs) if each]
+        parts += (msgspec.json.encode(each).decode() for each in pending)
+        while pending:  # also the forms without JSON's escapes, and `name=value`
+            value = pending.pop()
+            if isinstance(value, str):
+                parts.append(value)
+            elif isinstance(value, list):
+                pending += value
+            elif isinstance(value, dict):
+                pending += value.values()
+                for key, each in value.items():
+                    if isinstance(each, str | int | float):
+                        parts += (f"{key}={each}", f'{key}="{each}"')
+    text = "\n".join(parts)
+    for marker in _MARKERS:  # a match in a marker would show that the hidden text has the word
+        text = text.replace(marker, "\n")
+    return text.lower()

@@ -1,0 +1,128 @@
+"""Operations on the failed attempts of jobs.
+
+The operations that close a delivery record the failure in the same commit. When the result of a
+job with failures expires, its call and outcome move to `expired_job` until the last is deleted.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from embedq.lifecycle import Outcome
+from embedq.message import AttemptRecord, ErrorInfo
+from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.read.jobs import JOB_GROUP, LISTED_BYTES
+from embedq.storage.rows import DeadRow
+
+#: The most failures in a database. The oldest are deleted first.
+FAILURES_MAX: Final = 20_000
+#: The most failures of one job, so that endless retries do not displace those of other jobs.
+FAILURES_PER_JOB: Final = 20
+#: `FAILURES_MAX` is enforced once per this many failures.
+_TRIM_EVERY: Final = 100
+
+_INSERT: Final = "INSERT INTO job_failure(seq,origin,attempt,started,failed,error)"
+_RECORD: Final = f"""
+{_INSERT} SELECT d.seq,d.seq,d.attempt,d.started,?,?
+FROM queue q CROSS JOIN delivery d
+WHERE q.id=? AND q.is_job AND d.seq=? AND d.grp=? AND d.attempt BETWEEN ? AND ? AND d.ended IS NULL
+"""
+_LAST_ATTEMPT: Final = 1 << 62
+_WITHOUT_ERROR: Final = {
+    Outcome.TIMED_OUT: ErrorInfo("timed_out", "the lease expired before the attempt ended"),
+    Outcome.CRASHED: ErrorInfo("crashed", "the process died during the attempt"),
+}
+_NO_ERROR: Final = ErrorInfo("failed", "no error was recorded")
+
+
+def record_failure(
+    tx: Transaction,
+    group: int,
+    seq: int,
+    now: int,
+    cause: bytes | Outcome,
+    attempts: tuple[int, int] = (1, _LAST_ATTEMPT),
+) -> None:
+    """Record that a job's open delivery has failed. Call it before the delivery is closed.
+
+    `cause` is the encoded error, or the outcome if there is none. Nothing is recorded for other
+    messages, or if the number of the open attempt is outside the inclusive range `attempts`.
+    """
+    row = tx.catalogue.groups.get(group)
+    if row is None or row.name != JOB_GROUP:
+        return
+    error = _WITHOUT_ERROR.get(cause, _NO_ERROR).encode() if isinstance(cause, int) else cause
+    cursor = tx.execute(_RECORD, (now, error, row.queue, seq, group, *attempts))
+    if cursor.rowcount:
+        _trim(tx, seq, cursor.lastrowid or 0)
+
+
+def move_failures(tx: Transaction, letter: DeadRow, new: int) -> None:
+    """Give a redriven job the failures of its dead letter.
+
+    The last one is missing if the job expired in its queue or an earlier release ran it.
+    """
+    tx.execute("UPDATE job_failure SET seq=? WHERE seq=?", (new, letter.seq))
+    known = "SELECT 1 FROM job_failure WHERE seq=? AND origin=? AND failed=?"
+    if tx.execute(known, (new, letter.seq, letter.died)).fetchone():
+        return
+    attempt, started, error = 0, None, ErrorInfo.capped(letter.reason, letter.detail)
+    with suppress(msgspec.DecodeError, UnicodeError, IndexError, TypeError):
+        last = msgspec.msgpack.decode(letter.attempts or b"", type=list[AttemptRecord])[-1]
+        if last.ended_ms == letter.died:
+            attempt, started, error = last.attempt, last.started_ms, last.error or error
+    values = (new, letter.seq, attempt, started, letter.died, error.encode())
+    _trim(tx, new, tx.execute(f"{_INSERT} VALUES (?,?,?,?,?,?)", values).lastrowid or 0)
+
+
+def _trim(tx: Transaction, seq: int, newest: int) -> None:
+    tx.execute(
+        "DELETE FROM job_failure WHERE id IN "
+        "(SELECT id FROM job_failure WHERE seq=? ORDER BY id DESC LIMIT -1 OFFSET ?)",
+        (seq, FAILURES_PER_JOB),
+    )
+    if newest % _TRIM_EVERY == 0:
+        excess = tx.execute("SELECT count(*) FROM job_failure").fetchone()[0] - FAILURES_MAX
+        oldest = tx.execute("SELECT id FROM job_failure ORDER BY failed LIMIT ?", [max(excess, 0)])
+        DeleteFailures([id_ for (id_,) in oldest]).execute(tx)
+
+
+def keep_failed_calls(tx: Transaction, seqs: list[int]) -> None:
+    """Copy those of the finished jobs that have failures to `expired_job`, without the result."""
+    tx.execute(
+        "INSERT OR REPLACE INTO expired_job SELECT seq,state,name,queue,enqueued,started,finished,"
+        "attempts,priority,CASE WHEN length(body)<=? THEN body END FROM job WHERE seq IN "
+        "(SELECT f.seq FROM json_each(?) j CROSS JOIN job_failure f ON f.seq=j.value)",
+        (LISTED_BYTES, str(seqs)),
+    )
+
+
+def delete_orphaned_failures(tx: Transaction, seqs: list[int] | None = None) -> None:
+    """Delete the failures of jobs that were purged: those among `seqs`, or else all."""
+    tables = ("expired_job", "job", "msg", "dead")
+    gone = " AND ".join(f"seq NOT IN (SELECT seq FROM {table})" for table in tables)
+    if seqs is None:
+        tx.execute(f"DELETE FROM job_failure WHERE {gone}")
+    else:
+        among = "seq IN (SELECT value FROM json_each(?))"
+        tx.execute(f"DELETE FROM job_failure WHERE {among} AND {gone}", (str(seqs),))
+
+
+class DeleteFailures(Op, msgspec.Struct):
+    """Delete failures by id, and the expired jobs that have no others."""
+
+    ids: list[int]
+
+    def execute(self, tx: Transaction) -> None:
+        listed = "IN (SELECT value FROM json_each(?))"
+        jobs = tx.execute(f"SELECT seq FROM job_failure WHERE id {listed}", (str(self.ids),))
+        seqs = [seq for (seq,) in jobs]
+        tx.execute(f"DELETE FROM job_failure WHERE id {listed}", (str(self.ids),))
+        tx.execute(
+            f"DELETE FROM expired_job WHERE seq {listed} "
+            "AND NOT EXISTS (SELECT 1 FROM job_failure f WHERE f.seq=expired_job.seq)",
+            (str(seqs),),
+        )

@@ -1,0 +1,335 @@
+"""Filter and count jobs in short steps, newest first.
+
+No index covers arguments or errors, because it would slow down every job. A scan therefore reads
+windows of seqs for a few milliseconds, and returns the position at which the next one continues.
+"""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from embedq.clock import SystemClock
+from embedq.ids import MessageIds
+from embedq.storage.read import jobs, ranges
+from embedq.storage.read.job_failures import failures_of
+from embedq.storage.read.jobs import JobRecord
+
+#: The digits at the end of an id that pages display.
+SHORT_ID_DIGITS: Final = 8
+#: How long a scan keeps its snapshot, apart from its last window.
+_SCAN_S: Final = 0.02
+_FIRST_WINDOW: Final = 256
+_LAST_WINDOW: Final = 4_096
+_RESULT_BYTES: Final = 4 << 20
+#: Listing up to this many seqs from an index is cheaper than scanning their table.
+_FEW: Final = 2_000
+#: The words that SQL tests. The caller tests all of them.
+_SQL_WORDS: Final = 3
+_UNLIMITED: Final = 1 << 62
+_COLUMNS: Final = (
+    "seq,name,queue,state,priority,headers,body,attempts,enqueued,due,started,finished,"
+    "reason,error"
+)
+_WINDOW: Final = "seq>:low AND seq<=:high"
+_HAS_FAILURES: Final = "seq IN (SELECT seq FROM job_failure)"
+_FINISHED_OR_EXPIRING: Final = f"(expires>:now OR {_HAS_FAILURES})"
+_FEW_DELAYED: Final = (
+    "SELECT seq FROM queue q CROSS JOIN msg ON queue=q.id "
+    "WHERE q.is_job AND due IS NOT NULL AND due>? LIMIT ?"
+)
+
+LiveSpans = Callable[[str], list[ranges.Range]]
+
+
+class JobFilter(msgspec.Struct, frozen=True):
+    """Selects the jobs that match all given fields. Field names are part of the IPC format."""
+
+    state: str | None = None
+    name: str | None = None
+    queue: str | None = None
+    #: Lowercase search words. A scan also returns some jobs that do not contain them.
+    words: tuple[str, ...] = ()
+    #: The job was enqueued, finished or failed an attempt at or after this time.
+    since_ms: int | None = None
+    #: Likewise, before this time.
+    until_ms: int | None = None
+    #: The job has a failure, and only failures count for the times.
+    errors: bool = False
+    #: Only this job.
+    seq: int | None = None
+
+    @property
+    def has_period(self) -> bool:
+        """Whether a time is given."""
+        return self.since_ms is not None or self.until_ms is not None
+
+    @property
+    def includes_expired(self) -> bool:
+        """Whether jobs with failures match after their results have expired."""
+        return bool(self.words or self.errors or self.has_period or self.seq is not None)
+
+
+class ScanResult(msgspec.Struct):
+    """The jobs that a scan found. The next scan continues `before` this seq, or it is None."""
+
+    records: list[JobRecord]
+    count: int
+    before: int | None
+
+
+class _Source(NamedTuple):
+    """A query for jobs, and the table whose rows determine the cost of a window."""
+
+    query: str
+    table: str
+    #: The table only lists seqs, which the query must look up.
+    is_index: bool = False
+
+
+def is_short_id(word: str) -> bool:
+    """Return whether a search word can be the end of an id."""
+    return re.fullmatch(f"[0-9a-f]{{{SHORT_ID_DIGITS},31}}", word) is not None
+
+
+def scan(
+    db: sqlite3.Connection,
+    ids: MessageIds,
+    now: int,
+    selection: JobFilter,
+    before: int | None,
+    limit: int,
+    *,
+    candidates: Sequence[int] | None = None,
+    live_spans: LiveSpans | None = None,
+) -> ScanResult:
+    """Return up to `limit` jobs below the seq `before`, or only count jobs if `limit` is 0.
+
+    Large arguments are omitted, unless they are needed to search the job or to redact its errors.
+    See `jobs.list_jobs` for `candidates` and `live_spans`.
+    """
+    deadline = SystemClock.monotonic() + _SCAN_S
+    scanner = _Scanner(db, ids, now, selection, candidates, live_spans)
+    result = ScanResult([], 0, None)
+    high, rows, size = (before or _UNLIMITED) - 1, _FIRST_WINDOW, 0
+    while True:
+        low = scanner.window_start(high, rows)
+        if not limit:
+            result.count += scanner.count(low, high)
+        for row in scanner.rows(low, high, limit - result.count) if limit else ():
+            record = scanner.record(row)
+            result.records.append(record)
+            result.count += 1
+            size += len(msgspec.msgpack.encode(record))
+            if result.count == limit or size > _RESULT_BYTES:
+                result.before = record.seq
+                return result
+        if not low or SystemClock.monotonic() >= deadline:
+            result.before = low + 1 if low else None
+            return result
+        high, rows = low, min(4 * rows, _LAST_WINDOW)
+
+
+class _Scanner:
+    """The queries of one scan. A window is the seqs above `low`, up to and including `high`."""
+
+    def __init__(
+        self,
+        db: sqlite3.Connection,
+        ids: MessageIds,
+        now: int,
+        selection: JobFilter,
+        candidates: Sequence[int] | None,
+        live_spans: LiveSpans | None,
+    ) -> None:
+        self._db, self._ids, self._now, self._selection = db, ids, now, selection
+        self._values: dict[str, Any] = {"now": now, "size": jobs.LISTED_BYTES}
+        self._short_id = next(filter(is_short_id, selection.words), None)
+        self._where = " AND ".join(self._conditions()) or "1"
+        if selection.seq is not None:
+            candidates = [jobs.current_seq(db, selection.seq)]
+        self._sources = self._finished() + self._failed() + self._pending(candidates)
+        if selection.seq is not None:
+            only = self._listed(candidates or ())
+            self._sources = [_Source(each.query, only, is_index=True) for each in self._sources]
+        self._spans: list[ranges.Range] = []
+        if any(source.table == "msg" for source in self._sources):
+            self._spans = jobs.job_spans(db, selection.queue, live_spans)
+
+    # Sources
+
+    def _bind(self, value: object) -> str:
+        name = f"v{len(self._values)}"
+        self._values[name] = value
+        return f":{name}"
+
+    def _listed(self, seqs: Sequence[int]) -> str:
+        return f"(SELECT value AS seq FROM json_each({self._bind(str(list(seqs)))}))"
+
+    def _finished(self) -> list[_Source]:
+        selection, query = self._selection, jobs.FINISHED
+        if selection.state not in {None, "succeeded", "cancelled"}:
+            return []
+        sources = []
+        if selection.includes_expired:
+            query = query.replace("expires>:now", _FINISHED_OR_EXPIRING)
+            sources.append(_Source(jobs.EXPIRED, "expired_job"))
+        if selection.errors:
+            return [*sources, _Source(query, "job_failure", is_index=True)]
+        if selection.state == "cancelled":
+            cancelled = "(SELECT seq FROM job INDEXED BY job_cancelled WHERE state='cancelled')"
+            return [*sources, _Source(query, cancelled, is_index=True)]
+        return [*sources, _Source(query, "job")]
+
+    def _failed(self) -> list[_Source]:
+        if self._selection.state not in {None, "failed"}:
+            return []
+        few = jobs.few_failed_jobs(self._db)
+        table = "dead" if few is None else self._listed(few)
+        return [_Source(jobs.FAILED, table, is_index=few is not None)]
+
+    def _pending(self, candidates: Sequence[int] | None) -> list[_Source]:
+        selection = self._selection
+        if selection.state in jobs.FINAL_STATES:
+            return []
+        if candidates is None and selection.state == "delayed":
+            delayed = [seq for (seq,) in self._db.execute(_FEW_DELAYED, (self._now, _FEW))]
+            candidates = delayed if len(delayed) < _FEW else None
+        if candidates is not None:
+            return [_Source(jobs.PENDING, self._listed(candidates), is_index=True)]
+        if selection.state in {"running", "retrying"}:
+            return [_Source(jobs.PENDING, "delivery", is_index=True)]
+        if selection.errors:
+            others = f"{jobs.PENDING} AND m.seq NOT IN (SELECT seq FROM job_failure)"
+            return [
+                _Source(jobs.PENDING, "job_failure", is_index=True),
+                _Source(others, "delivery", is_index=True),
+            ]
+        return [_Source(jobs.PENDING, "msg")]
+
+    # Conditions
+
+    def _conditions(self) -> list[str]:
+        selection = self._selection
+        equal = {"state": selection.state, "queue": selection.queue, "name": selection.name}
+        conditions = [f"{k}={self._bind(v)}" for k, v in equal.items() if v is not None]
+        if selection.has_period:
+            since, until = selection.since_ms or 0, selection.until_ms
+            last = _UNLIMITED if until is None else until - 1
+            within = f"BETWEEN {self._bind(since)} AND {self._bind(last)}"
+            failed = _with_failure(f"failed {within}")
+            if selection.errors:
+                conditions.append(f"({failed} OR state='failed' AND finished {within})")
+            else:
+                conditions.append(f"(enqueued {within} OR finished {within} OR {failed})")
+        elif selection.errors:
+            conditions.append(f"({_HAS_FAILURES} OR state='failed' OR error IS NOT NULL)")
+        words = sorted(selection.words, key=len, reverse=True)[:_SQL_WORDS]
+        return conditions + [self._may_contain(word) for word in words]
+
+    def _may_contain(self, word: str) -> str:
+        """Test for the longest part of a word that JSON stores without escapes."""
+        part = max(re.findall(r"[^\W_]+", word), key=len, default="")
+        if part.isascii():
+            in_call = f"CAST(body AS TEXT) LIKE {self._bind(f'%{part}%')}"
+        else:  # LIKE ignores only the case of ASCII letters, and other producers escape the rest
+            pattern = self._bind("*" + "".join(f"[{c}{c.upper()}]" for c in part) + "*")
+            in_call = f"CAST(body AS TEXT) GLOB {pattern} OR instr(CAST(body AS TEXT),'\\u')"
+        # Errors are MessagePack, at whose NUL bytes LIKE would stop.
+        letters = self._bind(max(re.findall("[a-z0-9]+", word), key=len, default=""))
+        in_error = f"instr(lower(CAST(error AS TEXT)),{letters})"
+        tests = [
+            "body IS NULL",
+            in_call,
+            in_error,
+            f"reason<>'' AND instr(lower(reason),{letters})",
+            _with_failure(in_error),
+        ]
+        if is_short_id(word):
+            is_used = word == self._short_id
+            tests.append("seq IN (SELECT value FROM json_each(:by_id))" if is_used else "1")
+        return f"({' OR '.join(tests)})"
+
+    # Windows
+
+    def window_start(self, high: int, rows: int) -> int:
+        """Return the `low` at which no source has more than `rows` rows in the window."""
+        starts = [0]
+        for source in self._sources:
+            if (span := self._span(source, 0, high)) is None:
+                continue
+            query = f"SELECT seq FROM {source.table} WHERE {_WINDOW} ORDER BY seq DESC"
+            row = self._execute(f"{query} LIMIT 1 OFFSET {rows}", *span).fetchone()
+            starts.append(span[0] if row is None else min(row[0], high - 1))
+        return max(starts)
+
+    def _span(self, source: _Source, low: int, high: int) -> ranges.Range | None:
+        """Narrow a window of messages to the last span of the job queues that it overlaps."""
+        if source.table != "msg":
+            return low, high
+        for start, end in reversed(self._spans):
+            if start < high:
+                return (max(low, start), min(high, end)) if low < end else None
+        return None
+
+    def _execute(self, query: str, low: int, high: int) -> sqlite3.Cursor:
+        return self._db.execute(query, {**self._values, "low": low, "high": high})
+
+    def _select(self, columns: str, tail: str, low: int, high: int) -> list[tuple[Any, ...]]:
+        """Run a query on each source, and append the source's query to each row."""
+        rows = []
+        for source in self._sources:
+            if (span := self._span(source, low, high)) is None:
+                continue
+            if self._short_id:
+                self._values["by_id"] = str(self._with_short_id(source, self._short_id, span))
+            within = "m.seq>:low AND m.seq<=:high"
+            if source.is_index:
+                within = f"m.seq IN (SELECT seq FROM {source.table} WHERE {_WINDOW})"
+            query = (
+                f"WITH j({_COLUMNS}) AS ({source.query} AND {within}) "
+                f"SELECT {columns} FROM j WHERE {self._where} {tail}"
+            )
+            rows += [(*row, source.query) for row in self._execute(query, *span)]
+        return rows
+
+    def _with_short_id(self, source: _Source, suffix: str, span: ranges.Range) -> list[int]:
+        """Return the seqs whose id ends with `suffix`, or did so before a redrive."""
+        encode = self._ids.encode
+        query = f"SELECT json_group_array(seq) FROM {source.table} WHERE {_WINDOW}"
+        seqs = msgspec.json.decode(self._execute(query, *span).fetchone()[0])
+        redriven = f"SELECT seq,origin FROM job_failure WHERE {_WINDOW} AND origin<>seq"
+        return [seq for seq in seqs if encode(seq).endswith(suffix)] + [
+            seq for seq, old in self._execute(redriven, *span) if encode(old).endswith(suffix)
+        ]
+
+    def count(self, low: int, high: int) -> int:
+        """Count the jobs in a window."""
+        return sum(row[0] for row in self._select("count(*)", "", low, high))
+
+    def rows(self, low: int, high: int, limit: int) -> list[tuple[Any, ...]]:
+        """Return the newest jobs in a window, for `record`."""
+        rows = self._select("*", f"ORDER BY seq DESC LIMIT {limit:d}", low, high)
+        return sorted(rows, key=lambda row: row[0], reverse=True)[:limit]
+
+    def record(self, row: tuple[Any, ...]) -> JobRecord:
+        """Convert a row, and add the job's failures."""
+        db, query = self._db, row[-1]
+        record = jobs.to_record(db, row[:-1])
+        record.failures = failures_of(db, record.seq)
+        if record.body is None and (self._selection.words or record.errors or record.failures):
+            values = {"now": self._now, "size": _UNLIMITED, "seq": record.seq}
+            whole = f"WITH j({_COLUMNS}) AS ({query} AND m.seq=:seq) SELECT body FROM j"
+            (record.body,) = db.execute(whole, values).fetchone()
+        if record.state in {"succeeded", "cancelled"} and record.failures:
+            kept = "SELECT 1 FROM job WHERE seq=? AND expires>?"
+            record.expired = db.execute(kept, (record.seq, self._now)).fetchone() is None
+        return record
+
+
+def _with_failure(condition: str) -> str:
+    return f"j.seq IN (SELECT seq FROM job_failure WHERE {_WINDOW} AND {condition})"
