@@ -6,14 +6,18 @@ registered them, if importing the handlers was not enough.
 
 from __future__ import annotations
 
+import signal
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Final
 
 from embedq.workers.hooks import HookReference, Hooks
 from embedq.workers.origin import Origin
 from embedq.workers.worker_context import EXIT_UNGUARDED
 
+#: Limits an import that the application has not finished either, because it may never end.
+IMPORT_TIMEOUT_S: Final = 30.0
 _NO_ORIGIN: Final = (
     "it was not registered by an import or by an application factory that a worker can call. "
     "Register it, or create the application, at the top level of a module and not below "
@@ -32,7 +36,7 @@ def load_hooks(hooks: Hooks, expected: Sequence[HookReference]) -> dict[str, str
         origin = reference.origin
         if origin and origin not in attempted and _needs_origin(reference, hooks, expected):
             attempted.append(origin)
-            reasons[str(origin)] = _load(origin, hooks)
+            reasons[str(origin)] = _load(origin, hooks, may_block=reference.is_importing)
     _sort(hooks, expected)
     return {
         each.label: reasons.get(str(each.origin), _NO_ORIGIN) for each in _missing(hooks, expected)
@@ -48,12 +52,31 @@ def _needs_origin(
     return len(origins) < wanted or not (None in origins or reference.origin in origins)
 
 
-def _load(origin: Origin, hooks: Hooks) -> str:
+class ImportTimeout(BaseException):
+    """Interrupts an import. A loop that catches Exception does not suppress it."""
+
+
+@contextmanager
+def _import_timeout() -> Iterator[None]:
+    def interrupt(*_: object) -> None:
+        raise ImportTimeout(f"the import did not end within {IMPORT_TIMEOUT_S:g} seconds")
+
+    previous = signal.signal(signal.SIGALRM, interrupt)
+    signal.setitimer(signal.ITIMER_REAL, IMPORT_TIMEOUT_S)
+    try:
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, previous)
+
+
+def _load(origin: Origin, hooks: Hooks, *, may_block: bool) -> str:
     """Load an origin, and return the reason to report if its hooks are still missing."""
     before = hooks.registrations
     try:
-        origin.load()
-    except (Exception, SystemExit) as error:  # noqa: BLE001 - reported to the application
+        with _import_timeout() if may_block else nullcontext():
+            origin.load()
+    except (Exception, SystemExit, ImportTimeout) as error:  # noqa: BLE001 - reported to the application
         # The hooks of a module that was partly executed may refer to undefined names.
         added = (each for each in hooks.registrations if each not in before)
         hooks.set_registrations([*before, *(h for h in added if h.reference.origin != origin)])

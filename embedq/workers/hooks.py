@@ -34,6 +34,8 @@ class HookReference(NamedTuple):
     kind: str
     name: str
     origin: Origin | None
+    #: Whether the application was still importing the origin when it described the hook.
+    is_importing: bool = False
 
     @property
     def label(self) -> str:
@@ -116,7 +118,10 @@ class Hooks:
 
     def references(self) -> tuple[HookReference, ...]:
         """Describe the hooks, in registration order."""
-        return tuple(each.reference for each in self.registrations)
+        return tuple(
+            each._replace(is_importing=each.origin is not None and each.origin.is_importing)
+            for each in (registration.reference for registration in self.registrations)
+        )
 
     def _of_kind(self, kind: str) -> list[Hook]:
         return [each.hook for each in self.registrations if each.reference.kind == kind]

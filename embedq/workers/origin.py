@@ -6,6 +6,7 @@ import ast
 import importlib
 import inspect
 import operator
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from types import FrameType
 from typing import Final, NamedTuple
@@ -39,6 +40,12 @@ class Origin(NamedTuple):
             return module
         args, kwargs = self.args, self.kwargs
         return operator.attrgetter(self.factory)(module)(*args, **kwargs)
+
+    @property
+    def is_importing(self) -> bool:
+        """Whether this process has started to import the module and has not finished."""
+        spec = getattr(sys.modules.get(self.module), "__spec__", None)
+        return bool(getattr(spec, "_initializing", False))
 
     def __str__(self) -> str:
         """Omit the arguments, which may be secret."""

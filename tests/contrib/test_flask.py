@@ -167,6 +167,17 @@ def create_app():
             assert broker.queue("results").get(0, auto_ack=True).body == "own"
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("factory", "mode"), [("shop", "default"), ("shop:create_app('cli')", "cli")]
+)
+def test_flask_command_line(project, factory, mode):
+    command = "    app.cli.command('work')(lambda: (enqueue_all(), broker.run(burst=True)))\n"
+    (project / "shop.py").write_text(SHOP.replace("    return app", f"{command}    return app"))
+    python(project, "-m", "flask", "--app", factory, "work")
+    assert_every_pool_saw(project, mode)
+
+
 def run_in_sandbox(broker, handler):
     queue = broker.queue("work", max_attempts=1)
     queue.consumer(handler)

@@ -105,6 +105,23 @@ def test_hook_below_the_main_guard_gives_a_warning(run_application):
     assert "at the top level of a module" in errors
 
 
+def test_import_that_never_ends_gives_a_warning(run_application):
+    source = """
+import logging, threading
+logging.basicConfig()
+broker.start()
+if is_worker():
+    import signal
+    assert signal.setitimer(signal.ITIMER_REAL, 0.01)[0] > 0  # shortens the timeout
+    threading.Event().wait()
+broker.join()
+broker.stop()
+"""
+    calls, errors = run_application(HOOK + source, "-c", "import app")
+    assert calls == ["own"]
+    assert "the import did not end" in errors
+
+
 def test_hook_of_the_main_script_gives_no_warning(run_application):
     source = "import logging; logging.basicConfig()\nbroker.on_worker_stop(lambda: None)\n" + HOOK
     main = "if __name__ == '__main__': broker.run(burst=True)"
