@@ -35,7 +35,7 @@ API: Final = """
     embedq.broker.monitoring.stats:GroupStats
     embedq:Job embedq:JobCall embedq:JobHandle embedq:JobStatus embedq.jobs.registry:Jobs
     embedq.jobs.status:ScheduleStatus embedq:step embedq:current_job
-    embedq.jobs.context:JobContext embedq.testing:Sandbox embedq.web:app
+    embedq.jobs.context:JobContext embedq.testing:Sandbox embedq.web:app embedq.web:wsgi_app
 """.split()
 #: Members without a leading underscore that only embedq itself calls.
 _INTERNAL: Final = """
