@@ -18,11 +18,19 @@ from embedq.clock import Clock, SystemClock
 from embedq.errors import InvalidOption, short_repr
 from embedq.names import check_queue_name
 from embedq.support.locks import new_lock
+from embedq.support.log_entries import LogEntry
 from embedq.support.log_records import install_record_defaults
 from embedq.support.printable import escape_controls
 
 #: Maximum number of undispatched events. Further events are dropped and counted.
 BACKLOG: Final = 10_000
+#: The subscription with which a client asks to write the host's ERROR records of failed attempts.
+FAILURE_RECORDS: Final = "failure_records"
+#: These events are logged as a part of the single record of an attempt, by the modules
+#: `workers.attempt_log` and `broker.failure_log`.
+_PART_OF_ATTEMPT: Final = frozenset(
+    {"handler_failed", "handler_timeout", "dead", "crashed_delivery", "suspect"}
+)
 
 install_record_defaults()
 _log = logging.getLogger("embedq")
@@ -63,7 +71,7 @@ class Events:
         self._counts: dict[str | None, dict[str, int]] = {}  # by queue, then event
         self._sources: list[Callable[[], Counts]] = []
         self._listeners: dict[str, tuple[_Subscription, ...]] = {}
-        self._pending: stdlib_queue.SimpleQueue[Notice | threading.Event | None] = (
+        self._pending: stdlib_queue.SimpleQueue[Notice | LogEntry | threading.Event | None] = (
             stdlib_queue.SimpleQueue()
         )
         self._thread: threading.Thread | None = None
@@ -72,6 +80,10 @@ class Events:
         self.dropped = 0
         #: Redaction function, applied to REDACTED_FIELDS.
         self.hide: Callable[[str], str] | None = None
+        #: Whether this process has started consumers, and so has the application's log handlers.
+        self.runs_consumers = False
+        #: In a host, functions that send an entry to a client that runs consumers.
+        self.log_targets: list[Callable[[LogEntry], object]] = []
 
     def emit(self, name: str, /, *, times: int = 1, **fields: object) -> None:
         """Count an event and queue it for listeners and the log, without blocking."""
@@ -79,6 +91,14 @@ class Events:
         self.add(name, queue if isinstance(queue, str) else None, times)
         if self.wanted(name):
             self._enqueue(Notice(name, self.clock.time(), fields))
+
+    def log(self, entry: LogEntry) -> None:
+        """Queue an entry for the log, without blocking."""
+        self._enqueue(entry)
+
+    def consumers_started(self) -> None:
+        """Record that this process runs consumers."""
+        self.runs_consumers = True
 
     def add(self, name: str, queue: str | None, times: int = 1) -> None:
         """Count an event without dispatching it."""
@@ -100,7 +120,9 @@ class Events:
 
     def wanted(self, name: str) -> bool:
         """Return whether the event is logged or has a listener."""
-        return name in self._listeners or _log.isEnabledFor(CATALOGUE[name].level or -1)
+        return name in self._listeners or (
+            _log.isEnabledFor(CATALOGUE[name].level or -1) and name not in _PART_OF_ATTEMPT
+        )
 
     def has_listeners(self, name: str) -> bool:
         """Return whether the event has a listener."""
@@ -111,7 +133,7 @@ class Events:
         """Whether bulk operations should slow down so that no events are dropped."""
         return self._pending.qsize() > BACKLOG // 5
 
-    def _enqueue(self, notice: Notice) -> None:
+    def _enqueue(self, notice: Notice | LogEntry) -> None:
         if self._closed or self._pending.qsize() >= BACKLOG:
             self.dropped += 1
             return
@@ -150,7 +172,16 @@ class Events:
         }
         return notice._replace(fields=fields)
 
-    def _dispatch(self, notice: Notice) -> None:
+    def _write(self, entry: LogEntry) -> None:
+        # A host without consumers, such as a sidecar, lacks the application's error tracker.
+        forwards = entry.level >= logging.ERROR and not self.runs_consumers
+        targets = self.log_targets[-1:] if forwards else []
+        (targets[0] if targets else LogEntry.write)(entry)
+
+    def _dispatch(self, notice: Notice | LogEntry) -> None:
+        if isinstance(notice, LogEntry):
+            self._write(notice)
+            return
         try:
             notice = self._redact(notice)
         except Exception:  # noqa: BLE001  # Drop the event instead of leaking a secret.
@@ -168,7 +199,7 @@ class Events:
     def _log_event(self, notice: Notice) -> None:
         try:
             level = CATALOGUE[notice.name].level
-            if _log.isEnabledFor(level):
+            if _log.isEnabledFor(level) and notice.name not in _PART_OF_ATTEMPT:
                 extra = {"event": notice.name, "embedq": dict(notice.fields)}
                 _log.log(level, "%s", notice.text, extra=extra)
         except Exception:  # noqa: BLE001  # A field's __repr__ can raise.

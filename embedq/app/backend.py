@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from embedq.app.offline import OfflineBackend
     from embedq.broker.backend import Backend, QueueHandle
     from embedq.broker.redaction_rules import Rule
+    from embedq.broker.redactor import Redactor
     from embedq.storage.retained_memory import RetainedMemoryStore
     from embedq.workers.manager import ConsumerManager
 
@@ -76,6 +77,7 @@ class BackendHolder:
         #: By job name: returns the names of the job's positional parameters.
         self.job_parameters: dict[str, Callable[[], Sequence[str]]] = {}
         self._stored_rules: object = None
+        self._redactor: tuple[object, Redactor] | None = None
         self._stopped = False
         self._closed_memory: RetainedMemoryStore | None = None
         self._pid = os.getpid()
@@ -255,6 +257,19 @@ class BackendHolder:
         for job, parameters in dict(self.job_parameters).items() if names else ():
             rules += position_rules(job, parameters(), names)
         return rules
+
+    def argument_redactor(self) -> Redactor | None:
+        """Return a redactor for the `redact_args` setting alone, or None if it is empty."""
+        names = self.settings.redact_args
+        if not names:
+            return None
+        key = (names, tuple(self.job_parameters.values()))
+        if self._redactor is None or self._redactor[0] != key:
+            from embedq.broker.redactor import Redactor  # noqa: PLC0415
+
+            rules = [rule for rule in self.redaction_rules() if rule[0] in ("name", "position")]
+            self._redactor = key, Redactor(rules)
+        return self._redactor[1]
 
     def store_redaction(self, backend: Backend) -> None:
         """Store the redaction rules for other processes, unless this host already has them."""

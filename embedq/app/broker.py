@@ -21,7 +21,7 @@ from embedq.app.roles import Node
 from embedq.app.settings import Durability, Role, Settings
 from embedq.broker.async_variant import async_variant
 from embedq.broker.monitoring.stats import BrokerStats
-from embedq.broker.redaction import Redact
+from embedq.broker.redaction import Redact, safe_redactor
 from embedq.clock import Clock
 from embedq.errors import UsageError
 from embedq.events import Listener, check_listener
@@ -125,6 +125,7 @@ class Broker:
             get_path=lambda: self.holder.pinned_settings.path,
             set_path=lambda path, keys: self.override(path=path, keys=keys),
         )
+        self.consumers.redact_line = self._redact_line
         self._jobs: Jobs | None = None
         self._signals: Signals | None = None
         self._listeners: ListenerService | None = None
@@ -137,6 +138,14 @@ class Broker:
             configure(self)
         on_fork(self)
         uwsgi.install_hooks(all_brokers)
+
+    def _redact_line(self, text: str) -> str:
+        """Hide the secret arguments of the running job, and apply the `redact` setting."""
+        if self._jobs is not None and (redactor := self.holder.argument_redactor()) is not None:
+            from embedq.jobs.context import current_body  # noqa: PLC0415
+
+            text = redactor.for_body(current_body())(text)
+        return safe_redactor(self.settings.redact)(text)
 
     def forked_in_child(self) -> None:
         """Mark the broker as not running in a forked child. embedq calls this after a fork."""
@@ -241,6 +250,7 @@ class Broker:
 
         A redefinition of the same function, as after a module reload, replaces the earlier one.
         """
+        spec.argument_redactor = self.holder.argument_redactor
         with self.holder.lock:
             replaced = self.consumers.add(spec)
             runner = self._runner

@@ -120,7 +120,7 @@ def save_results_op(results: Sequence[tuple[int, int, JobResult]], now: int) -> 
 class RejectTask(SettleTask):
     """Dead-letter messages regardless of their remaining attempts."""
 
-    __slots__ = ("_detail", "_moved_by", "_ops", "_reason", "cause", "outcome")
+    __slots__ = ("_detail", "_moved_by", "_ops", "_reason", "cause", "logged", "outcome")
 
     def __init__(
         self,
@@ -138,6 +138,7 @@ class RejectTask(SettleTask):
         self._moved_by = truncate_text(moved_by)
         self.outcome = Outcome.FAILED
         self.cause: bytes | None = None
+        self.logged = False
         self._ops: list[MoveToDead] = []
 
     def ops(self) -> Sequence[Op]:
@@ -164,7 +165,7 @@ class RejectTask(SettleTask):
             return
         for lease, op in zip(self._valid, self._ops, strict=True):
             self._group.remove_lease(lease)
-            record_dead_letter(self._engine, self._group, op, lease.key)
+            record_dead_letter(self._engine, self._group, op, lease.key, logged=self.logged)
 
 
 class ReleaseTask(SettleTask):

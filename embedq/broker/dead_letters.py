@@ -14,6 +14,7 @@ import msgspec
 from embedq import payload
 from embedq.broker.async_variant import async_variant
 from embedq.broker.core import Core, Progress, check_progress, emit_message_event
+from embedq.broker.failure_log import log_dead_letter
 from embedq.broker.jobs.calls import job_name
 from embedq.broker.limits.options import JOB_HEADER
 from embedq.broker.redaction import Redact, redact_error, safe_redactor
@@ -619,22 +620,28 @@ def _batches(
         yield batch
 
 
-def record_dead_letter(engine: Core, group: GroupState, op: MoveToDead, key: str | None) -> None:
-    """Count a committed dead letter and unblock its ordering key. Requires the writer lock."""
+def record_dead_letter(
+    engine: Core, group: GroupState, op: MoveToDead, key: str | None, *, logged: bool = False
+) -> None:
+    """Count a committed dead letter and unblock its ordering key. Requires the writer lock.
+
+    `logged` means that a worker has already logged the failure.
+    """
     if op.dead_id is not None:
         group.queue.dead += 1 - op.replaced
-        _emit_dead(engine, group, op)
+        _emit_dead(engine, group, op, logged=logged)
         engine.job_waiters.wake((op.seq,))
         group.count_settled(1, op.removed)
     if key is not None:
         advance_key(engine, group, key, op.seq)
 
 
-def _emit_dead(engine: Core, group: GroupState, op: MoveToDead) -> None:
+def _emit_dead(engine: Core, group: GroupState, op: MoveToDead, *, logged: bool) -> None:
     detail = op.detail
-    if op.reason is Reason.MAX_ATTEMPTS and op.error is not None and engine.events.wanted("dead"):
-        # Retries are logged below warning level, so this may be the only log of the error.
+    if op.reason is Reason.MAX_ATTEMPTS and op.error is not None:
         error = ErrorInfo.decode(op.error)
         first_line = error.message.partition("\n")[0][:_EVENT_ERROR_CHARS]
         detail = f"{detail}: {error.type}: {first_line}"
+    if not logged:
+        log_dead_letter(engine, group, op, detail)
     emit_message_event(engine, "dead", group, op.seq, reason=str(op.reason), detail=detail)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from embedq.errors import InvalidOption, short_repr
@@ -60,6 +60,7 @@ class Rejected:
         error: The error to record for the attempt.
         by: Who rejected the message.
         outcome: The outcome to record for the attempt.
+        logged: The worker logs the failure, so the host does not.
     """
 
     reason: Reason = Reason.REJECTED
@@ -67,6 +68,7 @@ class Rejected:
     error: ErrorInfo | None = None
     by: str = ""
     outcome: Outcome = Outcome.FAILED
+    logged: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,7 @@ from itertools import islice
 from typing import Final
 
 from embedq.broker.core import Core, StoreOnlyTask, emit_message_event
+from embedq.broker.failure_log import log_expiry
 from embedq.broker.refill import discard_messages, recover_leases
 from embedq.broker.state import GroupState, QueueState
 from embedq.lifecycle import Reason
@@ -80,10 +81,13 @@ class ExpireMessagesTask(Task):
 
     def _emit(self, name: str, group: GroupState, seqs: list[int], **fields: str) -> None:
         events = self._engine.events
+        if name == "dead":
+            more = len(seqs) - 1 if len(seqs) > _LOGGED_MAX else 0
+            detail = fields["detail"] + (f"; {more} more messages also expired" if more else "")
+            for seq in seqs[: len(seqs) - more]:
+                log_expiry(self._engine, group, seq, detail)
         if len(seqs) > _LOGGED_MAX and not events.has_listeners(name):
             events.add(name, group.queue.name, len(seqs) - 1)
-            if "detail" in fields:
-                fields["detail"] += f"; {len(seqs) - 1} more messages also expired"
             seqs = seqs[:1]
         for seq in seqs:
             emit_message_event(self._engine, name, group, seq, **fields)

@@ -13,6 +13,7 @@ class Feature(Enum):
     """A capability of the host. The handshake carries the name, and errors show the value."""
 
     DEAD_LETTER_EDITING = "editing dead letters"
+    FAILURE_RECORDS = "forwarding log records of failed attempts to a client"
     JOB_ATTEMPTS = "attempt limits by job name"
     JOB_DISCOVERY = "listing job queues and their waiting calls"
     JOB_SEARCH = "searching and counting jobs"

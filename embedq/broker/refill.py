@@ -12,6 +12,7 @@ from functools import partial
 
 from embedq.broker.core import Core, emit_message_event
 from embedq.broker.crash_reports import host_crash_summary
+from embedq.broker.failure_log import log_crash
 from embedq.broker.lease_recovery import adopt_delivery, count_open_delivery
 from embedq.broker.ready import Entry, Timeline
 from embedq.broker.state import GroupState
@@ -145,8 +146,13 @@ def _admit_left_open(
     if entry.open_outcome is not Outcome.CRASHED:
         emit_message_event(engine, "lease_expired", group, waiting.seq, attempt=attempt)
         return
-    wanted = engine.events.wanted("crashed_delivery")
-    cause = host_crash_summary(engine, touched.epoch) if wanted else ""
+    cause = host_crash_summary(engine, touched.epoch)
+    limit = (
+        group.max_attempts_for(waiting.seq) if entry.max_attempts is None else entry.max_attempts
+    )
+    # A message without attempts left is logged when the next claim dead-letters it.
+    if not (0 < limit <= attempt or 0 < (group.queue.policy.max_crashes or 0) <= crashes):
+        log_crash(engine, group, waiting.seq, limit, attempt=attempt, crashes=crashes, cause=cause)
     emit_message_event(
         engine,
         "crashed_delivery",

@@ -8,6 +8,7 @@ from embedq.broker.acks import SettleTask, requeue_at_tail, tail_op
 from embedq.broker.core import Core, emit_message_event
 from embedq.broker.crash_reports import crash_summary
 from embedq.broker.dead_letters import record_dead_letter
+from embedq.broker.failure_log import log_crash
 from embedq.broker.leases import leases_by_group
 from embedq.broker.redaction import encode_error
 from embedq.broker.state import GroupState, Lease
@@ -208,6 +209,15 @@ class CrashTask(SettleTask):
                 continue
             entry = lease.requeue_entry(lease.attempt)
             entry.crashes = crashes
+            log_crash(
+                engine,
+                group,
+                lease.seq,
+                lease.max_attempts,
+                attempt=lease.attempt,
+                crashes=crashes,
+                cause=self._cause,
+            )
             group.index.suspect(lease.seq, entry)
             engine.recalls.recall(group.queue.id)
             emit_message_event(engine, "suspect", group, lease.seq, crashes=crashes)

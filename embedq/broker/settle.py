@@ -109,6 +109,7 @@ def _reject_task(engine: Core, lease: Lease, disposition: Rejected) -> RejectTas
     )
     task.cause = encode_error(disposition.error, engine.redact)
     task.outcome = disposition.outcome
+    task.logged = disposition.logged
     return task
 
 

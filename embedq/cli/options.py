@@ -62,6 +62,16 @@ def no_redact_option(command: F) -> F:
     )(command)
 
 
+def log_level_option(default: str) -> Callable[[F], F]:
+    """Add --log-level. `default` describes the behaviour without it."""
+    from embedq.workers.console_log import LEVEL_HELP, LEVELS  # noqa: PLC0415
+
+    choice = click.Choice(LEVELS, case_sensitive=False)
+    return click.option(
+        "--log-level", type=choice, metavar="LEVEL", help=f"{LEVEL_HELP} Default: {default}."
+    )
+
+
 def global_options(command: F) -> F:
     """Add --db and --json."""
     return db_option(json_option(command))

@@ -224,10 +224,13 @@ class _WarningHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Print a record. Only the tracebacks of failed attempts may span several lines."""
+        text = record.getMessage()
+        if record.name == "embedq.attempts" and record.exc_text:
+            text += f"\n{record.exc_text}"
         if self._as_json and record.name == "embedq.attempts":
-            note(_json({"event": "attempt_failed", "text": record.getMessage()}), as_json=False)
+            note(_json({"event": "attempt_failed", "text": text}), as_json=False)
             return
-        text = f"{record.levelname.lower()}: {record.getMessage()}"
+        text = f"{record.levelname.lower()}: {text}"
         if record.name == "embedq.attempts":
             note(text, as_json=self._as_json, keep="\n\t")
         else:  # the text of an EmbedqError has its hint on a second line

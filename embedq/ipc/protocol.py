@@ -116,6 +116,7 @@ class WireDisposition(msgspec.Struct, frozen=True, array_like=True, gc=False):
     tail: bool = False
     result: JobResult | None = None
     unstarted: bool = False
+    logged: bool = False
 
 
 class WireLease(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -490,8 +491,9 @@ def disposition_to_wire(
                 error=redaction.encode_error(disposition.error, redact),
                 outcome=int(disposition.outcome),
                 reason=str(disposition.reason),
-                detail=disposition.detail,
+                detail=redaction.safe_redactor(redact)(disposition.detail),
                 by=disposition.by,
+                logged=disposition.logged,
             )
         case _:
             assert_never(disposition)
@@ -509,7 +511,7 @@ def disposition_from_wire(wire: WireDisposition) -> Disposition:
         if wire.what == NACK_CODE:
             return Nack(error, max(0, wire.delay_ms) / 1000, outcome, wire.tail)
         if wire.what == REJECT_CODE:
-            return Rejected(Reason(wire.reason), wire.detail, error, wire.by, outcome)
+            return Rejected(Reason(wire.reason), wire.detail, error, wire.by, outcome, wire.logged)
     except ValueError as invalid:
         raise ProtocolError(f"invalid disposition: {invalid}") from invalid
     raise ProtocolError(f"invalid disposition code {wire.what}: expected 0 to 3")

@@ -246,6 +246,12 @@ def _number(argument: str, value: float) -> float:
 CURRENT_JOB: Final[ContextVar[JobContext | None]] = ContextVar("embedq_job", default=None)
 
 
+def current_body() -> bytes | None:
+    """Return the message body of the running job, or None outside a job."""
+    delivery = current_job()._delivery  # noqa: SLF001
+    return None if delivery is None else delivery.lease.message.body
+
+
 def current_job() -> JobContext:
     """Return the running job's `id`, `attempt`, `scheduled_at`, `cancelled` and `progress()`.
 

@@ -99,7 +99,7 @@ class InlineConsumer(Runner):
         if not leases:
             return []
         invocation = self.new_invocation(leases)
-        invocation.deadline = None
+        invocation.deadline, started = None, engine.monotonic()
         for lease in leases:
             engine.auto_renew(lease, lambda: True)
         try:
@@ -114,7 +114,7 @@ class InlineConsumer(Runner):
             cause = ErrorInfo("Crash", "simulated by embedq.testing")
             engine.writer.run(CrashTask(engine, self._group, leases, cause))
         else:
-            self.failure_log.record(settlements)
+            self.attempt_log.record(invocation, settlements, engine.monotonic() - started)
             engine.settle(settlements)
             dispositions.update(settlements)
         engine.events.flush()

@@ -129,6 +129,7 @@ class ConsumerManager:
 
     def _start(self, spec: ConsumerSpec) -> None:
         self._backend.record_crashes()
+        self._backend.events.consumers_started()
         group = self._backend.group(self._backend.declare(spec.queue, {}), spec.group)
         apply_limits(self._backend.admin, spec.queue, spec.group, spec.limits)
         if spec.retry is not None:
@@ -238,7 +239,7 @@ class ConsumerManager:
         try:
             report = drain.run(grace_s)
             for pool in self.pools:
-                pool.runner.failure_log.flush()
+                pool.runner.attempt_log.flush()
             if self._started:
                 self._hooks.run_stop()
         finally:

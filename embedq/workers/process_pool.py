@@ -31,9 +31,11 @@ from embedq.ipc.protocol import KILLED_FOR_DRAIN, KILLED_FOR_TIMEOUT, WorkerExit
 from embedq.ipc.runtime_dir import find_host
 from embedq.storage.disk.crashlog import parse_fatal_error
 from embedq.storage.fork import on_fork
+from embedq.support.log_entries import LogEntry
 from embedq.support.processes import process_exists, python_executable
 from embedq.workers import worker_process
-from embedq.workers.failure_log import write_record
+from embedq.workers.attempt_log import logs_info
+from embedq.workers.console_log import ConsoleHandler
 from embedq.workers.hooks import Hooks
 from embedq.workers.process_tree import descendants, resident_bytes, send_signal
 from embedq.workers.runner import Runner
@@ -171,6 +173,8 @@ class WorkerHandle:
             factory=hooks.factory,
             hooks=hooks.references(),
             modules=spec.modules,
+            logs_info=logs_info(),
+            console=ConsoleHandler.installed,
         )
         context = multiprocessing.get_context("spawn")
         self._status = WorkerStatus(context.RawArray("d", CELLS))
@@ -519,7 +523,8 @@ class ProcessPool:
         if notification.kind == "event":
             self._forward_event(notification.text, times=1, **dict(notification.fields))
         elif notification.kind == "log":
-            write_record(notification.text, notification.fields)
+            with suppress(Exception):  # A broken log handler must not stop the supervisor.
+                msgspec.convert(notification.fields, LogEntry).write()
         elif notification.kind == "hook" and notification.text not in self._reported_hooks:
             self._reported_hooks.add(notification.text)
             self._emit("hook_missing", hook=notification.text, **notification.fields)

@@ -53,6 +53,8 @@ class Consumers:
     ) -> None:
         #: Returns the broker's `redact` setting.
         self.redact = redact
+        #: Redacts a log line of the application.
+        self.redact_line: Callable[[str], str] = str
         #: Return and replace the broker's database path.
         self.get_path = get_path
         self.set_path = set_path

@@ -17,7 +17,7 @@ from embedq.broker.backend import Backend, GroupHandle
 from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import ACK, RELEASED, AckWithResult, Disposition, Nack, Rejected
 from embedq.broker.monitoring.consumer_metrics import ConsumerMetrics
-from embedq.broker.redaction import safe_redactor
+from embedq.broker.redaction import redact_error, safe_redactor
 from embedq.broker.state import Lease
 from embedq.errors import (
     EmbedqError,
@@ -31,8 +31,8 @@ from embedq.errors import (
 from embedq.lifecycle import Outcome
 from embedq.payload import decode
 from embedq.policy import RetryPolicy, Rng
+from embedq.workers.attempt_log import AttemptLog
 from embedq.workers.batches import Batch
-from embedq.workers.failure_log import FailureLog
 from embedq.workers.hooks import Hooks
 from embedq.workers.outcomes import AttemptInfo, OutcomePolicy, describe_error
 from embedq.workers.spec import ConsumerSpec, Route
@@ -61,6 +61,7 @@ class Invocation:
         "cancel_reason",
         "deadline",
         "deliveries",
+        "error",
         "leases",
         "on_cancel",
         "route",
@@ -76,6 +77,8 @@ class Invocation:
         #: The monotonic time at which the handler times out.
         self.deadline: float | None = None
         self.cancel_reason: CancelReason | None = None
+        #: The handler's exception, until it is logged.
+        self.error: BaseException | None = None
         #: Settlements of the messages that could not be decoded.
         self.undecoded: Settlements = []
         self.batch: Batch[Any] | None = None
@@ -123,7 +126,7 @@ class Runner:
         self.spec = spec
         self.outcomes = OutcomePolicy(spec.retry or RetryPolicy(), rng)
         self.hooks = hooks or Hooks()
-        self.failure_log = FailureLog(backend, spec)
+        self.attempt_log = AttemptLog(backend, spec)
         self.metrics = ConsumerMetrics(spec.queue, spec.group)
         self._rng = rng
         self._type = spec.body_type
@@ -188,8 +191,13 @@ class Runner:
         self, tracer: MessageTracer, invocation: Invocation
     ) -> AbstractContextManager[Callable[[object], object]]:
         deliveries = [self._delivery(lease) for lease in invocation.leases]
-        redact = safe_redactor(self.backend.redact)
+        redact = partial(self._redact, invocation)
         return tracer.process(self.spec.queue, self.spec.group, deliveries, redact)
+
+    def _redact(self, invocation: Invocation, text: str) -> str:
+        for lease in invocation.leases:
+            text = self.spec.redactor(lease.message.body)(text)
+        return safe_redactor(self.backend.redact)(text)
 
     async def await_handler(
         self, invocation: Invocation, arguments: tuple[Any, Any]
@@ -341,9 +349,9 @@ class Runner:
             return self._settlements(invocation, lambda _: RELEASED)
         if self._result_is_late(invocation) and isinstance(error, StaleLease):
             return self.abandoned(invocation, "timeout")  # The timeout is the actual cause.
-        info = describe_error(error)
+        info, invocation.error = describe_error(error), error
         # Redact first: a truncated secret might not match its pattern.
-        text = f"{info.type}: {safe_redactor(self.backend.redact)(info.message)[:_TEXT_CHARS]}"
+        text = f"{info.type}: {self._redact(invocation, info.message)[:_TEXT_CHARS]}"
         self._emit_for_message(
             invocation, "handler_failed", attempt=_attempt(invocation), error=text
         )
@@ -444,11 +452,27 @@ class Runner:
             dispositions = invocation.batch.dispositions(
                 attempt_infos, self.outcomes, lambda index: default(leases[index])
             )
-        settlements = list(zip(leases, dispositions, strict=True))
+        settlements = [
+            (lease, self._reportable(each, leases))
+            for lease, each in zip(leases, dispositions, strict=True)
+        ]
         if invocation.deliveries:
             settled = {d.lease for d in invocation.deliveries if d.settled}
             settlements = [pair for pair in settlements if pair[0] not in settled]
         return [*invocation.undecoded, *settlements]
+
+    def _reportable(self, disposition: Disposition, leases: Sequence[Lease]) -> Disposition:
+        """Hide the secret arguments of `leases` in a failure, and mark it as logged here."""
+        if not isinstance(disposition, Nack | Rejected):
+            return disposition
+        for lease in leases if self.spec.hides_arguments() else ():
+            hide = self.spec.redactor(lease.message.body)
+            disposition = replace(disposition, error=redact_error(disposition.error, hide))
+            if isinstance(disposition, Rejected):
+                disposition = replace(disposition, detail=hide(disposition.detail))
+        if isinstance(disposition, Rejected):
+            return replace(disposition, logged=True)
+        return disposition
 
     def attempt_info(self, lease: Lease) -> AttemptInfo:
         """Return the inputs to the retry decision for `lease`."""
@@ -458,9 +482,9 @@ class Runner:
     def _decode_failure(self, lease: Lease, error: BaseException) -> Disposition:
         self._check_fork()
         if isinstance(error, InvalidPayload):
-            return self.outcomes.undecodable(error)
+            return self._reportable(self.outcomes.undecodable(error), (lease,))
         _strip_internal_frames(error)
-        return self.outcomes.raised(error, self.attempt_info(lease))
+        return self._reportable(self.outcomes.raised(error, self.attempt_info(lease)), (lease,))
 
     def _check_fork(self, error: BaseException | None = None) -> None:
         """Exit if this process is a child that the handler forked."""

@@ -6,12 +6,16 @@ import os
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
+from embedq.broker.jobs.calls import job_name
 from embedq.broker.limits.options import DeliveryLimit
 from embedq.errors import InvalidOption
 from embedq.policy import RetryPolicy
 from embedq.workers.signature import Signature, describe_handler
+
+if TYPE_CHECKING:
+    from embedq.broker.redactor import Redactor
 
 #: The maximum number of messages that one claim prefetches.
 PREFETCH_MAX: Final = 512
@@ -84,6 +88,8 @@ class ConsumerSpec:
     #: Set on registration. Distinguishes handlers that share a name, such as one method of two
     #: objects, so that a worker process loads the right one.
     ordinal: int = 0
+    #: Set on registration. Returns None unless the broker has `redact_args`.
+    argument_redactor: Callable[[], Redactor | None] = lambda: None
 
     @property
     def body_type(self) -> object:
@@ -97,8 +103,16 @@ class ConsumerSpec:
 
     def handler_name(self, body: bytes) -> str:
         """Return the name of the job that a message calls, or else the consumer's name."""
-        route = self.router and self.router.route(body)
-        return (route and route.job) or self.name
+        return (self.router and job_name(body)[:255]) or self.name
+
+    def hides_arguments(self) -> bool:
+        """Return whether the broker has `redact_args`."""
+        return self.argument_redactor() is not None
+
+    def redactor(self, body: bytes) -> Callable[[str], str]:
+        """Return a function that hides the values of a message's secret arguments."""
+        found = self.argument_redactor()
+        return str if found is None else found.for_body(body)
 
     def __repr__(self) -> str:
         return f"<Consumer {self.name!r} of {self.queue!r}/{self.group!r}>"

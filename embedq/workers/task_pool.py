@@ -17,7 +17,7 @@ from time import perf_counter
 from typing import Any, Final
 
 from embedq.broker.backend import Backend
-from embedq.broker.dispositions import RELEASED, UNSTARTED
+from embedq.broker.dispositions import RELEASED, UNSTARTED, Ack
 from embedq.broker.state import Lease
 from embedq.workers.claims import Backoff
 from embedq.workers.prefetch import PrefetchBuffer, Prefetcher, split_releases
@@ -291,7 +291,10 @@ class TaskPool:
         self._complete(invocation, settlements, perf_counter() - began)
 
     def _complete(self, invocation: Invocation, settlements: Settlements, seconds: float) -> None:
-        self.runner.failure_log.record(settlements)
+        log = self.runner.attempt_log
+        acked = len(settlements) == 1 and isinstance(settlements[0][1], Ack)
+        if not acked or invocation.cancel_reason is not None or log.wants_all():
+            log.record(invocation, settlements, seconds)
         self._buffer.finish(invocation.leases, settlements, seconds)
         launched = False
         try:
@@ -357,7 +360,8 @@ class TaskPool:
         self.stuck += 1
         settlements = self.runner.abandoned(invocation, cancel_reason)
         self.runner.report_stuck(invocation, self._probe.thread.name)
-        self._complete(invocation, settlements, CANCEL_GRACE_S)
+        timeout = invocation.route.timeout if cancel_reason == "timeout" else None
+        self._complete(invocation, settlements, (timeout or 0.0) + CANCEL_GRACE_S)
 
     def check(self, now: float) -> None:
         """Detect lost leases and a blocked loop. Called by the timeout monitor."""

@@ -32,12 +32,14 @@ STUCK_MAX: Final = 100
 class Slot:
     """One consumer thread and its current invocation."""
 
-    __slots__ = ("buffer", "claimer", "invocation", "thread")
+    __slots__ = ("began", "buffer", "claimer", "invocation", "thread")
 
     def __init__(
         self, work: Callable[[Slot], object], claimer: Claimer, buffer: PrefetchBuffer, name: str
     ) -> None:
         self.buffer = buffer
+        #: The `perf_counter` value at the start of the latest handler call.
+        self.began = 0.0
         self.invocation: Invocation | None = None
         self.claimer = claimer
         context = contextvars.copy_context()
@@ -143,7 +145,7 @@ class ThreadPool:
                 if is_closed():
                     settlements: Settlements = [(lease, RELEASED) for lease in leases]
                     slot.buffer.add(settlements)
-                    self._record(settlements)
+                    self._count(settlements)
                 elif self._halted:  # Another thread may have set it during the claim.
                     slot.buffer.add([(lease, UNSTARTED) for lease in leases])  # type: ignore[unreachable]
                 elif leases and not self._handle(slot, leases):
@@ -181,7 +183,7 @@ class ThreadPool:
 
     def _handle(self, slot: Slot, leases: Sequence[Lease]) -> bool:
         """Run the handler. Return False if the call was abandoned meanwhile."""
-        began = perf_counter()
+        began = slot.began = perf_counter()
         invocation = self.runner.new_invocation(leases)
         for lease in leases:
             self.backend.auto_renew(lease, slot.thread.is_alive)
@@ -199,17 +201,26 @@ class ThreadPool:
             slot.invocation = None
             self._stuck_thread_returned()
             return False
-        if len(settlements) == 1 and isinstance(settlements[0][1], Ack):  # The usual case.
+        seconds = perf_counter() - began
+        if (  # The usual case.
+            len(settlements) == 1
+            and isinstance(settlements[0][1], Ack)
+            and invocation.cancel_reason is None
+            and not self.runner.attempt_log.wants_all()
+        ):
             with self._lock:
                 self.finished += 1
         else:
-            self._record(settlements)
-        slot.buffer.finish(leases, settlements, perf_counter() - began)
+            self._record(invocation, settlements, seconds)
+        slot.buffer.finish(leases, settlements, seconds)
         slot.invocation = None
         return True
 
-    def _record(self, settlements: Settlements) -> None:
-        self.runner.failure_log.record(settlements)
+    def _record(self, invocation: Invocation, settlements: Settlements, seconds: float) -> None:
+        self.runner.attempt_log.record(invocation, settlements, seconds)
+        self._count(settlements)
+
+    def _count(self, settlements: Settlements) -> None:
         released_count = count_released(settlements)
         with self._lock:
             self.released += released_count
@@ -275,7 +286,7 @@ class ThreadPool:
         slot.claimer.flush(slot.buffer)  # First, so that prefetched messages keep their order.
         if not self.closed:
             self._replace(stuck)
-        self._record(settlements)
+        self._record(invocation, settlements, perf_counter() - slot.began)
         slot.buffer.finish(invocation.leases, settlements, 0.0)
         slot.claimer.flush(slot.buffer)
         self.notifier.notify()

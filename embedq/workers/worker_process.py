@@ -24,12 +24,13 @@ from multiprocessing.connection import Connection
 from types import FrameType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from embedq.broker.dispositions import ACK, RELEASED
+from embedq.broker.dispositions import RELEASED, Ack
 from embedq.broker.state import Lease, Waiter
 from embedq.errors import EmbedqError
 from embedq.ipc.client.engine import Fetch, RemoteEngine
 from embedq.ipc.keys import client_keys
 from embedq.workers.claims import Claimer
+from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
 from embedq.workers.hook_loading import load_hooks
 from embedq.workers.hooks import HookReference
 from embedq.workers.metrics_reporter import MetricsReporter
@@ -78,6 +79,8 @@ class WorkerConfig(NamedTuple):
     setup: tuple[str, ...] = ()
     modules: tuple[str, ...] = ()
     key_file: str | None = None  # set if `path` is a TCP address
+    logs_info: bool = False
+    console: ConsoleOptions | None = None
     factory: Origin | None = None
     hooks: tuple[HookReference, ...] = ()
 
@@ -138,6 +141,8 @@ class Worker:
         for label, reason in load_hooks(self._hooks, config.hooks).items():
             sender.send(Notification("hook", label, fields={"reason": reason}))
         consumers.set_path(config.path, config.key_file)  # A factory may have changed it.
+        if config.console is not None:
+            ConsoleHandler.install(config.console, consumers.redact_line)
         backend = self._backend = self._make_backend(consumers)
         backend.open(CONNECT_TIMEOUT_S)
         CURRENT_WORKER.backend = backend
@@ -171,9 +176,7 @@ class Worker:
         if spec.router is not None:
             group.update_job_attempts(spec.router.attempt_limits())
         runner = Runner(backend, group, spec, hooks=self._hooks)
-        runner.failure_log.write = lambda text, fields: self._sender.send(
-            Notification("log", text, fields=fields)
-        )
+        runner.attempt_log.forward(self._sender.send_log, info=self._config.logs_info)
         # Pipelining holds two claims, which would exceed an explicit `prefetch`.
         fetch = partial(backend.fetch, group) if spec.prefetch is None else None
         return SerialExecutor(
@@ -189,7 +192,8 @@ class Worker:
         try:
             self._executor.serve()
         finally:
-            self._executor.runner.failure_log.flush()
+            with suppress(OSError):  # The application has exited.
+                self._executor.runner.attempt_log.flush()
             metrics.stop()
             self._hooks.run_stop()
             self._backend.close()
@@ -369,20 +373,21 @@ class SerialExecutor:
         if self.closed or self._halted[0] or not leases:
             buffer.add([(lease, RELEASED) for lease in leases])
             return
-        settlements = self._call(leases)
-        acked = len(settlements) == 1 and settlements[0][1] is ACK  # The usual case.
+        self._started_at = self.backend.monotonic()
+        invocation = self.runner.new_invocation(leases)
+        settlements = self._call(invocation)
+        acked = len(settlements) == 1 and isinstance(settlements[0][1], Ack)  # The usual case.
         released = 0 if acked else count_released(settlements)
         self._status.call_ended(len(settlements) - released, released)
-        if not acked:
-            self.runner.failure_log.record(settlements)
-        buffer.finish(leases, settlements, self.backend.monotonic() - self._started_at)
+        seconds, log = self.backend.monotonic() - self._started_at, self.runner.attempt_log
+        if not acked or invocation.cancel_reason is not None or log.wants_all():
+            log.record(invocation, settlements, seconds)
+        buffer.finish(leases, settlements, seconds)
         if not buffer.waiting:
             self._after_chunk()
 
-    def _call(self, leases: Sequence[Lease]) -> Settlements:
-        self._started_at = self.backend.monotonic()
-        invocation = self.runner.new_invocation(leases)
-        route = invocation.route
+    def _call(self, invocation: Invocation) -> Settlements:
+        route, leases = invocation.route, invocation.leases
         if route.timeout is not None:
             attempt = max(lease.attempt for lease in leases)
             self._status.timeout = route.timeout, route.retry.delay(attempt, self._rng)

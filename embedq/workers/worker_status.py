@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import queue
+import threading
 from collections.abc import Callable, Mapping, MutableSequence
 from enum import IntEnum
 from multiprocessing.connection import Connection
@@ -15,6 +16,7 @@ from embedq.catalogue import CATALOGUE, COUNTED
 from embedq.clock import SystemClock
 from embedq.events import Listener, Notice, check_listener
 from embedq.ipc.client.engine import RemoteEvents
+from embedq.support.log_entries import LogEntry
 from embedq.workers.supervision import (
     supervised_thread,
 )
@@ -118,7 +120,8 @@ class Notification(msgspec.Struct, frozen=True, array_like=True):
     """A message from a worker to its pool.
 
     `kind` is "ready", "event", "log", "recycle", "halt", "hook" (a hook is missing) or "refused"
-    (startup failed). `text` is the event name, the log message, the hook or the reason.
+    (startup failed). `text` is the event name, the hook or the reason. The `fields` of "log" are
+    those of a `LogEntry`.
     """
 
     kind: str
@@ -133,6 +136,7 @@ class NotificationSender:
         self._pipe = pipe
         self._pending: queue.SimpleQueue[Notification | None] = queue.SimpleQueue()
         self.dropped = 0
+        self._pipe_lock = threading.Lock()
         self._thread = supervised_thread(self._send_all, "embedq-reports")
         self._thread.start()
 
@@ -142,6 +146,12 @@ class NotificationSender:
             self.dropped += 1
         else:
             self._pending.put(notification)
+
+    def send_log(self, entry: LogEntry) -> None:
+        """Send a log entry now, so that neither a backlog nor a later crash loses it."""
+        data = msgspec.msgpack.encode(Notification("log", fields=msgspec.structs.asdict(entry)))
+        with self._pipe_lock:
+            self._pipe.send_bytes(data)
 
     def close(self, timeout: float) -> None:
         """Wait up to `timeout` seconds for the backlog to be sent."""
@@ -156,7 +166,8 @@ class NotificationSender:
                 _log.warning("cannot encode worker notification %r: %s", notification.kind, error)
                 continue
             try:
-                self._pipe.send_bytes(data)
+                with self._pipe_lock:
+                    self._pipe.send_bytes(data)
             except OSError:
                 return  # The application has exited.
 
@@ -180,6 +191,9 @@ class WorkerEvents(RemoteEvents):
         check_listener(name, listener, queue)
         return lambda: None
 
-    def _enqueue(self, notice: Notice) -> None:
+    def _enqueue(self, notice: Notice | LogEntry) -> None:
+        if isinstance(notice, LogEntry):
+            self._sender.send_log(notice)
+            return
         fields = self._redact(notice).fields
         self._sender.send(Notification("event", notice.name, fields=dict(fields)))

@@ -12,6 +12,7 @@ from embedq import InvalidOption
 from embedq.catalogue import CATALOGUE, COUNTED, FIELDS
 from embedq.clock import VirtualClock
 from embedq.events import BACKLOG, Events, Notice
+from embedq.support.log_entries import LogEntry
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -87,7 +88,10 @@ def test_event_text_escapes_control_characters(events, caplog):
     shown = r"(bell \x07, red \x1b[31m, turned \u202e, half \ud800" "\nnext)"
     assert notice.text.endswith(shown)
     assert notice.fields["detail"] == detail
-    assert caplog.messages[-1] == notice.text
+    events.emit("not_served", path="p", detail=detail)
+    events.log(LogEntry("embedq", logging.WARNING, detail))
+    assert events.flush()
+    assert [shown[1:-1] in text for text in caplog.messages] == [True, True]
 
 
 def test_listener_can_filter_by_queue_or_receive_all_events(events):

@@ -102,9 +102,7 @@ def test_log_lines_name_the_job(job_folder, caplog, pool):
     }
     broker, jobs = deploy(declare, pool, options)
     lines = [
-        "slow exceeded its timeout",
         "slow failed attempt 1 of 1",
-        "broken failed attempt 1: OSError",
         "broken failed attempt 1 of 1",
     ]
     with broker:

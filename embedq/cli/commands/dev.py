@@ -8,7 +8,6 @@ parent also holds the listening sockets, which keeps their ports open during a r
 from __future__ import annotations
 
 import json
-import logging
 import os
 import signal
 import subprocess
@@ -24,18 +23,17 @@ from typing import Any, Final
 import click
 
 from embedq.app.broker import Broker
-from embedq.catalogue import CATALOGUE
 from embedq.cli import output
-from embedq.cli.commands.dev_child import GRACE_S
+from embedq.cli.commands.dev_child import GRACE_S, console_options
 from embedq.cli.exits import restore_sigterm
-from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.options import GlobalOptions, global_options, log_level_option, pass_global_options
 from embedq.cli.output import restore_logging
 from embedq.cli.values import UserPath
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, InvalidOption
-from embedq.events import Notice
 from embedq.net.shared_sockets import SocketHolder
 from embedq.support.printable import escape_controls
+from embedq.workers.console_log import ConsoleHandler
 from embedq.workers.reload import SourceTree, SourceWatcher
 
 #: Python runs signal handlers only when the main thread wakes up.
@@ -63,10 +61,15 @@ _MAX_LISTED_FILES: Final = 5
     metavar="PATTERN",
     help="Also watch files that match this pattern, such as '*.yaml'. Repeatable.",
 )
+@log_level_option("info")
 @global_options
 @pass_global_options
 def dev(
-    common: GlobalOptions, application: str, folders: Sequence[str], patterns: Sequence[str]
+    common: GlobalOptions,
+    application: str,
+    folders: Sequence[str],
+    patterns: Sequence[str],
+    log_level: str | None,
 ) -> None:
     """Run an application and reload it when its code changes.
 
@@ -77,9 +80,11 @@ def dev(
     immediately.
     """
     sources = SourceTree([Path(each) for each in folders or ["."]], ("*.py", *patterns))
-    arguments = [application] if common.db is None else [application, common.db]
+    logging_arguments = [log_level or "", "json" if common.json else "text"]
+    arguments = [*logging_arguments, application, *([] if common.db is None else [common.db])]
     restore_sigterm()
     restore_logging(always=True)
+    ConsoleHandler.install(console_options(*logging_arguments))
     Supervisor(arguments, sources, Log(as_json=common.json)).run()
 
 
@@ -251,7 +256,6 @@ class Supervisor:
             self._host.wait_until_served()
             self._path = path
             self._sources.database = str(Path(path).resolve())
-            self._host.on("*", self._forward_warning)
             self._failure_watch.enter_context(
                 self._host.holder.node.stop_on_failure(self._request_stop)
             )
@@ -259,14 +263,6 @@ class Supervisor:
         elif path != self._path:
             raise InvalidOption(
                 f"the database path changed to {path}", hint="restart `embedq dev`"
-            )
-
-    def _forward_warning(self, notice: Notice) -> None:
-        """Print host warnings while no child is running to forward them."""
-        spec = CATALOGUE[notice.name]
-        if self._current is None and spec.level >= logging.WARNING:
-            self._inbox.put(
-                (None, {"kind": "event", "text": notice.text, "level": spec.level_name})
             )
 
     def _folders(self) -> str:
@@ -293,9 +289,6 @@ class Supervisor:
             suffix += f", {self._monotonic() - self._changed_at:.1f} s after the change"
         self._changed_at = None
         self._log("running", f"process {child.pid}{suffix}", "\n".join(message["consumers"]))
-
-    def _on_event(self, _child: Child | None, message: dict[str, Any]) -> None:
-        self._log(message["level"], message["text"], message.get("detail", ""))
 
     def _on_drained(self, _child: Child, message: dict[str, Any]) -> None:
         if message["released"] or message["stuck"]:

@@ -7,7 +7,6 @@ SIGINT, because the parent coordinates shutdown, and exits when the parent's pip
 from __future__ import annotations
 
 import json
-import logging
 import os
 import signal
 import sys
@@ -17,12 +16,11 @@ from pathlib import Path
 from typing import Any, Final, TextIO
 
 from embedq.app.broker import Broker
-from embedq.catalogue import CATALOGUE
 from embedq.cli.application import NoApplication, load
 from embedq.cli.commands.run import consumer_lines
 from embedq.errors import EmbedqError
-from embedq.events import Notice
 from embedq.net.shared_sockets import borrow_sockets
+from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
 
 #: How long handlers may take to finish before a reload.
 GRACE_S: Final = 2.0
@@ -57,30 +55,25 @@ class Parent:
         return self._commands.readline().strip()
 
 
-class _FailureForwarder(logging.Handler):
-    """Sends failed attempts and their tracebacks to the parent."""
-
-    def __init__(self, parent: Parent) -> None:
-        super().__init__()
-        self._parent = parent
-
-    def emit(self, record: logging.LogRecord) -> None:
-        text, _, detail = record.getMessage().partition("\n")
-        self._parent.send("event", text=text, level=record.levelname.lower(), detail=detail)
+def console_options(level: str, style: str) -> ConsoleOptions:
+    """Return the logging options of all processes. `level` is empty without --log-level."""
+    return ConsoleOptions(level or "info", "stdout", style == "json", bool(level), _IGNORED_EVENTS)
 
 
 def main() -> None:
-    """Run the child: `dev_child COMMAND_FD MESSAGE_FD SOCKET_FD APPLICATION [DB]`."""
+    """Run the child: `dev_child COMMAND_FD MESSAGE_FD SOCKET_FD LEVEL STYLE APPLICATION [DB]`."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     # the parent blocked it for startup
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
-    commands, messages, sockets, application, *db = sys.argv[1:]
+    commands, messages, sockets, level, style, application, *db = sys.argv[1:]
     borrow_sockets(int(sockets))
     with open(int(commands)) as reads, open(int(messages), "w") as writes:  # noqa: PTH123 - descriptors
-        _load_and_run(Parent(reads, writes), application, db)
+        _load_and_run(Parent(reads, writes), application, db, console_options(level, style))
 
 
-def _load_and_run(parent: Parent, application: str, db: list[str]) -> None:
+def _load_and_run(
+    parent: Parent, application: str, db: list[str], console: ConsoleOptions
+) -> None:
     try:
         broker = load(application)
         broker.override(role="client", sidecar=False, **({"path": db[0]} if db else {}))
@@ -89,7 +82,7 @@ def _load_and_run(parent: Parent, application: str, db: list[str]) -> None:
         trace = error.traceback if isinstance(error, NoApplication) else ""
         parent.send("failed", text=error.message, hint=error.hint, traceback=trace)
         return
-    logging.getLogger("embedq").addHandler(logging.NullHandler())  # the parent prints the events
+    ConsoleHandler.install(console, broker.consumers.redact_line)
     path = settings.path if settings.path == ":memory:" else str(Path(settings.path).absolute())
     parent.send("loaded", path=path, durability=settings.durability)
     if parent.receive() == "start":
@@ -97,8 +90,6 @@ def _load_and_run(parent: Parent, application: str, db: list[str]) -> None:
 
 
 def _run(parent: Parent, broker: Broker) -> None:
-    broker.on("*", lambda notice: _forward_event(parent, notice))
-    logging.getLogger("embedq.attempts").addHandler(_FailureForwarder(parent))
     signal.signal(signal.SIGTERM, _exit_on_sigterm)
     try:
         broker.start()
@@ -123,11 +114,6 @@ def _run(parent: Parent, broker: Broker) -> None:
 
 def _exit_on_sigterm(_number: int, _frame: Any) -> None:  # noqa: ANN401 - signal's signature
     raise SystemExit(0)
-
-
-def _forward_event(parent: Parent, notice: Notice) -> None:
-    if notice.name not in _IGNORED_EVENTS and CATALOGUE[notice.name].level >= logging.INFO:
-        parent.send("event", text=notice.text, level=CATALOGUE[notice.name].level_name)
 
 
 if __name__ == "__main__":

@@ -10,10 +10,17 @@ import click
 from embedq.cli import database, output
 from embedq.cli.application import NoApplication, load
 from embedq.cli.exits import restore_sigterm
-from embedq.cli.options import GlobalOptions, global_options, parse_seconds, pass_global_options
+from embedq.cli.options import (
+    GlobalOptions,
+    global_options,
+    log_level_option,
+    parse_seconds,
+    pass_global_options,
+)
 from embedq.cli.output import restore_logging
 from embedq.errors import QueueNotFound
 from embedq.support.printable import escape_controls
+from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
 from embedq.workers.options import PROCESSES_MAX
 
 if TYPE_CHECKING:
@@ -28,9 +35,17 @@ if TYPE_CHECKING:
     "--grace", metavar="DURATION", help="How long handlers may take to finish at shutdown."
 )
 @click.option("--burst", is_flag=True, help="Exit when the consumers have no messages left.")
+@log_level_option("the application's configuration, or warning")
 @global_options
 @pass_global_options
-def run(common: GlobalOptions, application: str, grace: str | None, *, burst: bool) -> None:
+def run(
+    common: GlobalOptions,
+    application: str,
+    grace: str | None,
+    *,
+    burst: bool,
+    log_level: str | None,
+) -> None:
     """Run an application's consumers until Ctrl-C or SIGTERM.
 
     MODULE is imported with the working directory first on the import path. BROKER is the name of
@@ -41,7 +56,7 @@ def run(common: GlobalOptions, application: str, grace: str | None, *, burst: bo
     --burst waits for ready, running and retrying messages, including those that handlers put. It
     does not wait for delayed messages or paused queues.
     """
-    _run(common, _load(application), grace, burst=burst)
+    _run(common, _load(application), grace, log_level, burst=burst)
 
 
 @click.command()
@@ -61,6 +76,7 @@ def run(common: GlobalOptions, application: str, grace: str | None, *, burst: bo
     "--grace", metavar="DURATION", help="How long handlers may take to finish at shutdown."
 )
 @click.option("--burst", is_flag=True, help="Exit when the consumers have no messages left.")
+@log_level_option("the application's configuration, or warning")
 @global_options
 @pass_global_options
 def worker(
@@ -71,6 +87,7 @@ def worker(
     grace: str | None,
     *,
     burst: bool,
+    log_level: str | None,
 ) -> None:
     """Run additional consumers for an application.
 
@@ -84,7 +101,7 @@ def worker(
         _select_queues(broker, [name.strip() for name in queues.split(",") if name.strip()])
     if processes is not None:
         broker.consumers.move_to_processes(processes)
-    _run(common, broker, grace, burst=burst)
+    _run(common, broker, grace, log_level, burst=burst)
 
 
 def _load(application: str) -> Broker:
@@ -109,12 +126,17 @@ def _select_queues(broker: Broker, names: list[str]) -> None:
     broker.consumers.keep(names)
 
 
-def _run(common: GlobalOptions, broker: Broker, grace: str | None, *, burst: bool) -> None:
+def _run(
+    common: GlobalOptions, broker: Broker, grace: str | None, log_level: str | None, *, burst: bool
+) -> None:
     grace_s = None if grace is None else parse_seconds(grace, "--grace")
     if common.db is not None:
         with database.path_errors(common.db):
             broker.override(path=common.db)
-    restore_logging()
+    restore_logging(always=log_level is not None)
+    if log_level is not None:
+        options = ConsoleOptions(log_level, as_json=common.json)
+        ConsoleHandler.install(options, broker.consumers.redact_line)
     broker.add_service(OnStart(lambda: _print_consumers(broker, as_json=common.json)))
     restore_sigterm()
     report = broker.run(grace_s, burst=burst)

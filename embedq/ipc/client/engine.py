@@ -24,7 +24,7 @@ from embedq.broker.state import Lease, Waiter
 from embedq.catalogue import CATALOGUE
 from embedq.clock import Clock, SystemClock
 from embedq.errors import GroupNotFound, StaleLease, StoreBusy, StoreFailed, UnsupportedOption
-from embedq.events import Events, Listener, Notice
+from embedq.events import FAILURE_RECORDS, Events, Listener, Notice
 from embedq.ids import MessageIds
 from embedq.ipc import protocol
 from embedq.ipc.client.connection import (
@@ -64,6 +64,7 @@ from embedq.message import Draft, Receipt
 from embedq.storage.disk import descriptors
 from embedq.storage.disk.files import translate_os_error
 from embedq.support.locks import new_lock
+from embedq.support.log_entries import LogEntry
 
 if TYPE_CHECKING:
     import asyncio
@@ -104,9 +105,17 @@ class RemoteEvents(Events):
 
         return unsubscribe
 
+    def consumers_started(self) -> None:
+        """Ask the host for the records of failures that it cannot report itself."""
+        if not self.runs_consumers:
+            super().consumers_started()
+            self._subscribe(self.names)
+
     def forward(self, notice: Notice) -> None:
         """Deliver a host event. Unknown events, which come from newer versions, are ignored."""
-        if notice.name in CATALOGUE and notice.name in self._listeners:
+        if notice.name == FAILURE_RECORDS:
+            self.log(msgspec.convert(notice.fields, LogEntry))
+        elif notice.name in CATALOGUE and notice.name in self._listeners:
             self._enqueue(_HostNotice(*notice))
 
     def _log_event(self, notice: Notice) -> None:
@@ -346,8 +355,8 @@ class RemoteEngine:
             self._resend_max_attempts()
         self._epoch = welcome.epoch
         self._clock_offset_ms = welcome.now_ms - int(self.clock.time() * 1000)
-        if self.events.names:
-            self._connection.notify(protocol.Subscribe(self.events.names))
+        if self.events.names or self.events.runs_consumers:
+            self._subscribe(self.events.names)
         self._resend_renewals()
 
     def _resend_renewals(self) -> None:
@@ -384,6 +393,8 @@ class RemoteEngine:
             self.held_leases.drop_counters(response.counters)
 
     def _subscribe(self, names: list[str]) -> None:
+        if self.events.runs_consumers and self.supports(Feature.FAILURE_RECORDS):
+            names = [*names, FAILURE_RECORDS]
         if not self._connection.closed:
             self._connection.notify(protocol.Subscribe(names))
 

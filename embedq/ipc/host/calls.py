@@ -6,15 +6,17 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol, cast
 
 import msgspec
 
 from embedq.errors import EmbedqError, InvalidPayload
-from embedq.events import Notice
+from embedq.events import FAILURE_RECORDS, Notice
 from embedq.ipc import protocol
 from embedq.ipc.protocol import WORKER_DIED, WorkerExit
 from embedq.ipc.rpc import Handler, OnProgress, unsupported_method
+from embedq.support.log_entries import LogEntry
 
 if TYPE_CHECKING:
     from embedq.broker.engine import Engine
@@ -125,6 +127,11 @@ class CallHandler:
         for name in set(session.subscriptions) - wanted:
             session.subscriptions.pop(name)()
         for name in wanted - set(session.subscriptions):
+            if name == FAILURE_RECORDS:
+                targets = self._engine.events.log_targets
+                targets.append(partial(_call_soon, self._loop, self._send_entry, session))
+                session.subscriptions[name] = partial(targets.remove, targets[-1])
+                continue
             try:
                 unsubscribe = self._engine.events.on(
                     name, lambda notice: self._on_event(session, notice)
@@ -139,6 +146,13 @@ class CallHandler:
         fields = msgspec.to_builtins(dict(notice.fields), enc_hook=str)
         frame = protocol.Event(notice.name, notice.at, fields)
         _call_soon(self._loop, self._send_event, session, frame)
+
+    def _send_entry(self, session: Session, entry: LogEntry) -> None:
+        if session.ended or session.address is None or session.is_backpressured:
+            entry.write()
+        else:
+            frame = protocol.Event(FAILURE_RECORDS, 0.0, msgspec.to_builtins(entry))
+            self._respond(session, frame, 256 + len(entry.text) + sum(map(len, entry.error or ())))
 
     def _send_event(self, session: Session, frame: protocol.Event) -> None:
         if session.is_backpressured:

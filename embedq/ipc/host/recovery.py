@@ -14,6 +14,7 @@ from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.crash_reports import crash_summary, describe_crash
 from embedq.broker.dispositions import ACK, RELEASED, UNSTARTED, Disposition, Nack, Released
 from embedq.broker.engine import Engine
+from embedq.broker.failure_log import log_kill
 from embedq.broker.idempotence import RequestLog
 from embedq.broker.lease_recovery import PresentedLease, ReissueTask
 from embedq.broker.leases import RecoveredLease, RecoveredLeases
@@ -199,6 +200,17 @@ class SessionCleanup:
         if report is not None and report.killed_for == KILLED_FOR_TIMEOUT:
             cause = timeout_error(report.timeout_s)
         orphans = await self._settle(session, cause, report)
+        for lease, outcome in orphans.pairs:
+            is_timeout = isinstance(outcome, Nack) and outcome.outcome is Outcome.TIMED_OUT
+            if report is not None and is_timeout and not 0 < lease.max_attempts <= lease.attempt:
+                log_kill(
+                    self._engine,
+                    lease.group,
+                    lease.seq,
+                    lease.max_attempts,
+                    attempt=lease.attempt,
+                    timeout_s=report.timeout_s,
+                )
         started, released = recovered or orphans.summary()
         self._remove_progress_table(session)
         await self._engine.arun(ExclusiveOpsTask([CloseSession(session.id)]))

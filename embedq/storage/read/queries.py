@@ -250,6 +250,16 @@ def dead(connection: sqlite3.Connection, queue: int, after: int, limit: int) -> 
     return [DeadRow._make(row) for row in connection.execute(sql.DEAD_LIST, (queue, after, limit))]
 
 
+def call_body(db: sqlite3.Connection, queue: int, seq: int) -> bytes:
+    """Return the body of a message or dead letter, or b"" unless it is in a job queue."""
+    found = db.execute(
+        "SELECT ifnull((SELECT body FROM msg WHERE seq=:seq),"
+        "(SELECT body FROM dead WHERE seq=:seq)) FROM queue WHERE id=:queue AND is_job",
+        {"seq": seq, "queue": queue},
+    ).fetchone()
+    return (found and found[0]) or b""
+
+
 def dead_letter(connection: sqlite3.Connection, seq: int, group: int) -> DeadRow | None:
     """Implement `Store.dead_letter`."""
     row = connection.execute(sql.DEAD_ONE, (seq, group)).fetchone()

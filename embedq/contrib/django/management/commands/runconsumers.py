@@ -9,6 +9,7 @@ from embedq.app.broker import Broker
 from embedq.app.settings import parse_grace
 from embedq.contrib.django.conf import get_broker
 from embedq.errors import EmbedqError, InvalidOption
+from embedq.workers.console_log import LEVEL_HELP, LEVELS, ConsoleHandler, ConsoleOptions
 
 
 class Command(BaseCommand):  # type: ignore[misc]
@@ -23,6 +24,7 @@ class Command(BaseCommand):  # type: ignore[misc]
         add("--queues", metavar="NAMES", help="Consume only these queues, such as orders,mail.")
         add("--processes", metavar="N", type=int, help="Worker processes per consumer.")
         add("--grace", metavar="DURATION", help="How long handlers may take at shutdown.")
+        add("--log-level", metavar="LEVEL", type=str.lower, choices=LEVELS, help=LEVEL_HELP)
 
     def handle(self, *_args: str, **options: Any) -> None:  # noqa: ANN401
         """Run the broker."""
@@ -35,6 +37,8 @@ class Command(BaseCommand):  # type: ignore[misc]
             for spec in broker.consumers:
                 write(f"Consuming {spec.queue} with {spec.name} (concurrency {spec.concurrency})")
             self.stdout.flush()
+            if (level := options.get("log_level")) is not None:
+                ConsoleHandler.install(ConsoleOptions(level), broker.consumers.redact_line)
             report = broker.run(grace, burst=options["burst"])
         except EmbedqError as error:
             raise CommandError(str(error)) from error

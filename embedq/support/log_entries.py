@@ -1,0 +1,78 @@
+"""Log records that one process creates and another writes, with their exception information."""
+
+from __future__ import annotations
+
+import logging
+import re
+from types import FunctionType, TracebackType
+from typing import Any, Final
+
+import msgspec
+
+from embedq.support.printable import escape_controls
+
+_FRAME: Final = r'(?m)^  File "(.*)", line (\d{1,9}),? in (.*)$'
+_CHAIN: Final = "The above led to the following exception:\n"
+
+
+class LogEntry(msgspec.Struct, frozen=True):
+    """A log record. `event` and `fields` become its attributes `event` and `embedq`.
+
+    `error` holds the type, message and traceback of an exception, which are already redacted.
+    """
+
+    logger: str
+    level: int
+    text: str
+    event: str = ""
+    fields: dict[str, Any] = {}
+    error: tuple[str, str, str] | None = None
+
+    def write(self, exception: BaseException | None = None) -> None:
+        """Pass the record to its logger. `exception` is the original of `error`, if available."""
+        logger = logging.getLogger(self.logger)
+        if not logger.isEnabledFor(self.level):
+            return
+        if self.error is not None and exception is None:
+            exception = rebuild_exception(*self.error)
+        record = logger.makeRecord(
+            logger.name,
+            self.level,
+            __file__,
+            0,
+            escape_controls(self.text, keep="\n\t"),
+            (),
+            None if exception is None else (type(exception), exception, exception.__traceback__),
+            extra={"event": self.event, "embedq": self.fields},
+        )
+        if self.error is not None:  # Formatters print this instead of formatting the exception.
+            record.exc_text = escape_controls(format_error(*self.error), keep="\n\t")
+        logger.handle(record)
+
+
+def format_error(type_name: str, message: str, traceback: str) -> str:
+    """Format an error as Python prints an exception."""
+    head = f"Traceback (most recent call last):\n{traceback.rstrip()}\n" if traceback else ""
+    return f"{head}{type_name}: {message}"
+
+
+def rebuild_exception(type_name: str, message: str, traceback: str) -> Exception:
+    """Return an exception with the given class name, message and frames, without variables.
+
+    Error trackers group by these, and cannot read them from the text of a traceback.
+    """
+    module, _, name = type_name.replace("\0", "").rpartition(".")
+    error: Exception = type(name, (Exception,), {"__module__": module or "builtins"})(message)
+    frames = re.findall(_FRAME, traceback.rpartition(_CHAIN)[2])
+    for path, line, function in reversed(frames):
+        # The frame of a generator exists without running any code.
+        code = _generator.__code__.replace(
+            co_filename=path, co_name=function, co_qualname=function, co_firstlineno=int(line)
+        )
+        frame = FunctionType(code, {})().gi_frame
+        error.__traceback__ = TracebackType(error.__traceback__, frame, -1, int(line))
+    return error
+
+
+def _generator() -> Any:  # noqa: ANN401
+    yield

@@ -1,0 +1,247 @@
+"""Log the outcome of each attempt: one record, from the process that ran the handler."""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from embedq.broker.backend import Backend
+from embedq.broker.dispositions import Ack, Disposition, Nack, Rejected, Released
+from embedq.broker.redaction import safe_redactor
+from embedq.broker.state import Lease
+from embedq.decisions import DeliveryOutcome
+from embedq.lifecycle import Outcome, Reason
+from embedq.support.log_entries import LogEntry, format_error
+from embedq.workers.outcomes import describe_error
+from embedq.workers.spec import ConsumerSpec
+
+if TYPE_CHECKING:
+    from embedq.workers.runner import Invocation
+
+_failures = logging.getLogger("embedq.attempts")
+_jobs = logging.getLogger("embedq.jobs")
+
+#: Each consumer logs at most `MAX_RECORDS` warnings per `WINDOW_S` seconds in each process.
+MAX_RECORDS: Final = 20
+WINDOW_S: Final = 10.0
+_SUMMARY_CHARS: Final = 200
+
+
+def logs_info() -> bool:
+    """Return whether this process logs the INFO records of attempts."""
+    return _jobs.isEnabledFor(logging.INFO) or _failures.isEnabledFor(logging.INFO)
+
+
+class AttemptLog:
+    """Logs the attempts of one consumer. Thread-safe."""
+
+    def __init__(self, backend: Backend, spec: ConsumerSpec) -> None:
+        self._write: Callable[[LogEntry, BaseException | None], object] = LogEntry.write
+        self._logs_info: Callable[[], bool] = logs_info
+        #: Returns whether `record` must also be called for a successful attempt.
+        self.wants_all: Callable[[], bool] = (
+            bool if spec.router is None else partial(_jobs.isEnabledFor, logging.INFO)
+        )
+        self._backend = backend
+        self._spec = spec
+        self._lock = threading.Lock()
+        self._window_end = -math.inf
+        self._records = 0
+        self._suppressed = 0
+
+    def forward(self, send: Callable[[LogEntry], object], *, info: bool) -> None:
+        """Send the records to the application. `info` is the application's `logs_info`."""
+        self._write = lambda entry, _: send(entry)
+        self._logs_info = partial(bool, info)
+        self.wants_all = partial(bool, info and self._spec.router is not None)
+
+    def record(
+        self,
+        invocation: Invocation,
+        settlements: Sequence[tuple[Lease, Disposition]],
+        seconds: float,
+    ) -> None:
+        """Log one handler call before it is settled. A batch prints each traceback once."""
+        exception, invocation.error = invocation.error, None
+        previous, logged = None, False
+        for lease, outcome in settlements:
+            with suppress(Exception):  # A broken log handler must not prevent settlement.
+                # The outcome of a lost lease, as after a cancellation, will be ignored.
+                if not (isinstance(outcome, Nack | Rejected) and lease.is_held):
+                    if self.wants_all():
+                        logged = True  # This record also stands for an ignored exception.
+                        self._log_job(lease, outcome, seconds)
+                    continue
+                logged, attempt = True, _Attempt(self._backend, self._spec, lease, seconds)
+                if isinstance(outcome, Rejected):
+                    self._write(attempt.final(outcome), self._original(exception, outcome))
+                elif self._admit():
+                    entry = attempt.retried(outcome, invocation, brief=outcome.error == previous)
+                    self._write(entry, None)
+                    previous = outcome.error
+                elif self._logs_info():
+                    self._write(attempt.retried(outcome, invocation, logging.INFO), None)
+        if not logged and invocation.leases:
+            with suppress(Exception):
+                self._log_ignored(invocation, exception, seconds)
+
+    def _log_job(self, lease: Lease, outcome: Disposition, seconds: float) -> None:
+        if isinstance(outcome, Released) and outcome.unstarted:
+            return
+        word = _outcome_name(outcome) if lease.is_held else "cancelled"
+        attempt = _Attempt(self._backend, self._spec, lease, seconds)
+        verb = word if word == "succeeded" else f"was {word}"
+        text = f"job {attempt.name} {verb} after {_duration(seconds)} ({attempt.id})"
+        fields = attempt.fields | {"outcome": word}
+        self._write(LogEntry(_jobs.name, logging.INFO, text, "", fields), None)
+
+    def _log_ignored(
+        self, invocation: Invocation, exception: BaseException | None, seconds: float
+    ) -> None:
+        """Log a timeout or exception that did not fail the attempt, as after an explicit ack."""
+        attempt = _Attempt(self._backend, self._spec, invocation.leases[0], seconds)
+        if invocation.cancel_reason == "timeout":
+            timeout_s = invocation.route.timeout
+            text = f"exceeded its timeout of {timeout_s} s for message {attempt.id}"
+            level, event = logging.WARNING, "handler_timeout"
+            fields: dict[str, object] = {"timeout_s": timeout_s}
+        elif exception is not None and self._logs_info():
+            info = describe_error(exception)
+            message = self._spec.redactor(attempt.body)(info.message)
+            error = _summary((info.type, safe_redactor(self._backend.redact)(message), ""))
+            text = f"raised {error} after message {attempt.id} was settled"
+            level, event, fields = logging.INFO, "handler_failed", {"error": error}
+        else:
+            return
+        text = f"{_prefix(self._spec, attempt.name)} {text}"
+        self._write(LogEntry("embedq", level, text, event, attempt.fields | fields), None)
+
+    def _original(self, raised: BaseException | None, outcome: Rejected) -> BaseException | None:
+        """Return the exception of an outcome, unless its text or variables may hold secrets."""
+        if raised is None or self._backend.redact is not None or self._spec.hides_arguments():
+            return None
+        if isinstance(raised, DeliveryOutcome):
+            raised = raised.__cause__ or raised.__context__ or raised
+        return raised if describe_error(raised) == outcome.error else None
+
+    def flush(self) -> None:
+        """Log how many warnings the rate limit has suppressed, if any."""
+        with self._lock:
+            count, self._suppressed = self._suppressed, 0
+        if count:
+            self._warn(f"had {count} more failed attempts that were not logged", suppressed=count)
+
+    def _admit(self) -> bool:
+        now = self._backend.monotonic()
+        with self._lock:
+            if now >= self._window_end:
+                self._window_end, self._records = now + WINDOW_S, 0
+            self._records += 1
+            position = self._records
+            self._suppressed += position > MAX_RECORDS
+        if position == 1:
+            self.flush()
+        elif position == MAX_RECORDS + 1:
+            self._warn(f"is failing often; logging {MAX_RECORDS} failures per {WINDOW_S:g} s")
+        return position <= MAX_RECORDS
+
+    def _warn(self, text: str, **fields: object) -> None:
+        spec = self._spec
+        fields = {"queue": spec.queue, "group": spec.group, "consumer": spec.name, **fields}
+        text = f"{_prefix(spec, spec.name)} {text}"
+        self._write(LogEntry(_failures.name, logging.WARNING, text, "", fields), None)
+
+
+class _Attempt:
+    """Builds the record of one attempt. It has the fields of the event that it stands for."""
+
+    def __init__(self, backend: Backend, spec: ConsumerSpec, lease: Lease, seconds: float) -> None:
+        self.body = lease.message.body
+        self.name = spec.handler_name(self.body)
+        self.id = backend.ids.encode(lease.seq)
+        self.fields: dict[str, object] = {
+            "queue": spec.queue,
+            "group": spec.group,
+            "consumer": spec.name,
+            "handler": self.name,
+            "id": self.id,
+            "seq": lease.seq,
+            "attempt": lease.attempt,
+            "max_attempts": lease.max_attempts,
+            "duration_s": seconds,
+        }
+        self._spec = spec
+        self._lease = lease
+        self._seconds = seconds
+        self._hide = safe_redactor(backend.redact)
+
+    def retried(
+        self,
+        outcome: Nack,
+        invocation: Invocation,
+        level: int = logging.WARNING,
+        *,
+        brief: bool = False,
+    ) -> LogEntry:
+        error = self._error(outcome)
+        text = f"{self._failed(self._lease.max_attempts)}; next retry in {outcome.delay_s:.1f} s"
+        if error is not None and level == logging.INFO:
+            text += f" ({_summary(error)})"
+        elif error is not None:
+            text += "\n" + format_error(*error[:2], "" if brief else error[2])
+        event = "handler_failed"
+        fields = {"outcome": "retrying", "delay_s": outcome.delay_s, "error": _summary(error)}
+        if outcome.outcome is Outcome.TIMED_OUT:
+            event, fields["timeout_s"] = "handler_timeout", invocation.route.timeout
+        return LogEntry(_failures.name, level, text, event, self.fields | fields)
+
+    def final(self, outcome: Rejected) -> LogEntry:
+        detail = self._hide(outcome.detail)
+        error = self._error(outcome) or ("embedq.decisions.Reject", detail, "")
+        if outcome.reason is Reason.MAX_ATTEMPTS:
+            text = self._failed(self._lease.max_attempts)
+            detail = f"{detail}: {_summary(error)}"
+            cause = _summary(error)
+        else:  # The attempt limit did not apply.
+            text, cause = self._failed(0), detail.partition("\n")[0]
+        text += f"; no further retries, dead-lettered: {outcome.reason} ({cause})"
+        fields = {"outcome": "failed", "delay_s": None, "error": _summary(error)}
+        fields |= {"reason": str(outcome.reason), "detail": detail}
+        return LogEntry(_failures.name, logging.ERROR, text, "dead", self.fields | fields, error)
+
+    def _failed(self, limit: int) -> str:
+        return (
+            f"{_prefix(self._spec, self.name)} failed attempt {self._lease.attempt}"
+            f"{f' of {limit}' if limit else ''} for message {self.id} "
+            f"after {_duration(self._seconds)}"
+        )
+
+    def _error(self, outcome: Nack | Rejected) -> tuple[str, str, str] | None:
+        error = outcome.error
+        if error is None:
+            return None
+        return (error.type, self._hide(error.message), self._hide(error.traceback))
+
+
+def _prefix(spec: ConsumerSpec, name: str) -> str:
+    return f"queue {spec.queue!r}, group {spec.group!r}: {name}"
+
+
+def _summary(error: tuple[str, str, str] | None) -> str:
+    if error is None:
+        return ""
+    first_line = error[1].partition("\n")[0][:_SUMMARY_CHARS]
+    return f"{error[0]}: {first_line}"
+
+
+def _outcome_name(outcome: Disposition) -> str:
+    return "succeeded" if isinstance(outcome, Ack) else "released"
+
+
+def _duration(seconds: float) -> str:
+    return f"{seconds * 1000:.1f} ms" if seconds < 1 else f"{seconds:.2f} s"

@@ -1,0 +1,115 @@
+"""The console output of `--log-level`, in an application and in its worker processes."""
+
+from __future__ import annotations
+
+import json
+import logging
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import datetime
+from typing import ClassVar, Final, Literal, NamedTuple
+
+from embedq.support.printable import escape_controls
+
+LEVELS: Final = ("debug", "info", "warning", "error", "critical")
+LEVEL_HELP: Final = (
+    "Print the log records of embedq and the application from this level: debug, info, warning, "
+    "error or critical. At info, each job logs its outcome and duration."
+)
+
+
+class ConsoleOptions(NamedTuple):
+    """What to print and where. Records of the events in `ignored` are not printed.
+
+    Unless `overrides` is set, an application that has chosen a lower level keeps it.
+    """
+
+    level: str
+    stream: Literal["stdout", "stderr"] = "stderr"
+    as_json: bool = False
+    overrides: bool = True
+    ignored: frozenset[str] = frozenset()
+
+
+class ConsoleHandler(logging.Handler):
+    """Prints each record that the application's own handlers do not print to the console."""
+
+    #: The options of the installed handler, which worker processes adopt.
+    installed: ClassVar[ConsoleOptions | None] = None
+
+    def __init__(self, options: ConsoleOptions, hide: Callable[[str], str]) -> None:
+        super().__init__(options.level.upper())
+        self._options = options
+        self._hide = hide
+
+    @classmethod
+    def install(cls, options: ConsoleOptions, hide: Callable[[str], str] = str) -> None:
+        """Set the log level and add the handler. `hide` redacts each record.
+
+        Call this after importing the application: `logging.basicConfig` has no effect once the
+        root logger has a handler.
+        """
+        handler, root = cls(options, hide), logging.getLogger()
+        if options.overrides:
+            for logger in (root, logging.getLogger("embedq")):
+                logger.setLevel(handler.level)
+        else:
+            root.setLevel(min(root.level, handler.level))
+        for previous in [each for each in root.handlers if isinstance(each, cls)]:
+            root.removeHandler(previous)
+        root.addHandler(handler)
+        cls.installed = options
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Print a record with one write, because several processes share the stream."""
+        options = self._options
+        if getattr(record, "event", "") in options.ignored:
+            return
+        if not options.as_json and _is_printed(record):
+            return
+        try:
+            text, _, detail = self._hide(self.format(record)).partition("\n")
+            level = record.levelname.lower()
+            if options.as_json:
+                line = _json_line(record, level, text, detail)
+            else:
+                name = (
+                    "" if record.name.split(".")[0] in ("embedq", "root") else f"{record.name}: "
+                )
+                line = f"{_time(record):%H:%M:%S}  {level:8}  {name}{text}\n{detail}".rstrip()
+                line = escape_controls(line, keep="\n\t")
+            stream = getattr(sys, options.stream)
+            with suppress(BrokenPipeError):
+                stream.write(line + "\n")
+                stream.flush()
+        except Exception:  # noqa: BLE001 - as in logging.StreamHandler
+            self.handleError(record)
+
+
+def _time(record: logging.LogRecord) -> datetime:
+    return datetime.fromtimestamp(record.created).astimezone()
+
+
+def _json_line(record: logging.LogRecord, level: str, text: str, detail: str) -> str:
+    at = _time(record).isoformat(timespec="milliseconds")
+    data = {"event": level, "at": at, "logger": record.name, "text": text}
+    return json.dumps(data | ({"detail": detail} if detail else {}))
+
+
+def _is_printed(record: logging.LogRecord) -> bool:
+    """Return whether another handler writes the record to standard output or standard error."""
+    console = (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
+    logger: logging.Logger | None = logging.getLogger(record.name)
+    while logger is not None:
+        for handler in logger.handlers:
+            if (
+                isinstance(handler, logging.StreamHandler)
+                and handler.stream is not None
+                and handler.stream in console
+                and record.levelno >= handler.level
+                and handler.filter(record)
+            ):
+                return True
+        logger = logger.parent
+    return False

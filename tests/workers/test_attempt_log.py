@@ -1,0 +1,128 @@
+"""Logging of attempts."""
+
+import logging
+
+import pytest
+
+from embedq import Broker, Reject, RetryPolicy, current_job
+from embedq.workers.attempt_log import MAX_RECORDS, WINDOW_S, AttemptLog
+from tests.workers.process_app import App, until
+
+FAILING = """
+broker = Broker(FOLDER / "app.db", redact=["secret-[0-9]+"])
+jobs = broker.queue("jobs", retry=RetryPolicy(max_attempts=2, base=0.01, jitter="none"))
+
+@jobs.consumer({options})
+{keyword} work(body):
+    raise ValueError("secret-123" + chr(27))
+"""
+
+
+def attempt_records(caplog):
+    return [record for record in caplog.records if record.name == "embedq.attempts"]
+
+
+@pytest.mark.parametrize(
+    ("keyword", "options"),
+    [
+        ("def", ""),
+        ("async def", ""),
+        ("def", "batch=2"),
+        pytest.param("def", "pool='process'", marks=pytest.mark.slow),
+    ],
+)
+def test_each_failed_attempt_is_logged_in_the_application(tmp_path, caplog, keyword, options):
+    with App(tmp_path, FAILING.format(keyword=keyword, options=options)) as app:
+        receipt = app.module.jobs.put(1)
+        app.wait("jobs")
+    records = attempt_records(caplog)
+    assert [(r.embedq["attempt"], r.embedq["delay_s"]) for r in records] == [(1, 0.01), (2, None)]
+    assert [record.levelno for record in records] == [logging.WARNING, logging.ERROR]
+    for record in records:
+        first, *traceback, last = logging.Formatter().format(record).splitlines()
+        assert "'jobs'" in first
+        assert receipt.id in first
+        assert traceback[1].endswith("in work")
+        assert last.startswith("ValueError: [hidden]")
+        assert "\x1b" not in last
+    assert "secret-123" not in caplog.text
+
+
+def test_rate_limit_counts_suppressed_failures(clock, caplog):
+    with Broker(":memory:", clock=clock) as broker:
+        queue = broker.queue("jobs", retry=RetryPolicy(base="1d", cap="1d", jitter="none"))
+        queue.consumer(lambda number: 1 / number)
+        for excess in (7, 3):
+            queue.put_many([0, 1] * (MAX_RECORDS + excess))
+            until(
+                lambda: (
+                    (group := queue.stats().groups[0]).waiting == group.delayed
+                    and not group.leased
+                )
+            )
+            clock.advance(WINDOW_S + 1)
+    fields = [record.embedq for record in attempt_records(caplog)]
+    assert sum("id" in each for each in fields) == 2 * MAX_RECORDS
+    assert [each["suppressed"] for each in fields if "suppressed" in each] == [7, 3]
+
+
+def test_records_have_the_fields_of_the_events_that_they_replace(caplog):
+    caplog.set_level(logging.INFO)
+    notices = []
+    with Broker(":memory:") as broker:
+        broker.on("*", notices.append)
+        queue = broker.queue("q", retry=RetryPolicy(max_attempts=2, base=0, cap=0))
+        queue.consumer(lambda number: 1 / number)
+        queue.put(0)
+        broker.join(60)
+    notices = [each for each in notices if each.name in ("handler_failed", "dead")]
+    assert [each.name for each in notices] == ["handler_failed", "handler_failed", "dead"]
+    records = [each for each in caplog.records if "id" in each.embedq]
+    for record, notice in zip(records, notices[::2], strict=True):
+        assert record.event == notice.name
+        assert record.embedq.items() >= notice.fields.items()
+
+
+def test_each_job_logs_its_outcome_at_info(caplog):
+    caplog.set_level(logging.INFO)
+    with Broker(":memory:") as broker:
+
+        @broker.job(name="work", retry=RetryPolicy(max_attempts=2, base=0, cap=0))
+        def work(how):
+            if how == "cancel":
+                broker.get_job(current_job().id).cancel(force=True)
+            elif how == "reject":
+                raise Reject("no")
+            elif how == "retry" and current_job().attempt == 1:
+                raise ValueError(how)
+
+        for how in ["cancel", "reject"] + ["retry"] * (MAX_RECORDS + 5):
+            work.enqueue(how)
+        broker.join(60)
+    fields = [each.embedq for each in caplog.records if "duration_s" in each.embedq]
+    assert {each["handler"] for each in fields} == {"work"}
+    outcomes = ["cancelled", "failed"] + ["retrying", "succeeded"] * (MAX_RECORDS + 5)
+    assert sorted(each["outcome"] for each in fields) == sorted(outcomes)
+
+
+def test_no_record_is_built_while_info_is_disabled(monkeypatch):
+    calls = []
+    monkeypatch.setattr(AttemptLog, "record", lambda *args: calls.append(args))
+    with Broker(":memory:") as broker:
+        assert broker.job(lambda: 1, name="work").enqueue().result(60) == 1
+    assert calls == []
+
+
+def test_failure_of_a_lost_lease_is_not_logged(env, caplog):
+    def handle(number: int, delivery):
+        if number == 1:
+            env.engine.settle_by_id(env.group, delivery.seq)
+            env.until(lambda: not delivery.lease.is_held)
+        if delivery.attempt == 1:
+            raise ValueError(f"failure {number}")
+
+    env.put(b"1", b"2")
+    env.consume(handle)
+    env.until(env.drained)
+    (record,) = [each for each in caplog.records if each.name == "embedq.attempts"]
+    assert "failure 2" in record.getMessage()

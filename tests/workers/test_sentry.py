@@ -1,0 +1,152 @@
+"""A final failure reaches Sentry exactly once. The real SDK sends to an in-memory transport."""
+
+import json
+import logging
+import os
+
+import pytest
+import sentry_sdk
+from sentry_sdk.integrations.dedupe import DedupeIntegration
+from sentry_sdk.integrations.logging import LoggingIntegration
+from sentry_sdk.transport import Transport
+
+from embedq import Broker, RetryPolicy
+from tests.workers.process_app import App, records, until
+
+SOURCE = """
+broker = Broker(FOLDER / "app.db", grace="20s", {settings})
+release = threading.Event()
+
+@broker.job(name="other", queue="mail")
+async def other(): ...
+
+@broker.job(
+    name="send", queue="mail", retry=RetryPolicy(max_attempts=2, base=0, cap=0), {options}
+)
+{keyword} send(address, token):
+    {statement}
+"""
+#: A worker process initializes Sentry too, as it would by importing the application.
+IN_WORKER = """
+import logging, sentry_sdk
+from sentry_sdk.integrations.logging import LoggingIntegration
+from sentry_sdk.transport import Transport
+
+class Notes(Transport):
+    def capture_envelope(self, envelope):
+        if envelope.get_event():
+            note("event")
+
+sentry_sdk.init(
+    transport=Notes(), default_integrations=False, auto_enabling_integrations=False,
+    integrations=[LoggingIntegration(event_level=logging.ERROR)],
+)
+"""
+RAISE = 'raise ValueError(f"rejected {token}")'
+PROCESS, TIMEOUT = "pool='process', ", "timeout=0.05"
+UNSTOPPABLE = "signal.pthread_sigmask(0, {signal.SIGUSR2, signal.SIGTERM}); time.sleep(60)"
+SEGFAULT = "ctypes.string_at(0)"
+# Assembled, because Sentry also sends the source lines around each frame.
+TOKEN = "tok-" + str(47110815)
+
+
+class MemoryTransport(Transport):
+    def __init__(self):
+        super().__init__()
+        self.events = []
+
+    def capture_envelope(self, envelope):
+        if (event := envelope.get_event()) is not None:
+            self.events.append(event)
+
+
+@pytest.fixture
+def events():
+    transport = MemoryTransport()
+    client = sentry_sdk.Client(
+        transport=transport,
+        default_integrations=False,
+        auto_enabling_integrations=False,
+        release="test",
+        integrations=[LoggingIntegration(event_level=logging.ERROR), DedupeIntegration()],
+    )
+    sentry_sdk.get_global_scope().set_client(client)
+    yield transport.events
+    sentry_sdk.get_global_scope().set_client(None)
+    client.close()
+
+
+def fail(folder, events, statement, *, keyword="def", options="", settings=""):
+    """Run a job until it has failed, and return its handle's id and Sentry's exception."""
+    source = SOURCE.format(
+        keyword=keyword, options=options, statement=statement, settings=settings
+    )
+    with App(folder, source, planted=IN_WORKER) as app:
+        handle = app.module.send.enqueue("ann", TOKEN)
+        until(lambda: handle.status().finished and events)
+        stored = handle.status().error
+        app.module.release.set()
+    assert records(folder) == []
+    assert len(events) == 1, [each["logentry"] for each in events]
+    event = events[0]
+    assert event["level"] == "error"
+    assert event["extra"]["event"] == "dead"
+    assert event["extra"]["embedq"]["handler"] == "send"
+    return handle.id, event["exception"]["values"][-1], stored
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+@pytest.mark.parametrize(
+    ("keyword", "options", "statement", "expected"),
+    [
+        ("def", "", RAISE, "ValueError"),
+        ("async def", "", RAISE, "ValueError"),
+        ("async def", TIMEOUT, "await asyncio.sleep(60)", "Timeout"),
+        slow("def", TIMEOUT, "release.wait(60)", "Timeout"),
+        slow("def", PROCESS, RAISE, "ValueError"),
+        slow("def", PROCESS + TIMEOUT, "time.sleep(60)", "Timeout"),
+        slow("def", PROCESS + TIMEOUT, UNSTOPPABLE, "Timeout"),
+        slow("def", PROCESS, SEGFAULT, "SIGSEGV"),
+        slow("def", PROCESS, "os.kill(os.getpid(), signal.SIGKILL)", "SIGKILL"),
+    ],
+)
+def test_each_attempt_is_logged_once_and_the_last_is_reported(
+    tmp_path, caplog, events, *, keyword, options, statement, expected
+):
+    caplog.set_level(logging.INFO)
+    id_, error, _ = fail(tmp_path, events, statement, keyword=keyword, options=options)
+    assert error["type"] == expected
+    if statement in (RAISE, SEGFAULT):
+        assert "send" in [frame["function"] for frame in error["stacktrace"]["frames"]]
+    lines = [r for r in caplog.records if id_ in r.getMessage() and r.event != "stuck_slot"]
+    assert [each.levelname for each in lines] == ["WARNING", "ERROR"]
+    assert "attempt 1 of 2" in lines[0].getMessage()
+    for line in lines:
+        assert " send " in line.getMessage()
+        assert "mail jobs" not in line.getMessage()
+
+
+@pytest.mark.slow
+def test_crash_is_reported_by_a_client_if_the_host_runs_no_consumers(tmp_path, events):
+    _, error, _ = fail(tmp_path, events, SEGFAULT, options=PROCESS, settings="sidecar=True")
+    assert error["type"] == "SIGSEGV"
+
+
+@pytest.mark.parametrize("options", ["", slow(PROCESS)])
+@pytest.mark.parametrize("settings", ["redact_args=['token']", r"redact=[r'tok-\d+']"])
+def test_secrets_reach_neither_sentry_nor_the_log(tmp_path, caplog, events, options, settings):
+    caplog.set_level(logging.DEBUG)
+    _, error, stored = fail(tmp_path, events, RAISE, options=options, settings=settings)
+    assert error["value"] == stored.message == "rejected [hidden]"
+    assert TOKEN not in json.dumps(events) + caplog.text
+
+
+def test_final_failures_are_not_rate_limited(events):
+    with Broker(":memory:") as broker:
+        job = broker.job(os.stat, name="stat", retry=RetryPolicy(max_attempts=1))
+        broker.jobs.enqueue_many(job.call(f"/missing/{n}") for n in range(25))
+        broker.join(60)
+    assert len(events) == 25
