@@ -227,7 +227,9 @@ def test_store_failure_stops_the_supervisor(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     (tmp_path / "shop.py").write_text(APP.format(version="v1", options=""))
     events: list[str] = []
-    dev = Failing(["shop:broker"], SourceTree([tmp_path]), lambda event, *_: events.append(event))
+    dev = Failing(
+        ["", "text", "shop:broker"], SourceTree([tmp_path]), lambda event, *_: events.append(event)
+    )
     with pytest.raises(StoreFailed, match="the disk is gone"):
         dev.run()
     assert "running" in events
