@@ -26,10 +26,13 @@ EMBEDQ = {
 }
 """
 QUEUES = """
+import logging
 from embedq.contrib.django import broker
 
 @broker.queue("work").consumer(pool="process")
-def work(body): broker.queue("results").put(body)
+def work(body):
+    logging.getLogger("shop").info("work was handled")
+    broker.queue("results").put(body)
 """
 
 
@@ -62,7 +65,7 @@ def manage(project):
 
 def test_commands_use_the_settings(manage, project):
     manage("embedq", "put", "work", "--", "--settings")
-    assert "consumer  work" in manage("embedq", "run", "--burst")
+    assert "work was handled" in manage("embedq", "run", "--burst", "--log-level", "info")
     with Broker(project / "q.db") as broker:
         assert broker.queue("results").get(0, auto_ack=True).body == "--settings"
         broker.queue("cards").put(1)

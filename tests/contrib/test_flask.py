@@ -25,6 +25,7 @@ broker = Broker("shop.db", durability="normal")
 once = RetryPolicy(max_attempts=1)
 
 def report(pool):
+    current_app.logger.info("handled by a %s.", pool)
     broker.queue("results").put([pool, current_app.config["MODE"]])
 
 @broker.job(retry=once)
@@ -108,7 +109,9 @@ def test_dev_calls_the_factory_again_after_a_change(project):
     log = project / "log.txt"
     with (
         log.open("w") as output,
-        subprocess.Popen(command, cwd=project, stdout=output, start_new_session=True) as process,
+        subprocess.Popen(
+            command, cwd=project, stdout=output, stderr=output, start_new_session=True
+        ) as process,
     ):
         try:
             wait_until(lambda: "consumer " in log.read_text())
@@ -121,6 +124,7 @@ def test_dev_calls_the_factory_again_after_a_change(project):
             assert process.wait(TIMEOUT_S) == 0
         finally:
             kill(process)
+    assert [log.read_text().count(f"handled by a {pool}.") for pool in POOLS] == [2] * 4
 
 
 @pytest.mark.slow

@@ -73,6 +73,8 @@ def dev(
 ) -> None:
     """Run an application and reload it when its code changes.
 
+    MODULE:BROKER is as for `embedq run`, and can be a factory call such as 'shop:create_app()'.
+
     This process hosts the database and keeps listener ports open. Consumers run in a child process
     that is replaced after each change. Running handlers get two seconds to finish; unfinished
     messages are released without counting an attempt. If the new code fails to import, its

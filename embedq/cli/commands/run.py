@@ -49,7 +49,8 @@ def run(
     """Run an application's consumers until Ctrl-C or SIGTERM.
 
     MODULE is imported with the working directory first on the import path. BROKER is the name of
-    its Broker, and is optional if there is only one. The process becomes the host of the database,
+    its Broker, and is optional if there is only one. It can also be a Flask application, or a
+    factory call such as 'shop:create_app()'. The process becomes the host of the database,
     or connects to the existing host. At shutdown, running handlers may finish within the grace
     period; a second signal stops them immediately.
 
