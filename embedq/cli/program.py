@@ -192,13 +192,16 @@ dead = LazyGroup(
 
 jobs = LazyGroup(
     {
-        "list": _command("jobs.list_jobs", "List jobs, newest first."),
+        "list": _command("jobs.list_jobs", "List or search jobs, newest first."),
+        "count": _command("jobs.count", "Count jobs by state."),
         "show": _command("jobs.show", "Show a job's status and result."),
         "enqueue": _command("enqueue", "Enqueue a call, or one per CSV row."),
-        "cancel": _command("jobs.cancel", "Cancel a job."),
+        "run-now": _command("job_actions.run_now", "Run delayed or retrying jobs now."),
+        "redrive": _command("job_actions.redrive", "Enqueue failed jobs again."),
+        "cancel": _command("job_actions.cancel", "Cancel jobs."),
     },
     name="jobs",
-    help="Enqueue, inspect and cancel background jobs.",
+    help="Enqueue, search, retry and cancel background jobs.",
     no_args_is_help=True,
 )
 

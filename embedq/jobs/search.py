@@ -11,7 +11,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import datetime, timedelta
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from embedq.broker.redaction import HIDDEN
 from embedq.broker.redactor import UNAVAILABLE, Redactor
 from embedq.clock import SystemClock, parse_duration
-from embedq.errors import InvalidOption, UnknownMessage, short_repr
+from embedq.errors import InvalidOption, UnknownMessage, UnsupportedOption, short_repr
 from embedq.ids import MessageIds
 from embedq.storage.read.job_scan import JobFilter, ScanResult, is_short_id
 from embedq.storage.read.jobs import LISTED_BYTES, PAGE_MAX, STATES, JobRecord, check_state
@@ -36,6 +36,18 @@ ERRORS: Final = "errors"
 _CANDIDATES: Final = 100
 _MARKERS: Final = (UNAVAILABLE, HIDDEN, "(hidden: the redact= function failed)")
 _monotonic = SystemClock.monotonic
+
+
+class JobSource(Protocol):
+    """A `DatabaseReader` or `Admin`."""
+
+    @property
+    def job_get(self) -> Callable[[int], JobRecord | None]:
+        """Returns one job."""
+
+    @property
+    def job_scan(self) -> Scan:
+        """Returns the next jobs that may match a filter."""
 
 
 class Found(NamedTuple):
@@ -114,9 +126,13 @@ def _time_ms(time: PastTime | None, name: str, now_ms: int) -> int | None:
     return round(time.timestamp() * 1000)
 
 
-def find_expired(scan: Scan, seq: int) -> JobRecord | None:
-    """Return a job that is kept only for its failures, or None."""
-    return next(iter(scan(JobFilter(seq=seq), None, 1).records), None)
+def find_job(source: JobSource, seq: int) -> JobRecord | None:
+    """Return a job, even if its result has expired and it is kept only for its failures."""
+    record = source.job_get(seq)
+    if record is None:
+        with suppress(UnsupportedOption):
+            return next(iter(source.job_scan(JobFilter(seq=seq), None, 1).records), None)
+    return record
 
 
 class JobSearch:
@@ -140,6 +156,23 @@ class JobSearch:
             if len(records) == limit:
                 break
         return Found(records, before)
+
+    def page_or_list(
+        self,
+        job_list: Callable[..., list[JobRecord]],
+        before: int | None,
+        limit: int,
+        timeout: float | None = None,
+    ) -> Found:
+        """Like `page`, but use `Admin.job_list` if the host is older and has these filters."""
+        selection = self._selection
+        try:
+            return self.page(before, limit, timeout)
+        except UnsupportedOption:
+            if selection.includes_expired:
+                raise
+        records = job_list(selection.state, selection.name, selection.queue, before, limit)
+        return Found(records, records[-1].seq if len(records) == limit else None)
 
     def __iter__(self) -> Iterator[JobRecord]:
         steps = self._steps(self._selection, None, PAGE_MAX, None)

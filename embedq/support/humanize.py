@@ -30,6 +30,11 @@ def age(seconds: float | None) -> str:
     return " ".join(parts[:2])
 
 
+def elapsed(seconds: float | None) -> str:
+    """Like `age`, but with milliseconds below one second: "12ms"."""
+    return age(seconds) if seconds is None or seconds >= 1 else f"{max(0, seconds) * 1000:.0f}ms"
+
+
 def iso(ms: int | None) -> str | None:
     """Format a timestamp as ISO 8601 in UTC, with milliseconds."""
     if ms is None:

@@ -19,7 +19,7 @@ from embedq import errors
 from embedq.web import security
 from embedq.web.context import Context, SharedState
 from embedq.web.source import Source
-from embedq.web.views import dead_letters, jobs, monitoring, queues
+from embedq.web.views import dead_letters, job_list, jobs, monitoring, queues
 
 View = Callable[[Context], Response]
 
@@ -30,7 +30,7 @@ PAGES: Final[Mapping[str, View]] = {
     "/dead": dead_letters.group_list,
     "/dead/group": dead_letters.group_detail,
     "/dead/letter": dead_letters.letter_detail,
-    "/jobs": jobs.job_list,
+    "/jobs": job_list.job_list,
     "/job": jobs.job_detail,
     "/schedules": jobs.schedule_list,
     "/search": queues.search,
@@ -46,6 +46,10 @@ ACTIONS: Final[Mapping[str, tuple[View | None, View]]] = {
     "/dead/redrive": (dead_letters.confirm, dead_letters.redrive),
     "/dead/purge": (dead_letters.confirm, dead_letters.purge),
     "/dead/edit": (dead_letters.edit_form, dead_letters.redrive_edited),
+    "/jobs/run": (job_list.confirm, job_list.apply),
+    "/jobs/redrive": (job_list.confirm, job_list.apply),
+    "/jobs/cancel": (job_list.confirm, job_list.apply),
+    "/job/run": (None, jobs.run_now),
     "/job/cancel": (jobs.confirm_cancel, jobs.cancel),
     "/schedule/run": (jobs.confirm_run, jobs.run_schedule),
     "/schedule/pause": (None, jobs.set_schedule_paused),

@@ -167,6 +167,10 @@ class Context:
         seconds = (self.reader.now_ms() - _milliseconds(time)) / 1000
         return f"{duration(max(0, seconds))} ago" if seconds > -1 else f"in {duration(-seconds)}"
 
+    def seconds_since(self, time: datetime) -> float:
+        """Return the seconds that have passed since a time."""
+        return (self.reader.now_ms() - _milliseconds(time)) / 1000
+
     def render(self, template: str, status: int = HTTPStatus.OK, /, **values: object) -> Response:
         """Render a page. Error pages do not access the database, which may be the cause."""
         snapshot = None if template in {"error.html", "login.html"} else self.snapshot
@@ -222,6 +226,7 @@ def _environment() -> jinja2.Environment:
         compact=_compact,
         content_type=content_type,
         duration=duration,
+        elapsed=humanize.elapsed,
         fingerprint=fingerprint_of,
         iso=lambda time: humanize.iso(_milliseconds(time)),
         json=msgspec.json.encode,

@@ -3,6 +3,7 @@
 from embedq import Broker, RetryPolicy, current_job, step
 from embedq.cli.exits import Exit
 from tests.cli.conftest import Command
+from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
 
@@ -27,6 +28,70 @@ def test_job_commands(path):
     assert [each["id"] for each in older] == [done.id, failed.id]
     assert run.error("jobs", "cancel", done.id)[0] == Exit.STORE
     assert run.error("jobs", "show", "1")[0] == Exit.NOT_FOUND
+
+
+def shop(path):
+    """Store jobs that failed, succeeded after a failure, and are delayed. Return their ids."""
+    errors = [OSError("smtp down for hunter2"), KeyError("card")]
+    with Broker(path, durability="normal", redact_args=["password"]) as broker:
+
+        @broker.job(name="confirm", retry=RetryPolicy(2, base=0))
+        def confirm(order, password=""):
+            if errors and order != 4713:
+                raise errors.pop()
+
+        failed = confirm.using(max_attempts=1).enqueue(4710)
+        wait_until(lambda: failed.status().finished)
+        flaky = confirm.enqueue(4711, "hunter2")
+        flaky.result(TIMEOUT_S)
+        delayed = [confirm.using(delay="1d").enqueue(order) for order in (4712, 4713, 4714)]
+    return [handle.id for handle in (failed, flaky, *delayed)]
+
+
+def test_search_filters_and_counts(path):
+    failed, flaky, *delayed = shop(path)
+    run = Command(path)
+
+    def listed(*options):
+        return [job["id"] for job in run.json("jobs", "list", *options)["jobs"]]
+
+    for text in ("4711", "SMTP down", flaky[-8:]):
+        assert listed("--search", text) == [flaky]
+    assert listed("--search", "hunter2") == listed("--until", "1h") == []
+    assert listed("--search", "hunter2", "--no-redact") == [flaky]
+    assert listed("--errors", "--since", "1h") == [flaky, failed]
+    first = run.json("jobs", "list", "--search", "confirm", "--timeout", "0")
+    rest = listed("--search", "confirm", "--before", first["before"])
+    assert [job["id"] for job in first["jobs"]] + rest == [*delayed[::-1], flaky, failed]
+    for text in (run.ok("jobs", "list", "--search", "4711"), run.ok("jobs", "show", flaky)):
+        assert "OSError: smtp down for [hidden]" in text
+        assert "hunter2" not in text
+    counts = {state: jobs for state, jobs in run.json("jobs", "count").items() if jobs}
+    assert counts == {"delayed": 3, "succeeded": 1, "failed": 1, "errors": 2}
+    assert run.error("jobs", "list", "--since", "last night")[0] == Exit.USAGE
+
+
+def test_actions_by_id_and_by_filter(path):
+    failed, flaky, first, second, third = shop(path)
+    run = Command(path)
+    for empty in ((), ("--search", " "), (first, "--state", "delayed")):
+        assert run.error("jobs", "run-now", *empty)[0] == Exit.USAGE
+    assert run.json("jobs", "run-now", "--search", "4712")["changed"] == [first]
+    assert run.error("jobs", "run-now", flaky, second)[0] == Exit.STORE
+    assert run.json("jobs", "redrive", "--errors")["changed"] == [failed]
+    assert run.json("jobs", "count")["queued"] == 3
+    assert run.error("jobs", "cancel", "--state", "delayed")[0] == Exit.USAGE
+    assert run.json("jobs", "cancel", "--state", "delayed", "--yes")["changed"] == [third]
+    assert run.json("jobs", "cancel", first, second)["changed"] == [first, second]
+
+
+def test_schedule_whose_last_run_failed_is_failing(path):
+    with Broker(path) as broker:
+        job = broker.job(invert, retry=RetryPolicy(1))
+        broker.jobs.set_schedule("s", job, "0 3 29 2 *", args=[0])
+        handle = broker.jobs.run_schedule("s")
+        wait_until(lambda: handle.status().finished)
+    assert Command(path).ok("schedules", "list").split()[-2:] == ["failed", "failing"]
 
 
 def test_schedule_commands(path):

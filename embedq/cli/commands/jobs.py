@@ -1,4 +1,4 @@
-"""The job commands `embedq jobs list`, `show` and `cancel`."""
+"""The job commands `embedq jobs list`, `count` and `show`."""
 
 from __future__ import annotations
 
@@ -8,20 +8,36 @@ from typing import Any
 import click
 
 from embedq.cli import database, output
-from embedq.cli.formatting import ABSENT, age, fields, table, timestamp, truncate
-from embedq.cli.options import GlobalOptions, global_options, no_redact_option, pass_global_options
-from embedq.errors import JobError
+from embedq.cli.formatting import (
+    ABSENT,
+    age,
+    error_summary,
+    fields,
+    number,
+    table,
+    timestamp,
+    truncate,
+)
+from embedq.cli.job_filters import filter_options, job_filter, state_option
+from embedq.cli.options import (
+    GlobalOptions,
+    global_options,
+    no_redact_option,
+    parse_seconds,
+    pass_global_options,
+)
 from embedq.jobs.handle import existing, job_seq
-from embedq.jobs.status import job_status
+from embedq.jobs.search import JobSearch, as_listed, find_job
+from embedq.jobs.status import JobStatus, job_status
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.jobs import JobProgress, JobRecord
+from embedq.support.humanize import elapsed
 from embedq.support.printable import escape_controls
 
 
 @click.command("list")
-@click.option("--state", type=click.Choice(job_queries.STATES), help="Filter by state.")
-@click.option("--name", help="Filter by job name.")
-@click.option("--queue", help="Filter by queue.")
+@state_option
+@filter_options
 @click.option("--before", metavar="ID", help="List only jobs older than this one.")
 @click.option(
     "--limit",
@@ -30,30 +46,73 @@ from embedq.support.printable import escape_controls
     show_default=True,
     help="Maximum number of jobs.",
 )
+@click.option(
+    "--timeout",
+    metavar="DURATION",
+    help="Stop searching after this time, and print where to continue. Default: no limit.",
+)
 @no_redact_option
 @global_options
 @pass_global_options
-def list_jobs(common: GlobalOptions, /, before: str | None, **filters: Any) -> None:  # noqa: ANN401
-    """List jobs, newest first."""
+def list_jobs(
+    common: GlobalOptions,
+    /,
+    before: str | None,
+    limit: int,
+    timeout: str | None,
+    **filters: Any,  # noqa: ANN401
+) -> None:
+    """List jobs, newest first.
+
+    With --search, a time or --errors, a job that has failed attempts is also listed after its
+    result has expired. Redacted text never matches.
+    """
     view = database.open_reader(common)
     now, seq = view.now_ms(), None if before is None else job_seq(view.ids, before)
-    records = list(map(database.redactor(common, view).job, view.job_list(before=seq, **filters)))
+    redactor = database.redactor(common, view)
+    seconds = None if timeout is None else parse_seconds(timeout, "--timeout")
+    search = JobSearch(view.job_scan, view.ids, redactor, job_filter(view, filters))
+    found = search.page_or_list(view.job_list, seq, limit, seconds)
+    records = [as_listed(redactor.job(record)) for record in found.records]
+    statuses = [job_status(record, view.ids) for record in records]
+    position = None if found.before is None else view.ids.encode(found.before)
     if common.json:
-        output.print_json({"jobs": [job_status(each, view.ids).to_dict() for each in records]})
+        output.print_json({"jobs": [each.to_dict() for each in statuses], "before": position})
         return
     rows = [
         (
-            view.ids.encode(record.seq),
-            record.name,
-            record.state,
-            str(record.attempts),
+            status.id,
+            status.name,
+            status.state,
+            str(status.attempts),
             age(max(0, now - record.enqueued) / 1000),
+            elapsed(status.duration_s),
+            truncate(_arguments(status), 30) or ABSENT,
             truncate(_summary(record)),
         )
-        for record in records
+        for record, status in zip(records, statuses, strict=True)
     ]
-    head = ("ID", "JOB", "STATE", "ATTEMPTS", "AGE", "DETAIL")
-    output.echo(table(head, rows, right="ATTEMPTS AGE") if rows else "no jobs")
+    head = ("ID", "JOB", "STATE", "ATTEMPTS", "AGE", "DURATION", "ARGUMENTS", "DETAIL")
+    output.echo(table(head, rows, right="ATTEMPTS AGE DURATION") if rows else "no jobs")
+    if position is not None and len(rows) < limit:
+        click.echo(f"the search timed out; continue it with --before {position}", err=True)
+
+
+@click.command()
+@filter_options
+@no_redact_option
+@global_options
+@pass_global_options
+def count(common: GlobalOptions, /, **filters: Any) -> None:  # noqa: ANN401
+    """Count the jobs in each state, and under "errors" those with a failed attempt."""
+    view = database.open_reader(common)
+    redactor = database.redactor(common, view)
+    search = JobSearch(view.job_scan, view.ids, redactor, job_filter(view, filters))
+    counts = {key: each.jobs for key, each in search.counts().items()}
+    if common.json:
+        output.print_json(counts)
+    else:
+        output.echo(table(("STATE", "JOBS"), [(k, number(v)) for k, v in counts.items()], "JOBS"))
 
 
 @click.command()
@@ -62,18 +121,17 @@ def list_jobs(common: GlobalOptions, /, before: str | None, **filters: Any) -> N
 @global_options
 @pass_global_options
 def show(common: GlobalOptions, job_id: str) -> None:
-    """Show a job's arguments, progress, steps, and result or error."""
+    """Show a job's arguments, progress, steps, failed attempts, and result or error."""
     view = database.open_reader(common)
     seq = job_seq(view.ids, job_id)
-    record = database.redactor(common, view).job(existing(view.job_get(seq), job_id))
+    record = database.redactor(common, view).job(existing(find_job(view, seq), job_id))
     status = job_status(record, view.ids)
     if common.json:
         output.print_json(status.to_dict())
         return
-    arguments = [*map(_json, status.args), *(f"{k}={_json(v)}" for k, v in status.kwargs.items())]
     pairs = [
         ("id", status.id),
-        ("job", f"{status.name}({', '.join(arguments)})"),
+        ("job", f"{status.name}({_arguments(status)})"),
         ("queue", status.queue),
         ("state", status.state),
         ("attempts", str(status.attempts)),
@@ -81,34 +139,26 @@ def show(common: GlobalOptions, job_id: str) -> None:
         ("due", timestamp(record.due)),
         ("started", timestamp(record.started)),
         ("finished", timestamp(record.finished)),
+        ("duration", elapsed(status.duration_s)),
         ("progress", _progress(status.progress)),
         *[("step", f"{name} (finished {timestamp(at)})") for name, at in record.steps],
+        *[
+            ("failure", f"{timestamp(f.failed)}, attempt {f.attempt}: {error_summary(f.error)}")
+            for f in record.failures
+        ],
         ("result", _result(record)),
         ("reason", status.reason or ABSENT),
     ]
     output.echo(fields([pair for pair in pairs if pair[1] != ABSENT]))
-    if (error := status.error) is not None:
+    error = status.error or (status.failures[-1].error if status.failures else None)
+    if error is not None:
         text = f"\n{error.traceback.rstrip()}\n{error.type}: {error.message}"
         output.echo("\n".join(map(escape_controls, text.split("\n"))))
 
 
-@click.command()
-@click.argument("job_id", metavar="ID")
-@click.option("--force", is_flag=True, help="Also cancel a running job and discard its result.")
-@global_options
-@pass_global_options
-def cancel(common: GlobalOptions, job_id: str, *, force: bool) -> None:
-    """Cancel a job that has not finished."""
-    with database.open_backend(common) as backend:
-        record = backend.admin.job_cancel(job_seq(backend.ids, job_id), force=force)
-    state = existing(record, job_id).state
-    if state != "cancelled":
-        hint = "pass --force to cancel a running job" if state == "running" else None
-        raise JobError(f"cannot cancel job {job_id}: its state is {state}", hint=hint, state=state)
-    if common.json:
-        output.print_json({"id": job_id, "state": state})
-    else:
-        output.echo(f"job {job_id} is cancelled")
+def _arguments(status: JobStatus) -> str:
+    named = (f"{name}={_json(value)}" for name, value in status.kwargs.items())
+    return ", ".join([*map(_json, status.args), *named])
 
 
 def _json(value: object) -> str:
@@ -118,12 +168,16 @@ def _json(value: object) -> str:
 def _result(record: JobRecord) -> str:
     if record.state != "succeeded":
         return ABSENT
+    if record.expired:
+        return "expired"
     return "damaged; run `embedq check`" if record.result is None else record.result.decode()
 
 
 def _summary(record: JobRecord) -> str:
     if record.errors and record.state != "running":
         return f"{record.errors[-1].type}: {record.errors[-1].message}"
+    if record.failures and record.state not in {"failed", "running"}:
+        return f"earlier: {error_summary(record.failures[-1].error)}"
     return record.reason or _progress(record.progress)
 
 

@@ -10,11 +10,11 @@ import msgspec
 
 from embedq.cli import database, output
 from embedq.cli.commands.enqueue import QUEUE_HELP, find_job_queue
-from embedq.cli.formatting import table, timestamp
+from embedq.cli.formatting import ABSENT, table, timestamp
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
 from embedq.errors import InvalidOption, short_repr
 from embedq.jobs.schedule_definition import make_definition
-from embedq.jobs.status import schedule_status
+from embedq.jobs.status import ScheduleStatus, schedule_status
 from embedq.names import check_key
 from embedq.support.printable import escape_controls
 
@@ -23,7 +23,7 @@ from embedq.support.printable import escape_controls
 @global_options
 @pass_global_options
 def list_schedules(common: GlobalOptions) -> None:
-    """List the schedules with their next run, in UTC.
+    """List the schedules with their next run and the outcome of their last one, in UTC.
 
     A schedule becomes overdue when no running process declares it or, if it was set at run time,
     when no process runs jobs.
@@ -41,12 +41,19 @@ def list_schedules(common: GlobalOptions) -> None:
             status.tz,
             timestamp(record.next_tick),
             timestamp(record.last_run),
-            "paused" if status.paused else "overdue" if status.overdue else "active",
+            status.last_state or ABSENT,
+            _state(status),
         )
         for record, status in zip(records, statuses, strict=True)
     ]
-    head = ("NAME", "SCHEDULE", "TIME ZONE", "NEXT RUN", "LAST RUN", "STATE")
+    head = ("NAME", "SCHEDULE", "TIME ZONE", "NEXT RUN", "LAST RUN", "OUTCOME", "STATE")
     output.echo(table(head, rows) if rows else "no schedules")
+
+
+def _state(status: ScheduleStatus) -> str:
+    if status.paused or status.overdue:
+        return "paused" if status.paused else "overdue"
+    return "failing" if status.last_state in {"failed", "retrying"} else "active"
 
 
 @click.command("set")

@@ -1,8 +1,11 @@
-// Live updates, dialogs, shortcuts and the theme switch. All pages also work without this script.
+// Live updates, local times, dialogs, shortcuts and the theme switch. All pages also work without
+// this script.
 "use strict";
 
 const THEME_KEY = "embedq-theme";
 const REQUEST_TIMEOUT_MS = 30000;
+// A page is not updated while one of these exists.
+const IN_USE = "dialog[open], #selection :checked, #filters :focus";
 const byId = (id) => document.getElementById(id);
 
 // The script is not deferred, so that the theme applies before the first paint.
@@ -16,9 +19,56 @@ function toggleTheme() {
   localStorage.setItem(THEME_KEY, dataset.theme);
 }
 
+// Return a time in the browser's zone as "2027-01-31T22:00:00".
+function localIso(date) {
+  return new Date(date - date.getTimezoneOffset() * 60000).toISOString().slice(0, 19);
+}
+
+const ZONE_FORMAT = new Intl.DateTimeFormat("en", { timeZoneName: "short" });
+
+// Convert absolute times, and the tooltips of relative ones, from UTC to the browser's zone.
+function showLocalTimes(page) {
+  for (const time of page.querySelectorAll("time[datetime]")) {
+    const date = new Date(time.dateTime);
+    if (isNaN(date)) continue;
+    const zone = ZONE_FORMAT.formatToParts(date).find((part) => part.type === "timeZoneName");
+    const text = `${localIso(date).replace("T", " ")} ${zone.value}`;
+    if (time.title) time.title = text;
+    else if (time.textContent.endsWith(" UTC")) time.textContent = text;
+  }
+  for (const input of page.querySelectorAll("[type=datetime-local]:not([value=''])")) {
+    const date = new Date(`${input.defaultValue}Z`);
+    if (!isNaN(date)) input.defaultValue = localIso(date).slice(0, 16);
+  }
+}
+
+// Submit the times of the job filter in UTC, and omit its unused fields.
+function onFilterData({ target, formData }) {
+  for (const input of target.querySelectorAll("[type=datetime-local]")) {
+    const isUsed = input.value && formData.get("period") === "custom";
+    formData.set(input.name, isUsed ? new Date(input.value).toISOString() : "");
+  }
+  for (const [name, value] of [...formData]) if (!value) formData.delete(name);
+}
+
+function onChange({ target }) {
+  const boxes = [...document.querySelectorAll("#selection [name=id]")];
+  if (target.matches("#filters select") && target.value !== "custom") target.form.requestSubmit();
+  if (target.matches("#select-page, #selection [name=all]")) {
+    for (const box of boxes) box.checked = target.checked;
+  }
+  if (target.matches("#selection [type=checkbox]")) {
+    const everything = target.form.elements.all;
+    byId("select-page").checked = boxes.every((box) => box.checked);
+    if (everything && !byId("select-page").checked) everything.checked = false;
+  }
+}
+
 async function fetchPage(url, headers = {}) {
   const response = await fetch(url, { headers, signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
-  return { response, page: new DOMParser().parseFromString(await response.text(), "text/html") };
+  const page = new DOMParser().parseFromString(await response.text(), "text/html");
+  showLocalTimes(page);
+  return { response, page };
 }
 
 // Elements are reused only for the same row or target, so focus never moves to another action.
@@ -63,6 +113,7 @@ async function refresh() {
   if (!response.ok || !page.getElementById("navigation")) {
     return page.getElementById("problem")?.textContent ?? "Reload the page to see the cause.";
   }
+  if (document.querySelector(IN_USE)) return ""; // since the request was sent
   const focused = document.activeElement;
   for (const id of ["navigation", "content"]) patch(byId(id), page.getElementById(id));
   if (focused !== document.activeElement) focused.focus({ preventScroll: true });
@@ -91,7 +142,7 @@ async function runLiveUpdates() {
     // Back off if the server is slow or unreachable.
     const delay = Math.max(interval(), problem ? 2000 : Math.min(3 * elapsed, 10000));
     await new Promise((resolve) => setTimeout(resolve, delay));
-    const inUse = document.querySelector("dialog[open]") || !getSelection().isCollapsed;
+    const inUse = document.querySelector(IN_USE) || !getSelection().isCollapsed;
     if (paused || inUse || document.hidden) continue;
     const started = performance.now();
     problem = await refresh();
@@ -122,6 +173,15 @@ function onClick(event) {
   }
 }
 
+function onSubmit(event) {
+  const { target, submitter } = event;
+  if (target.method === "post" && submitter) submitter.disabled = true;
+  if (target.matches("[data-confirm]") && submitter) {
+    event.preventDefault();
+    openConfirmation(`${submitter.formAction}?${new URLSearchParams(new FormData(target))}`);
+  }
+}
+
 function focusRow(step) {
   const rows = [...document.querySelectorAll("tbody tr:has(a)")];
   const index = rows.indexOf(document.activeElement.closest("tr"));
@@ -133,7 +193,7 @@ let previousKey = "";
 function onKey(event) {
   if (event.key === "Escape") byId("search").blur();
   if (event.ctrlKey || event.metaKey || event.altKey) return;
-  if (event.target.closest("input, textarea, dialog[open]")) return;
+  if (event.target.closest("input:not([type=checkbox]), select, textarea, dialog[open]")) return;
   const links = previousKey === "g" ? [...byId("navigation").children] : [];
   const link = links.find((each) => each.dataset.key === event.key);
   previousKey = event.key;
@@ -148,6 +208,7 @@ function onKey(event) {
 
 document.addEventListener("DOMContentLoaded", () => {
   if (!byId("navigation")) return; // not signed in
+  showLocalTimes(document);
   const url = new URL(location.href);
   if (url.searchParams.has("done")) {
     // A reload must not repeat the result of the last action.
@@ -160,9 +221,9 @@ document.addEventListener("DOMContentLoaded", () => {
   byId("show-shortcuts").addEventListener("click", () => byId("shortcuts").showModal());
   document.addEventListener("click", onClick);
   document.addEventListener("keydown", onKey);
-  document.addEventListener("submit", ({ target, submitter }) => {
-    if (target.method === "post" && submitter) submitter.disabled = true;
-  });
+  document.addEventListener("change", onChange);
+  document.addEventListener("submit", onSubmit);
+  byId("filters")?.addEventListener("formdata", onFilterData);
   addEventListener("pageshow", (event) => event.persisted && location.reload());
   runLiveUpdates();
 });

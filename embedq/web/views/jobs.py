@@ -1,58 +1,23 @@
-"""The job and schedule pages, and their actions."""
+"""The page of one job and the list of schedules, and their actions."""
 
 from __future__ import annotations
 
 import secrets
-from typing import Final
 
 from starlette.responses import Response
 
+from embedq.jobs import search
 from embedq.jobs.handle import existing
 from embedq.jobs.status import job_status, schedule_status
 from embedq.storage.read import browse, jobs as job_queries
 from embedq.storage.read.jobs import JobRecord
 from embedq.web.context import PAGE_SIZE, Context
 
-#: With more pending jobs than this, scanning the newest messages fills a page sooner.
-_MAX_CANDIDATES: Final = 2000
-
 
 def find_job(context: Context, job_id: str) -> JobRecord | None:
     """Return the job with this id, or None."""
     reader = context.reader
-    return reader.job_get(reader.ids.decode(job_id))
-
-
-def job_list(context: Context) -> Response:
-    """List jobs, newest first."""
-    reader, state = context.reader, context.choice("state", "all", *job_queries.STATES)
-    records = reader.job_list(
-        state=None if state == "all" else state,
-        name=context.params.get("name") or None,
-        queue=None,
-        before=context.integer("before", 0) or None,
-        limit=PAGE_SIZE + 1,
-        candidates=_pending_seqs(context),
-    )
-    shown = records[:PAGE_SIZE]
-    return context.render(
-        "jobs.html",
-        jobs=[job_status(context.redact.job(record), reader.ids) for record in shown],
-        state=state,
-        states=job_queries.STATES,
-        next_url=len(records) > PAGE_SIZE and context.current_url(before=shown[-1].seq),
-    )
-
-
-def _pending_seqs(context: Context) -> list[int] | None:
-    """Return the messages in job queues if there are few, so that other queues are not scanned."""
-    reader = context.reader
-    names = set(reader.read(job_queries.job_queues))
-    queues = [queue for queue in context.snapshot.stats.queues if queue.name in names]
-    if sum(queue.stored for queue in queues) > _MAX_CANDIDATES:
-        return None
-    scanners = (context.scanner(reader.queue(each.name), unsettled=False) for each in queues)
-    return [seq for scanner in scanners for seq in scanner.scan(reader, 0, 2 * _MAX_CANDIDATES)]
+    return search.find_job(reader, reader.ids.decode(job_id))
 
 
 def job_detail(context: Context) -> Response:
@@ -68,6 +33,14 @@ def job_detail(context: Context) -> Response:
         has_result=record.result is not None,
         letter=next((each for each in letters if each.group == job_group), None),
     )
+
+
+def run_now(context: Context) -> Response:
+    """End the wait of a delayed or retrying job."""
+    job_id = context.text("id")
+    with context.source.writable() as backend:
+        is_due = backend.admin.job_run_now([backend.ids.decode(job_id)])
+    return context.redirect("/job", id=job_id, done="due" if is_due else "not-due")
 
 
 def confirm_cancel(context: Context) -> Response:
@@ -102,10 +75,14 @@ def schedule_list(context: Context) -> Response:
     """List the schedules in name order."""
     reader, offset = context.reader, context.integer("offset", 0)
     records, end = reader.schedule_list(), offset + PAGE_SIZE
+    now, runs = reader.now_ms(), {each.name: each.last_seq or 0 for each in records[offset:end]}
     return context.render(
         "schedules.html",
+        stored_runs=reader.read(
+            lambda db: {name for name, seq in runs.items() if job_queries.get_job(db, seq, now)}
+        ),
         schedules=[
-            schedule_status(context.redact.schedule(each), reader.ids, reader.now_ms())
+            schedule_status(context.redact.schedule(each), reader.ids, now)
             for each in records[offset:end]
         ],
         next_url=end < len(records) and context.current_url(offset=end),

@@ -14,6 +14,7 @@ from embedq.broker.monitoring.stats import QueueStats
 from embedq.errors import UnknownMessage
 from embedq.ids import SEQ_MAX
 from embedq.storage.read import browse
+from embedq.storage.read.jobs import job_queues
 from embedq.storage.read.reader import StoredQueue
 from embedq.support.humanize import pluralize
 from embedq.web import bodies
@@ -44,13 +45,16 @@ def overview(context: Context) -> Response:
 
 
 def search(context: Context) -> Response:
-    """Go to the job, message or queue with the given id or name, or else filter the queues."""
+    """Go to the job, message or queue with an id or name, or else search queues or jobs."""
     text = context.text("q").strip()
     if context.snapshot.stats.queue(text):
         return context.redirect("/queue", name=text)
     if re.fullmatch("[0-9a-f]{32}", message_id := text.lower()):
         is_job = find_job(context, message_id) is not None
         return context.redirect("/job" if is_job else "/message", id=message_id)
+    in_name = any(text.lower() in queue.name.lower() for queue in context.snapshot.stats.queues)
+    if text and not in_name and context.reader.read(job_queues):
+        return context.redirect("/jobs", search=text)
     return context.redirect("/", filter=text or None)
 
 

@@ -1,0 +1,149 @@
+"""The commands `embedq jobs run-now`, `cancel` and `redrive`, for ids or for a filter."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import click
+
+from embedq.broker.backend import Backend
+from embedq.cli import database, output
+from embedq.cli.formatting import pluralize
+from embedq.cli.job_filters import filter_options, job_filter, state_option
+from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.errors import JobError
+from embedq.jobs import actions
+from embedq.jobs.handle import existing, job_seq
+from embedq.jobs.search import JobSearch
+from embedq.storage.read.job_scan import JobFilter
+from embedq.storage.read.jobs import FINAL_STATES, STATES
+
+_ids_argument = click.argument("job_ids", metavar="[ID]...", nargs=-1)
+
+
+@click.command("run-now")
+@_ids_argument
+@state_option
+@filter_options
+@global_options
+@pass_global_options
+def run_now(common: GlobalOptions, /, job_ids: tuple[str, ...], **filters: Any) -> None:  # noqa: ANN401
+    """End the wait of delayed and retrying jobs, given by id or by filter.
+
+    The jobs still wait for a worker, for their limits and for their ordering keys.
+    """
+    selected = _select(common, job_ids, filters, ("delayed", "retrying"))
+    expected = "only delayed and retrying jobs can be run now"
+    _apply(common, selected, actions.run_now, "due now", expected if job_ids else None)
+
+
+@click.command()
+@_ids_argument
+@state_option
+@filter_options
+@global_options
+@pass_global_options
+def redrive(common: GlobalOptions, /, job_ids: tuple[str, ...], **filters: Any) -> None:  # noqa: ANN401
+    """Enqueue failed jobs again, given by id or by filter. Their finished steps are kept."""
+    selected = _select(common, job_ids, filters, ("failed",))
+    action = partial(actions.redrive, by="command line")
+    expected = "a job can be redriven if it has failed and no other call holds its unique key"
+    _apply(common, selected, action, "redriven", expected if job_ids else None)
+
+
+@click.command()
+@_ids_argument
+@state_option
+@filter_options
+@click.option("--force", is_flag=True, help="Also cancel a running job and discard its result.")
+@click.option("--yes", is_flag=True, help="Do not ask before cancelling by filter.")
+@global_options
+@pass_global_options
+def cancel(
+    common: GlobalOptions,
+    /,
+    job_ids: tuple[str, ...],
+    *,
+    force: bool,
+    yes: bool,
+    **filters: Any,  # noqa: ANN401
+) -> None:
+    """Cancel jobs that have not finished, given by id or by filter."""
+    states = [each for each in STATES if each not in FINAL_STATES and (force or each != "running")]
+    selected = _select(common, job_ids, filters, states)
+    if len(job_ids) == 1:
+        _cancel_one(common, job_ids[0], force=force)
+        return
+    if selected and not job_ids:
+        output.confirm(f"Cancel {pluralize(len(selected), 'job')}?", yes=yes)
+    expected = "a finished job cannot be cancelled, and a running one needs --force"
+    action = partial(actions.cancel, force=force)
+    _apply(common, selected, action, "cancelled", expected if job_ids else None)
+
+
+def _cancel_one(common: GlobalOptions, job_id: str, *, force: bool) -> None:
+    with database.open_backend(common) as backend:
+        record = backend.admin.job_cancel(job_seq(backend.ids, job_id), force=force)
+    state = existing(record, job_id).state
+    if state != "cancelled":
+        hint = "pass --force to cancel a running job" if state == "running" else None
+        raise JobError(f"cannot cancel job {job_id}: its state is {state}", hint=hint, state=state)
+    if common.json:
+        output.print_json({"id": job_id, "state": state})
+    else:
+        output.echo(f"job {job_id} is cancelled")
+
+
+def _select(
+    common: GlobalOptions,
+    job_ids: Sequence[str],
+    filters: Mapping[str, Any],
+    states: Sequence[str],
+) -> Sequence[str]:
+    """Return the given ids, or those of the jobs in `states` that match the filters."""
+    has_filter = any(value not in {None, False} for value in filters.values())
+    if bool(job_ids) == has_filter:
+        raise click.UsageError("pass either job ids or a filter such as --state or --search")
+    if job_ids:
+        return job_ids
+    view = database.open_reader(common)
+    if job_filter(view, filters) == JobFilter():  # an unset shell variable must not select all
+        raise click.UsageError("--search needs at least one word")
+    redactor = database.redactor(common, view)
+    return [
+        view.ids.encode(record.seq)
+        for state in states
+        if filters["state"] in {None, state}
+        for record in JobSearch(
+            view.job_scan, view.ids, redactor, job_filter(view, {**filters, "state": state})
+        )
+    ]
+
+
+def _apply(
+    common: GlobalOptions,
+    job_ids: Sequence[str],
+    action: Callable[[Backend, Sequence[int]], list[int]],
+    outcome: str,
+    expected: str | None,
+) -> None:
+    """Run an action and report it. With `expected`, a job that it skips is an error."""
+    with database.open_backend(common) as backend:
+        seqs = actions.selected_seqs(backend.ids, job_ids)
+        done = set(action(backend, seqs))
+        changed = [backend.ids.encode(seq) for seq in seqs if seq in done]
+        skipped = [backend.ids.encode(seq) for seq in seqs if seq not in done]
+        summary = f"{pluralize(len(changed), 'job')} {outcome}"
+        if skipped and expected:
+            first = backend.admin.job_get(backend.ids.decode(skipped[0]))
+            if not changed:
+                existing(first, skipped[0])
+            problem = "does not exist" if first is None else f"has the state {first.state}"
+            message = f"{summary} and {len(skipped)} skipped: job {skipped[0]} {problem}"
+            raise JobError(message, hint=expected, changed=changed, skipped=skipped)
+    if common.json:
+        output.print_json({"changed": changed, "skipped": skipped})
+    else:
+        output.echo(f"{summary}, {len(skipped)} skipped" if skipped else summary)

@@ -1,0 +1,228 @@
+"""The list of jobs with its search, filters and counts, and the actions on a selection."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
+from functools import partial
+from http import HTTPStatus
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+from starlette.exceptions import HTTPException
+from starlette.responses import Response
+
+from embedq.broker.backend import Backend
+from embedq.errors import short_repr
+from embedq.jobs import actions
+from embedq.jobs.search import ERRORS, Count, JobSearch, Scan, as_listed, make_filter
+from embedq.jobs.status import job_status
+from embedq.storage.read import jobs as job_queries
+from embedq.storage.read.job_scan import JobFilter
+from embedq.storage.read.jobs import FINAL_STATES, PAGE_MAX, STATES
+from embedq.support.humanize import pluralize
+from embedq.web.context import PAGE_SIZE, Context
+
+#: With more pending jobs than this, scanning the newest messages fills a page sooner.
+_MAX_CANDIDATES: Final = 2000
+#: How long one request searches, and how long it then counts.
+_SEARCH_S: Final = 0.5
+_COUNT_S: Final = 0.2
+_COUNT_MAX: Final = 10_000
+_FILTERS: Final = ("state", "name", "queue", "search", "period", "since", "until")
+_PERIODS: Final = {
+    "": "Any time",
+    "1h": "Last hour",
+    "12h": "Last 12 hours",
+    "24h": "Last 24 hours",
+    "7d": "Last 7 days",
+    "custom": "Custom period",
+}
+
+
+class _Action(NamedTuple):
+    apply: Callable[[Backend, Sequence[int]], list[int]]
+    states: tuple[str, ...]
+    question: str
+    text: str
+    button: str
+    done: str
+
+
+_ACTIONS: Final = {
+    "/jobs/run": _Action(
+        actions.run_now,
+        ("delayed", "retrying"),
+        "Run {} now?",
+        "Each job starts as soon as a worker, its limits and its ordering key allow.",
+        "Run now",
+        "jobs-due",
+    ),
+    "/jobs/redrive": _Action(
+        partial(actions.redrive, by="dashboard"),
+        ("failed",),
+        "Redrive {}?",
+        "Each job is enqueued again and keeps its finished steps.",
+        "Redrive",
+        "jobs-redriven",
+    ),
+    "/jobs/cancel": _Action(
+        actions.cancel,
+        tuple(state for state in STATES if state not in {*FINAL_STATES, "running"}),
+        "Cancel {}?",
+        "A cancelled job does not run. This cannot be undone.",
+        "Cancel jobs",
+        "jobs-cancelled",
+    ),
+}
+
+
+def job_list(context: Context) -> Response:
+    """List jobs, newest first."""
+    reader, selection, scan = context.reader, _filter(context), _scan(context)
+    search = partial(JobSearch, scan, reader.ids, context.redact)
+    found = search(selection).page(context.integer("before", 0) or None, PAGE_SIZE + 1, _SEARCH_S)
+    shown = found.records[:PAGE_SIZE]
+    is_full = len(found.records) > PAGE_SIZE
+    before = shown[-1].seq if is_full else found.before
+    counts = search(replace(selection, errors=False)).counts(_COUNT_MAX, _COUNT_S)
+    by_state = [counts[state] for state in STATES]
+    total = Count(sum(each.jobs for each in by_state), all(each.exact for each in by_state))
+    return context.render(
+        "jobs.html",
+        jobs=[job_status(as_listed(context.redact.job(each)), reader.ids) for each in shown],
+        state=_tab(context),
+        counts={tab: _count_label(count) for tab, count in {"all": total, **counts}.items()},
+        filters=_filter_params(context),
+        periods=_PERIODS,
+        period=_period(context),
+        selection=selection,
+        is_unfinished=before is not None and not is_full,
+        next_url=before is not None and context.current_url(before=before),
+    )
+
+
+def _count_label(count: Count) -> str:
+    if count.exact:
+        return f"{count.jobs:,}"
+    if count.jobs >= _COUNT_MAX:
+        return f"{_COUNT_MAX:,}+"
+    return f"{count.jobs:,}+" if count.jobs else ""
+
+
+def _tab(context: Context) -> str:
+    return context.choice("state", "all", *STATES, ERRORS)
+
+
+def _period(context: Context) -> str:
+    if "period" not in context.params and {"since", "until"} & context.params.keys():
+        return "custom"
+    return context.choice("period", *_PERIODS)
+
+
+def _filter_params(context: Context) -> dict[str, str]:
+    return {name: value for name in _FILTERS if (value := context.params.get(name))}
+
+
+def _filter(context: Context) -> JobFilter:
+    tab, period, params = _tab(context), _period(context), _filter_params(context)
+    is_custom = period == "custom"
+    return make_filter(
+        context.reader.ids,
+        context.reader.now_ms(),
+        state=tab if tab in STATES else None,
+        name=params.get("name"),
+        queue=params.get("queue"),
+        search=params.get("search"),
+        since=_time(params.get("since"), "since") if is_custom else period or None,
+        until=_time(params.get("until"), "until") if is_custom else None,
+        errors=tab == ERRORS,
+    )
+
+
+def _time(text: str | None, name: str) -> datetime | None:
+    """Parse a time from the filter form. Without the page's script, it is in UTC."""
+    if text is None:
+        return None
+    try:
+        time = datetime.fromisoformat(text)
+    except ValueError:
+        problem = f"The parameter {name} must be a time such as 2027-01-31T22:00Z, got "
+        raise HTTPException(HTTPStatus.BAD_REQUEST, f"{problem}{short_repr(text)}.") from None
+    return time if time.tzinfo else time.replace(tzinfo=UTC)
+
+
+def _scan(context: Context) -> Scan:
+    return partial(context.reader.job_scan, candidates=_pending_seqs(context))
+
+
+def _pending_seqs(context: Context) -> list[int] | None:
+    """Return the messages in job queues if there are few, so that other queues are not scanned."""
+    reader = context.reader
+    names = set(reader.read(job_queries.job_queues))
+    queues = [queue for queue in context.snapshot.stats.queues if queue.name in names]
+    if sum(queue.stored for queue in queues) > _MAX_CANDIDATES:
+        return None
+    scanners = (context.scanner(reader.queue(each.name), unsettled=False) for each in queues)
+    return [seq for scanner in scanners for seq in scanner.scan(reader, 0, 2 * _MAX_CANDIDATES)]
+
+
+def confirm(context: Context) -> Response:
+    """Ask before an action on the selected jobs. It affects only those that are counted here."""
+    action, reader = _ACTIONS[context.path], context.reader
+    *others, last = action.states
+    states = f"{', '.join(others)} or {last}" if others else last
+    text = action.text
+    if "all" in context.params:
+        seqs, is_complete = _matching(context, action)
+        if not is_complete:
+            text += " More jobs may match: repeat the action, or use the embedq jobs command."
+    else:
+        selected = _decode(context, context.request.query_params.getlist("id"))
+        locate, now = job_queries.locate, reader.now_ms()
+        jobs = reader.read(lambda db: [locate(db, seq, now) for seq in selected])
+        seqs = [job.seq for job in jobs if job is not None and job.state in action.states]
+        if skipped := len(selected) - len(seqs):
+            text += f" This skips {pluralize(skipped, 'selected job')}, as it applies only to "
+            text += f"{states} jobs."
+    question = action.question.format(pluralize(len(seqs), "job"))
+    filters = _filter_params(context)
+    return context.render(
+        "confirm.html",
+        title=question if seqs else "No jobs to change",
+        text=text if seqs else f"Select at least one {states} job.",
+        button=action.button if seqs else None,
+        destructive=action.apply is actions.cancel,
+        fields={**filters, "ids": " ".join(map(reader.ids.encode, seqs))},
+        back=context.url("/jobs", **filters),
+    )
+
+
+def _matching(context: Context, action: _Action) -> tuple[list[int], bool]:
+    """Return the jobs that match the filter and the action, and whether these are all of them."""
+    selection, scan = _filter(context), _scan(context)
+    seqs: list[int] = []
+    is_complete = True
+    for state in action.states:
+        if selection.state in {None, state}:
+            in_state = replace(selection, state=state)
+            search = JobSearch(scan, context.reader.ids, context.redact, in_state)
+            found = search.page(None, PAGE_MAX + 1, 4 * _SEARCH_S)
+            seqs += [record.seq for record in found.records]
+            is_complete &= found.before is None
+    return seqs[:PAGE_MAX], is_complete and len(seqs) <= PAGE_MAX
+
+
+def _decode(context: Context, job_ids: list[str]) -> list[int]:
+    if len(job_ids) > PAGE_MAX:
+        problem = f"An action accepts at most {PAGE_MAX:,} jobs, got {len(job_ids):,}."
+        raise HTTPException(HTTPStatus.BAD_REQUEST, problem)
+    return actions.selected_seqs(context.reader.ids, job_ids)
+
+
+def apply(context: Context) -> Response:
+    """Perform an action on the confirmed jobs, and return to the list."""
+    action, seqs = _ACTIONS[context.path], _decode(context, context.text("ids").split())
+    with context.source.writable() as backend:
+        count = len(action.apply(backend, seqs))
+    return context.redirect("/jobs", **_filter_params(context), done=action.done, count=count)
