@@ -78,6 +78,7 @@ if TYPE_CHECKING:
     from embedq.jobs.handle import JobHandle
     from embedq.jobs.job import Job
     from embedq.jobs.status import JobStatus
+    from embedq.jobs.workflow import agather, asleep, await_for, gather, sleep, wait_for
     from embedq.workers.batches import Batch
 
 
@@ -157,9 +158,15 @@ __all__ = [
     "WatchedFile",
     "WrongVersion",
     "__version__",
+    "agather",
+    "asleep",
     "astep",
+    "await_for",
     "current_job",
+    "gather",
+    "sleep",
     "step",
+    "wait_for",
 ]
 
 _LAZY = {
@@ -175,6 +182,12 @@ _LAZY = {
     "astep": "embedq.jobs.context",
     "current_job": "embedq.jobs.context",
     "step": "embedq.jobs.context",
+    "agather": "embedq.jobs.workflow",
+    "asleep": "embedq.jobs.workflow",
+    "await_for": "embedq.jobs.workflow",
+    "gather": "embedq.jobs.workflow",
+    "sleep": "embedq.jobs.workflow",
+    "wait_for": "embedq.jobs.workflow",
 }
 
 __getattr__ = lazy_getattr(__name__, _LAZY)

@@ -73,6 +73,18 @@ class BatchProducer:
                 receipts.extend(await backend.aput_batches(drafts, timeout))
         return receipts
 
+    def templates(self, queue: str, options: Sequence[Mapping[str, Any]]) -> list[Draft]:
+        """Declare a queue, and return a draft without a body for each set of options."""
+        backend, handle = self._holder.open_queue(queue)
+        try:
+            backend.admin.info(queue)
+        except QueueNotFound:  # another broker has deleted it
+            self._holder.forget_queue(queue)
+            backend, handle = self._holder.open_queue(queue)
+        batch = {queue: ([b""] * len(options), list(options))}
+        with _traced_drafts(backend, [handle], batch) as (drafts, _):
+            return drafts[0][1]
+
     def _forget(self, batches: Batches) -> None:
         for name in batches:
             self._holder.forget_queue(name)

@@ -26,7 +26,7 @@ from embedq.broker.dispositions import BY_ID, parse_disposition
 from embedq.broker.expiry import set_expiry
 from embedq.broker.features import Feature
 from embedq.broker.idle import IdleState, IdleWait, Target
-from embedq.broker.jobs import schedules, tasks as job_tasks
+from embedq.broker.jobs import schedules, suspension, tasks as job_tasks
 from embedq.broker.jobs.run_now import run_now
 from embedq.broker.jobs.waiting import await_job, wait_for_job
 from embedq.broker.limits import keys as limit_keys
@@ -63,7 +63,7 @@ from embedq.errors import InvalidOption
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import EndStep, MarkJobQueue, SaveProgress, SaveStep
 from embedq.storage.ops.redaction import AddRedactionRules, ClearRedactionRules
-from embedq.storage.read import browse, jobs as job_queries, scan
+from embedq.storage.read import browse, jobs as job_queries, scan, workflows
 from embedq.storage.read.job_scan import JobFilter, ScanResult
 from embedq.storage.read.jobs import (
     JOB_GROUP,
@@ -487,6 +487,35 @@ class Admin:
     def job_save_progress(self, queue: str, seq: int, token: int, report: JobProgress) -> None:
         """Store a job's progress. Raises StaleLease unless `token` is its current lease."""
         job_tasks.commit_fenced(self._engine, queue, seq, token, SaveProgress(seq, report))
+
+    @requires(Feature.WORKFLOWS)
+    def job_enter_wait(
+        self, queue: str, seq: int, token: int, request: suspension.WaitRequest
+    ) -> workflows.WaitRecord | None:
+        """Return a stored wait, or None. A wait that needs no suspension is stored as done."""
+        return suspension.enter_wait(self._engine, queue, seq, token, request)
+
+    @requires(Feature.WORKFLOWS)
+    def job_suspend(
+        self,
+        queue: str,
+        seq: int,
+        token: int,
+        request: suspension.WaitRequest,
+        children: suspension.Children,
+    ) -> None:
+        """Store a wait with its children and end the job's lease. Raises StaleLease."""
+        suspension.suspend(self._engine, queue, seq, token, request, children)
+
+    @requires(Feature.WORKFLOWS)
+    def job_child_results(self, wait: int, start: int) -> workflows.ChildPage:
+        """Return the next results of a finished gather, from position `start` on."""
+        return self._engine.reader.read(workflows.child_page, wait, start)
+
+    @requires(Feature.WORKFLOWS)
+    def job_signal(self, seq: int, name: str, value: bytes) -> bool | None:
+        """Send a JSON value to a job. Return whether it was accepted, or None without the job."""
+        return suspension.send_signal(self._engine, seq, name, value)
 
     @requires(Feature.JOBS)
     def schedule_list(self) -> list[ScheduleRecord]:

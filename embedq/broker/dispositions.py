@@ -86,11 +86,17 @@ class Released:
     unstarted: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class Suspended(Released):
+    """A job was suspended by `Admin.job_suspend`, which has ended its lease."""
+
+
 Disposition = Ack | Nack | Rejected | Released
 ACK: Final = Ack()
 RELEASED: Final = Released()
 RELEASED_TO_TAIL: Final = Released(tail=True)
 UNSTARTED: Final = Released(unstarted=True)
+SUSPENDED: Final = Suspended()
 
 
 def parse_disposition(how: object, reason: str = "", by: str = BY_ID) -> Disposition:

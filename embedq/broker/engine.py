@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, Self
 from zlib import crc32
@@ -19,6 +20,7 @@ from embedq.broker.deletion import drop_deleted
 from embedq.broker.dispositions import ACK, RELEASED, Disposition, Nack, Rejected
 from embedq.broker.encoding import body_too_large, check_batch, row_from_draft
 from embedq.broker.features import Feature
+from embedq.broker.jobs.resumption import index_resumed
 from embedq.broker.jobs.waiters import JobWaiters
 from embedq.broker.leases import Deadlines, PendingReleases, RecoveredLeases, counter_before
 from embedq.broker.limits.limiter import load_limits
@@ -117,6 +119,8 @@ class Engine:
         self.reader = DatabaseReader(store.query, self.ids, self.clock, self.opened_at)
         self.maintenance: Maintenance = Maintenance(self)
         self.admin = Admin(self)
+        store.workflows.now_ms = self.now_ms
+        self.writer.after_apply = partial(index_resumed, self)
         load_limits(self)
         on_fork(self)
 

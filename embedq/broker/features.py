@@ -35,6 +35,7 @@ class Feature(Enum):
     STEP_HISTORY = "recording the history of steps"
     SUCCESSORS = "claiming several messages of an ordering key"
     UNIQUE_UNTIL_START = "unique keys that are released when a job starts"
+    WORKFLOWS = "gather(), wait_for(), sleep() and signals"
 
 
 #: Release 0.2.0 has these features but does not announce them. Release 0.1.0 has none.

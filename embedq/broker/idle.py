@@ -9,6 +9,7 @@ from typing import NamedTuple
 import msgspec
 
 from embedq.broker.core import Core
+from embedq.broker.jobs.resumption import run_due
 from embedq.broker.monitoring.stats import ensure_exact_counts
 from embedq.broker.ready import Timeline
 from embedq.broker.refill import rebuild_index, recover_leases, refill_index
@@ -92,6 +93,7 @@ class IdleWait:
         engine, writer = self._engine, self._engine.writer
         self._rebuilt.clear()
         ensure_exact_counts(engine)
+        run_due(engine)  # a job whose deadline has passed is not suspended
         while True:
             with writer.entry, writer.lock:
                 writer.settle()

@@ -11,6 +11,7 @@ from embedq.broker.core import Core, ExclusiveOpsTask
 from embedq.broker.expiry import ExpiryScanner
 from embedq.broker.gaps import GapScanner, gaps_to_save
 from embedq.broker.jobs.cleanup import JobCleanup
+from embedq.broker.jobs.resumption import run_due_batch
 from embedq.broker.offsets import enforce_max_hold, expire_read_messages
 from embedq.broker.purge import collect_settled
 from embedq.broker.retries import expire_leases
@@ -112,6 +113,7 @@ class Maintenance:
                 self._run_step(self._expire_leases)
                 if self.expiry.is_behind:
                     self._run_step(self._expire_messages)
+                self._run_step(self._run_workflows)
                 self._run_step(self.wake_due)
             self._run_step(self.recount_when_due)
             if self.verifier is not None:
@@ -132,6 +134,8 @@ class Maintenance:
                 and not group.queue.paused
                 and (due := group.index.next_due()) is not None
             ]
+            if engine.store.workflows.next_due is not None and self.last_error is None:
+                times.append(engine.store.workflows.next_due)
             due = min(times, default=None)
             self._next_wake_ms = engine.now_ms() + round(INTERVAL_S * 1000) if due is None else due
         pause = INTERVAL_S
@@ -183,6 +187,7 @@ class Maintenance:
             self._engine.pending_releases.retry,  # before their leases can expire
             self._expire_leases,
             self._expire_messages,
+            self._run_workflows,
             self._apply_retention,
             self._maintain_offsets,
             self._collect_settled,
@@ -234,6 +239,9 @@ class Maintenance:
 
     def _expire_messages(self) -> None:
         self.expiry.run()
+
+    def _run_workflows(self) -> None:
+        run_due_batch(self._engine)
 
     def _collect_settled(self) -> None:
         for queue in list(self._engine.queues.values()):

@@ -268,6 +268,8 @@ class ReadyIndex:
         self.requeued: list[list[int]] = [[] for _ in range(PRIORITY_LEVELS)]
         self.entries: dict[int, Entry] = {}
         self.keys: dict[str, int] = {}  # ordering key -> seq of its one deliverable message
+        #: The ordering keys that suspended jobs block, by seq. Other such jobs are not in memory.
+        self.suspended_keys: dict[int, str] = {}
         self.suspects: list[int] = []  # a heap; suspects are delivered one at a time
         self.suspect_leased = False
         self.leases_recovered = False  # see `refill.recover_leases`
@@ -350,6 +352,12 @@ class ReadyIndex:
             if self._discarded is not None:
                 self._discarded.add(seq)  # a concurrent read may return the old due time
             self._schedule(timeline, now, seq, entry)
+
+    def resume(self, due: int, seq: int, entry: Entry) -> None:
+        """Add a job that is no longer suspended."""
+        # If the job's ordering key is not active yet, a refill will find the job.
+        if entry.key is None or self.suspended_keys.pop(seq, None) is not None:
+            self.retry_at(due, seq, entry)
 
     def to_tail(self, due: int, seq: int, entry: Entry) -> None:
         """Requeue a message at the tail. `due` encodes its place; see `Tail`."""
@@ -469,7 +477,8 @@ class ReadyIndex:
         if self._discarded is not None:
             self._discarded.update(seqs)
         removed = set(seqs)
-        keys = {}
+        suspended = self.suspended_keys
+        keys = {seq: suspended.pop(seq) for seq in suspended.keys() & removed}
         ready = set()
         timelines = (self.delayed, self.retries, self.keyed, self.tail)
         for seq in sorted(self.entries.keys() & removed):

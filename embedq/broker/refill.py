@@ -19,7 +19,7 @@ from embedq.broker.state import GroupState
 from embedq.lifecycle import Outcome
 from embedq.storage import reentry
 from embedq.storage.read.limits import left_open
-from embedq.storage.rows import LastDelivery, Load, LoadDue, Waiting
+from embedq.storage.rows import SUSPENDED, LastDelivery, Load, LoadDue, Waiting
 
 
 def refill_index(engine: Core, group: GroupState, source: int | Timeline, limit: int) -> None:
@@ -109,6 +109,14 @@ def admit(engine: Core, group: GroupState, waiting: Waiting, now: int) -> None:
             waiting = waiting._replace(key=None)  # corrupt: the key lookup does not find it
     if waiting.seq in group.leases or waiting.seq in index.entries:
         return
+    if waiting.due != SUSPENDED:
+        _admit_by_history(engine, group, waiting, now)
+    elif waiting.key is not None:
+        index.suspended_keys[waiting.seq] = waiting.key
+
+
+def _admit_by_history(engine: Core, group: GroupState, waiting: Waiting, now: int) -> None:
+    index = group.index
     entry = Entry(waiting.priority, key=waiting.key, max_attempts=waiting.max_attempts)
     touched = waiting.touched
     if touched is None or not touched.open:

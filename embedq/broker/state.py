@@ -17,7 +17,7 @@ from embedq.errors import QueueNotFound
 from embedq.policy import QueuePolicy
 from embedq.storage import reentry
 from embedq.storage.ops import PutPlain
-from embedq.storage.read import ranges
+from embedq.storage.read import ranges, workflows
 from embedq.storage.read.limits import bodies_of
 from embedq.storage.rows import GroupRow, QueueRow, Stored, Tally
 from embedq.storage.store import Store
@@ -392,6 +392,7 @@ class GroupState(AttemptLimits):
 
     __slots__ = (
         "_store",
+        "_suspended",
         "acked",
         "delivered",
         "expired_claims",
@@ -418,6 +419,7 @@ class GroupState(AttemptLimits):
     def __init__(self, row: GroupRow, queue: QueueState, store: Store, head_max: int) -> None:
         super().__init__()
         self._store = store
+        self._suspended = (-1, 0)  # a version of the workflow tracker, and the count at that time
         self.id = row.id
         self.name = row.name
         self.queue = queue
@@ -475,7 +477,18 @@ class GroupState(AttemptLimits):
     def current_floor(self) -> int:
         """Return the highest floor that the in-memory state can prove."""
         floor = self.index.floor(self.queue.last, min(self.leases, default=None))
+        if floor and self.queue.id in self._store.workflows.queues:
+            first = self._store.query(lambda db: workflows.first_suspended(db, self.id))
+            floor = floor if first is None else min(floor, first - 1)
         return max(self.floor, floor or 0)
+
+    def count_suspended(self) -> int:
+        """Return the number of suspended jobs. Requires the writer lock."""
+        tracker = self._store.workflows
+        if self.queue.id in tracker.queues and self._suspended[0] != tracker.version:
+            count = self._store.query(lambda db: workflows.count_suspended(db, self.id))
+            self._suspended = (tracker.version, count)
+        return self._suspended[1]
 
     def count_settled(self, count: int, removed: int) -> None:
         """Count settled messages, of which `removed` were deleted from the store."""

@@ -17,6 +17,7 @@ import msgspec
 from embedq.broker.admin import Admin
 from embedq.broker.features import Feature
 from embedq.errors import InvalidOption, InvalidPayload
+from embedq.storage.read.jobs import JobRecord
 
 #: Called with (done, total).
 OnProgress = Callable[[int, int], object]
@@ -28,6 +29,8 @@ Invoke = Callable[[str, bytes, bool, OnProgress | None], bytes]
 _encode = msgspec.msgpack.Encoder(enc_hook=str).encode
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _NOT_SENT = frozenset({"self", "progress"})
+#: The methods that return job records to released clients.
+_JOB_RECORD_METHODS = frozenset({"job_cancel", "job_get", "job_list"})
 
 
 class MethodSpec(NamedTuple):
@@ -120,7 +123,10 @@ def _handler(admin: Admin, name: str, spec: MethodSpec) -> Handler:
         return arguments
 
     def call(data: bytes, progress: OnProgress) -> bytes:
-        return _encode(method(**decode(data, progress)))
+        result = method(**decode(data, progress))
+        if name in _JOB_RECORD_METHODS:
+            _use_released_states(result if isinstance(result, list) else [result])
+        return _encode(result)
 
     if variant is not None:
 
@@ -132,6 +138,13 @@ def _handler(admin: Admin, name: str, spec: MethodSpec) -> Handler:
     call.__dict__["idempotent"] = spec.idempotent
     call.__dict__["serialized"] = hasattr(method, "serialized")
     return call
+
+
+def _use_released_states(records: list[JobRecord | None]) -> None:
+    """Replace "suspended", which a 0.2.0 client cannot decode. `JobRecord` restores it."""
+    for record in records:
+        if record is not None and record.state == "suspended":
+            record.state = "delayed"
 
 
 def encode_arguments(name: str, *args: Any) -> bytes:  # noqa: ANN401

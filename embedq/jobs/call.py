@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain, islice
 from operator import attrgetter
 from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
+from embedq.broker.backend import Backend
 from embedq.errors import InvalidOption, LimitExceeded, short_repr
 from embedq.jobs.handle import JobHandle
+from embedq.jobs.values import ValueCodec
 from embedq.limits import Limits
+from embedq.message import Draft
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -29,6 +32,11 @@ class Producer(Protocol):
     ) -> JobHandle[Any]:
         """Async variant of `put`."""
 
+    def child_drafts(
+        self, backend: Backend, queue: str, options: Sequence[Mapping[str, Any]]
+    ) -> list[Draft]:
+        """Return a draft without a body for each set of options, for a gather on `backend`."""
+
 
 class CalledJob(Protocol):
     """The part of `Job` that a call needs."""
@@ -36,6 +44,10 @@ class CalledJob(Protocol):
     name: str
     queue: str
     producer: Producer
+
+    @property
+    def result_codec(self) -> ValueCodec:
+        """The codec for the stored result."""
 
 
 class JobCall(msgspec.Struct, Generic[R], frozen=True, eq=False):

@@ -21,12 +21,13 @@ from embedq.errors import (
     EmbedqError,
     InvalidOption,
     InvalidPayload,
-    StaleLease,
     UsageError,
     short_repr,
 )
+from embedq.jobs.attempt import check_running, check_timeout, write_fenced
 from embedq.jobs.status import to_datetime
 from embedq.jobs.values import step_codec
+from embedq.jobs.waits import Waits
 from embedq.names import check_key
 from embedq.storage.read.jobs import JobProgress
 
@@ -64,13 +65,27 @@ class _LeaseCancelToken(CancelToken):
 class JobContext:
     """The running attempt of a job. Outside a job, it has no id and stores nothing."""
 
-    __slots__ = ("_delivery", "_has_history", "_stored", "_used")
+    __slots__ = ("_delivery", "_has_history", "_stored", "_used", "_waits")
 
     def __init__(self, delivery: Delivery[Any] | None) -> None:
         self._delivery = delivery
         self._stored: set[str] | None = None  # steps that earlier attempts finished
         self._used: set[str] = set()
         self._has_history: bool | None = None  # unknown until the first step runs
+        self._waits: Waits | None = None
+
+    @property
+    def waits(self) -> Waits:
+        """The state of `gather`, `wait_for` and `sleep` in this run. It is not a public API."""
+        assert self._delivery is not None  # noqa: S101  # `CURRENT_JOB` has only running jobs
+        if self._waits is None:
+            self._waits = Waits(self._delivery, self._reserve_name)
+        return self._waits
+
+    @property
+    def is_suspending(self) -> bool:
+        """Whether this run has reached a wait that suspends the job when the function exits."""
+        return self._waits is not None and self._waits.is_suspending
 
     @property
     def id(self) -> str | None:
@@ -105,7 +120,7 @@ class JobContext:
             truncate_text(str(message)),
         )
         if self._delivery is not None:
-            _write(self._delivery, self._delivery.backend.admin.job_save_progress, report)
+            write_fenced(self._delivery, self._delivery.backend.admin.job_save_progress, report)
 
     aprogress = async_variant(progress)
 
@@ -145,13 +160,18 @@ class JobContext:
         return cast("R", value)
 
     def _reserve(self, name: str, function: object) -> None:
-        check_key(name, "step name")
         if not callable(function):
             raise InvalidOption(
                 f"step {name!r} expects a function, got {short_repr(function)}",
                 hint=f"pass the function and its arguments: step({name!r}, function, argument)",
                 argument="function",
             )
+        self._reserve_name(name)
+
+    def _reserve_name(self, name: str) -> None:
+        check_key(name, "step name")
+        if self._waits is not None:
+            self._waits.check_active()
         if name in self._used:
             raise UsageError(
                 f"step name {name!r} is used twice in this job",
@@ -164,29 +184,27 @@ class JobContext:
         delivery = self._delivery
         if delivery is None:
             return _MISSING
-        if not delivery.lease.is_held:
-            raise _attempt_ended(delivery)
-        _check_timeout(delivery)
+        check_running(delivery)
         admin = delivery.backend.admin
         if self._stored is None:
             self._stored = set(admin.job_steps(delivery.seq))
         if name not in self._stored:
             if self._has_history is not False and delivery.backend.supports(Feature.STEP_HISTORY):
-                self._has_history = _write(delivery, admin.job_start_step, name)
+                self._has_history = write_fenced(delivery, admin.job_start_step, name)
             return _MISSING
         data = admin.job_step_result(delivery.seq, name)
         return step_codec(function).decode(data, f"the result of step {name!r}")
 
     def _is_step_failure(self, error: BaseException) -> bool:
         """Return whether the history should show the step as failed instead of interrupted."""
-        if self._delivery is None or not self._has_history:
+        if self._delivery is None or not self._has_history or self.is_suspending:
             return False
         return not (self._delivery.cancelled or isinstance(error, GeneratorExit))
 
     def _record_failure(self, name: str) -> None:
         if self._delivery is not None:
             with suppress(EmbedqError):  # the job must see the step's own exception
-                _write(self._delivery, self._delivery.backend.admin.job_fail_step, name)
+                write_fenced(self._delivery, self._delivery.backend.admin.job_fail_step, name)
 
     def _save(self, name: str, function: Callable[..., object], value: object) -> object:
         if inspect.iscoroutine(value):
@@ -195,7 +213,7 @@ class JobContext:
                 f"step {name!r} returned a coroutine", hint="use `await embedq.astep(...)`"
             )
         if self._delivery is not None:
-            _check_timeout(self._delivery)  # the function may have caught it and given a fallback
+            check_timeout(self._delivery)  # the function may have caught it and given a fallback
         codec, what = step_codec(function), f"the result of step {name!r}"
         try:
             data = codec.encode_step_result(value, what)
@@ -205,32 +223,8 @@ class JobContext:
             # A retry would repeat the step and fail in the same way.
             raise Reject(f"step {name!r} ran, but its result cannot be stored") from error
         if self._delivery is not None:
-            _write(self._delivery, self._delivery.backend.admin.job_save_step, name, data)
+            write_fenced(self._delivery, self._delivery.backend.admin.job_save_step, name, data)
         return codec.decode(data, what)  # every attempt must see the same value
-
-
-def _attempt_ended(delivery: Delivery[Any]) -> StaleLease:
-    return StaleLease(
-        f"job {delivery.id} was cancelled or has timed out, so it cannot run or store a step",
-        hint="let the exception end this attempt",
-    )
-
-
-def _check_timeout(delivery: Delivery[Any]) -> None:
-    if delivery.cancelled.reason == "timeout":
-        raise _attempt_ended(delivery)
-
-
-def _write(delivery: Delivery[Any], method: Callable[..., R], *args: object) -> R:
-    """Call an RPC method that is fenced by the delivery's lease."""
-    lease = delivery.lease
-    while True:
-        token = lease.counter
-        try:
-            return method(delivery.queue, lease.seq, token, *args)
-        except StaleLease:
-            if lease.counter == token:  # otherwise a new host has reissued the lease
-                raise
 
 
 def _number(argument: str, value: float) -> float:

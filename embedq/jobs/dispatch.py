@@ -23,36 +23,62 @@ def make_handler(jobs: Mapping[str, AnyJob], *, is_async: bool) -> Callable[...,
     """Return a `def` or `async def` handler that can run all `jobs`."""
 
     def run(body: bytes, delivery: Delivery[bytes], spark: object = None) -> object:
-        job, function, args, kwargs = _decode(jobs, body)
-        if job.takes_spark:
-            job.bind_spark(spark, args, kwargs)
-        started = delivery.backend.now_ms()
-        token = CURRENT_JOB.set(JobContext(delivery))
-        try:
-            value = function(*args, **kwargs)
-            if inspect.iscoroutine(value):
-                import asyncio  # noqa: PLC0415  # lazy import
-
-                value = asyncio.run(value)
-        finally:
-            CURRENT_JOB.reset(token)
-        return _disposition(job, delivery, value, started)
+        return _run(jobs, body, delivery, spark)
 
     async def arun(body: bytes, delivery: Delivery[bytes]) -> object:
-        import asyncio  # noqa: PLC0415  # lazy import
-
-        job, function, args, kwargs = _decode(jobs, body)
-        if not job.is_async:
-            return await asyncio.to_thread(run, body, delivery)
-        started = delivery.backend.now_ms()
-        CURRENT_JOB.set(JobContext(delivery))  # the task has its own context
-        return _disposition(job, delivery, await function(*args, **kwargs), started)
+        return await _arun(jobs, body, delivery)
 
     handler: Callable[..., object] = arun if is_async else run
     # With a fixed name, each new consumer of the queue replaces the previous one, and a worker
     # process can find it after importing the jobs.
     handler.__name__ = handler.__qualname__ = "run_jobs"
     return handler
+
+
+def _run(
+    jobs: Mapping[str, AnyJob], body: bytes, delivery: Delivery[bytes], spark: object = None
+) -> object:
+    job, function, args, kwargs = _decode(jobs, body)
+    if job.takes_spark:
+        job.bind_spark(spark, args, kwargs)
+    started = delivery.backend.now_ms()
+    context, value = JobContext(delivery), None
+    token = CURRENT_JOB.set(context)
+    try:
+        value = function(*args, **kwargs)
+        if inspect.iscoroutine(value):
+            import asyncio  # noqa: PLC0415  # lazy import
+
+            value = asyncio.run(value)
+    except BaseException as error:
+        if not context.waits.handle(error):
+            raise
+    finally:
+        CURRENT_JOB.reset(token)
+    if context.is_suspending:
+        context.waits.suspend()
+        return None
+    return _disposition(job, delivery, value, started)
+
+
+async def _arun(jobs: Mapping[str, AnyJob], body: bytes, delivery: Delivery[bytes]) -> object:
+    import asyncio  # noqa: PLC0415  # lazy import
+
+    job, function, args, kwargs = _decode(jobs, body)
+    if not job.is_async:
+        return await asyncio.to_thread(_run, jobs, body, delivery)
+    started = delivery.backend.now_ms()
+    context, value = JobContext(delivery), None
+    CURRENT_JOB.set(context)  # the task has its own context
+    try:
+        value = await function(*args, **kwargs)
+    except BaseException as error:
+        if not context.waits.handle(error):
+            raise
+    if context.is_suspending:
+        await asyncio.to_thread(context.waits.suspend)
+        return None
+    return _disposition(job, delivery, value, started)
 
 
 def _decode(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import weakref
 from collections.abc import Callable, Iterable
@@ -9,20 +10,22 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from embedq.broker.async_variant import async_variant
+from embedq.broker.jobs.suspension import check_signal
 from embedq.broker.jobs.waiting import WAIT_MAX_S
 from embedq.clock import SystemClock, parse_duration
 from embedq.errors import (
     InvalidPayload,
-    JobCancelled,
-    JobFailed,
     JobNotFound,
     UnknownMessage,
     UsageError,
+    short_repr,
 )
 from embedq.ids import MessageIds
+from embedq.jobs.context import CURRENT_JOB, current_job
+from embedq.jobs.failures import job_error
 from embedq.jobs.host import JobBroker
 from embedq.jobs.status import JobStatus, job_status
-from embedq.jobs.values import ValueCodec
+from embedq.jobs.values import UNTYPED, ValueCodec
 from embedq.message import Receipt
 from embedq.policy import Duration
 from embedq.storage.read.jobs import FINAL_STATES, JobRecord
@@ -32,6 +35,9 @@ if TYPE_CHECKING:
     import asyncio
 
 R = TypeVar("R")
+_log = logging.getLogger("embedq.jobs")
+#: The queues and jobs for which this process has warned of a deadlock.
+_warned: set[tuple[str, str]] = set()
 
 #: Concurrent waits per event loop. The host limits the requests in flight per client.
 _ASYNC_WAITS_MAX: Final = 2_000
@@ -95,6 +101,8 @@ class JobHandle(Serializable, Generic[R]):
             UsageError: The call would block the event loop that runs the job.
         """
         runtime = self._broker.holder.runtime
+        if CURRENT_JOB.get() is not None and timeout != 0:
+            self._warn_of_deadlock()
         deadline = _deadline(runtime.prepare_wait(self._is_finished, _seconds(timeout)))
         while (record := self._record()).state not in FINAL_STATES:
             seconds = self._remaining(record, deadline)
@@ -107,6 +115,8 @@ class JobHandle(Serializable, Generic[R]):
         import asyncio  # noqa: PLC0415  # lazy import
 
         runtime = self._broker.holder.runtime
+        if CURRENT_JOB.get() is not None and timeout != 0:
+            await asyncio.to_thread(self._warn_of_deadlock)
         deadline = _deadline(await runtime.aprepare_wait(self._is_finished, _seconds(timeout)))
         loop_id = id(asyncio.get_running_loop())
         slots = _wait_slots.setdefault(loop_id, asyncio.Semaphore(_ASYNC_WAITS_MAX))
@@ -150,6 +160,33 @@ class JobHandle(Serializable, Generic[R]):
         self._record()  # raises JobNotFound
         return False
 
+    def signal(self, name: str, value: object = None) -> bool:
+        """Send a value to the job's `wait_for(name)`. It is kept if the job is not waiting yet.
+
+        A job receives one value per name. Only a failed job accepts a replacement, for a redrive.
+
+        Args:
+            name: The name of the signal.
+            value: Any value that can be encoded as JSON, such as a dataclass.
+
+        Returns:
+            True once the signal is durable. False if the job has succeeded or was cancelled, the
+                wait has timed out, or the job already has another value.
+
+        Raises:
+            InvalidPayload: The value cannot be encoded.
+            LimitExceeded: The encoded value exceeds `signal_bytes`.
+            UnsupportedOption: The host runs an older version of embedq.
+        """
+        backend = self._broker.backend
+        data = UNTYPED.encode(value, f"signal {short_repr(name)}", exact=False)
+        check_signal(name, data, backend.limits)
+        accepted = backend.admin.job_signal(job_seq(backend.ids, self.id), name, data)
+        if accepted is None:
+            existing(None, self.id)
+        return bool(accepted)
+
+    asignal = async_variant(signal)
     astatus = async_variant(status)
     acancel = async_variant(cancel)
     arun_now = async_variant(run_now)
@@ -170,6 +207,24 @@ class JobHandle(Serializable, Generic[R]):
                     hint="use `await handle.aresult()`",
                 )
 
+    def _warn_of_deadlock(self) -> None:
+        """Warn once if the running job occupies one of the workers that this job needs."""
+        running, record = current_job().waits.delivery, self._record()
+        key = (record.queue, record.name)
+        if (
+            running.queue == record.queue
+            and record.state not in FINAL_STATES
+            and key not in _warned
+        ):
+            _warned.add(key)
+            _log.warning(
+                "job %s waits for the result of %r, which needs a worker of the same queue %r; "
+                "this deadlocks when all workers wait, so use embedq.gather() instead",
+                running.id,
+                record.name,
+                record.queue,
+            )
+
     def _is_finished(self) -> bool:
         return self._record().state in FINAL_STATES
 
@@ -185,21 +240,9 @@ class JobHandle(Serializable, Generic[R]):
 
     def _outcome(self, record: JobRecord) -> R:
         label = f"job {record.name!r} ({self.id})"
-        if record.state == "cancelled":
-            raise JobCancelled(f"{label} was cancelled", id=self.id)
-        if record.state == "failed":
+        if record.state != "succeeded":
             error = record.errors[-1] if record.errors else None
-            message = f"{label} failed ({record.reason.removesuffix(': ')})"
-            if error is not None:
-                message += f"\n{error.traceback.rstrip()}\n{error.type}: {error.message}"
-            raise JobFailed(
-                message,
-                hint="fix the cause, then run the job again with `embedq dead redrive`",
-                id=self.id,
-                reason=record.reason.partition(":")[0],
-                error_type=error and error.type,
-                traceback=error and error.traceback,
-            )
+            raise job_error(record.name, self.id, record.state, record.reason, error)
         if record.result is None:
             raise InvalidPayload(f"the result of {label} is damaged", hint="run `embedq check`")
         codec = self._codec_for(record.name)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
 from embedq.broker.backend import Backend
-from embedq.message import Receipt
+from embedq.message import Draft, Receipt
 from embedq.policy import Duration
 from embedq.workers.registry import Service
 from embedq.workers.spec import ConsumerSpec
@@ -23,6 +23,9 @@ class BatchProducer(Protocol):
 
     async def aput(self, batches: Batches, timeout: Duration | None) -> list[Receipt]:
         """Async variant of `put`."""
+
+    def templates(self, queue: str, options: Sequence[Mapping[str, Any]]) -> list[Draft]:
+        """Declare a queue, and return a draft without a body for each set of options."""
 
 
 class JobBroker(Protocol):

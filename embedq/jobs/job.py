@@ -32,6 +32,7 @@ from embedq.jobs.call import JobCall, Producer
 from embedq.jobs.codec import CallCodec
 from embedq.jobs.handle import JobHandle
 from embedq.jobs.naming import default_name, name_when_imported
+from embedq.jobs.values import UNTYPED, ValueCodec
 from embedq.message import UniqueKey, draft
 from embedq.names import check_key
 from embedq.policy import Duration, RetryPolicy
@@ -166,7 +167,7 @@ class Job(Generic[P, C, R]):
         return await self.producer.aput(self.queue, body, self.put_options(args, kwargs))
 
     def call(self, /, *args: P.args, **kwargs: P.kwargs) -> JobCall[R]:
-        """Return a `JobCall` for `Jobs.enqueue_many`. Nothing is stored or run.
+        """Return a `JobCall` for `Jobs.enqueue_many` or `gather`. Nothing is stored or run.
 
         Raises:
             TypeError: The arguments do not match the function's parameters.
@@ -214,6 +215,11 @@ class Job(Generic[P, C, R]):
         if (names := getattr(self.function, "embedq_positional_names", None)) is not None:
             return list(names)
         return positional_names(self.codec.signature)
+
+    @property
+    def result_codec(self) -> ValueCodec:
+        """The codec for the stored result."""
+        return self.codec.result if self.store_result else UNTYPED
 
     def _is_unique_until_start(self) -> bool:
         return "unique_key" in self._options and bool(self._options["unique_key"].until_start)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 import msgspec
 
 from embedq.broker.async_variant import async_variant
+from embedq.broker.backend import Backend
 from embedq.broker.jobs.schedules import schedule_not_found
 from embedq.broker.redactor import Redactor
 from embedq.clock import parse_duration
@@ -34,7 +35,7 @@ from embedq.jobs.search import JobSearch, PastTime, as_listed, make_filter
 from embedq.jobs.status import JobPage, JobStatus, ScheduleStatus, job_status, schedule_status
 from embedq.jobs.unknown import UnknownCallCheck
 from embedq.jobs.values import UNTYPED, ValueCodec
-from embedq.message import Receipt
+from embedq.message import Draft, Receipt
 from embedq.names import check_key
 from embedq.policy import Duration
 from embedq.storage.read.job_scan import JobFilter
@@ -481,6 +482,19 @@ class Jobs:
         receipt = await self._queues[queue].aput(body, **options)
         return self._new_handles([receipt], [options])[0]
 
+    def child_drafts(
+        self, backend: Backend, queue: str, options: Sequence[Mapping[str, Any]]
+    ) -> builtins.list[Draft]:
+        """Return a draft without a body for each set of options, for a gather on `backend`."""
+        if self._broker.backend.ids.encode(1) != backend.ids.encode(1):
+            raise InvalidOption(
+                f"the child jobs of queue {queue!r} belong to another database than their parent",
+                hint="declare the parent and its children on the same broker",
+                argument="calls",
+            )
+        self._register(queue)
+        return self._batches.templates(queue, options)
+
     def _host(self) -> tuple[object, object]:
         backend = self._broker.backend
         return backend, backend.host_pid
@@ -532,7 +546,7 @@ class Jobs:
 
     def _result_codec(self, name: str) -> ValueCodec:
         job = self._jobs.get(name)
-        return job.codec.result if job is not None and job.store_result else UNTYPED
+        return UNTYPED if job is None else job.result_codec
 
 
 def _origin(job: AnyJob) -> tuple[object, object]:

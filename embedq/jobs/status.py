@@ -18,6 +18,7 @@ from embedq.storage.read.jobs import (
     JobState,
     ScheduleRecord,
 )
+from embedq.storage.read.workflows import WaitKind
 from embedq.support.serializable import Serializable
 
 
@@ -37,6 +38,37 @@ class FailedAttempt(Serializable, msgspec.Struct, frozen=True):
     error: ErrorInfo
 
 
+class ChildCounts(Serializable, msgspec.Struct, frozen=True):
+    """The progress of child jobs. `failed` includes those that were cancelled or removed."""
+
+    total: int
+    succeeded: int
+    failed: int
+
+    @property
+    def unfinished(self) -> int:
+        """The number of children that have not ended."""
+        return self.total - self.succeeded - self.failed
+
+
+class WaitStatus(Serializable, msgspec.Struct, frozen=True):
+    """What a suspended job waits for.
+
+    Attributes:
+        name: The name of the step.
+        kind: "gather", "signal" or "sleep".
+        started_at: When the job first reached the step.
+        deadline: When the sleep ends or the wait times out, or None.
+        children: The progress of a gather, or None.
+    """
+
+    name: str
+    kind: WaitKind
+    started_at: datetime
+    deadline: datetime | None
+    children: ChildCounts | None
+
+
 class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     """A snapshot of a job.
 
@@ -44,14 +76,15 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         id: The job id, which is the id of its message.
         name: The name of the job function.
         queue: The queue name.
-        state: "delayed", "queued", "running", "retrying", "succeeded", "failed" or "cancelled".
+        state: "delayed", "queued", "running", "suspended", "retrying", "succeeded", "failed" or
+            "cancelled".
         args: The positional arguments, as JSON values.
         kwargs: The keyword arguments, as JSON values.
         attempts: The number of attempts that have started.
         priority: The priority from 0 to 9.
         headers: The message headers.
         enqueued_at: When the job was enqueued.
-        run_at: When a delayed or retrying job is due, or None.
+        run_at: When a delayed or retrying job is due, the deadline of a suspended one, or None.
         started_at: When the latest attempt started, or None.
         finished_at: When the job finished, or None.
         progress: The `done`, `total` and `message` that the job last reported, or None.
@@ -63,6 +96,10 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         failures: The `attempt`, `started_at`, `failed_at` and `error` of up to 20 failed attempts
             of the past week, oldest first. They remain after a retry or a redrive.
         expired: Whether the result has expired, and the job is listed only for its failures.
+        waiting_for: The `name`, `kind`, `started_at`, `deadline` and `children` of the step at
+            which the job is suspended, or None.
+        parent_id: The id of the job that gathers this one, or None.
+        children: The `total`, `succeeded` and `failed` children of all its gathers, or None.
     """
 
     id: str
@@ -86,6 +123,9 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     duration_s: float | None = None
     failures: list[FailedAttempt] = []
     expired: bool = False
+    waiting_for: WaitStatus | None = None
+    parent_id: str | None = None
+    children: ChildCounts | None = None
 
     @property
     def finished(self) -> bool:
@@ -178,7 +218,18 @@ def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
             for f in record.failures
         ],
         expired=record.expired,
+        waiting_for=_wait_status(record),
+        parent_id=None if record.parent is None else ids.encode(record.parent),
+        children=None if record.children is None else ChildCounts(*record.children),
     )
+
+
+def _wait_status(record: JobRecord) -> WaitStatus | None:
+    if (wait := record.wait) is None:
+        return None
+    counts = ChildCounts(wait.total, wait.succeeded, wait.failed) if wait.total else None
+    started, deadline = to_datetime(wait.started), to_datetime(wait.deadline)
+    return WaitStatus(wait.name, wait.kind, started, deadline, counts)
 
 
 def _duration_s(record: JobRecord) -> float | None:

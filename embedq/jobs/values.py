@@ -9,11 +9,11 @@ from contextlib import suppress
 from decimal import Decimal
 from functools import cached_property, lru_cache
 from types import NoneType
-from typing import Any, Final
+from typing import Any, Final, get_origin
 
 import msgspec
 
-from embedq.errors import InvalidPayload
+from embedq.errors import InvalidOption, InvalidPayload, short_repr
 from embedq.jobs.annotations import resolve
 from embedq.payload import JSON, decode, encode, unsupported_type
 from embedq.support.roundtrip import MaskedSecretError, children, strip_metadata, union_members
@@ -285,6 +285,20 @@ def annotation_codec(
     return evaluate(search=False) or DeferredCodec(
         lambda: evaluate(search=True) or _UnusableCodec(problem)
     )
+
+
+def type_codec(hint: object) -> ValueCodec:
+    """Return the codec for a type. Raises InvalidOption if JSON cannot be decoded to it."""
+    codec = None
+    if isinstance(hint, type) or hint is None or hint is Any or get_origin(hint) is not None:
+        codec = _codec_for(hint, is_result=False)
+    if codec is None or isinstance(codec, _UnusableCodec):
+        raise InvalidOption(
+            f"type must be a type that JSON can be decoded to, got {short_repr(hint)}",
+            hint="use a type such as bool, list[str] or a dataclass",
+            argument="type",
+        )
+    return codec
 
 
 def step_codec(function: Callable[..., object]) -> ValueCodec:

@@ -9,6 +9,8 @@ from embedq.policy import QueuePolicy
 
 #: The header that contains the original id of a redriven message.
 REDRIVEN_FROM = "redriven-from"
+#: The due time in the latest delivery of a suspended job.
+SUSPENDED = 1 << 60
 
 
 class Stored(NamedTuple):

@@ -289,6 +289,51 @@ CREATE TABLE expired_job (
   body     BLOB                            -- NULL: too large
 );
 
+-- Each call of gather, wait_for or sleep that a job has reached.
+CREATE TABLE job_wait (
+  id        INTEGER PRIMARY KEY,
+  seq       INTEGER NOT NULL,
+  name      TEXT NOT NULL,
+  kind      TEXT NOT NULL,                 -- gather, signal or sleep
+  state     TEXT NOT NULL,                 -- open, done, timeout, cancelled or repeat
+  started   INTEGER NOT NULL,              -- ms
+  deadline  INTEGER,                       -- ms
+  finished  INTEGER,                       -- ms
+  total     INTEGER NOT NULL,              -- rows in job_child
+  succeeded INTEGER NOT NULL DEFAULT 0,
+  failed    INTEGER NOT NULL DEFAULT 0,    -- includes cancelled children
+  UNIQUE (seq, name)
+);
+CREATE INDEX job_wait_due ON job_wait (deadline) WHERE state = 'open' AND deadline IS NOT NULL;
+
+-- The children of each gather, with copies of their results.
+CREATE TABLE job_child (
+  wait     INTEGER NOT NULL,
+  position INTEGER NOT NULL,               -- in the list of calls
+  seq      INTEGER NOT NULL,               -- of the child
+  owned    INTEGER NOT NULL DEFAULT 1,     -- 0: the call was a duplicate of this job
+  state    TEXT,                           -- succeeded, failed or cancelled; NULL: unfinished
+  crc      INTEGER NOT NULL DEFAULT 0,     -- CRC-32 of the result
+  result   BLOB NOT NULL DEFAULT x'',      -- JSON: the return value, or a ChildFailure
+  PRIMARY KEY (wait, position)
+) WITHOUT ROWID;
+CREATE INDEX job_child_seq ON job_child (seq);
+
+CREATE TABLE job_signal (
+  id     INTEGER PRIMARY KEY,
+  seq    INTEGER NOT NULL,
+  sent   INTEGER NOT NULL,                 -- ms
+  name   TEXT NOT NULL,
+  crc    INTEGER NOT NULL,                 -- CRC-32 of the result
+  result BLOB NOT NULL,                    -- JSON: the value that wait_for returns
+  UNIQUE (seq, name)
+);
+
+-- Children of cancelled jobs that the host has not cancelled yet.
+CREATE TABLE job_cancellation (
+  seq INTEGER PRIMARY KEY
+);
+
 -- Recent deliveries that count against the rate limits of a group.
 CREATE TABLE rate_usage (
   grp        INTEGER NOT NULL,
@@ -394,9 +439,13 @@ JOB_TABLES = (
     "schedule",
     "job_failure",
     "expired_job",
+    "job_wait",
+    "job_child",
+    "job_signal",
+    "job_cancellation",
 )
 #: The job tables that have a result and its checksum.
-RESULT_TABLES = JOB_TABLES[:2]
+RESULT_TABLES = ("job", "job_step", "job_child", "job_signal")
 
 
 def tables_of(version: int) -> tuple[str, ...]:

@@ -210,6 +210,7 @@ class SqlStore(ABC):
         self._tx = Transaction(
             self.connection, Catalogue(*self.catalogue()), self.epoch, self._take_seqs
         )
+        self.workflows = self._tx.workflows
 
     def _meta(self, key: str) -> Any:  # noqa: ANN401
         row = self._execute(sql.META_GET, (key,)).fetchone()
@@ -247,6 +248,7 @@ class SqlStore(ABC):
             self._insert_singles(singles)
         for same in acks.values():
             execute_acks(tx, same)
+        tx.workflows.flush()
         if exact:
             self._set_meta("clean", 1)
             self._set_meta("seq_reserved", self.last_seq)
@@ -321,6 +323,7 @@ class SqlStore(ABC):
         self._exact = bool(self._meta("clean"))
         self._ceiling = 0 if self._exact else self._reserved
         self._tx.catalogue = Catalogue(*self.catalogue())
+        self.workflows.reload()
 
     @property
     def stopped(self) -> EmbedqError | None:

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from functools import cache
 
+from embedq.storage.rows import SUSPENDED
+
 #: Sizes of multi-row statements. Any number of rows is a sum of these.
 ROW_COUNTS = (100, 32, 16, 8, 4, 3, 2, 1)
 
@@ -142,7 +144,7 @@ _RETRIES = (
     "AND (d.due,d.seq)>(?,?) "
 )
 #: Uses delivery_due.
-LOAD_RETRIES = f"{_RETRIES}ORDER BY d.due,d.seq LIMIT ?"
+LOAD_RETRIES = f"{_RETRIES}AND d.due<>{SUSPENDED} ORDER BY d.due,d.seq LIMIT ?"
 #: Uses delivery_due.
 LOAD_TAIL = f"{_RETRIES}AND d.due<0 ORDER BY d.due,d.seq LIMIT ?"
 #: Uses msg_key.

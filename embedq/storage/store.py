@@ -30,6 +30,7 @@ from embedq.storage.rows import (
     Waiting,
 )
 from embedq.storage.staged import SinkRow, StageRow
+from embedq.storage.workflow_tracker import WorkflowTracker
 
 T = TypeVar("T")
 
@@ -47,6 +48,7 @@ class Store(Protocol):
     clean: bool  # whether the saved counts were exact at open
     last_seq: int  # the last seq assigned, or an upper bound from earlier epochs
     refused: int  # the number of commits that are known to have failed without effect
+    workflows: WorkflowTracker  # applies the endings of jobs to their parents and children
 
     @property
     def deaths(self) -> Mapping[int, CrashReport]:

@@ -129,6 +129,8 @@ class Writer:
         self._serving = threading.Lock()
         self._ended = False
         self.groups = 0
+        #: Called after the tasks of each commit have been applied.
+        self.after_apply: Callable[[], object] | None = None
 
     # ---------------------------------------------------------------------- callers
 
@@ -391,6 +393,8 @@ class Writer:
             return error.code in _STORE_WIDE_ERRORS
         for task in batch:
             task.apply()
+        if self.after_apply is not None:
+            self.after_apply()
         return True
 
     def _recover(self) -> None:

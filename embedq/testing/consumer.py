@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Literal, NamedTuple, TypeVar
 
 from embedq.app.broker import Broker
-from embedq.broker.dispositions import RELEASED, Disposition, Nack, Rejected, Released
+from embedq.broker.dispositions import RELEASED, Disposition, Nack, Rejected, Released, Suspended
 from embedq.broker.engine import Engine
 from embedq.broker.limits.options import apply_limits
 from embedq.broker.retries import CrashTask
@@ -24,7 +24,7 @@ from embedq.workers.runner import Invocation, Runner, Settlements
 from embedq.workers.spec import ConsumerSpec
 
 T = TypeVar("T")
-AttemptOutcome = Literal["acked", "retry", "dead", "released", "crashed"]
+AttemptOutcome = Literal["acked", "retry", "dead", "released", "suspended", "crashed"]
 HandlerResult = tuple[Any, BaseException | None]
 
 
@@ -42,7 +42,7 @@ class Attempt:
         id: The message id.
         body: The decoded body, or its bytes if it cannot be decoded.
         number: The attempt number, starting at 1.
-        outcome: "acked", "retry", "dead", "released" or "crashed".
+        outcome: "acked", "retry", "dead", "released", "suspended" or "crashed".
         error: The exception that the handler raised, or None.
     """
 
@@ -160,4 +160,6 @@ def _outcome(lease: Lease, disposition: Disposition | None) -> AttemptOutcome:
         return "dead" if 0 < lease.max_attempts <= lease.attempt else "retry"
     if isinstance(disposition, Rejected):
         return "dead"
+    if isinstance(disposition, Suspended):
+        return "suspended"
     return "released" if isinstance(disposition, Released) else "acked"

@@ -16,6 +16,7 @@ from embedq.app.backend import BackendHolder
 from embedq.app.broker import Broker, all_brokers
 from embedq.app.options import invalid_value
 from embedq.app.queue import Queue, message_from_row
+from embedq.broker.jobs.resumption import run_due
 from embedq.clock import SystemClock, VirtualClock, parse_duration, to_ms
 from embedq.errors import Empty, QueueNotFound, UsageError
 from embedq.jobs.codec import parse_call
@@ -264,6 +265,8 @@ class Sandbox:
         consumers = self._current_consumers()
         self._enqueue_ticks()
         for _ in range(self.max_steps):
+            for engine in self._engines.values():
+                run_due(engine)
             if condition():
                 return True
             for _ in range(len(consumers)):
@@ -319,6 +322,7 @@ class Sandbox:
 
     def _due_times(self) -> Iterator[int | None]:
         for engine in self._engines.values():
+            yield engine.store.workflows.next_due
             for group in engine.groups():
                 yield group.index.next_due()
                 for lease in group.leases.values():

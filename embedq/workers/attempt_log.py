@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from embedq.broker.backend import Backend
-from embedq.broker.dispositions import Ack, Disposition, Nack, Rejected, Released
+from embedq.broker.dispositions import Ack, Disposition, Nack, Rejected, Released, Suspended
 from embedq.broker.redaction import safe_redactor
 from embedq.broker.state import Lease
 from embedq.decisions import DeliveryOutcome
@@ -88,12 +88,19 @@ class AttemptLog:
                     self._write(attempt.retried(outcome, invocation, logging.INFO), None)
         if not logged and invocation.leases:
             with suppress(Exception):
+                for delivery in invocation.deliveries if self.wants_all() else ():
+                    if isinstance(delivery.disposition, Suspended):
+                        self._log_job(delivery.lease, delivery.disposition, seconds)
                 self._log_ignored(invocation, exception, seconds)
 
     def _log_job(self, lease: Lease, outcome: Disposition, seconds: float) -> None:
         if isinstance(outcome, Released) and outcome.unstarted:
             return
-        word = _outcome_name(outcome) if lease.is_held else "cancelled"
+        word = (
+            _outcome_name(outcome)
+            if lease.is_held or isinstance(outcome, Suspended)
+            else "cancelled"
+        )
         attempt = _Attempt(self._backend, self._spec, lease, seconds)
         verb = word if word == "succeeded" else f"was {word}"
         text = f"job {attempt.name} {verb} after {_duration(seconds)} ({attempt.id})"
@@ -240,6 +247,8 @@ def _summary(error: tuple[str, str, str] | None) -> str:
 
 
 def _outcome_name(outcome: Disposition) -> str:
+    if isinstance(outcome, Suspended):
+        return "suspended"
     return "succeeded" if isinstance(outcome, Ack) else "released"
 
 

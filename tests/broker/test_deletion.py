@@ -9,6 +9,7 @@ import pytest
 from embedq.broker import deletion
 from embedq.broker.dead_letters import DeadLetterFilter
 from embedq.broker.dispositions import AckWithResult
+from embedq.broker.jobs.suspension import Children, WaitRequest
 from embedq.broker.join import join
 from embedq.broker.limits.options import parse_limits
 from embedq.broker.registry import DeclareGroupTask
@@ -158,7 +159,12 @@ def use_every_table(engine, clock, name):
         admin.job_start_step(name, lease.seq, lease.counter, "step")
         admin.job_save_step(name, lease.seq, lease.counter, "step", b"1")
         admin.job_save_progress(name, lease.seq, lease.counter, JobProgress(1))
-    succeeded, redriven, failed, cancelled, retried, _ = leases
+    succeeded, redriven, failed, cancelled, retried, parent = leases
+    admin.job_signal(parent.seq, "signal", b"1")
+    children = Children([(name, draft(b""))], [0], [b"{}"])
+    admin.job_suspend(
+        name, parent.seq, parent.counter, WaitRequest("all", "gather", None, 1), children
+    )
     engine.settle([(succeeded, AckWithResult(("job", b"1", engine.now_ms(), 3_600_000)))])
     engine.reject(redriven)
     admin.redrive(name, DeadLetterFilter(), "test")
@@ -180,7 +186,7 @@ def test_no_table_keeps_a_row_of_the_queue(engine, clock):
     use_every_table(engine, clock, "orders")
     used = all_rows(engine)
     # A new table must be filled by `use_every_table` or listed here.
-    shared = {"redaction", "session", "sqlite_sequence"}
+    shared = {"job_cancellation", "redaction", "session", "sqlite_sequence"}
     assert {table for table in used if len(used[table]) == len(before[table])} <= shared
     engine.admin.delete_queue("orders")
     after = all_rows(engine)

@@ -83,11 +83,9 @@ def test_additions_to_released_frames_and_methods_are_optional():
     owners = set(map(owner, RELEASED))
     added = set(current_schema()) - RELEASED
     required = {line for line in added if line.endswith(" required") and owner(line) in owners}
-    # An earlier release omits a new list as a whole, so the fields of its items can be required.
-    lists = {line.rpartition("[].")[0] for line in required} - {""}
-    new = tuple(
-        f"{x}[]." for x in lists if not any(line.startswith(f"{x}[]") for line in RELEASED)
-    )
+    # An earlier release omits a new field as a whole, so the fields inside it can be required.
+    parents = {line.rpartition(".")[0] for line in required} - {""}
+    new = tuple(f"{x}." for x in parents if not any(line.startswith(x) for line in RELEASED))
     assert [line for line in required if not line.startswith(new)] == []
 
 

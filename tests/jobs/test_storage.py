@@ -8,7 +8,15 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from embedq import Broker, InvalidPayload, RetryPolicy, UnsupportedOption, current_job, step
+from embedq import (
+    Broker,
+    InvalidPayload,
+    RetryPolicy,
+    UnsupportedOption,
+    current_job,
+    gather,
+    step,
+)
 from embedq.broker.core import StoreOnlyTask
 from embedq.storage import schema
 from embedq.storage.inspect import check
@@ -38,6 +46,10 @@ def populate(path, backup=None):
         expired.result(TIMEOUT_S)
         expire = DeleteJobs([broker.backend.ids.decode(expired.id)])
         broker.backend.writer.run(StoreOnlyTask(expire))
+        child = broker.job(lambda: None, name="child")
+        parent = broker.job(lambda: gather("all", [child.call()]), name="parent").enqueue()
+        parent.result(TIMEOUT_S)
+        broker.job(lambda: None, name="late").using(delay="1h").enqueue().signal("early", 1)
         if backup:
             broker.backend.backup(backup)
     return [handle.id for handle in handles]
@@ -45,7 +57,8 @@ def populate(path, backup=None):
 
 def job_rows(path):
     with closing(sqlite3.connect(path)) as db:
-        return [db.execute(f"SELECT * FROM {table}").fetchall() for table in schema.JOB_TABLES]
+        tables = [each for each in schema.JOB_TABLES if each != "job_cancellation"]  # transient
+        return [db.execute(f"SELECT * FROM {table}").fetchall() for table in tables]
 
 
 def test_backup_contains_jobs(path, tmp_path):

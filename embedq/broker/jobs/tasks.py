@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from embedq.broker.core import Core, StoreOnlyTask
+from embedq.broker.jobs.resumption import run_due
 from embedq.broker.purge import PurgeTask
 from embedq.broker.registry import get_group, get_queue
 from embedq.broker.state import GroupState, QueueState
@@ -40,18 +41,24 @@ def cancel_job(engine: Core, seq: int, *, force: bool) -> JobRecord | None:
     queue = get_queue(engine, record.queue)
     with engine.prefetched.recalled(queue, [record.seq]):
         engine.writer.run(CancelJobTask(engine, queue, record.seq, force=force))
+    run_due(engine)  # cancels its descendants
     return get_job(engine, seq)
 
 
-def commit_fenced(engine: Core, queue: str, seq: int, token: int, op: Op) -> None:
-    """Commit `op`, or raise StaleLease unless `token` is the job's current lease."""
-    task = FencedTask(get_group(get_queue(engine, queue), JOB_GROUP), seq, token, op)
+def commit_fenced(engine: Core, queue: str, seq: int, token: int, *ops: Op) -> None:
+    """Commit `ops`, or raise StaleLease unless `token` is the job's current lease."""
+    task = FencedTask(get_group(get_queue(engine, queue), JOB_GROUP), seq, token, ops)
     engine.writer.run(task)
     if task.stale:
-        raise StaleLease(
-            f"this attempt of job {engine.ids.encode(seq)} no longer holds its lease",
-            hint="the job was cancelled, timed out or moved to another worker; let it end",
-        )
+        raise stale_attempt(engine, seq)
+
+
+def stale_attempt(engine: Core, seq: int) -> StaleLease:
+    """Return the error for a write by an attempt that has ended."""
+    return StaleLease(
+        f"this attempt of job {engine.ids.encode(seq)} no longer holds its lease",
+        hint="the job was cancelled, timed out or moved to another worker; let it end",
+    )
 
 
 def start_step(engine: Core, queue: str, seq: int, token: int, name: str) -> bool:
@@ -65,12 +72,13 @@ def start_step(engine: Core, queue: str, seq: int, token: int, name: str) -> boo
 
 
 class FencedTask(StoreOnlyTask):
-    """Commit an operation only if a lease is still current."""
+    """Commit operations only if a lease is still current."""
 
-    __slots__ = ("_group", "_seq", "_token", "stale")
+    __slots__ = ("_group", "_ops", "_seq", "_token", "stale")
 
-    def __init__(self, group: GroupState, seq: int, token: int, op: Op) -> None:
-        super().__init__(op)
+    def __init__(self, group: GroupState, seq: int, token: int, ops: Sequence[Op]) -> None:
+        super().__init__(ops[0])
+        self._ops = ops
         self._group = group
         self._seq = seq
         self._token = token
@@ -79,7 +87,7 @@ class FencedTask(StoreOnlyTask):
         """Check the fencing token."""
         lease = self._group.leases.get(self._seq)
         self.stale = lease is None or lease.counter != self._token
-        return () if self.stale else super().prepare()
+        return () if self.stale else self._ops
 
 
 class CancelJobTask(PurgeTask):

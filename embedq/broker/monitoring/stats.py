@@ -19,11 +19,13 @@ class GroupStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         name: The group name.
         waiting: Messages that are neither settled nor leased, including delayed ones.
         delayed: A lower bound for the delayed messages; only those in memory are counted.
+            It includes the suspended jobs.
         leased: Messages that are currently leased.
         delivered: Deliveries since the host started.
         acked: Acknowledgements since the host started.
         waiters: Claims that are waiting for a message.
         oldest_s: The age in seconds of the oldest unsettled message, or None.
+        suspended: Jobs that wait for children, a signal or the end of a sleep.
     """
 
     name: str
@@ -34,6 +36,7 @@ class GroupStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     acked: int
     waiters: int
     oldest_s: float | None
+    suspended: int = 0
 
 
 class QueueStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
@@ -123,17 +126,27 @@ def group_stats(engine: Core, group: GroupState) -> GroupStats:
 
 
 def _group_stats(engine: Core, group: GroupState, counts: GroupCounts) -> GroupStats:
-    index = group.index
+    index, suspended = group.index, _suspended(engine, group)
     return GroupStats(
+        suspended=suspended,
         name=group.name,
         waiting=counts.waiting,
-        delayed=sum(len(line.due_times) for line in (index.delayed, index.retries, index.keyed)),
+        delayed=suspended
+        + sum(len(line.due_times) for line in (index.delayed, index.retries, index.keyed)),
         leased=counts.leased,
         delivered=counts.delivered,
         acked=counts.acked,
         waiters=len(group.waiters),
         oldest_s=_group_age(engine, group, counts.floor or 0),
     )
+
+
+def _suspended(engine: Core, group: GroupState) -> int:
+    if group.queue.id not in engine.store.workflows.queues or _has_failed(engine):
+        return 0
+    with engine.writer.entry, engine.writer.lock:
+        engine.writer.settle()
+        return group.count_suspended()
 
 
 def _has_failed(engine: Core) -> bool:

@@ -54,6 +54,15 @@ from embedq.storage.ops.sessions import (
 )
 from embedq.storage.ops.staging import PUT_OPS, PruneSinks, Publish, Published, Stage, Unstage
 from embedq.storage.ops.step_runs import EndStep, StartStep
+from embedq.storage.ops.workflows import (
+    CheckWait,
+    ExpireWaits,
+    ForgetCancellations,
+    LinkChildren,
+    OpenWait,
+    SaveSignal,
+    Suspend,
+)
 
 __all__ = [
     "PUT_OPS",
@@ -63,6 +72,7 @@ __all__ = [
     "AddRedactionRules",
     "AdvanceOffset",
     "Cancel",
+    "CheckWait",
     "ClearRedactionRules",
     "CloseSession",
     "DeclareGroup",
@@ -73,14 +83,18 @@ __all__ = [
     "DeleteSchedule",
     "EndStep",
     "Expire",
+    "ExpireWaits",
     "Fail",
+    "ForgetCancellations",
     "JoinRows",
+    "LinkChildren",
     "MakeDue",
     "MarkJobQueue",
     "MarkOffsetGroup",
     "MoveToDead",
     "Op",
     "OpenSession",
+    "OpenWait",
     "Pause",
     "PruneDedup",
     "PruneRetained",
@@ -109,6 +123,7 @@ __all__ = [
     "SavePutResults",
     "SaveResults",
     "SaveSchedule",
+    "SaveSignal",
     "SaveState",
     "SaveStep",
     "SetExpiry",
@@ -116,6 +131,7 @@ __all__ = [
     "Start",
     "StartStep",
     "StopAwaiting",
+    "Suspend",
     "ToTail",
     "Transaction",
     "Unstage",

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from embedq.storage.catalogue import Catalogue
+from embedq.storage.workflow_tracker import WorkflowTracker
 
 
 class Transaction:
@@ -25,12 +26,20 @@ class Transaction:
         self.epoch = epoch
         #: Reserves a number of consecutive seqs and returns the first.
         self.take_seqs = take_seqs
+        self.workflows = WorkflowTracker(connection)
         #: The value of `delivery.closed` for the current commit.
         self.closing = 0
         #: The highest session id assigned. The ids of removed sessions are not reused.
         self.last_session = 0
         #: Sessions of this epoch that have had no delivery, and can be deleted when they close.
         self.unused_sessions: set[int | None] = set()
+
+    def note_settled(self, group: int, seqs: Iterable[int]) -> None:
+        """Report messages that a group has settled, in case they are parents or children."""
+        if queues := self.workflows.queues:
+            row = self.catalogue.groups.get(group)
+            if row is not None and row.queue in queues:
+                self.workflows.note_ended(seqs)
 
     def closing_of(self, group: int) -> int | None:
         """Return `closing` if the group's queue keeps its delivery history."""

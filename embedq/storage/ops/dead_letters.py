@@ -15,6 +15,7 @@ from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.job_failures import move_failures, record_failure
 from embedq.storage.ops.jobs import record_redrive
 from embedq.storage.ops.messages import delete_messages, delete_settled
+from embedq.storage.ops.workflows import redrive_workflow
 from embedq.storage.read import jobs as job_queries, queries
 from embedq.storage.rows import REDRIVEN_FROM, DeadRow, DeliveryRow, Stored
 
@@ -77,6 +78,7 @@ class MoveToDead(Op, msgspec.Struct):
             record_failure(tx, self.group, self.seq, self.ended, cause)
         self.replaced = tx.execute(DEAD_DELETE_ONE, (self.seq, self.group)).rowcount
         self.dead_id = tx.execute(DEAD_ADD, values).lastrowid
+        tx.note_settled(self.group, (self.seq,))
         if self.group in tx.catalogue.sole:
             self.removed = delete_messages(tx, [self.seq])
             return
@@ -148,6 +150,7 @@ class Expire(Op, msgspec.Struct):
             self.replaced += op.replaced
         if fresh:
             self.removed += self._move_fresh(tx, fresh)
+            tx.note_settled(group.id, fresh)
         self.moved = others + fresh
 
     def _move_fresh(self, tx: Transaction, seqs: list[int]) -> int:
@@ -267,6 +270,8 @@ class Redrive(Op, msgspec.Struct):
             resume = self.body is None  # step results are not valid for edited arguments
             if record_redrive(tx.connection, letter.seq, seq, self.put_at, resume=resume):
                 move_failures(tx, letter, seq)
+                if self.queue in tx.workflows.queues:
+                    redrive_workflow(tx.connection, letter, seq)
             self.seqs.append(seq)
 
 

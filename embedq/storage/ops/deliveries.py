@@ -176,6 +176,7 @@ def execute_acks(tx: Transaction, ops: list[Ack]) -> None:
     """Apply acks that have the same group and timestamp."""
     first = ops[0]
     seqs = first.seqs if len(ops) == 1 else [seq for op in ops for seq in op.seqs]
+    tx.note_settled(first.group, seqs)
     if first.group in tx.catalogue.sole:
         first.removed = delete_messages(tx, seqs)
         return
@@ -283,12 +284,14 @@ class ToTail(Op, msgspec.Struct):
                 FAIL, (self.ended, self.outcome, due, self.error, closing, self.outcome, *key)
             )
             return
-        tx.execute(sql.RELEASE, key)
-        if not tx.execute(
-            SET_TAIL_POSITION, {"due": due, "seq": self.seq, "grp": self.group}
-        ).rowcount:
-            undelivered = (self.seq, self.group, tx.epoch, self.ended, self.ended, due)
-            tx.execute(ADD_TAIL_POSITION, undelivered)
+        postpone(tx, self.group, self.seq, self.attempt, self.ended, due)
+
+
+def postpone(tx: Transaction, group: int, seq: int, attempt: int, now: int, due: int) -> None:
+    """Delete an open delivery, and store `due` in the latest remaining one or in attempt 0."""
+    tx.execute(sql.RELEASE, (seq, group, attempt))
+    if not tx.execute(SET_TAIL_POSITION, {"due": due, "seq": seq, "grp": group}).rowcount:
+        tx.execute(ADD_TAIL_POSITION, (seq, group, tx.epoch, now, now, due))
 
 
 def _record_failure(tx: Transaction, op: Fail | ToTail, outcome: Outcome) -> None:

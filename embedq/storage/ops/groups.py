@@ -35,6 +35,7 @@ class DeclareGroup(Op, msgspec.Struct):
         row = GroupRow(id_, self.queue, self.name, self.floor, settled)
         self.row = replace(row)
         tx.catalogue.add_group(row)
+        tx.workflows.note_ended_between(self.queue, 0, self.floor)
 
 
 GROUP_DELIVERIES_REMOVE = "DELETE FROM delivery WHERE grp=?"
@@ -53,6 +54,7 @@ class RemoveGroup(Op, msgspec.Struct):
         delete_group(tx, self.group)
         tx.execute(GROUP_DELIVERIES_REMOVE, (self.group,))
         tx.catalogue.remove_group(self.group)
+        tx.workflows.version += 1  # its suspended jobs are waiting messages again
 
 
 GROUP_REMOVE = "DELETE FROM consumer_group WHERE id=?"
@@ -150,4 +152,5 @@ class AdvanceOffset(Op, msgspec.Struct):
             self.removed = tx.execute(sql.COLLECT_MESSAGES, (group.queue, *window)).rowcount
             if self.removed:
                 tx.execute(sql.COLLECT_DELIVERIES, window)
+                tx.workflows.note_ended_between(group.queue, *window)
         group.floor = self.floor

@@ -27,6 +27,7 @@ _INSERT: Final = (
 )
 _MESSAGE_COLUMNS: Final = "q.name,m.put_at,m.priority,m.headers,m.body"
 _RESULT_VALUES: Final = 7
+_DELETE_CHILDREN: Final = "DELETE FROM job_child WHERE wait IN (SELECT id FROM job_wait WHERE {})"
 
 
 class MarkJobQueue(Op, msgspec.Struct):
@@ -121,6 +122,7 @@ class DeleteJobs(Op, msgspec.Struct):
         keep_failed_calls(tx, self.seqs)
         _keep_schedule_outcomes(tx, "seq IN (SELECT value FROM json_each(?))", str(self.seqs))
         for size, part in sql.in_chunks(self.seqs):
+            tx.execute(_DELETE_CHILDREN.format(f"seq IN ({sql.placeholders(size)})"), part)
             for table in ("job", *DETAIL_TABLES):
                 tx.execute(f"DELETE FROM {table} WHERE seq IN ({','.join('?' * size)})", part)
             delete_orphaned_step_runs(tx, part)
@@ -173,6 +175,7 @@ def delete_jobs_of_queue(tx: Transaction, queue: int) -> None:
         delete_orphaned_failures(tx)
         # These rows do not name their queue, and their jobs may have been purged earlier.
         gone = " AND ".join(f"seq NOT IN (SELECT seq FROM {t})" for t in ("job", "msg", "dead"))
+        tx.execute(_DELETE_CHILDREN.format(gone))
         for table in DETAIL_TABLES:
             tx.execute(f"DELETE FROM {table} WHERE {gone}")
 
@@ -182,6 +185,8 @@ def record_redrive(db: sqlite3.Connection, old: int, new: int, now: int, *, resu
 
     Returns whether the message is a job.
     """
+    if job_queries.is_pending(db, old):  # the dead letter is another group's
+        return False
     is_job = db.execute(
         f"{_INSERT} 'redriven',?,?,'',NULL,?,0,0,x'',m.seq,q.name,m.put_at,0,NULL,x'' "
         f"FROM msg m JOIN queue q ON q.id=m.queue WHERE m.seq=? AND q.is_job "

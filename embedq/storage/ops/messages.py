@@ -168,6 +168,8 @@ class Cancel(Op, msgspec.Struct):
         self.removed = msgspec.json.decode(found)
         if self.removed:
             delete_messages(tx, self.removed)
+            if self.queue in tx.workflows.queues:
+                tx.workflows.note_ended(self.removed)
 
 
 #: Uses dedup_expires.

@@ -83,6 +83,8 @@ class DeleteQueue(Op, msgspec.Struct):
             tx.execute(f"DELETE FROM {table} WHERE queue=?", (self.queue,))
         for group in tx.catalogue.members.get(self.queue, {}).values():
             delete_group(tx, group.id)
+        tx.workflows.note_ended_between(*window)
+        tx.workflows.flush()  # before the waits of the queue's jobs are deleted
         delete_jobs_of_queue(tx, self.queue)
         tx.execute(sql.META_DELETE, (f"deleted:messages:{self.queue}",))
         tx.execute("DELETE FROM queue WHERE id=?", (self.queue,))

@@ -32,6 +32,7 @@ class PruneSettled(Op, msgspec.Struct):
         self.removed = tx.execute(sql.COLLECT_MESSAGES, window).rowcount
         if self.removed:
             tx.execute(sql.COLLECT_DELIVERIES, window[1:])
+            tx.workflows.note_ended_between(*window)
 
 
 @cache
@@ -97,6 +98,7 @@ class PruneRetained(Op, msgspec.Struct):
                 _record_pruned(tx, tx.catalogue.groups[self.group].queue, part)
                 tx.execute(sql.delete_orphaned_deliveries(size), part)
                 delete_orphaned_step_runs(tx, part)
+                tx.note_settled(self.group, part)
             self.removed += deleted
 
 
@@ -144,4 +146,5 @@ class PruneScanned(Op, msgspec.Struct):
         (highest,) = tx.execute(LAST_SCANNED, values).fetchone()
         if highest is not None:
             self.removed = tx.execute(PRUNE_SCANNED, values).rowcount
+            tx.workflows.note_ended_between(self.queue, self.after, self.upto)
             tx.execute(sql.META_RAISE, (f"deleted:messages:{self.queue}", highest))

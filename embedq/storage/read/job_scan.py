@@ -201,7 +201,7 @@ class _Scanner:
             candidates = delayed if len(delayed) < _FEW else None
         if candidates is not None:
             return [_Source(jobs.PENDING, self._listed(candidates), is_index=True)]
-        if selection.state in {"running", "retrying"}:
+        if selection.state in {"running", "retrying", "suspended"}:
             return [_Source(jobs.PENDING, "delivery", is_index=True)]
         if selection.errors:
             others = f"{jobs.PENDING} AND m.seq NOT IN (SELECT seq FROM job_failure)"

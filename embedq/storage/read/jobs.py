@@ -16,17 +16,20 @@ import msgspec
 
 from embedq.errors import InvalidOption, InvalidPayload, short_repr
 from embedq.message import AttemptRecord, Draft, ErrorInfo
-from embedq.storage.read import ranges
+from embedq.storage.read import ranges, workflows
 from embedq.storage.read.job_failures import FailureRecord, failures_of
+from embedq.storage.rows import SUSPENDED
 from embedq.support.serializable import Serializable
 
-JobState = Literal["delayed", "queued", "running", "retrying", "succeeded", "failed", "cancelled"]
+JobState = Literal[
+    "delayed", "queued", "running", "suspended", "retrying", "succeeded", "failed", "cancelled"
+]
 STATES: Final[tuple[str, ...]] = get_args(JobState)
 FINAL_STATES: Final = frozenset({"succeeded", "failed", "cancelled"})
 #: The consumer group that runs jobs.
 JOB_GROUP: Final = "default"
 #: Tables whose rows belong to the job in their `seq` column.
-DETAIL_TABLES: Final = ("job_step", "job_progress", "job_key")
+DETAIL_TABLES: Final = ("job_step", "job_progress", "job_key", "job_wait", "job_signal")
 _JOB_OWNERS: Final = ("job", "msg", "dead", "expired_job")
 #: A tick of a schedule that is later than this counts as missed.
 MISSED_AFTER_MS: Final = 60_000
@@ -62,7 +65,8 @@ WHERE q.is_job AND m.grp=ifnull(g.id,m.grp)
 """
 PENDING: Final = f"""
 SELECT m.seq AS seq, {JOB_NAME} AS name, q.name AS queue,
-  CASE WHEN d.attempt AND d.ended IS NULL THEN 'running' WHEN d.attempt THEN 'retrying'
+  CASE WHEN d.attempt AND d.ended IS NULL THEN 'running'
+    WHEN d.due={SUSPENDED} THEN 'suspended' WHEN d.attempt THEN 'retrying'
     WHEN m.due>:now THEN 'delayed' ELSE 'queued' END AS state,
   {_CALL}, ifnull(d.attempt,0), m.put_at, CASE WHEN d.due>0 THEN d.due ELSE m.due END,
   CASE WHEN d.attempt THEN d.started END, NULL, '',
@@ -88,6 +92,7 @@ _SOURCE_BY_STATE: Final = {
     "cancelled": _CANCELLED,
     "failed": FAILED,
     "running": _DELIVERED,
+    "suspended": _DELIVERED,
     "retrying": _DELIVERED,
 }
 
@@ -127,6 +132,15 @@ class JobRecord(msgspec.Struct):
     expired: bool = False
     #: When the last attempt of a failed job ended. The job may have expired in its queue later.
     ended: int | None = None
+    #: What a suspended job waits for.
+    wait: workflows.WaitRecord | None = None
+    parent: int | None = None
+    #: How many children the job has, and how many have succeeded and failed.
+    children: tuple[int, int, int] | None = None
+
+    def __post_init__(self) -> None:
+        if self.wait is not None:  # see `ipc.rpc`, which sends this state as "delayed"
+            self.state = "suspended"
 
 
 class JobLocation(NamedTuple):
@@ -183,6 +197,23 @@ def is_pending(db: sqlite3.Connection, seq: int) -> bool:
     return db.execute(query, (seq,)).fetchone() is not None
 
 
+def pending_attempts(db: sqlite3.Connection, seqs: list[int]) -> list[tuple[int, int | None, int]]:
+    """Return those of `seqs` that are unfinished, with their latest start time and attempt."""
+    return db.execute(
+        "SELECT m.seq,max(d.started),ifnull(max(d.attempt),0) FROM json_each(?) "
+        f"CROSS JOIN msg m ON m.seq=value {_JOIN_GROUP} LEFT JOIN delivery d "
+        f"ON d.seq=m.seq AND d.grp=g.id AND d.attempt WHERE {_UNSETTLED} GROUP BY m.seq",
+        (str(seqs),),
+    ).fetchall()
+
+
+def failed_group(db: sqlite3.Connection, seq: int) -> int | None:
+    """Return the group of a failed job's dead letter, or None if the job has not failed."""
+    query = f"SELECT m.grp FROM dead m {_JOIN_GROUP} WHERE m.seq=? AND m.grp=ifnull(g.id,m.grp)"
+    row = db.execute(query, (seq,)).fetchone()
+    return None if row is None else int(row[0])
+
+
 def unique_holder(
     db: sqlite3.Connection, queue: int, key: str, prefetched: dict[int, bool] | None = None
 ) -> int | None:
@@ -223,7 +254,9 @@ def get_job(db: sqlite3.Connection, seq: int, now: int) -> JobRecord | None:
         row = db.execute(f"{source} AND m.seq=:seq", values).fetchone()
         if row is not None:
             record = to_record(db, row)
-            record.steps = steps(db, seq)
+            record.steps = sorted(
+                steps(db, seq) + workflows.finished_waits(db, seq), key=lambda step: step[1]
+            )
             record.failures = failures_of(db, seq)
             if record.state == "succeeded" and is_intact(*stored[1:]):
                 record.result = stored[2]
@@ -357,6 +390,11 @@ def job_queues(db: sqlite3.Connection) -> list[str]:
 def to_record(db: sqlite3.Connection, row: tuple[Any, ...]) -> JobRecord:
     """Convert a row of one of the job queries."""
     record, errors = JobRecord(*row[:-1]), row[-1]
+    record.parent = workflows.parent_of(db, record.seq)
+    record.children = workflows.child_counts(db, record.seq)
+    if record.state == "suspended":
+        record.wait = workflows.last_wait(db, record.seq)
+        record.due = None if record.wait is None else record.wait.deadline
     progress = db.execute("SELECT report FROM job_progress WHERE seq=?", row[:1]).fetchone()
     with suppress(msgspec.DecodeError, UnicodeError):  # damaged details must not hide the job
         if errors is not None and record.state != "failed":

@@ -18,6 +18,7 @@ from embedq.policy import QueuePolicy
 from embedq.storage import schema, statements
 from embedq.storage.fileformat import Value
 from embedq.storage.read import jobs as job_queries
+from embedq.storage.rows import SUSPENDED
 from embedq.storage.salvage.scanner import GROUP_NAMES, NUMBERS, QUEUE_NAMES, Row, Shape
 
 #: How far a seq may exceed `seq_reserved`, which may have been read from an outdated page.
@@ -191,6 +192,7 @@ class Rebuilder:
         self._renumber_letters()
         self._store_suspects()
         self._drop_deliveries()
+        self._resume_jobs()
         self._drop("rate_usage", "grp NOT IN (SELECT id FROM consumer_group)")
         self._drop("dedup", f"seq NOT BETWEEN 1 AND {self._limit}")
         self._write_meta()
@@ -267,6 +269,15 @@ class Rebuilder:
             # An invalid outcome could mark an unprocessed message as settled.
             f"OR outcome NOT IN ({outcomes}) OR (outcome IS NULL) <> (ended IS NULL)",
         )
+
+    def _resume_jobs(self) -> None:
+        """Have each suspended job repeat its wait, which replaces the children that are lost."""
+        self._drop("job_child", "wait NOT IN (SELECT id FROM job_wait)")
+        self._execute(
+            "UPDATE job_wait SET state='repeat' WHERE kind='gather' AND (state='open' OR "
+            "(state='done' AND total<>(SELECT count(*) FROM job_child WHERE wait=job_wait.id)))"
+        )
+        self._execute("UPDATE delivery SET due=? WHERE due=?", (self._now, SUSPENDED))
 
     def _drop(self, table: str, condition: str) -> None:
         gone = self._execute(f"DELETE FROM {table} WHERE {condition}").rowcount

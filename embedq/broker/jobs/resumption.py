@@ -1,0 +1,80 @@
+"""Resumption of suspended jobs, and the workflow tasks that become due with time."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from embedq.broker.core import Core, StoreOnlyTask
+from embedq.broker.purge import PurgeTask
+from embedq.broker.ready import Entry
+from embedq.broker.state import QueueState
+from embedq.storage.ops import ExpireWaits, ForgetCancellations, Op, SaveCancellation
+from embedq.storage.read import jobs as job_queries, workflows as workflow_queries
+
+#: The children that one commit cancels.
+_CANCEL_BATCH: Final = 500
+
+
+def index_resumed(engine: Core) -> None:
+    """Add the jobs that a commit has resumed to the ready indexes. Requires the writer lock."""
+    tracker = engine.store.workflows
+    if tracker.next_due is not None:
+        engine.maintenance.wake_at(tracker.next_due)
+    if not tracker.resumed:
+        return
+    resumed, tracker.resumed = tracker.resumed, []
+    for job in resumed:
+        queue = engine.queues.get(job.queue)
+        for group in () if queue is None else queue.groups:
+            if group.id == job.group:
+                entry = Entry(job.priority, job.attempt, job.crashes, job.key, job.max_attempts)
+                group.index.resume(job.due, job.seq, entry)
+                group.waiters.wake()
+                if job.priority:
+                    engine.recalls.recall(group.queue.id, below=job.priority)
+
+
+def run_due_batch(engine: Core) -> bool:
+    """Handle the next passed deadlines and cancellations. Return whether any were due."""
+    due = engine.store.workflows.next_due
+    if due is None or due > engine.now_ms():
+        return False
+    by_queue: dict[QueueState | None, list[int]] = {}
+    for seq, name in engine.reader.read(workflow_queries.next_cancellations, _CANCEL_BATCH):
+        by_queue.setdefault(engine.queues.get(name or ""), []).append(seq)
+    for queue, seqs in by_queue.items():
+        if queue is None:
+            engine.writer.run(StoreOnlyTask(ForgetCancellations(seqs)))
+        else:
+            with engine.prefetched.recalled(queue, seqs):
+                engine.writer.run(_CancelChildrenTask(engine, queue, seqs))
+    engine.writer.run(StoreOnlyTask(ExpireWaits()))
+    return True
+
+
+def run_due(engine: Core) -> None:
+    """Handle all passed deadlines, and cancel all descendants of cancelled jobs."""
+    while run_due_batch(engine):
+        pass
+
+
+class _CancelChildrenTask(PurgeTask):
+    """Cancel jobs, whether they are waiting, running or suspended."""
+
+    __slots__ = ("_listed",)
+
+    def __init__(self, engine: Core, queue: QueueState, seqs: list[int]) -> None:
+        super().__init__(engine, queue, seqs)
+        self._listed = seqs
+
+    def prepare(self) -> Sequence[Op]:
+        now = self._engine.now_ms()
+        pending = self._engine.reader.read(job_queries.pending_attempts, self._listed)
+        self._seqs = [seq for seq, _, _ in pending]
+        saves = [SaveCancellation(seq, now, started, count) for seq, started, count in pending]
+        return (*saves, *super().prepare(), ForgetCancellations(self._listed))
+
+    def apply(self) -> None:
+        super().apply()
+        self._engine.job_waiters.wake(self._seqs)

@@ -1,0 +1,245 @@
+"""Operations on the waits, children and signals of jobs.
+
+A suspended job is an unsettled message whose latest delivery has the due time `SUSPENDED`.
+Resuming a job too early is harmless: it runs up to its open wait and is suspended again.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import suppress
+from zlib import crc32
+
+import msgspec
+
+from embedq.errors import UsageError
+from embedq.message import AttemptRecord
+from embedq.storage import statements as sql
+from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.ops.deliveries import postpone
+from embedq.storage.ops.messages import PutRows
+from embedq.storage.read import jobs as job_queries, workflows as workflow_queries
+from embedq.storage.read.workflows import WaitKind
+from embedq.storage.rows import SUSPENDED, DeadRow
+
+
+class OpenWait(Op, msgspec.Struct):
+    """Store a wait of the job `seq`, or reopen one that must be repeated. Result: `id`.
+
+    An existing deadline is kept. `queues` contain the job and its children.
+    """
+
+    seq: int
+    name: str
+    kind: WaitKind
+    now: int
+    deadline: int | None
+    total: int
+    queues: list[int]
+    id: int = 0
+
+    def execute(self, tx: Transaction) -> None:
+        tx.workflows.queues.update(self.queues)
+        for queue in self.queues:  # the next host finds the queues by this flag
+            tx.execute("UPDATE queue SET is_job=1 WHERE id=? AND NOT is_job", (queue,))
+        tx.execute(
+            "INSERT INTO job_wait(seq,name,kind,state,started,deadline,total) "
+            "VALUES (?,?,?,'open',?,?,?) ON CONFLICT(seq,name) DO UPDATE SET state='open',"
+            "finished=NULL,deadline=ifnull(deadline,excluded.deadline) "
+            "WHERE state IN ('repeat','cancelled')",
+            (self.seq, self.name, self.kind, self.now, self.deadline, self.total),
+        )
+        query = "SELECT id FROM job_wait WHERE seq=? AND name=?"
+        (self.id,) = tx.execute(query, (self.seq, self.name)).fetchone()
+
+
+class CheckWait(Op, msgspec.Struct):
+    """End the wait that `opened` stored, and resume its job, if there is nothing to wait for."""
+
+    opened: OpenWait
+
+    def execute(self, tx: Transaction) -> None:
+        seq, name, tracker = self.opened.seq, self.opened.name, tx.workflows
+        tracker.flush()
+        wait = workflow_queries.get_wait(tx.connection, seq, name)
+        if wait is None or wait.state != "open":
+            tracker.resume(seq)
+        elif (wait.kind == "gather" and wait.succeeded + wait.failed >= wait.total) or (
+            wait.kind == "signal" and workflow_queries.get_signal(tx.connection, seq, name)
+        ):
+            tracker.finish(wait.id, seq, "done")
+        elif wait.deadline is not None:
+            tracker.note_deadline(wait.deadline)
+            if wait.deadline <= self.opened.now:
+                tracker.expire()
+
+
+class Suspend(Op, msgspec.Struct):
+    """Suspend a job. Its open delivery is deleted, so it does not count as an attempt."""
+
+    group: int
+    seq: int
+    attempt: int
+    now: int
+
+    def execute(self, tx: Transaction) -> None:
+        postpone(tx, self.group, self.seq, self.attempt, self.now, SUSPENDED)
+        tx.workflows.version += 1
+
+
+class LinkChildren(Op, msgspec.Struct):
+    """Record the children of the gather that `opened` stored.
+
+    `puts` pairs earlier operations of the commit with the positions of their rows. `existing` has
+    the positions whose child was enqueued earlier and has not succeeded.
+
+    Raises:
+        UsageError: A child could never run, because it would wait for one of its own ancestors.
+    """
+
+    opened: OpenWait
+    puts: list[tuple[PutRows, list[int]]]
+    existing: dict[int, int] = {}
+    pages: int = 2
+
+    def execute(self, tx: Transaction) -> None:
+        db, wait = tx.connection, self.opened.id
+        lineage = workflow_queries.lineage(db, self.opened.seq)
+        keys = {(queue, key) for _, queue, key in lineage if key is not None}
+        shared: dict[int, int] = {}
+        for put, positions in self.puts:
+            if keys and any((put.queue, row.key) in keys for row in put.rows):
+                raise self._deadlock("ordering_key")
+            stored = set(put.stored)
+            if len(stored) < len(positions):
+                pairs = enumerate(zip(positions, put.seqs, strict=True))
+                shared.update(pair for index, pair in pairs if index not in stored)
+            if stored:  # their seqs are consecutive
+                tx.execute(
+                    "INSERT OR REPLACE INTO job_child(wait,position,seq) "
+                    "SELECT ?,value,?+key FROM json_each(?)",
+                    (wait, put.seqs[put.stored[0]], str([positions[n] for n in put.stored])),
+                )
+        for position, seq in (self.existing | shared).items():
+            child = job_queries.current_seq(db, seq)
+            if position in self.existing and job_queries.failed_group(db, child) is not None:
+                # Its redrive was skipped, because another call has its unique key.
+                child = job_queries.holder_of_same_key(db, child, {}) or child
+            if any(child == ancestor for ancestor, _, _ in lineage):
+                raise self._deadlock("unique_key or dedup_key")
+            tx.execute(
+                "INSERT INTO job_child(wait,position,seq,owned) VALUES (?,?,?,0) "
+                "ON CONFLICT(wait,position) DO UPDATE SET state=NULL,crc=0,result=x'',"
+                "owned=owned AND seq=excluded.seq,seq=excluded.seq",
+                (wait, position, child),
+            )
+            tx.workflows.note_ended((child,))
+        tx.execute(
+            "UPDATE job_wait SET failed=0,succeeded="
+            "(SELECT count(*) FROM job_child WHERE wait=:wait AND state='succeeded') "
+            "WHERE id=:wait",
+            {"wait": wait},
+        )
+        self.pages = 2 + (self.opened.total >> 4)
+
+    def _deadlock(self, option: str) -> UsageError:
+        return UsageError(
+            f"gather {self.opened.name!r} would wait forever, because a call has the same "
+            f"{option} as a job that waits for it",
+            hint="give the child another key",
+        )
+
+
+class SaveSignal(Op, msgspec.Struct):
+    """Store a signal and resume the job that waits for it.
+
+    Result: `accepted`, whether the job has this signal now, or None if the job does not exist.
+    """
+
+    seq: int
+    name: str
+    value: bytes
+    now: int
+    accepted: bool | None = None
+
+    def execute(self, tx: Transaction) -> None:
+        db = tx.connection
+        job = job_queries.locate(db, self.seq, self.now)
+        self.accepted = None if job is None else False
+        if job is None or job.state in {"succeeded", "cancelled"}:
+            return
+        wait = workflow_queries.get_wait(db, job.seq, self.name)
+        stored = workflow_queries.get_signal(db, job.seq, self.name)
+        last = workflow_queries.last_wait(db, job.seq)
+        # A failed job may need a correct or a late signal before it is redriven.
+        replaces = job.state == "failed" and (wait is None or (last and last.id) == wait.id)
+        is_late = wait is not None and (
+            wait.state != "open" or (wait.deadline is not None and wait.deadline <= self.now)
+        )
+        if not replaces and (stored is not None or is_late):
+            self.accepted = stored == self.value
+            return
+        tx.execute(
+            "INSERT OR REPLACE INTO job_signal(seq,name,sent,crc,result) VALUES (?,?,?,?,?)",
+            (job.seq, self.name, self.now, crc32(self.value), self.value),
+        )
+        self.accepted = True
+        if wait is not None and wait.kind == "signal" and wait.state == "open":
+            tx.workflows.finish(wait.id, job.seq, "done")
+
+
+class ExpireWaits(Op, msgspec.Struct):
+    """End the next waits whose deadline has passed."""
+
+    def execute(self, tx: Transaction) -> None:
+        tx.workflows.expire()
+
+
+class ForgetCancellations(Op, msgspec.Struct):
+    """Remove children from the list of jobs to cancel."""
+
+    seqs: list[int]
+
+    def execute(self, tx: Transaction) -> None:
+        for size, part in sql.in_chunks(self.seqs):
+            tx.execute(
+                f"DELETE FROM job_cancellation WHERE seq IN ({sql.placeholders(size)})", part
+            )
+
+
+def redrive_workflow(db: sqlite3.Connection, letter: DeadRow, seq: int) -> None:
+    """Update the parents and the last wait of a dead letter that is now the message `seq`."""
+    for wait, parent, state, position in db.execute(
+        "SELECT w.id,w.seq,w.state,c.position FROM job_child c CROSS JOIN job_wait w "
+        "ON w.id=c.wait WHERE c.seq=? AND c.state='failed'",
+        (letter.seq,),
+    ).fetchall():
+        # A parent that has continued past the failure must see it again when it is resumed.
+        if state in {"open", "repeat"} or _has_failed_at(db, parent, wait):
+            db.execute(
+                "UPDATE job_child SET state=NULL,crc=0,result=x'' WHERE wait=? AND position=?",
+                (wait, position),
+            )
+            db.execute("UPDATE job_wait SET failed=failed-1 WHERE id=?", (wait,))
+    db.execute("UPDATE job_child SET seq=? WHERE seq=?", (seq, letter.seq))
+    last = workflow_queries.last_wait(db, seq)
+    if last is None or (last.state == "timeout" and not _has_timed_out(letter)):
+        return
+    if last.kind == "gather" and (last.state == "timeout" or last.succeeded < last.total):
+        db.execute("UPDATE job_wait SET state='repeat',deadline=NULL WHERE id=?", (last.id,))
+    elif last.state == "timeout":
+        db.execute("DELETE FROM job_wait WHERE id=?", (last.id,))
+
+
+def _has_failed_at(db: sqlite3.Connection, seq: int, wait: int) -> bool:
+    """Return whether a job is a dead letter whose last wait is `wait`."""
+    last = workflow_queries.last_wait(db, seq)
+    return last is not None and last.id == wait and job_queries.failed_group(db, seq) is not None
+
+
+def _has_timed_out(letter: DeadRow) -> bool:
+    """Return whether a job failed with TimeoutError, instead of handling it."""
+    with suppress(msgspec.DecodeError, UnicodeError):
+        attempts = msgspec.msgpack.decode(letter.attempts or b"", type=list[AttemptRecord])
+        return any(last.error and last.error.type == "TimeoutError" for last in attempts[-1:])
+    return False

@@ -1,0 +1,172 @@
+"""Read the waits, children and signals of jobs. Times are wall-clock milliseconds."""
+
+from __future__ import annotations
+
+import sqlite3
+from bisect import bisect_right
+from itertools import accumulate
+from typing import Final, Literal
+from zlib import crc32
+
+import msgspec
+
+from embedq.errors import InvalidPayload
+from embedq.message import ErrorInfo
+from embedq.storage.rows import SUSPENDED
+
+WaitKind = Literal["gather", "signal", "sleep"]
+#: "repeat" marks a gather whose unsuccessful children run again when the job next reaches it.
+WaitState = Literal["open", "done", "timeout", "cancelled", "repeat"]
+
+_WAIT_COLUMNS: Final = "id,name,kind,state,started,deadline,finished,total,succeeded,failed"
+#: The children and result bytes of one `ChildPage`.
+_PAGE_CHILDREN: Final = 20_000
+_PAGE_BYTES: Final = 4 << 20
+_CHILD_RANGE: Final = (
+    "FROM (SELECT * FROM job_child WHERE wait=? AND position>=? ORDER BY position LIMIT ?)"
+)
+
+
+class WaitRecord(msgspec.Struct):
+    """A call of `gather`, `wait_for` or `sleep`. `value` is the signal that ended the wait."""
+
+    id: int
+    name: str
+    kind: WaitKind
+    state: WaitState
+    started: int
+    deadline: int | None
+    finished: int | None
+    total: int
+    succeeded: int
+    failed: int
+    value: bytes | None = None
+
+
+class ChildFailure(msgspec.Struct, frozen=True):
+    """Why a child has no result. It is stored as JSON in place of the result."""
+
+    state: Literal["failed", "cancelled"]
+    reason: str = ""
+    error: ErrorInfo | None = None
+
+
+class ChildPage(msgspec.Struct, frozen=True):
+    """The JSON results of consecutive children.
+
+    `failed` maps the index of each result that is a `ChildFailure` to the child's seq.
+    """
+
+    results: list[bytes]
+    failed: dict[int, int]
+
+
+def get_wait(db: sqlite3.Connection, seq: int, name: str) -> WaitRecord | None:
+    """Return a wait with its signal, or None if the job has not reached it."""
+    query = f"SELECT {_WAIT_COLUMNS} FROM job_wait WHERE seq=? AND name=?"
+    row = db.execute(query, (seq, name)).fetchone()
+    if row is None:
+        return None
+    wait = WaitRecord(*row)
+    if wait.kind == "signal" and wait.state == "done":
+        wait.value = get_signal(db, seq, name)
+    return wait
+
+
+def last_wait(db: sqlite3.Connection, seq: int) -> WaitRecord | None:
+    """Return the wait that a job reached last."""
+    query = (
+        f"SELECT {_WAIT_COLUMNS} FROM job_wait WHERE id=(SELECT max(id) FROM job_wait WHERE seq=?)"
+    )
+    row = db.execute(query, (seq,)).fetchone()
+    return None if row is None else WaitRecord(*row)
+
+
+def finished_waits(db: sqlite3.Connection, seq: int) -> list[tuple[str, int]]:
+    """Return the name and finish time of each wait of a job that has ended."""
+    query = "SELECT name,finished FROM job_wait WHERE seq=? AND state IN ('done','timeout')"
+    return db.execute(f"{query} ORDER BY id", (seq,)).fetchall()
+
+
+def child_counts(db: sqlite3.Connection, seq: int) -> tuple[int, int, int] | None:
+    """Return how many children a job has, and how many have succeeded and failed."""
+    query = "SELECT sum(total),sum(succeeded),sum(failed) FROM job_wait WHERE seq=?"
+    counts: tuple[int, int, int] = db.execute(query, (seq,)).fetchone()
+    return counts if counts[0] else None
+
+
+def parent_of(db: sqlite3.Connection, seq: int) -> int | None:
+    """Return the job whose gather enqueued a job, or else the first one that waits for it."""
+    row = db.execute(
+        "SELECT w.seq FROM job_child c CROSS JOIN job_wait w ON w.id=c.wait WHERE c.seq=? "
+        "ORDER BY c.owned DESC,w.id LIMIT 1",
+        (seq,),
+    ).fetchone()
+    return None if row is None else int(row[0])
+
+
+def get_signal(db: sqlite3.Connection, seq: int, name: str) -> bytes | None:
+    """Return the value of a signal, or None if it is missing or damaged."""
+    query = "SELECT crc,result FROM job_signal WHERE seq=? AND name=?"
+    crc, value = db.execute(query, (seq, name)).fetchone() or (None, None)
+    return value if isinstance(value, bytes) and crc32(value) == crc else None
+
+
+def child_page(db: sqlite3.Connection, wait: int, start: int) -> ChildPage:
+    """Return results from position `start` on. Raises InvalidPayload if one is damaged."""
+    # The queries return one row each, because sqlite3 releases the GIL for every row.
+    query = f"SELECT json_group_array(length(result)) {_CHILD_RANGE}"
+    (sizes,) = db.execute(query, (wait, start, _PAGE_CHILDREN)).fetchone()
+    ends = list(accumulate(msgspec.json.decode(sizes)))
+    ends = ends[: max(1, bisect_right(ends, _PAGE_BYTES))]
+    data, crcs, failed, last = db.execute(
+        "SELECT CAST(group_concat(result,'') AS BLOB),json_group_array(crc),"
+        "json_group_array(json_array(position,seq)) FILTER (WHERE state IS NOT 'succeeded'),"
+        f"max(position) {_CHILD_RANGE}",
+        (wait, start, len(ends)),
+    ).fetchone()
+    results = [(data or b"")[low:high] for low, high in zip([0, *ends], ends, strict=False)]
+    if last != start + len(ends) - 1 or list(map(crc32, results)) != msgspec.json.decode(crcs):
+        raise InvalidPayload(
+            "the stored result of a child job is missing or damaged",
+            hint="run `embedq check`, and enqueue the job again",
+        )
+    return ChildPage(results, {at - start: seq for at, seq in msgspec.json.decode(failed)})
+
+
+def children_of(db: sqlite3.Connection, wait: int) -> dict[int, tuple[int, str | None]]:
+    """Return the seq and state of each child of a gather, by position."""
+    rows = db.execute("SELECT position,seq,state FROM job_child WHERE wait=?", (wait,))
+    return {position: (seq, state) for position, seq, state in rows}
+
+
+def lineage(db: sqlite3.Connection, seq: int) -> list[tuple[int, int, str | None]]:
+    """Return the seq, queue and ordering key of a job and of all jobs that wait for it."""
+    return db.execute(
+        "WITH RECURSIVE waiting(seq) AS (VALUES (?) UNION SELECT w.seq FROM waiting "
+        "CROSS JOIN job_child c ON c.seq=waiting.seq CROSS JOIN job_wait w ON w.id=c.wait "
+        "WHERE w.state='open') SELECT seq,queue,okey FROM waiting CROSS JOIN msg USING (seq)",
+        (seq,),
+    ).fetchall()
+
+
+def first_suspended(db: sqlite3.Connection, group: int) -> int | None:
+    """Return the lowest seq of a group's suspended jobs."""
+    query = "SELECT min(seq) FROM delivery INDEXED BY delivery_due WHERE grp=? AND due=?"
+    seq: int | None = db.execute(query, (group, SUSPENDED)).fetchone()[0]
+    return seq
+
+
+def count_suspended(db: sqlite3.Connection, group: int) -> int:
+    """Return the number of a group's suspended jobs."""
+    query = "SELECT count(*) FROM delivery INDEXED BY delivery_due WHERE grp=? AND due=?"
+    return int(db.execute(query, (group, SUSPENDED)).fetchone()[0])
+
+
+def next_cancellations(db: sqlite3.Connection, limit: int) -> list[tuple[int, str | None]]:
+    """Return children of cancelled jobs with their queues, which are None if they have ended."""
+    return db.execute(
+        "SELECT seq,q.name FROM job_cancellation LEFT JOIN msg m USING (seq) "
+        "LEFT JOIN queue q ON q.id=m.queue ORDER BY seq LIMIT ?",
+        (limit,),
+    ).fetchall()

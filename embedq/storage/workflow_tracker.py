@@ -1,0 +1,209 @@
+"""Applies the ending of a job to its parent and its children, in the commit that ends it.
+
+Operations only report which messages they may have ended. Before the commit, `flush` reads what
+became of those messages, so the result does not depend on how a message ended.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
+from zlib import crc32
+
+import msgspec
+
+from embedq.clock import SystemClock, to_ms
+from embedq.storage.read import jobs as job_queries
+from embedq.storage.read.workflows import ChildFailure
+from embedq.storage.rows import SUSPENDED
+
+#: The deadlines that one commit handles.
+_EXPIRY_BATCH: Final = 1_000
+_REMOVED: Final = ChildFailure(
+    "failed", "removed: it was purged, dropped, or acknowledged without a result"
+)
+_UNFINISHED_WAIT: Final = "(w.state IN ('open','repeat') OR w.succeeded+w.failed<w.total)"
+#: Returns (wait, whether they succeeded, seqs) for children, and a wait of NULL for parents.
+_AFFECTED: Final = f"""
+SELECT c.wait, j.state IS 'succeeded', json_group_array(c.seq)
+FROM json_each(:seqs) e CROSS JOIN job_child c ON c.seq=e.value LEFT JOIN job j ON j.seq=c.seq
+WHERE c.state IS NULL GROUP BY 1,2
+UNION ALL SELECT NULL, 0, json_array(w.seq)
+FROM json_each(:seqs) e CROSS JOIN job_wait w ON w.seq=e.value WHERE {_UNFINISHED_WAIT}
+"""
+_AFFECTED_BETWEEN: Final = f"""
+SELECT seq FROM job_child WHERE seq>:after AND seq<=:upto AND state IS NULL
+UNION ALL SELECT seq FROM job_wait w WHERE seq>:after AND seq<=:upto AND {_UNFINISHED_WAIT}
+"""
+_COPY_RESULTS: Final = """
+UPDATE job_child INDEXED BY job_child_seq
+SET (state,crc,result)=(SELECT state,crc,result FROM job WHERE seq=job_child.seq)
+WHERE seq IN (SELECT value FROM json_each(?)) AND wait=? AND state IS NULL
+"""
+#: A child that another job also waits for continues.
+_CANCEL_CHILDREN: Final = """
+INSERT OR IGNORE INTO job_cancellation SELECT c.seq
+FROM job_wait w CROSS JOIN job_child c ON c.wait=w.id WHERE w.seq=? AND c.state IS NULL AND c.owned
+AND NOT EXISTS (SELECT 1 FROM job_child o CROSS JOIN job_wait other ON other.id=o.wait
+  WHERE o.seq=c.seq AND other.state='open')
+"""
+
+
+class Resumed(NamedTuple):
+    """A job that is no longer suspended, with the values that the ready index needs."""
+
+    seq: int
+    group: int
+    queue: str
+    due: int
+    priority: int
+    attempt: int
+    crashes: int
+    key: str | None
+    max_attempts: int | None
+
+
+class WorkflowTracker:
+    """The workflow state of one store's commits. All changes require the writer lock."""
+
+    def __init__(self, db: sqlite3.Connection) -> None:
+        self._db = db
+        #: The engine replaces this with its own clock.
+        self.now_ms: Callable[[], int] = lambda: to_ms(SystemClock().time())
+        #: The queues that may contain a parent or a child. Endings in others cost nothing.
+        self.queues: set[int] = set()
+        #: No deadline is earlier than this. It is 0 while children remain to be cancelled.
+        self.next_due: int | None = None
+        #: The jobs that the latest commit resumed. The engine empties the list.
+        self.resumed: list[Resumed] = []
+        #: Increases whenever the number of suspended jobs may have changed.
+        self.version = 0
+        self._ended: set[int] = set()
+        self.reload()
+
+    def reload(self) -> None:
+        """Discard the changes of a commit that was rolled back or interrupted."""
+        self.resumed, self._ended = [], set()
+        self.version += 1
+        query = "SELECT id FROM queue WHERE is_job AND EXISTS (SELECT 1 FROM job_wait)"
+        self.queues |= {queue for (queue,) in self._db.execute(query)}
+        self._find_next_due()
+
+    def _find_next_due(self) -> None:
+        (self.next_due,) = self._db.execute(
+            "SELECT ifnull((SELECT 0 FROM job_cancellation),"
+            "(SELECT min(deadline) FROM job_wait WHERE state='open' AND deadline IS NOT NULL))"
+        ).fetchone()
+
+    def note_deadline(self, deadline: int) -> None:
+        """Make `next_due` no later than `deadline`."""
+        if self.next_due is None or deadline < self.next_due:
+            self.next_due = deadline
+
+    # Endings
+
+    def note_ended(self, seqs: Iterable[int]) -> None:
+        """Have `flush` check whether these messages have ended."""
+        self._ended.update(seqs)
+
+    def note_ended_between(self, queue: int, after: int, upto: int) -> None:
+        """Like `note_ended`, for all messages of a queue in (after, upto]."""
+        if queue in self.queues:
+            rows = self._db.execute(_AFFECTED_BETWEEN, {"after": after, "upto": upto})
+            self._ended.update(seq for (seq,) in rows)
+
+    def flush(self) -> None:
+        """Store the outcomes of ended children, and resume the jobs whose gather is complete."""
+        if not self._ended:
+            return
+        seqs, self._ended = str(sorted(self._ended)), set()
+        for wait, succeeded, listed in self._db.execute(_AFFECTED, {"seqs": seqs}).fetchall():
+            if wait is None:
+                self._end_parent(msgspec.json.decode(listed)[0])
+            elif succeeded:
+                self._count(wait, self._db.execute(_COPY_RESULTS, (listed, wait)).rowcount, 0)
+            else:
+                children = set(msgspec.json.decode(listed))
+                self._count(wait, 0, sum(self._fail_child(wait, seq) for seq in children))
+
+    def _fail_child(self, wait: int, seq: int) -> int:
+        """Record why a child ended, unless it has not. Return the number of updated positions."""
+        record = job_queries.get_job(self._db, seq, 0)
+        if record is None:
+            failure = _REMOVED
+        elif record.state == "cancelled":
+            failure = ChildFailure("cancelled")
+        elif record.state == "failed":
+            error = record.errors[-1] if record.errors else None
+            failure = ChildFailure("failed", record.reason, error)
+        else:
+            return 0
+        data = msgspec.json.encode(failure)
+        return self._db.execute(
+            "UPDATE job_child INDEXED BY job_child_seq SET state=?,crc=?,result=? "
+            "WHERE seq=? AND wait=? AND state IS NULL",
+            (failure.state, crc32(data), data, seq, wait),
+        ).rowcount
+
+    def _count(self, wait: int, succeeded: int, failed: int) -> None:
+        self._db.execute(
+            "UPDATE job_wait SET succeeded=succeeded+?,failed=failed+? WHERE id=?",
+            (succeeded, failed, wait),
+        )
+        self.finish_if_complete(wait)
+
+    def _end_parent(self, seq: int) -> None:
+        """Cancel the children of a job that was cancelled or removed.
+
+        The waits of a failed job continue, so that a redrive finds their outcomes.
+        """
+        self.version += 1
+        record = job_queries.locate(self._db, seq, 0)
+        if record is None or record.state == "cancelled":
+            self._db.execute(
+                "UPDATE job_wait SET state='cancelled' WHERE seq=? AND state IN ('open','repeat')",
+                (seq,),
+            )
+            if self._db.execute(_CANCEL_CHILDREN, (seq,)).rowcount:
+                self.next_due = 0
+
+    # Waits
+
+    def finish_if_complete(self, wait: int) -> None:
+        """Finish a gather if all its children have ended."""
+        query = "SELECT seq FROM job_wait WHERE id=? AND state='open' AND succeeded+failed>=total"
+        for (seq,) in self._db.execute(query, (wait,)).fetchall():
+            self.finish(wait, seq, "done")
+
+    def finish(self, wait: int, seq: int, state: str) -> None:
+        """End an open wait of the job `seq`, and resume the job."""
+        self._db.execute(
+            "UPDATE job_wait SET state=?,finished=? WHERE id=?", (state, self.now_ms(), wait)
+        )
+        self.resume(seq)
+
+    def expire(self) -> None:
+        """End the next waits whose deadline has passed, and update `next_due`."""
+        for wait, seq, kind in self._db.execute(
+            "SELECT id,seq,kind FROM job_wait WHERE state='open' AND deadline<=? "
+            "ORDER BY deadline LIMIT ?",
+            (self.now_ms(), _EXPIRY_BATCH),
+        ).fetchall():
+            self.finish(wait, seq, "done" if kind == "sleep" else "timeout")
+        self._find_next_due()
+
+    def resume(self, seq: int) -> None:
+        """Make a job ready if it is suspended."""
+        now = self.now_ms()
+        rows = self._db.execute(
+            "SELECT d.seq,d.grp,q.name,?,m.priority,d.attempt,d.crashes,m.okey,m.max_attempts "
+            "FROM delivery d CROSS JOIN msg m ON m.seq=d.seq CROSS JOIN queue q ON q.id=m.queue "
+            "WHERE d.seq=? AND +d.due=?",
+            (now, seq, SUSPENDED),
+        ).fetchall()
+        if rows:
+            update = "UPDATE delivery SET due=? WHERE seq=? AND +due=?"
+            self._db.execute(update, (now, seq, SUSPENDED))
+            self.resumed += map(Resumed._make, rows)
+            self.version += 1

@@ -1,0 +1,403 @@
+"""`gather`, `wait_for` and `sleep` in the sandbox's virtual time."""
+
+import asyncio
+import contextlib
+from dataclasses import dataclass, replace
+from datetime import date, timedelta
+
+import pytest
+
+import embedq
+from embedq import (
+    LIMITS,
+    Broker,
+    InvalidName,
+    InvalidOption,
+    InvalidPayload,
+    JobFailed,
+    JobNotFound,
+    LimitExceeded,
+    RetryPolicy,
+    UsageError,
+    gather,
+    sleep,
+    step,
+    wait_for,
+)
+from embedq.storage.read import workflows
+from embedq.testing import Sandbox
+
+ONCE = RetryPolicy(max_attempts=1)
+
+
+@dataclass
+class Approval:
+    by: str
+    on: date
+
+
+def next_day(day: date) -> date:
+    return day + timedelta(1)
+
+
+def invert(n: int) -> float:
+    return 1 / n
+
+
+def test_results_are_typed_and_in_call_order_across_queues(app, box):
+    shift, inverse = app.job(next_day, queue="a"), app.job(invert, queue="b")
+    seen = []
+
+    @app.job(queue="a", retry=ONCE)
+    def parent():
+        calls = [shift.using(delay="1h").call(date(2030, 1, 1)), inverse.call(4)]
+        seen.append(gather("mixed", [*calls, shift.using(priority=9).call(date(2030, 2, 1))]))
+
+    handle = parent.enqueue()
+    handle.result()
+    assert seen == [[date(2030, 1, 2), 0.25, date(2030, 2, 2)]]
+    assert (len(box.calls(shift)), len(box.calls(inverse))) == (2, 1)
+    own = [(each.number, each.outcome) for each in box.attempts if each.id == handle.id]
+    assert own == [(1, "suspended"), (1, "acked")]
+
+
+def test_status_shows_the_wait_the_parent_and_the_progress(app, box):
+    child = app.job(invert, retry=ONCE)
+    calls = [child.call(1), child.call(0), child.using(delay="1h").call(2)]
+    handle = app.job(lambda: gather("all", calls, timeout="2h"), name="parent").enqueue()
+    box.run_until_idle()
+    status = handle.status()
+    assert (status.state, status.attempts, status.finished) == ("suspended", 0, False)
+    wait = status.waiting_for
+    assert (wait.name, wait.kind, wait.started_at) == ("all", "gather", box.now)
+    assert wait.deadline == status.run_at == box.now + timedelta(hours=2)
+    assert wait.children == status.children
+    assert status.children.to_dict() == {"total": 3, "succeeded": 1, "failed": 1}
+    assert [each.id for each in app.jobs.list(state="suspended")] == [handle.id]
+    assert [each.id for each in app.jobs.search(state="suspended").jobs] == [handle.id]
+    assert {each.parent_id for each in app.jobs.list(name=child.name)} == {handle.id}
+    group = app.queue("parent").stats().group("default")
+    assert (group.waiting, group.delayed, group.suspended, group.leased) == (1, 1, 1, 0)
+    assert not handle.run_now()
+    box.advance("1h")
+    assert handle.status().waiting_for is None
+    assert [each.name for each in handle.status().steps] == ["all"]
+    assert app.queue("parent").stats().group("default").suspended == 0
+
+
+def test_failed_child_fails_the_parent_without_retries(app, box):
+    child = app.job(invert, retry=ONCE)
+    handle = app.job(lambda: gather("all", map(child.call, (1, 0))), name="parent").enqueue()
+    with pytest.raises(JobFailed, match="ZeroDivisionError") as raised:
+        handle.result()
+    assert raised.value.details["error_type"] == "embedq.errors.JobFailed"
+    assert handle.status().attempts == 1
+
+
+def test_return_exceptions(app, box):
+    child, seen = app.job(invert, retry=ONCE), []
+
+    @app.job
+    def parent():
+        seen.extend(gather("all", map(child.call, (1, 0, 2)), return_exceptions=True))
+
+    parent.enqueue().result()
+    assert (seen[0], seen[2]) == (1.0, 0.5)
+    assert seen[1].details["error_type"] == "ZeroDivisionError"
+    assert app.get_job(seen[1].details["id"]).status().args == [0]
+
+
+def test_results_outlive_the_children_and_expire_with_the_parent(app, box):
+    child = app.job(invert, result_ttl="1s")
+
+    @app.job(result_ttl="1h")
+    def parent():
+        first = gather("all", [child.call(2)])
+        sleep("week", "7d")
+        return first, wait_for("go")
+
+    handle = parent.enqueue()
+    handle.signal("go", 1)
+    assert handle.result() == [[0.5], 1]
+    box.advance("2h")
+    for table in ("job_wait", "job_child", "job_signal"):
+        assert (
+            app.backend.reader.read(
+                lambda db, t: db.execute(t).fetchall(), f"SELECT * FROM {table}"
+            )
+            == []
+        )
+
+
+def test_results_are_read_in_pages(app, box, monkeypatch):
+    monkeypatch.setattr(workflows, "_PAGE_BYTES", 30)
+    child = app.job(lambda n: "é" * (100 // n), name="child", retry=ONCE)
+    numbers = [50, 1, 20, 0, 25, 100, 0, 2]
+
+    @app.job
+    def parent():
+        results = gather("all", map(child.call, numbers), return_exceptions=True)
+        return [each if isinstance(each, str) else None for each in results]
+
+    assert parent.enqueue().result() == ["é" * (100 // n) if n else None for n in numbers]
+
+
+def test_workflows_nest(app, box):
+    @app.job
+    def fib(n: int) -> int:
+        return n if n < 2 else sum(gather("parts", [fib.call(n - 1), fib.call(n - 2)]))
+
+    assert (fib.enqueue(6).result(), len(box.calls(fib))) == (8, 25)
+
+
+def test_async_variants(app, box):
+    child = app.job(invert)
+
+    @app.job
+    async def parent():
+        results = await embedq.agather("all", (child.call(n) for n in (1, 2)))
+        async with asyncio.TaskGroup() as group:  # wraps the suspension in an exception group
+            group.create_task(embedq.asleep("pause", "1d"))
+        return results, await embedq.await_for("go", int)
+
+    handle = parent.enqueue()
+    box.advance("2d")
+    assert asyncio.run(handle.asignal("go", 7))
+    assert handle.result() == [[1.0, 0.5], 7]
+
+
+def test_signal_is_typed_and_kept_until_the_wait(app, box):
+    seen = []
+    job = app.job(lambda: seen.append(wait_for("ok", Approval)), name="job")
+    early, late, value = job.enqueue(), job.enqueue(), Approval("a", date(2030, 1, 1))
+    assert early.signal("ok", value)
+    assert [each.outcome for each in box.run_until_idle()] == ["acked", "suspended"]
+    assert late.signal("other", 1)
+    assert box.advance("30d") == []
+    assert late.signal("ok", value)
+    assert late.signal("ok", value)  # a repetition
+    assert not late.signal("ok", replace(value, by="b"))
+    late.result()
+    assert seen == [value, value]
+    assert not late.signal("after")
+    box.advance("2d")
+    with pytest.raises(JobNotFound):
+        late.signal("after")
+
+
+def test_deadline_is_stored_once_and_a_late_signal_is_refused(app, box):
+    times = []
+
+    @app.job(retry=RetryPolicy(base=60, cap=60))
+    def job():
+        try:
+            return wait_for("ok", timeout="3d")
+        except TimeoutError:
+            times.append(box.now)
+        sleep("pause", "1h")
+        return 1 / (embedq.current_job().attempt - 1)
+
+    started, handle = box.now, job.enqueue()
+    box.advance("3d")
+    assert times == [started + timedelta(3)]
+    assert not handle.signal("ok", 5)
+    assert (handle.result(), handle.status().attempts) == (1, 2)
+    assert box.now <= started + timedelta(3, hours=1, minutes=1)
+
+
+def test_children_continue_after_a_timeout(app, box):
+    child = app.job(invert)
+    calls = [child.using(delay="2h").call(1)]
+    handle = app.job(lambda: gather("all", calls, timeout="1h"), name="parent").enqueue()
+    box.advance("1h")
+    assert (handle.status().state, handle.status().error.type) == ("failed", "TimeoutError")
+    box.advance("1h")
+    assert handle.status().children.succeeded == 1
+
+
+def test_empty_gather_and_zero_durations_need_no_time(app, box):
+    @app.job
+    def job():
+        sleep("none", 0)
+        with contextlib.suppress(TimeoutError):
+            wait_for("poll", timeout=0)
+        return gather("nothing", [])
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    assert handle.result(0) == []
+
+
+def test_what_handlers_finally_blocks_and_hooks_see(app, box):
+    seen = []
+
+    @app.around_handler
+    def hook():
+        yield
+        seen.append("hook")
+
+    @app.job
+    def job():
+        step("once", seen.append, "step")
+        try:
+            sleep("pause", "1h")
+        except Exception:  # noqa: BLE001
+            seen.append("except")
+        finally:
+            seen.append(("finally", handle.status().state))
+        seen.append("end")
+
+    handle = job.enqueue()
+    handle.result()
+    running = ("finally", "running")
+    assert seen == ["step", running, "hook", running, "end", "hook"]
+
+
+def test_catching_the_suspension_does_not_skip_the_wait(app, box):
+    seen = []
+
+    @app.job
+    def job():
+        with contextlib.suppress(BaseException):
+            wait_for("ok")
+        with contextlib.suppress(BaseException):
+            step("publish", seen.append, 1)
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    assert (handle.status().state, seen) == ("suspended", [])
+
+
+def test_suspension_keeps_the_unique_key_and_frees_the_concurrency_slot(app, box):
+    job = app.job(lambda n: wait_for("ok"), name="job", concurrency_per_key=1, limit_key=bool)
+    first, second = job.using(unique_key="k").enqueue(1), job.enqueue(2)
+    box.run_until_idle()
+    assert [each.status().state for each in (first, second)] == ["suspended"] * 2
+    assert job.using(unique_key="k").enqueue(1).id == first.id
+
+
+def test_suspension_keeps_the_ordering_key(app, box):
+    job = app.job(lambda: wait_for("ok"), name="job").using(ordering_key="k")
+    first = job.enqueue()
+    box.run_until_idle()
+    second, third = job.enqueue(), job.enqueue()
+    box.run_until_idle()
+    assert second.status().state == "queued"
+    first.signal("ok")
+    box.run_until_idle()
+    states = [each.status().state for each in (first, second, third)]
+    assert states == ["succeeded", "suspended", "queued"]
+    second.cancel()
+    box.run_until_idle()
+    assert third.status().state == "suspended"
+
+
+def test_resumed_job_keeps_its_priority(app, box):
+    order = []
+    job = app.job(lambda n: order.append((n, wait_for("ok"))[0]), name="job")
+    low, high = job.enqueue(0), job.using(priority=5).enqueue(5)
+    box.run_until_idle()
+    for handle in (low, job.using(priority=3).enqueue(3), high):
+        handle.signal("ok")
+    box.run_until_idle()
+    assert order == [5, 3, 0]
+
+
+def test_crash_after_a_suspension_does_not_repeat_the_children(app, box):
+    child = app.job(invert)
+    handle = app.job(lambda: gather("all", [child.call(1)]), name="parent").enqueue()
+    box.crash("parent")
+    assert (handle.result(), len(box.calls(child)), handle.status().attempts) == ([1.0], 1, 1)
+
+
+@pytest.mark.parametrize("option", ["unique_key", "dedup_key", "ordering_key"])
+def test_child_with_the_key_of_an_ancestor_is_refused(app, box, option):
+    @app.job
+    def job(depth: int):
+        call = job.using(**{option: "k"}).call(2) if depth else job.call(1)
+        return gather("child", [call])
+
+    with pytest.raises(JobFailed, match="would wait forever"):
+        job.using(**{option: "k"}).enqueue(0).result()
+    assert len(box.calls(job)) == 2
+
+
+def test_changed_calls_are_reported(app, box):
+    child, todo = app.job(lambda: todo.pop(0), name="child"), [1, 2]
+    handle = app.job(lambda: gather("all", [child.call() for _ in todo]), name="parent").enqueue()
+    with pytest.raises(JobFailed, match="a gather of 0 calls, but it was a gather of 2 calls"):
+        handle.result()
+
+
+@pytest.mark.parametrize(
+    ("misuse", "error"),
+    [
+        (lambda: gather("g", 5), InvalidOption),
+        (lambda: gather("g", [print]), InvalidOption),
+        (lambda: gather("g", [], timeout="soon"), InvalidOption),
+        (lambda: gather([], []), InvalidName),
+        (lambda: gather("g", [Broker(":memory:").job(invert).call(1)]), InvalidOption),
+        (lambda: wait_for("w", "3d"), InvalidOption),
+        (lambda: wait_for("w", asyncio.Lock), InvalidOption),
+        (lambda: sleep("s", -1), InvalidOption),
+        (lambda: sleep("s", "1000d"), InvalidOption),
+        (lambda: step("s", int) or sleep("s", 1), UsageError),
+    ],
+    ids=map(str, range(10)),
+)
+def test_invalid_arguments(app, box, misuse, error):
+    app.job(misuse, name="job", retry=ONCE).enqueue()
+    (attempt,) = box.run_until_idle()
+    assert type(attempt.error) is error
+
+
+def test_waits_need_a_running_job():
+    for wait in (lambda: gather("g", []), lambda: wait_for("w"), lambda: sleep("s", 1)):
+        with pytest.raises(UsageError, match="not running a job"):
+            wait()
+
+
+def test_limits(path):
+    limits = replace(LIMITS, gather_children=3, signal_bytes=10, batch_bytes=1000)
+    app = Broker(path, limits=limits)
+    child = app.job(lambda text: None, name="child")
+    endless = app.job(lambda: gather("all", iter(lambda: child.call(""), None)), name="endless")
+    sized = app.job(lambda n: gather("all", [child.call("x" * n)] * 3), name="sized")
+    with Sandbox() as box:
+        for handle, limit in (
+            (endless.enqueue(), "gather_children"),
+            (sized.enqueue(400), "batch_bytes"),
+        ):
+            with pytest.raises(JobFailed, match=limit):
+                handle.result()
+        assert box.calls(child) == []
+        handle = sized.enqueue(1)
+        with pytest.raises(LimitExceeded, match="signal_bytes=10"):
+            handle.signal("ok", "x" * 9)
+        with pytest.raises(InvalidPayload):
+            handle.signal("ok", object())
+        with pytest.raises(InvalidName):
+            handle.signal("")
+        assert handle.result() == [None] * 3
+
+
+@pytest.mark.parametrize(("queue", "warnings"), [("shared-for-warning", 1), ("other", 0)])
+def test_result_in_a_job_warns_once_if_it_can_deadlock(app, box, caplog, queue, warnings):
+    child = app.job(invert, queue=queue)
+
+    @app.job(queue="shared-for-warning")
+    def parent():
+        for _ in range(2):
+            child.enqueue(1).result()
+
+    parent.enqueue().result()
+    assert sum("embedq.gather()" in text for text in caplog.messages) == warnings
+
+
+def test_suspension_is_logged_as_an_outcome(app, box, caplog):
+    caplog.set_level("INFO", "embedq.jobs")
+    app.job(lambda: sleep("pause", "1h"), name="job").enqueue().result()
+    assert [each.split(" after ")[0] for each in caplog.messages] == [
+        "job job was suspended",
+        "job job succeeded",
+    ]
