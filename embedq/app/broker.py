@@ -31,7 +31,6 @@ from embedq.policy import Duration, RetryPolicy
 from embedq.storage.disk.files import check_platform
 from embedq.storage.fork import detect_fork, on_fork
 from embedq.workers.registry import Consumers, Service
-from embedq.workers.spec import ConsumerSpec
 from embedq.workers.worker_context import is_importing_handlers, is_worker
 
 if TYPE_CHECKING:
@@ -50,6 +49,7 @@ if TYPE_CHECKING:
     from embedq.storage.backup import BackupReport
     from embedq.workers.manager import ConsumerManager
     from embedq.workers.shutdown import Drainable, Report, Signals
+    from embedq.workers.spec import ConsumerSpec
 
 
 T = TypeVar("T")
@@ -550,6 +550,7 @@ class Broker:
             if self._runner is not None:
                 raise UsageError(f"{self!r} is already running", hint="start the broker only once")
             node = self.holder.open(reopen=True)
+            node.serve_now()
             runner = self.holder.runtime.consumer_manager(node, self.consumers, loop)
             if signals is not None:  # before the first handler, which may call `stop`
                 self._signals, runner.request_stop = signals, self._request_stop

@@ -122,6 +122,9 @@ class Client:
         if self._endpoint_check is not None:
             self._endpoint_check.start(self.backend.events)
 
+    def serve_now(self) -> None:
+        """Do nothing, because a client has no server."""
+
     def wait_until_served(self) -> None:
         """Return immediately, because the host has already accepted this connection."""
 

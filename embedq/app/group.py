@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from embedq.app.backend import BackendHolder
 from embedq.app.options import (
     invalid_value,
 )
-from embedq.broker.admin import Admin
 from embedq.broker.async_variant import async_variant
 from embedq.broker.core import Progress
 from embedq.broker.dispositions import parse_disposition
 from embedq.broker.monitoring.stats import GroupStats
+
+if TYPE_CHECKING:
+    from embedq.broker.admin import Admin
 
 
 class _Named(Protocol):

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import os
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from embedq.app.settings import MEMORY, Durability, Settings
 from embedq.clock import Clock
 from embedq.errors import EmbedqError, StoreClosed
 from embedq.limits import Limits
 from embedq.storage.fork import finish_before_fork
+from embedq.support.lazy import paused_gc
 
 # The engine and the server are imported on demand: clients need neither, and the server loads
 # asyncio and ZeroMQ.
@@ -23,6 +25,10 @@ if TYPE_CHECKING:
     from embedq.ipc.host.server import Server
     from embedq.ipc.protocol import WorkerExit
     from embedq.storage.retained_memory import RetainedMemoryStore
+
+#: How long a host without consumers waits before it starts its IPC server. Loading asyncio and
+#: ZeroMQ would otherwise add a third to the run time of a script that puts a message and exits.
+SERVE_DELAY_S: Final = 0.1
 
 
 def open_server(
@@ -39,22 +45,42 @@ def open_server(
 
     Raises StoreInUse if the database already has a host.
     """
-    from embedq.broker.host import open_engine  # noqa: PLC0415
-    from embedq.ipc.host.progress_recovery import recover_progress  # noqa: PLC0415
     from embedq.ipc.host.server import Server  # noqa: PLC0415
-    from embedq.ipc.runtime_dir import previous_sessions  # noqa: PLC0415
 
     tcp = _tcp_config(endpoint, keys)
+    engine = _open_engine(path, durability, limits, clock)
+    try:
+        return engine, Server(engine, path, tcp=tcp, on_empty=on_empty)
+    except BaseException:
+        engine.close()  # otherwise the file lock would block every other process
+        raise
+
+
+def _open_engine(path: str, durability: Durability, limits: Limits, clock: Clock | None) -> Engine:
+    with paused_gc():
+        from embedq.broker.host import open_engine  # noqa: PLC0415
+        from embedq.ipc.host.progress_recovery import recover_progress  # noqa: PLC0415
+        from embedq.ipc.runtime_dir import previous_sessions  # noqa: PLC0415
+
     engine = open_engine(
         path, durability=durability, clock=clock, limits=limits, survivors=previous_sessions(path)
     )
     try:
         recover_progress(engine)
-        server = Server(engine, path, tcp=tcp, on_empty=on_empty)
     except BaseException:
-        engine.close()  # otherwise the file lock would block every other process
+        engine.close()
         raise
-    return engine, server
+    return engine
+
+
+def _may_be_short_script(settings: Settings) -> bool:
+    """Return whether the server's modules are not loaded yet, and no client expects a server."""
+    from embedq.ipc.runtime_dir import previous_sessions  # noqa: PLC0415
+
+    # uWSGI forks without Python's hooks, so it would not wait for imports in another thread.
+    if "asyncio" in sys.modules or "uwsgi" in sys.modules or settings.endpoint is not None:
+        return False
+    return not previous_sessions(settings.path)
 
 
 def _tcp_config(endpoint: str | None, keys: str | None) -> TcpConfig | None:
@@ -69,6 +95,10 @@ def _tcp_config(endpoint: str | None, keys: str | None) -> TcpConfig | None:
 class Host:
     """A local engine and its IPC server. Raises StoreInUse if the database has a host."""
 
+    #: While the start of the server is delayed: setting it ends the delay.
+    _delay: threading.Event | None = None
+    _closing = False
+
     def __init__(self, settings: Settings, clock: Clock | None, limits: Limits) -> None:
         self._server: Server | None = None
         #: The store of an in-memory broker, which stays readable after `close`.
@@ -80,6 +110,9 @@ class Host:
             self.memory = retained_memory.RetainedMemoryStore()
             self.backend = Engine(self.memory, clock=clock, limits=limits)
             self.backend.maintenance.start()
+        elif _may_be_short_script(settings):
+            self.backend = _open_engine(settings.path, settings.durability, limits, clock)
+            self._delay, self._path = threading.Event(), settings.path
         else:
             self.backend, self._server = open_server(
                 settings.path,
@@ -96,20 +129,33 @@ class Host:
 
     def serve(self) -> None:
         """Start the server in the background, because loading ZeroMQ takes about 50 ms."""
-        if self._server is not None:
+        if self._server is not None or self._delay is not None:
             thread = threading.Thread(
-                target=self._start_server,
-                args=(self._server,),
-                name="embedq-ipc-start",
-                daemon=True,
+                target=self._start_server, name="embedq-ipc-start", daemon=True
             )
             thread.start()
             finish_before_fork(thread)
             self._startup = thread
 
-    def _start_server(self, server: Server) -> None:
+    def serve_now(self) -> None:
+        """End the delay before the server starts, without waiting for the server."""
+        if self._delay is not None and not self._delay.is_set():
+            # Two threads that import the same packages can see partly initialized modules.
+            import embedq.ipc.host.server  # noqa: F401, PLC0415
+
+            self._delay.set()
+
+    def _start_server(self) -> None:
         try:
-            server.start()
+            if self._delay is not None:
+                self._delay.wait(SERVE_DELAY_S)
+                if self._closing:
+                    return
+                from embedq.ipc.host.server import Server  # noqa: PLC0415
+
+                self._server = Server(self.backend, self._path)
+            if self._server is not None:
+                self._server.start()
         except EmbedqError as error:
             # The socket is unusable, but this process can still use its own queues.
             self.backend.events.emit("not_served", path=self.path, detail=error.message)
@@ -118,6 +164,8 @@ class Host:
 
     def wait_until_served(self) -> None:
         """Wait until the server has started or failed to start."""
+        if not self._closing:
+            self.serve_now()
         if self._startup is not None:
             self._startup.join()
 
@@ -146,6 +194,9 @@ class Host:
 
     def close(self) -> None:
         """Stop the server and close the database. Clients keep their leases for the next host."""
+        self._closing = True
+        if self._delay is not None:
+            self._delay.set()
         self.wait_until_served()
         client_leases: frozenset[Lease] = frozenset()
         try:

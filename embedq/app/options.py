@@ -6,7 +6,6 @@ import inspect
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
-from difflib import get_close_matches
 from typing import Any, Final, TypedDict, TypeGuard, cast, get_args, get_origin
 
 import msgspec
@@ -88,6 +87,8 @@ def check_known(call: str, options: Mapping[str, object], known: type) -> None:
     unknown = options.keys() - names.keys()
     if unknown:
         name = min(unknown)
+        from difflib import get_close_matches  # noqa: PLC0415  # lazy import
+
         similar = get_close_matches(name, names, 1)
         raise InvalidOption(
             f"{call} has no option {name!r}",

@@ -26,7 +26,6 @@ from embedq.app.options import (
     timeout_seconds,
 )
 from embedq.app.spark_options import build_spark_options
-from embedq.broker.admin import Admin, QueueInfo
 from embedq.broker.async_variant import async_variant
 from embedq.broker.core import Progress
 from embedq.broker.dead_letters import DeadLetters
@@ -42,13 +41,13 @@ from embedq.names import check_group_name
 from embedq.payload import BYTES
 from embedq.policy import Duration, QueuePolicy, RetryPolicy
 from embedq.storage.rows import Stored
-from embedq.workers.options import make_spec
 from embedq.workers.registry import Service
-from embedq.workers.spec import ConsumerSpec
 
 if TYPE_CHECKING:
     from embedq.app.offline import OfflineBackend
+    from embedq.broker.admin import Admin, QueueInfo
     from embedq.broker.backend import Backend, GroupHandle, QueueHandle
+    from embedq.workers.spec import ConsumerSpec
 
 _log = logging.getLogger("embedq")
 _decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
@@ -489,6 +488,8 @@ class Queue(Generic[T]):
 
         def register(handler: Callable[..., Any]) -> Callable[..., Any]:
             options.setdefault("retry", self.retry)
+            from embedq.workers.options import make_spec  # noqa: PLC0415  # lazy import
+
             spec = make_spec(handler, queue=self.name, type=self.type, **options)
             self.broker.add_consumer(spec)
             return handler

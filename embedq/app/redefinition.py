@@ -9,13 +9,15 @@ import sys
 import threading
 import weakref
 from collections.abc import Iterable
-from typing import Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from embedq.app.backend import BackendHolder
 from embedq.app.settings import MEMORY
 from embedq.errors import UsageError
 from embedq.workers.registry import Consumers
-from embedq.workers.spec import ConsumerSpec
+
+if TYPE_CHECKING:
+    from embedq.workers.spec import ConsumerSpec
 
 _log = logging.getLogger("embedq")
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import re
-import tomllib
 import zlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -397,6 +396,8 @@ def _find_pyproject(folder: Path) -> tuple[Path | None, Mapping[str, object]]:
         path = parent / "pyproject.toml"
         if not (os.access(path, os.R_OK) and path.is_file()):
             continue
+        import tomllib  # noqa: PLC0415  # lazy import
+
         tools = parse_file(path, "project file", tomllib.loads).get("tool", {})
         table = tools.get("embedq", {}) if isinstance(tools, dict) else None
         if not isinstance(table, dict):

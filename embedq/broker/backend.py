@@ -6,9 +6,8 @@ Queues and groups are handles. Pass a handle only to the backend that returned i
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
-from embedq.broker.admin import Admin
 from embedq.broker.claim import ClaimResult
 from embedq.broker.core import Core
 from embedq.broker.features import Feature
@@ -19,6 +18,9 @@ from embedq.ids import MessageIds
 from embedq.limits import Limits
 from embedq.message import Draft, Receipt
 from embedq.policy import QueuePolicy
+
+if TYPE_CHECKING:
+    from embedq.broker.admin import Admin
 
 
 class QueueHandle(Protocol):

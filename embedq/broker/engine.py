@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, Self
 from zlib import crc32
 
 from embedq.broker import registry
 from embedq.broker.acks import AckTask, ReleaseTask
-from embedq.broker.admin import Admin
 from embedq.broker.claim import ClaimRequest, ClaimResult, abandon_claim, run_claim
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.crash_reports import host_crash_error, host_crash_summary
@@ -45,7 +44,6 @@ from embedq.lifecycle import Outcome
 from embedq.limits import LIMITS, Limits
 from embedq.message import Draft, ErrorInfo, Receipt
 from embedq.policy import QueuePolicy
-from embedq.storage.backup import BackupReport
 from embedq.storage.fork import on_fork
 from embedq.storage.ops import OpenSession, PutPlain
 from embedq.storage.read.reader import DatabaseReader
@@ -54,7 +52,9 @@ from embedq.storage.store import Store
 from embedq.storage.writer import Task, Writer
 
 if TYPE_CHECKING:
+    from embedq.broker.admin import Admin
     from embedq.broker.aio import LoopWaiter
+    from embedq.storage.backup import BackupReport
 
 #: Stored token of the listener session, shared by all hosts of a database. It cannot collide with
 #: the token of an IPC client, which has 16 bytes.
@@ -118,7 +118,6 @@ class Engine:
         self.opened_at = self.monotonic()
         self.reader = DatabaseReader(store.query, self.ids, self.clock, self.opened_at)
         self.maintenance: Maintenance = Maintenance(self)
-        self.admin = Admin(self)
         store.workflows.now_ms = self.now_ms
         self.writer.after_apply = partial(index_resumed, self)
         load_limits(self)
@@ -128,6 +127,13 @@ class Engine:
     def path(self) -> str:
         """The database path, or ":memory:"."""
         return str(getattr(self.store, "path", ":memory:"))
+
+    @cached_property
+    def admin(self) -> Admin:
+        """The administrative operations, which a producer does not load."""
+        from embedq.broker.admin import Admin  # noqa: PLC0415
+
+        return Admin(self)
 
     @property
     def redact(self) -> Redact | None:

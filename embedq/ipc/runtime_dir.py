@@ -8,18 +8,19 @@ import os
 import re
 import stat
 import sys
-import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from embedq.errors import InsecurePermissions, InvalidOption, StoreFailed
-from embedq.ipc.keys import ClientKeys
 from embedq.ipc.progress.results import SUFFIX as RESULTS
 from embedq.ipc.progress.table import SUFFIX as MARKS, is_alive
 from embedq.storage.disk.files import translate_os_error
 from embedq.storage.disk.lockfile import owner_of
+
+if TYPE_CHECKING:
+    from embedq.ipc.keys import ClientKeys
 
 #: The size of `sun_path`, minus the terminating null byte.
 MAX_SOCKET_PATH: Final = 103 if sys.platform == "darwin" else 107
@@ -136,6 +137,8 @@ def _candidate_roots(env: Mapping[str, str]) -> Iterator[str]:
     runtime = env.get("XDG_RUNTIME_DIR")
     if runtime:
         yield runtime
+    import tempfile  # noqa: PLC0415  # lazy import
+
     with suppress(FileNotFoundError):  # no writable directory, as in a read-only container
         yield tempfile.gettempdir()
     yield "/tmp"  # noqa: S108  # the subdirectory's mode and owner are checked

@@ -6,11 +6,10 @@ import os
 import sqlite3
 import weakref
 from collections.abc import Callable, Sequence
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from embedq.errors import InvalidOption, StoreClosed
 from embedq.storage import schema
-from embedq.storage.backup import BackupReport, Lock
 from embedq.storage.connection import open_memory
 from embedq.storage.fork import on_fork
 from embedq.storage.ops import Op, PutPlain
@@ -18,6 +17,9 @@ from embedq.storage.read import queries
 from embedq.storage.rows import Tally
 from embedq.storage.sqlite import SqlStore
 from embedq.support.locks import new_rlock
+
+if TYPE_CHECKING:
+    from embedq.storage.backup import BackupReport, Lock
 
 T = TypeVar("T")
 

@@ -15,7 +15,7 @@ from contextlib import closing, suppress
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
@@ -34,7 +34,6 @@ from embedq.ids import new_store_key
 from embedq.limits import LIMITS, Limits
 from embedq.policy import QueuePolicy
 from embedq.storage import format2, schema, statements as sql
-from embedq.storage.backup import BackupReport, Lock, backup
 from embedq.storage.catalogue import Catalogue
 from embedq.storage.connection import (
     DECODE_ERRORS,
@@ -84,6 +83,9 @@ from embedq.storage.rows import (
     Waiting,
 )
 from embedq.storage.staged import SinkRow, StageRow
+
+if TYPE_CHECKING:
+    from embedq.storage.backup import BackupReport, Lock
 
 T = TypeVar("T")
 
@@ -724,6 +726,8 @@ class SqliteStore(SqlStore):
         progress: Callable[[int, int], object] | None = None,
     ) -> BackupReport:
         """Implement `Store.backup`."""
+        from embedq.storage.backup import backup  # noqa: PLC0415  # lazy import
+
         if self._stopped is not None:
             raise self._stopped
         return backup(

@@ -9,10 +9,9 @@ from __future__ import annotations
 import os
 import sqlite3
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Protocol, TypeVar, runtime_checkable
 
 from embedq.errors import EmbedqError, StorageError
-from embedq.storage.backup import BackupReport, Lock
 from embedq.storage.ops import Op, PutPlain
 from embedq.storage.read import expiry
 from embedq.storage.rows import (
@@ -31,6 +30,9 @@ from embedq.storage.rows import (
 )
 from embedq.storage.staged import SinkRow, StageRow
 from embedq.storage.workflow_tracker import WorkflowTracker
+
+if TYPE_CHECKING:
+    from embedq.storage.backup import BackupReport, Lock
 
 T = TypeVar("T")
 

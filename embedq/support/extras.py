@@ -3,7 +3,6 @@
 A hint names the packages instead of an extra, because embedq is not on PyPI.
 """
 
-import shlex
 from collections.abc import Iterable
 from typing import Final
 
@@ -26,4 +25,6 @@ REQUIREMENTS: Final = {
 
 def install_hint(modules: Iterable[str]) -> str:
     """Return the hint for an error about missing modules."""
+    import shlex  # noqa: PLC0415  # lazy import
+
     return f"run pip install {shlex.join(REQUIREMENTS.get(name, name) for name in modules)}"

@@ -5,7 +5,6 @@ keys and in the form that validation expects.
 """
 
 import inspect
-import json
 from collections.abc import Collection, Iterator, Mapping
 from functools import lru_cache
 from typing import Any, Final
@@ -49,6 +48,8 @@ def check_secrets(model: Any, body: bytes) -> None:  # noqa: ANN401
     # The search for one byte is much faster, and usually fails.
     has_mask = b"*" in body and _MASK in body and hasattr(cls, "__pydantic_core_schema__")
     if has_custom_mask or has_mask:
+        import json  # noqa: PLC0415  # lazy import
+
         # `round_trip` omits computed fields, which the consumer computes again.
         values = cls.__pydantic_serializer__.to_python(
             model, round_trip=True, by_alias=False, warnings=False
@@ -62,6 +63,8 @@ def check_secrets(model: Any, body: bytes) -> None:  # noqa: ANN401
 def _compare_dumps(value: object, written: object, path: str, body: bytes) -> None:
     """Compare the Python and JSON dumps of a value, and raise for a mask that is in `body`."""
     if hasattr(value, "get_secret_value"):
+        import json  # noqa: PLC0415  # lazy import
+
         is_masked = written and written in (_MASK.decode(), str(value))
         is_masked = is_masked and written != value.get_secret_value()
         if is_masked and json.dumps(written, ensure_ascii=False).encode() in body:

@@ -8,14 +8,15 @@ import threading
 import weakref
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
-from typing import ClassVar, Protocol
+from typing import TYPE_CHECKING, ClassVar, Protocol
 
 from embedq.broker.redaction import Redact
 from embedq.errors import DuplicateConsumer, InvalidOption
 from embedq.workers.hooks import Hooks
-from embedq.workers.options import PROCESSES_MAX, check_int
 from embedq.workers.signature import describe_handler
-from embedq.workers.spec import ConsumerSpec, reference_to
+
+if TYPE_CHECKING:
+    from embedq.workers.spec import ConsumerSpec
 
 _log = logging.getLogger("embedq.workers")
 
@@ -104,6 +105,9 @@ class Consumers:
         Raises:
             InvalidOption: A handler is not importable or uses Spark.
         """
+        from embedq.workers.options import PROCESSES_MAX, check_int  # noqa: PLC0415
+        from embedq.workers.spec import reference_to  # noqa: PLC0415
+
         check_int("processes", number, 1, PROCESSES_MAX)
         with self._lock:
             for members in self._by_group.values():

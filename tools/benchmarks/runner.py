@@ -31,6 +31,7 @@ DEFAULT_SUITES = (
     "jobs",
     "job_limits",
     "jobs_taskito",
+    "startup",
     "web",
 )
 SUITES = (*DEFAULT_SUITES, "migration", "spark")
