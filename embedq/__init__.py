@@ -36,6 +36,8 @@ from embedq.errors import (
     NotAnEmbedqFile,
     NotRetained,
     NotRunning,
+    OutboxError,
+    OutboxNotAttached,
     QueueError,
     QueueFull,
     QueueNotFound,
@@ -71,6 +73,7 @@ from embedq.version import __version__
 if TYPE_CHECKING:
     from embedq.app.broker import Broker
     from embedq.app.folder_watch import WatchedFile
+    from embedq.app.outbox.outbox import Outbox
     from embedq.app.queue import Queue
     from embedq.broker.delivery import Delivery
     from embedq.jobs.call import JobCall
@@ -79,6 +82,7 @@ if TYPE_CHECKING:
     from embedq.jobs.job import Job
     from embedq.jobs.status import JobStatus
     from embedq.jobs.workflow import agather, asleep, await_for, gather, sleep, wait_for
+    from embedq.storage.read.outbox import OutboxStatus
     from embedq.workers.batches import Batch
 
 
@@ -125,6 +129,10 @@ __all__ = [
     "NotAnEmbedqFile",
     "NotRetained",
     "NotRunning",
+    "Outbox",
+    "OutboxError",
+    "OutboxNotAttached",
+    "OutboxStatus",
     "Queue",
     "QueueError",
     "QueueFull",
@@ -173,6 +181,8 @@ _LAZY = {
     "Batch": "embedq.workers.batches",
     "Broker": "embedq.app.broker",
     "Delivery": "embedq.broker.delivery",
+    "Outbox": "embedq.app.outbox.outbox",
+    "OutboxStatus": "embedq.storage.read.outbox",
     "Queue": "embedq.app.queue",
     "WatchedFile": "embedq.app.folder_watch",
     "Job": "embedq.jobs.job",

@@ -266,6 +266,22 @@ class ScheduleNotFound(JobError):
     hint = "check the name, or start the application that declares the schedule"
 
 
+class OutboxError(EmbedqError):
+    """The application's database, which contains the outbox, cannot be used."""
+
+    code = "outbox"
+    retryable = True
+    hint = "check that the database is running and that the connection settings are correct"
+
+
+class OutboxNotAttached(OutboxError):
+    """The rows of the outbox belong to another embedq database, so they were not relayed."""
+
+    code = "outbox_not_attached"
+    retryable = False
+    hint = "check the path of the broker; if its database replaces that one, call outbox.attach()"
+
+
 class SparkFailed(EmbedqError):
     """Spark could not start, or a Spark job failed."""
 

@@ -1,7 +1,8 @@
 """Message ids.
 
 An id has 32 hexadecimal digits: 12 for the sequence number, so that ids sort in put order, and 20
-for a keyed hash that ties the id to one database.
+for a keyed hash that ties the id to one database. A message in an outbox has no sequence number
+yet, so its id is "f", 11 digits for the time in milliseconds, and 20 random digits.
 """
 
 import hmac
@@ -17,6 +18,20 @@ _TAG_BYTES: Final = 10
 _SEQ_DIGITS: Final = 12
 _ID_CHARS: Final = _SEQ_DIGITS + 2 * _TAG_BYTES
 _HEX: Final = frozenset("0123456789abcdef")
+#: The header in which a job call that came from an outbox keeps the id of its handle.
+OUTBOX_ID_HEADER: Final = "outbox-id"
+
+
+def new_outbox_ids(now_ms: int, count: int) -> list[str]:
+    """Generate the ids of outbox rows. The time keeps new entries together in an index."""
+    prefix = f"f{now_ms % (1 << 44):011x}"
+    return sorted([prefix + os.urandom(_TAG_BYTES).hex() for _ in range(count)])
+
+
+def is_outbox_id(value: object) -> bool:
+    """Return whether a value has the form of an id from `new_outbox_ids`."""
+    is_id = isinstance(value, str) and len(value) == _ID_CHARS and _HEX.issuperset(value)
+    return is_id and str(value).startswith("f")
 
 
 def new_store_key() -> bytes:

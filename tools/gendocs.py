@@ -36,10 +36,12 @@ API: Final = """
     embedq:Job embedq:JobCall embedq:JobHandle embedq:JobStatus embedq.jobs.registry:Jobs
     embedq.jobs.status:ScheduleStatus embedq:step embedq:current_job
     embedq:gather embedq:wait_for embedq:sleep
-    embedq.jobs.context:JobContext embedq.testing:Sandbox embedq.web:app embedq.web:wsgi_app
+    embedq.jobs.context:JobContext embedq:Outbox embedq:OutboxStatus
+    embedq.testing:Sandbox embedq.web:app embedq.web:wsgi_app
 """.split()
 #: Members without a leading underscore that only embedq itself calls.
 _INTERNAL: Final = """
+    Outbox.connect Outbox.transfer
     add_consumer bind_spark close_at_exit count dispositions index open_node override put_options
     stored_max_attempts forked_in_child Job.encode Job.limit_key_of Jobs.add Jobs.add_schedule
     Jobs.child_drafts Jobs.compute_keys Jobs.put Job.result_codec JobContext.is_suspending

@@ -24,7 +24,7 @@ from embedq.app.settings import (
 )
 from embedq.broker.features import Feature
 from embedq.clock import Clock
-from embedq.errors import ForkedBroker, NotRunning, StorageError, UsageError
+from embedq.errors import ForkedBroker, InvalidOption, NotRunning, StorageError, UsageError
 from embedq.events import Events, Listener, check_listener
 from embedq.limits import Limits
 from embedq.storage.fork import detect_fork, immortalise, on_fork
@@ -32,6 +32,7 @@ from embedq.support.locks import new_lock, new_rlock
 
 if TYPE_CHECKING:
     from embedq.app.offline import OfflineBackend
+    from embedq.app.outbox.interface import DeclaredOutboxes
     from embedq.broker.backend import Backend, QueueHandle
     from embedq.broker.redaction_rules import Rule
     from embedq.broker.redactor import Redactor
@@ -66,6 +67,8 @@ class BackendHolder:
         self.current: Node | None = None
         #: The running consumers, or None unless the broker is started.
         self.runner: ConsumerManager | None = None
+        #: None unless the application has declared an outbox.
+        self.outboxes: DeclaredOutboxes | None = None
         self._settings: Settings | None = None
         self._pinned: Settings | None = None
         self._declarations: dict[str, dict[str, object]] = {}
@@ -306,6 +309,26 @@ class BackendHolder:
                 self._closed_memory = node.memory
         if node is not None:
             node.close()
+
+    def transaction_for(self, argument: object) -> object:
+        """Return the transaction of a put with this `transaction` argument, or None."""
+        if argument is False:
+            return None
+        if argument is not None and self.outboxes is None:
+            raise InvalidOption(
+                f"transaction= needs an outbox, but {self.label} has none",
+                hint="declare one with broker.outbox(engine)",
+                argument="transaction",
+            )
+        current = self.outboxes and self.outboxes.current
+        return current.get() if argument is None and current is not None else argument
+
+    async def atransaction_for(self, argument: object) -> object:
+        """Async variant of `transaction_for`."""
+        current = self.outboxes and self.outboxes.current
+        if argument is None and current is not None:
+            return await current.aget()
+        return self.transaction_for(argument)
 
     def declare(self, name: str, changes: dict[str, object]) -> None:
         """Record a queue declaration, and apply it now if the database is open."""

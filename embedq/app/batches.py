@@ -18,6 +18,7 @@ from embedq.payload import JSON
 from embedq.policy import Duration
 
 if TYPE_CHECKING:
+    from embedq.app.outbox.interface import DeclaredOutboxes
     from embedq.broker.backend import Backend, QueueHandle
     from embedq.jobs.host import Batches
 
@@ -84,6 +85,28 @@ class BatchProducer:
         batch = {queue: ([b""] * len(options), list(options))}
         with _traced_drafts(backend, [handle], batch) as (drafts, _):
             return drafts[0][1]
+
+    def put_in_outbox(
+        self, batches: Batches, timeout: Duration | None, transaction: object
+    ) -> list[Receipt]:
+        """Insert the messages in a transaction and return their receipts, queue by queue."""
+        outboxes, drafts = self._outbox_drafts(batches, timeout)
+        return outboxes.insert(transaction, drafts, is_job=True)
+
+    async def aput_in_outbox(
+        self, batches: Batches, timeout: Duration | None, transaction: object
+    ) -> list[Receipt]:
+        """Async variant of `put_in_outbox`."""
+        outboxes, drafts = self._outbox_drafts(batches, timeout)
+        return await outboxes.ainsert(transaction, drafts, is_job=True)
+
+    def _outbox_drafts(
+        self, batches: Batches, timeout: Duration | None
+    ) -> tuple[DeclaredOutboxes, dict[str, list[Draft]]]:
+        timeout_seconds(timeout)  # only validated, because an outbox never waits for space
+        outboxes = cast("DeclaredOutboxes", self._holder.outboxes)
+        now = outboxes.now_ms()
+        return outboxes, {name: _make_drafts(*batch, now, 0) for name, batch in batches.items()}
 
     def _forget(self, batches: Batches) -> None:
         for name in batches:

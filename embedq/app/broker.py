@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from zoneinfo import ZoneInfo
 
     from embedq.app.listeners import BrokerListener, ListenerService
+    from embedq.app.outbox.outbox import Outbox
     from embedq.broker.backend import Backend
     from embedq.jobs.handle import JobHandle
     from embedq.jobs.job import Job, JobDecorator, JobOptions
@@ -244,6 +245,40 @@ class Broker:
         queue: Queue[Any] = Queue(self, name, type, retry, encoder=encoder)
         self.holder.declare(name, changes)
         return queue
+
+    def outbox(
+        self, database: object, *, name: str = "default", remember: Duration = "1h"
+    ) -> Outbox:
+        """Declare an outbox, which lets `put` and `enqueue` take part in a database transaction.
+
+        A call with `transaction=` inserts a row in the application's database. While the broker is
+        running, a relay moves each committed row to its queue exactly once. Declaring an outbox
+        opens no connection.
+
+        Args:
+            database: The SQLite or PostgreSQL database: a SQLAlchemy engine, a Django connection,
+                or a function that returns a new sqlite3 or psycopg connection.
+            name: Distinguishes the outboxes of several databases. Declaring a name again replaces
+                the earlier outbox.
+            remember: How long a relayed row is still recognized if it reappears, for example from
+                a backup. The key of a row that has not been deleted is kept indefinitely.
+
+        Returns:
+            The `Outbox`.
+
+        Raises:
+            InvalidOption: An argument is invalid.
+        """
+        from embedq.app.outbox.registry import Outboxes  # noqa: PLC0415  # lazy import
+
+        with self.holder.lock:
+            declared = self.holder.outboxes
+            outboxes = declared if isinstance(declared, Outboxes) else Outboxes(self.holder)
+            outbox = outboxes.add(database, name, remember)
+            if declared is None:
+                self.holder.outboxes = outboxes
+                self.add_service(outboxes)
+        return outbox
 
     def add_consumer(self, spec: ConsumerSpec) -> None:
         """Register a consumer, and start it if the broker is running. See `Queue.consumer`.
@@ -658,6 +693,8 @@ class Broker:
     def _finish_burst(self) -> None:
         if self._jobs is not None:
             self._jobs.scheduler.run_due()  # Missed ticks are part of the backlog.
+        if self.holder.outboxes is not None:
+            self.holder.outboxes.relay_now()
         if len(self.consumers):
             self.join()
 

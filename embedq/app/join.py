@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
@@ -12,6 +14,7 @@ from embedq.app.backend import BackendHolder
 from embedq.broker.backend import Backend
 from embedq.broker.idle import Target
 from embedq.broker.join import ajoin, join
+from embedq.clock import SystemClock
 from embedq.errors import UsageError
 from embedq.workers.worker_context import CURRENT_WORKER
 
@@ -19,6 +22,8 @@ _log = logging.getLogger("embedq")
 
 #: After this many seconds, a join without a timeout warns if nothing consumes its messages.
 WARN_AFTER_S: Final = 5.0
+_OUTBOX_POLL_S: Final = 0.05
+_monotonic = SystemClock.monotonic
 
 
 class Join:
@@ -40,6 +45,18 @@ class Join:
         backend = self._holder.backend
         self._check_worker(backend)
         timeout = self._holder.runtime.prepare_wait(self._is_idle, timeout)
+        if self._holder.outboxes is None:
+            self._wait_for_queues(backend, timeout)
+            return
+        check = _OutboxCheck(self._holder, self._targets, timeout)
+        while True:
+            check.begin()
+            self._wait_for_queues(backend, check.remaining)
+            if (pause := check.end()) is None:
+                return
+            time.sleep(pause)
+
+    def _wait_for_queues(self, backend: Backend, timeout: float | None) -> None:
         if timeout is None:
             with suppress(TimeoutError):
                 join(backend, self._targets, WARN_AFTER_S)
@@ -57,6 +74,20 @@ class Join:
         backend = self._holder.backend
         self._check_worker(backend)
         timeout = await self._holder.runtime.aprepare_wait(self._is_idle, timeout)
+        if self._holder.outboxes is None:
+            await self._await_queues(backend, timeout)
+            return
+        check = _OutboxCheck(self._holder, self._targets, timeout)
+        while True:
+            await asyncio.to_thread(check.begin)
+            await self._await_queues(backend, check.remaining)
+            if (pause := await asyncio.to_thread(check.end)) is None:
+                return
+            await asyncio.sleep(pause)
+
+    async def _await_queues(self, backend: Backend, timeout: float | None) -> None:
+        import asyncio  # noqa: PLC0415
+
         if timeout is None:
             with suppress(TimeoutError):
                 await ajoin(backend, self._targets, WARN_AFTER_S)
@@ -111,6 +142,62 @@ class Join:
                     "with `with broker:` or `embedq run`, or remove an unused group",
                     name,
                 )
+
+
+class _OutboxCheck:
+    """Confirms that idle queues had no rows in an outbox at the same time.
+
+    A row can move to its queue between the two checks, so the queues' put counts must not change.
+    """
+
+    def __init__(
+        self, holder: BackendHolder, targets: list[Target] | None, timeout: float | None
+    ) -> None:
+        self._holder = holder
+        self._queues = None if targets is None else {queue for queue, _ in targets}
+        self._timeout = timeout
+        self._deadline = math.inf if timeout is None else _monotonic() + timeout
+        self._warn_at = _monotonic() + WARN_AFTER_S if timeout is None else math.inf
+        self._before: object = None
+
+    @property
+    def remaining(self) -> float | None:
+        return None if self._timeout is None else max(0.0, self._deadline - _monotonic())
+
+    def _is_target(self, queue: str) -> bool:
+        return self._queues is None or queue in self._queues
+
+    def _snapshot(self) -> tuple[object, set[str]]:
+        """Return the put counts and the paused queues."""
+        stats = self._holder.backend.admin.stats()
+        puts = {q.name: q.put for q in stats.queues if q.put and self._is_target(q.name)}
+        return (stats.epoch, puts), {queue.name for queue in stats.queues if queue.paused}
+
+    def begin(self) -> None:
+        self._before = self._snapshot()[0]
+
+    def end(self) -> float | None:
+        """Return None if no work is left, or else the seconds until the next attempt."""
+        outboxes = self._holder.outboxes
+        pending = set() if outboxes is None else outboxes.pending_queues()
+        after, paused = self._snapshot()
+        waiting = min(filter(self._is_target, pending - paused), default=None)
+        if waiting is None and after == self._before:
+            return None
+        problem = (
+            "the queues still receive messages"
+            if waiting is None
+            else f"queue {waiting!r} still has rows in the outbox"
+        )
+        advice = "check that a process that declares the outbox has started its broker"
+        if self.remaining == 0:
+            raise TimeoutError(
+                f"{problem} after {self._timeout:g} s; increase the timeout, or {advice}"
+            )
+        if waiting is not None and _monotonic() >= self._warn_at:
+            self._warn_at = math.inf
+            _log.warning("join() is waiting, because %s; %s", problem, advice)
+        return 0.0 if waiting is None else _OUTBOX_POLL_S
 
 
 @contextmanager

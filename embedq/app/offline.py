@@ -37,6 +37,8 @@ class OfflineAdmin:
         self.job_get = store.job_get
         self.job_list = store.job_list
         self.job_scan = store.job_scan
+        self.outbox_job = store.outbox_job
+        self.outbox_reports = store.outbox_reports
         self.schedule_list = store.schedule_list
         self.redaction_rules = store.redaction_rules
 

@@ -114,7 +114,12 @@ class Queue(Generic[T]):
     # Producing
 
     def put(
-        self, body: T, *, timeout: Duration | None = None, **options: Unpack[PutOptions]
+        self,
+        body: T,
+        *,
+        timeout: Duration | None = None,
+        transaction: object = None,
+        **options: Unpack[PutOptions],
     ) -> Receipt:
         """Store a message and return after it has been committed.
 
@@ -122,6 +127,8 @@ class Queue(Generic[T]):
             body: bytes, str, a JSON-compatible value, a dataclass, a msgspec struct or a pydantic
                 model.
             timeout: How long to wait for space in a full queue. None waits indefinitely.
+            transaction: A connection or session of the database of `Broker.outbox`. The message
+                is stored only if its transaction commits. False ignores a Django transaction.
             **options: See Keyword Args.
 
         Keyword Args:
@@ -146,8 +153,11 @@ class Queue(Generic[T]):
             QueueFull: The queue has reached its `max_length`.
             StoreFull: The disk is full.
         """
-        if options or timeout is not None or tracing.tracer:
-            return self.put_many([body], timeout=timeout, **options)[0]
+        if transaction is not None or self._holder.outboxes is not None:
+            transaction = self._holder.transaction_for(transaction)
+        if options or timeout is not None or transaction is not None or tracing.tracer:
+            transaction = False if transaction is None else transaction
+            return self.put_many([body], timeout=timeout, transaction=transaction, **options)[0]
         backend, state = self._state()
         kind, data = self._encode(body)
         try:
@@ -160,6 +170,7 @@ class Queue(Generic[T]):
         bodies: Iterable[T],
         *,
         timeout: Duration | None = None,
+        transaction: object = None,
         **options: Unpack[PutOptions],
     ) -> list[Receipt]:
         """Store several messages, in order, in one transaction.
@@ -167,6 +178,7 @@ class Queue(Generic[T]):
         Args:
             bodies: The message bodies.
             timeout: How long to wait for space in a full queue. None waits indefinitely.
+            transaction: See `put`.
             **options: The options of `put`, applied to every message. `dedup_key` is allowed only
                 with a single body.
 
@@ -177,6 +189,10 @@ class Queue(Generic[T]):
             LimitExceeded: The batch exceeds `batch_messages` or `batch_bytes`.
             EmbedqError: Any error that `put` raises. No message is stored.
         """
+        transaction, outboxes = self._holder.transaction_for(transaction), self._holder.outboxes
+        if transaction is not None and outboxes is not None:
+            messages = self._outbox_drafts(bodies, timeout, options, outboxes.now_ms())
+            return outboxes.insert(transaction, messages, is_job=False)
         backend, state = self._state()
         plain = not options and timeout is None and not tracing.tracer
         if plain and self._encode.is_bytes_batch(bodies, backend.limits):
@@ -210,12 +226,28 @@ class Queue(Generic[T]):
         window = state.policy.dedup_window_ms
         return make_drafts(self._encode, bodies, options, backend.limits, backend.now_ms(), window)
 
+    def _outbox_drafts(
+        self, bodies: Iterable[T], timeout: Duration | None, options: PutOptions, now_ms: int
+    ) -> dict[str, list[Draft]]:
+        timeout_seconds(timeout)  # only validated, because an outbox never waits for space
+        limits = self._holder.limits
+        return {self.name: make_drafts(self._encode, bodies, options, limits, now_ms, 0)}
+
     async def aput(
-        self, body: T, *, timeout: Duration | None = None, **options: Unpack[PutOptions]
+        self,
+        body: T,
+        *,
+        timeout: Duration | None = None,
+        transaction: object = None,
+        **options: Unpack[PutOptions],
     ) -> Receipt:
         """Async version of `put`."""
-        if options or timeout is not None or tracing.tracer:
-            return (await self.aput_many([body], timeout=timeout, **options))[0]
+        if transaction is not None or self._holder.outboxes is not None:
+            transaction = await self._holder.atransaction_for(transaction)
+        if options or timeout is not None or transaction is not None or tracing.tracer:
+            transaction = False if transaction is None else transaction
+            put = self.aput_many([body], timeout=timeout, transaction=transaction, **options)
+            return (await put)[0]
         backend, state = self._holder.cached_queue(self.name) or await self._astate()
         kind, data = self._encode(body)
         try:
@@ -228,9 +260,14 @@ class Queue(Generic[T]):
         bodies: Iterable[T],
         *,
         timeout: Duration | None = None,
+        transaction: object = None,
         **options: Unpack[PutOptions],
     ) -> list[Receipt]:
         """Async version of `put_many`."""
+        transaction = await self._holder.atransaction_for(transaction)
+        if transaction is not None and (outboxes := self._holder.outboxes) is not None:
+            messages = self._outbox_drafts(bodies, timeout, options, outboxes.now_ms())
+            return await outboxes.ainsert(transaction, messages, is_job=False)
         backend, state = await self._astate()
         drafts = self._drafts(backend, state, bodies, options)
         seconds = timeout_seconds(timeout)

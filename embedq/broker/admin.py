@@ -63,7 +63,13 @@ from embedq.errors import InvalidOption
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import EndStep, MarkJobQueue, SaveProgress, SaveStep
 from embedq.storage.ops.redaction import AddRedactionRules, ClearRedactionRules
-from embedq.storage.read import browse, jobs as job_queries, scan, workflows
+from embedq.storage.read import (
+    browse,
+    jobs as job_queries,
+    outbox as outbox_queries,
+    scan,
+    workflows,
+)
 from embedq.storage.read.job_scan import JobFilter, ScanResult
 from embedq.storage.read.jobs import (
     JOB_GROUP,
@@ -72,6 +78,7 @@ from embedq.storage.read.jobs import (
     ScheduleDefinition,
     ScheduleRecord,
 )
+from embedq.storage.read.outbox import OutboxMessage, OutboxStatus, Relayed
 from embedq.storage.rows import DeadRow, DeliveryRow, Stored
 from embedq.storage.staged import Part
 
@@ -589,6 +596,64 @@ class Admin:
     def schedule_remove(self, name: str) -> None:
         """Remove a schedule. The ticks of processes that still declare it are ignored."""
         schedules.remove_schedule(self._engine, name)
+
+    # Outboxes; see the `outbox` module
+
+    @requires(Feature.OUTBOX)
+    def outbox_generation(self) -> int:
+        """Return the generation. A relay must read it before it selects rows."""
+        return self._engine.store.query(outbox_queries.generation)
+
+    @requires(Feature.OUTBOX)
+    def outbox_put(
+        self, outbox: str, generation: int, queue: str, messages: list[OutboxMessage]
+    ) -> Relayed:
+        """Store the leading rows that fit into the queue, and skip those that were stored."""
+        from embedq.broker.outbox import RelayTask  # noqa: PLC0415  # lazy import
+
+        state = self._queue(queue)
+        if any(message.is_job for message in messages) and queue not in self.job_queues():
+            self.job_register(queue)
+        return RelayTask(self._engine, outbox, generation, state, messages).run()
+
+    @requires(Feature.OUTBOX)
+    def outbox_cancel(
+        self, outbox: str, generation: int, queue: str, message: OutboxMessage
+    ) -> Relayed:
+        """Store the call of a row as a cancelled job, unless the row has been relayed."""
+        from embedq.broker.outbox import CancelCallTask  # noqa: PLC0415  # lazy import
+
+        return CancelCallTask(self._engine, outbox, generation, queue, message).run()
+
+    @requires(Feature.OUTBOX)
+    def outbox_keys(self, outbox: str, age_ms: int, limit: int) -> list[str]:
+        """Return the oldest keys that are not released and were relayed at least `age_ms` ago."""
+        until = self._engine.now_ms() - age_ms
+        return self._engine.reader.read(outbox_queries.unreleased_keys, outbox, until, limit)
+
+    @requires(Feature.OUTBOX)
+    def outbox_release(self, keys: list[str]) -> None:
+        """Release the keys of rows that no longer exist, and start a new generation."""
+        from embedq.storage.ops.outbox import ReleaseOutboxKeys  # noqa: PLC0415  # lazy import
+
+        self._engine.writer.run(StoreOnlyTask(ReleaseOutboxKeys(keys), 64 * len(keys)))
+
+    @requires(Feature.OUTBOX)
+    def outbox_job(self, key: str) -> int | None:
+        """Return the seq of a relayed call, 0 if its job is gone, or None for an unknown key."""
+        return self._engine.reader.outbox_job(key)
+
+    @requires(Feature.OUTBOX)
+    def outbox_report(self, status: OutboxStatus) -> None:
+        """Store a relay's report about its outbox."""
+        from embedq.storage.ops.outbox import SaveOutboxReport  # noqa: PLC0415  # lazy import
+
+        self._engine.writer.run(StoreOnlyTask(SaveOutboxReport(status)))
+
+    @requires(Feature.OUTBOX)
+    def outbox_reports(self) -> list[OutboxStatus]:
+        """Return the latest report about each outbox."""
+        return self._engine.reader.outbox_reports()
 
     # Stored data, for commands that cannot read the file
 

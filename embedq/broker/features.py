@@ -23,6 +23,7 @@ class Feature(Enum):
     LIMIT_KEYS = "limit keys that workers compute"
     MONITORING = "process, consumer and delivery monitoring"
     MULTI_QUEUE_PUT = "enqueueing calls for several queues in one commit"
+    OUTBOX = "outboxes"
     PROTOCOL_DEFAULTS = "replaceable queue defaults of network protocols"
     PREFETCH = "prefetching"
     QUEUE_DELETION = "deleting queues"

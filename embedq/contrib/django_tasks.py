@@ -23,6 +23,7 @@ from embedq.contrib.django.conf import get_broker
 from embedq.contrib.django.task_values import TaskCodec, from_json, to_json
 from embedq.decisions import Reject
 from embedq.errors import InvalidOption, InvalidPayload, JobNotFound
+from embedq.ids import OUTBOX_ID_HEADER
 from embedq.jobs.context import current_job
 from embedq.jobs.job import AnyJob, positional_names
 from embedq.jobs.status import to_datetime
@@ -127,7 +128,7 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
 
     def _job_function(self, task: Any) -> Callable[..., object]:  # noqa: ANN401
         def run(*args: object, **kwargs: object) -> object:
-            result = self.get_result(current_job().id or "")
+            result = self.get_result(current_job().id or "", use_outbox_id=True)
             _signals.task_started.send(type(self), task_result=result)
             context = [_base.TaskContext(task_result=result)] if task.takes_context else []
             try:
@@ -160,10 +161,11 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
         _signals.task_finished.send_robust(type(self), task_result=result)
 
     def enqueue(self, task: Any, args: Sequence[object], kwargs: Mapping[str, object]) -> Any:  # noqa: ANN401
-        """Store a task immediately. Use `transaction.on_commit` to wait for a transaction."""
+        """Store a task immediately, or with the outbox application, when `atomic()` commits."""
         args, kwargs = _base.normalize_json(args), _base.normalize_json(kwargs)
         # The time is stored, so that a fetched result equals this one without another request.
-        now = get_broker().backend.now_ms()
+        broker = get_broker()
+        now = (broker.holder.outboxes or broker.backend).now_ms()
         job = self._job(task, {_ENQUEUED_HEADER: str(now)})
         result = _base.TaskResult(
             task=task,
@@ -182,8 +184,11 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
         _signals.task_enqueued.send(type(self), task_result=result)
         return result
 
-    def get_result(self, result_id: str) -> Any:  # noqa: ANN401
-        """Return the current `TaskResult`, or raise TaskResultDoesNotExist."""
+    def get_result(self, result_id: str, *, use_outbox_id: bool = False) -> Any:  # noqa: ANN401
+        """Return the current `TaskResult`, or raise TaskResultDoesNotExist.
+
+        With `use_outbox_id`, a task that came from the outbox has the id that `enqueue` returned.
+        """
         try:
             status = get_broker().jobs.status(result_id)
         except JobNotFound as error:
@@ -202,7 +207,7 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
                 run_after=run_after and datetime.fromisoformat(run_after),
                 backend=self.alias,
             ),
-            id=result_id,
+            id=status.headers.get(OUTBOX_ID_HEADER, result_id) if use_outbox_id else result_id,
             status=_base.TaskResultStatus(_STATUSES.get(status.state, "READY")),
             enqueued_at=_django_time(enqueued_at),
             started_at=_django_time(status.started_at),

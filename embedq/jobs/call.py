@@ -24,11 +24,13 @@ _job, _body, _options = map(attrgetter, ("job", "body", "options"))
 class Producer(Protocol):
     """The part of `Jobs` that stores calls."""
 
-    def put(self, queue: str, body: msgspec.Raw, options: Mapping[str, Any]) -> JobHandle[Any]:
+    def put(
+        self, queue: str, body: msgspec.Raw, options: Mapping[str, Any], transaction: object
+    ) -> JobHandle[Any]:
         """Store an encoded call."""
 
     async def aput(
-        self, queue: str, body: msgspec.Raw, options: Mapping[str, Any]
+        self, queue: str, body: msgspec.Raw, options: Mapping[str, Any], transaction: object
     ) -> JobHandle[Any]:
         """Async variant of `put`."""
 
@@ -44,6 +46,7 @@ class CalledJob(Protocol):
     name: str
     queue: str
     producer: Producer
+    transaction: object
 
     @property
     def result_codec(self) -> ValueCodec:
@@ -68,11 +71,13 @@ class JobCall(msgspec.Struct, Generic[R], frozen=True, eq=False):
 
     def enqueue(self) -> JobHandle[R]:
         """Store the call and return its `JobHandle` once the call is durable."""
-        return self.job.producer.put(self.job.queue, msgspec.Raw(self.body), self.options)
+        job, body = self.job, msgspec.Raw(self.body)
+        return job.producer.put(job.queue, body, self.options, job.transaction)
 
     async def aenqueue(self) -> JobHandle[R]:
         """Async variant of `enqueue`."""
-        return await self.job.producer.aput(self.job.queue, msgspec.Raw(self.body), self.options)
+        job, body = self.job, msgspec.Raw(self.body)
+        return await job.producer.aput(job.queue, body, self.options, job.transaction)
 
     def __repr__(self) -> str:
         return f"<JobCall of {self.job.name!r} on queue {self.job.queue!r}>"
@@ -95,6 +100,7 @@ class CallBatch:
                     hint="call enqueue_many on the broker that declares the job",
                     argument="calls",
                 )
+        self._transactions = {id(job.transaction): job.transaction for job in jobs}
         bodies = list(map(_body, found))
         if len(found) > limits.batch_messages or sum(map(len, bodies)) > limits.batch_bytes:
             raise LimitExceeded(
@@ -113,6 +119,17 @@ class CallBatch:
                     [bodies[n] for n in positions],
                     [options[n] for n in positions],
                 )
+
+    def transaction(self, default: object) -> object:
+        """Return the `transaction` option of the calls. Those without one use `default`."""
+        found = [default if each is None else each for each in self._transactions.values()]
+        if any(each is not found[0] for each in found):
+            raise InvalidOption(
+                "the calls of enqueue_many must all use the same transaction",
+                hint="pass transaction= to enqueue_many instead of to using()",
+                argument="transaction",
+            )
+        return found[0]
 
     def in_call_order(self, items: list[T]) -> list[T]:
         """Reorder items that are in the order of `by_queue`."""

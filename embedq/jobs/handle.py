@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import logging
 import math
+import time
 import weakref
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
+
+from msgspec.structs import replace
 
 from embedq.broker.async_variant import async_variant
 from embedq.broker.jobs.suspension import check_signal
@@ -17,10 +20,11 @@ from embedq.errors import (
     InvalidPayload,
     JobNotFound,
     UnknownMessage,
+    UnsupportedOption,
     UsageError,
     short_repr,
 )
-from embedq.ids import MessageIds
+from embedq.ids import MessageIds, is_outbox_id
 from embedq.jobs.context import CURRENT_JOB, current_job
 from embedq.jobs.failures import job_error
 from embedq.jobs.host import JobBroker
@@ -44,12 +48,16 @@ _ASYNC_WAITS_MAX: Final = 2_000
 _wait_slots: weakref.WeakValueDictionary[int, asyncio.Semaphore] = weakref.WeakValueDictionary()
 #: Timeouts use real time, so that a wait also ends under a virtual clock.
 _monotonic = SystemClock.monotonic
+#: While a call is in an outbox: how often a wait asks the host, and the application's database.
+_RELAY_POLL_S: Final = 0.01
+_OUTBOX_POLL_S: Final = 1.0
 
 
 class JobHandle(Serializable, Generic[R]):
     """A reference to an enqueued job, returned by `Job.enqueue` and `Broker.get_job`.
 
-    Every method raises `JobNotFound` once the job's result has expired or the job was purged.
+    Every method raises `JobNotFound` once the job's result has expired or the job was purged. For
+    a call that was enqueued in a transaction, they also raise it unless that has committed.
 
     Attributes:
         duplicate: Whether `enqueue` found this job by its key instead of creating it.
@@ -82,7 +90,9 @@ class JobHandle(Serializable, Generic[R]):
 
     def status(self) -> JobStatus:
         """Return the job's state, timestamps, attempts, progress and steps."""
-        return job_status(self._record(), self._broker.holder.reader.ids)
+        record = self._record()
+        status = job_status(record, self._broker.holder.reader.ids)
+        return status if record.seq else replace(status, id=self.id)
 
     def result(self, timeout: Duration | None = None) -> R:
         """Wait for the job to finish and return its result.
@@ -107,7 +117,12 @@ class JobHandle(Serializable, Generic[R]):
         while (record := self._record()).state not in FINAL_STATES:
             seconds = self._remaining(record, deadline)
             self._check_loop(record)
-            self._broker.backend.wait_for_job(record.seq, seconds)
+            if record.seq:
+                self._broker.backend.wait_for_job(record.seq, seconds)
+            else:
+                until = _monotonic() + min(seconds, _OUTBOX_POLL_S)
+                while _monotonic() < until and self._is_in_outbox():
+                    time.sleep(_RELAY_POLL_S)
         return self._outcome(record)
 
     async def aresult(self, timeout: Duration | None = None) -> R:
@@ -124,8 +139,18 @@ class JobHandle(Serializable, Generic[R]):
             seconds = self._remaining(record, deadline)
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds), slots:
-                    await self._broker.backend.acall("job_wait", record.seq, seconds)
+                    if record.seq:
+                        await self._broker.backend.acall("job_wait", record.seq, seconds)
+                    else:
+                        await self._await_relay()
         return self._outcome(record)
+
+    async def _await_relay(self) -> None:
+        import asyncio  # noqa: PLC0415  # lazy import
+
+        until = _monotonic() + _OUTBOX_POLL_S
+        while _monotonic() < until and await asyncio.to_thread(self._is_in_outbox):  # noqa: ASYNC110
+            await asyncio.sleep(_RELAY_POLL_S)
 
     def cancel(self, *, force: bool = False) -> bool:
         """Cancel the job if it is waiting.
@@ -139,7 +164,10 @@ class JobHandle(Serializable, Generic[R]):
             Whether the job is now cancelled.
         """
         backend = self._broker.backend
-        record = backend.admin.job_cancel(job_seq(backend.ids, self.id), force=force)
+        if self._is_in_outbox():
+            self._broker.holder.outboxes.cancel(self.id)
+        seq = job_seq(backend.ids, self.id, backend.admin.outbox_job)
+        record = backend.admin.job_cancel(seq, force=force)
         return existing(record, self.id).state == "cancelled"
 
     def run_now(self) -> bool:
@@ -155,7 +183,7 @@ class JobHandle(Serializable, Generic[R]):
             UnsupportedOption: The host runs an older version of embedq.
         """
         backend = self._broker.backend
-        if backend.admin.job_run_now([job_seq(backend.ids, self.id)]):
+        if backend.admin.job_run_now([self._stored_seq()]):
             return True
         self._record()  # raises JobNotFound
         return False
@@ -181,7 +209,7 @@ class JobHandle(Serializable, Generic[R]):
         backend = self._broker.backend
         data = UNTYPED.encode(value, f"signal {short_repr(name)}", exact=False)
         check_signal(name, data, backend.limits)
-        accepted = backend.admin.job_signal(job_seq(backend.ids, self.id), name, data)
+        accepted = backend.admin.job_signal(self._stored_seq(), name, data)
         if accepted is None:
             existing(None, self.id)
         return bool(accepted)
@@ -193,7 +221,25 @@ class JobHandle(Serializable, Generic[R]):
 
     def _record(self) -> JobRecord:
         backend = self._broker.holder.reader
-        return existing(backend.admin.job_get(job_seq(backend.ids, self.id)), self.id)
+        # The host is asked again afterwards, because the relay may delete the row in between.
+        if self._is_in_outbox() and (record := self._broker.holder.outboxes.pending_job(self.id)):
+            return cast("JobRecord", record)
+        seq = job_seq(backend.ids, self.id, backend.admin.outbox_job)
+        return existing(backend.admin.job_get(seq), self.id)
+
+    def _stored_seq(self) -> int:
+        """Return the job's seq. A call that is still in an outbox is relayed first."""
+        if self._is_in_outbox():
+            self._broker.holder.outboxes.relay_job(self.id)
+        backend = self._broker.backend
+        return job_seq(backend.ids, self.id, backend.admin.outbox_job)
+
+    def _is_in_outbox(self) -> bool:
+        """Return whether the call may be in one of the broker's outboxes."""
+        holder = self._broker.holder
+        if holder.outboxes is None or not is_outbox_id(self.id):
+            return False
+        return holder.reader.admin.outbox_job(self.id) is None
 
     def _check_loop(self, record: JobRecord) -> None:
         runner = self._broker.holder.runner
@@ -270,8 +316,20 @@ def handles_for(
     return handles
 
 
-def job_seq(ids: MessageIds, id: str) -> int:
-    """Return the seq in a job id, or raise JobNotFound."""
+def job_seq(
+    ids: MessageIds, id: str, outbox_job: Callable[[str], int | None] | None = None
+) -> int:
+    """Return the seq for a job id, or raise JobNotFound. `outbox_job` resolves an outbox id."""
+    if outbox_job is not None and is_outbox_id(id):
+        with suppress(UnsupportedOption):  # an older host has never relayed a call
+            if (seq := outbox_job(id)) is not None:
+                return seq
+        raise JobNotFound(
+            f"job {id} does not exist: its transaction is still open or was rolled back, its "
+            "result has expired, or it waits in an outbox that this process does not declare",
+            hint="commit the transaction before you use the handle",
+            id=id,
+        )
     try:
         return ids.decode(id)
     except UnknownMessage as error:

@@ -24,6 +24,16 @@ class BatchProducer(Protocol):
     async def aput(self, batches: Batches, timeout: Duration | None) -> list[Receipt]:
         """Async variant of `put`."""
 
+    def put_in_outbox(
+        self, batches: Batches, timeout: Duration | None, transaction: object
+    ) -> list[Receipt]:
+        """Like `put`, but insert the calls in a transaction of the application's database."""
+
+    async def aput_in_outbox(
+        self, batches: Batches, timeout: Duration | None, transaction: object
+    ) -> list[Receipt]:
+        """Async variant of `put_in_outbox`."""
+
     def templates(self, queue: str, options: Sequence[Mapping[str, Any]]) -> list[Draft]:
         """Declare a queue, and return a draft without a body for each set of options."""
 

@@ -91,6 +91,7 @@ class EnqueueOptions(TypedDict, total=False):
     limit_key: str | None
     max_attempts: int | None
     headers: Mapping[str, str] | None
+    transaction: object
 
 
 class Job(Generic[P, C, R]):
@@ -137,6 +138,8 @@ class Job(Generic[P, C, R]):
         )
         self._limit_key = _checked_limit_key(options.get("limit_key"))
         self._options = _default_put_options(options)
+        #: The `transaction` option of `using`.
+        self.transaction: object = None
         self._signature = inspect_signature(function)
         self.takes_spark = _SPARK in self.consumer_options and _SPARK in self._signature.parameters
         self.codec = CallCodec(self.name, function, _SPARK if self.takes_spark else None)
@@ -159,12 +162,16 @@ class Job(Generic[P, C, R]):
             UnsupportedOption: The host runs a version of embedq without jobs.
         """
         body = msgspec.Raw(self.encode(args, kwargs))
-        return self.producer.put(self.queue, body, self.put_options(args, kwargs))
+        return self.producer.put(
+            self.queue, body, self.put_options(args, kwargs), self.transaction
+        )
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> JobHandle[R]:
         """Async variant of `enqueue`."""
         body = msgspec.Raw(self.encode(args, kwargs))
-        return await self.producer.aput(self.queue, body, self.put_options(args, kwargs))
+        return await self.producer.aput(
+            self.queue, body, self.put_options(args, kwargs), self.transaction
+        )
 
     def call(self, /, *args: P.args, **kwargs: P.kwargs) -> JobCall[R]:
         """Return a `JobCall` for `Jobs.enqueue_many` or `gather`. Nothing is stored or run.
@@ -182,7 +189,8 @@ class Job(Generic[P, C, R]):
             **options: The message options of `Queue.put`, such as `delay` and `priority`, and
                 `limit_key` and `unique_key`. While a call with the same `unique_key` is waiting
                 or running, `enqueue` returns its handle instead of storing another call. With
-                `unique_until="start"`, only a waiting call holds the key.
+                `unique_until="start"`, only a waiting call holds the key. With `transaction`, a
+                call is stored only if that transaction commits; see `Broker.outbox`.
         """
         _check_known("job.using", options, EnqueueOptions)
         key = options.pop("unique_key", None)
@@ -201,6 +209,7 @@ class Job(Generic[P, C, R]):
         if until is not None:
             inherited["unique_key"] = _with_until(inherited.get("unique_key"), until)
         changed = copy.copy(self)
+        changed.transaction = options.pop("transaction", self.transaction)
         if (limit_key := options.pop("limit_key", None)) is not None:
             changed._limit_key = lambda *_, **__: limit_key  # noqa: SLF001
         changed._options = {**inherited, **options}  # noqa: SLF001

@@ -423,6 +423,9 @@ class Jobs:
                 hint="write @broker.schedule(...) above @broker.job",
                 argument="job",
             )
+        if job.transaction is not None:
+            message = "a schedule cannot enqueue its job in a transaction"
+            raise InvalidOption(message, hint="remove transaction= from using()", argument="job")
         body, options = job.encode(args, kwargs), job.put_options(args, kwargs)
         return make_definition(
             job.name, job.queue, body, options, timetable, catch_up=catch_up, overlap=overlap
@@ -431,13 +434,18 @@ class Jobs:
     # Enqueueing
 
     def enqueue_many(
-        self, calls: Iterable[JobCall[R]], *, timeout: Duration | None = None
+        self,
+        calls: Iterable[JobCall[R]],
+        *,
+        timeout: Duration | None = None,
+        transaction: object = None,
     ) -> builtins.list[JobHandle[R]]:
         """Store calls in one commit. They can have different jobs, queues and options.
 
         Args:
             calls: The results of `Job.call`.
             timeout: How long to wait for space in a full queue. None waits indefinitely.
+            transaction: Store the calls only if this transaction commits. See `Queue.put`.
 
         Returns:
             One `JobHandle` per call, in order. If a call's unique key is already held, even by an
@@ -451,35 +459,57 @@ class Jobs:
         batch = CallBatch(calls, self, self._broker.holder.limits)
         if not batch.by_queue:
             return []
-        for queue in batch.by_queue:
-            self._register(queue)
-        receipts = self._batches.put(batch.by_queue, timeout)
+        transaction = self._broker.holder.transaction_for(batch.transaction(transaction))
+        if transaction is not None:
+            receipts = self._batches.put_in_outbox(batch.by_queue, timeout, transaction)
+        else:
+            for queue in batch.by_queue:
+                self._register(queue)
+            receipts = self._batches.put(batch.by_queue, timeout)
         return self._new_handles(batch.in_call_order(receipts), batch.options)
 
     async def aenqueue_many(
-        self, calls: Iterable[JobCall[R]], *, timeout: Duration | None = None
+        self,
+        calls: Iterable[JobCall[R]],
+        *,
+        timeout: Duration | None = None,
+        transaction: object = None,
     ) -> builtins.list[JobHandle[R]]:
         """Async variant of `enqueue_many`."""
         batch = CallBatch(calls, self, self._broker.holder.limits)
         if not batch.by_queue:
             return []
-        for queue in batch.by_queue:
-            await self._aregister(queue)
-        receipts = await self._batches.aput(batch.by_queue, timeout)
+        transaction = await self._broker.holder.atransaction_for(batch.transaction(transaction))
+        if transaction is not None:
+            receipts = await self._batches.aput_in_outbox(batch.by_queue, timeout, transaction)
+        else:
+            for queue in batch.by_queue:
+                await self._aregister(queue)
+            receipts = await self._batches.aput(batch.by_queue, timeout)
         return self._new_handles(batch.in_call_order(receipts), batch.options)
 
-    def put(self, queue: str, body: msgspec.Raw, options: Mapping[str, Any]) -> JobHandle[Any]:
+    def put(
+        self, queue: str, body: msgspec.Raw, options: Mapping[str, Any], transaction: object
+    ) -> JobHandle[Any]:
         """Store an encoded call. See `Job.enqueue`."""
-        self._register(queue)
-        receipt = self._queues[queue].put(body, **options)
+        if (transaction := self._broker.holder.transaction_for(transaction)) is not None:
+            batches = {queue: ([bytes(body)], [options])}
+            [receipt] = self._batches.put_in_outbox(batches, None, transaction)
+        else:
+            self._register(queue)
+            receipt = self._queues[queue].put(body, transaction=False, **options)
         return self._new_handles([receipt], [options])[0]
 
     async def aput(
-        self, queue: str, body: msgspec.Raw, options: Mapping[str, Any]
+        self, queue: str, body: msgspec.Raw, options: Mapping[str, Any], transaction: object
     ) -> JobHandle[Any]:
         """Async variant of `put`."""
-        await self._aregister(queue)
-        receipt = await self._queues[queue].aput(body, **options)
+        if (transaction := await self._broker.holder.atransaction_for(transaction)) is not None:
+            batches = {queue: ([bytes(body)], [options])}
+            [receipt] = await self._batches.aput_in_outbox(batches, None, transaction)
+        else:
+            await self._aregister(queue)
+            receipt = await self._queues[queue].aput(body, transaction=False, **options)
         return self._new_handles([receipt], [options])[0]
 
     def child_drafts(

@@ -213,6 +213,12 @@ def _checked_calls(waits: Waits, calls: object) -> list[JobCall[Any]]:
             hint='write gather("name", [load.call(day) for day in days])',
             argument="calls",
         )
+    if any(call.job.transaction for call in found):
+        raise InvalidOption(
+            "gather stores its calls together with the parent's state, not in a transaction",
+            hint="remove transaction= from using()",
+            argument="calls",
+        )
     try:
         check_child_count(len(found), limits)
     except LimitExceeded as error:

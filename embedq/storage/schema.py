@@ -349,6 +349,23 @@ CREATE TABLE redaction (
   kind TEXT NOT NULL,                      -- see embedq.broker.redaction_rules
   rule TEXT NOT NULL
 );
+
+-- The keys of relayed outbox rows. A key is deleted once it is released and has no job.
+CREATE TABLE outbox_key (
+  key     TEXT PRIMARY KEY,
+  seq     INTEGER,                         -- of the job; NULL: not a call, or the job is gone
+  outbox  TEXT NOT NULL,
+  relayed INTEGER                          -- ms; NULL: released, because the row is gone
+) WITHOUT ROWID;
+CREATE INDEX outbox_key_job ON outbox_key (seq) WHERE seq IS NOT NULL;
+CREATE INDEX outbox_key_relayed ON outbox_key (outbox, relayed) WHERE relayed IS NOT NULL;
+
+-- The latest report of a relay about each outbox.
+CREATE TABLE outbox_report (
+  name     TEXT PRIMARY KEY,
+  reported INTEGER NOT NULL,               -- ms
+  report   BLOB NOT NULL                   -- JSON
+) WITHOUT ROWID;
 """
 
 

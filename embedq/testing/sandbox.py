@@ -109,6 +109,7 @@ class Sandbox:
             QueueNotFound: No broker has a queue with this name.
         """
         self._check_active()
+        _relay_outboxes()
         if isinstance(queue, Queue):
             name, engines = queue.name, [queue.broker.backend]
         else:
@@ -243,6 +244,7 @@ class Sandbox:
 
     def _crash(self, queue: Queue[Any] | str | None) -> Steps[list[Attempt]]:
         name = queue.name if isinstance(queue, Queue) else queue and self._check_queue(queue)
+        _relay_outboxes()
         for consumer in self._current_consumers():
             if name in {None, consumer.spec.queue} and (
                 attempts := (yield from self._handle(consumer, crash=True))
@@ -267,6 +269,7 @@ class Sandbox:
         for _ in range(self.max_steps):
             for engine in self._engines.values():
                 run_due(engine)
+            _relay_outboxes()
             if condition():
                 return True
             for _ in range(len(consumers)):
@@ -390,6 +393,12 @@ class Sandbox:
                     call = steps.send(await asyncio.create_task(call.function()))
             except StopIteration as stop:
                 return cast("T", stop.value)
+
+
+def _relay_outboxes() -> None:
+    for broker in all_brokers():
+        if broker.holder.outboxes is not None:
+            broker.holder.outboxes.relay_in_sandbox()
 
 
 def _time_ms(value: object, argument: str) -> int:

@@ -67,6 +67,7 @@ _PUT: dict[str, list[Any]] = {
     "ordering_key": ["", 5, "\ud800", "a\nb", "x" * 256],
     "max_attempts": [0, -1, 256, True, "3", 2.0],
     "headers": ["a=b", {"a": 1}, {1: "a"}, {"": "a"}, {"a": "\ud800"}, [("a", "b")]],
+    "transaction": [3, "session", True],
     "nonsense": [1],
 }
 _FILTERS: dict[str, list[Any]] = {
@@ -94,6 +95,14 @@ INVALID: dict[str, tuple[Call, dict[str, list[Any]]]] = {
             "keys": [3, "", b"keys", "a\0b", [1]],
             "clock": [3, "now"],
             "limits": [3, {}],
+        },
+    ),
+    "Broker.outbox": (
+        lambda sample, **kwargs: sample.broker.outbox(**{"database": print, **kwargs}),
+        {
+            "database": [3, "shop.db", None, [1]],
+            "name": ["", 3, None, "a\nb"],
+            "remember": [*_DURATIONS, "400d", None],
         },
     ),
     "Broker.queue": (

@@ -186,7 +186,15 @@ def test_no_table_keeps_a_row_of_the_queue(engine, clock):
     use_every_table(engine, clock, "orders")
     used = all_rows(engine)
     # A new table must be filled by `use_every_table` or listed here.
-    shared = {"job_cancellation", "redaction", "session", "sqlite_sequence"}
+    # The key of an outbox row must outlive its message.
+    shared = {
+        "outbox_key",
+        "outbox_report",
+        "job_cancellation",
+        "redaction",
+        "session",
+        "sqlite_sequence",
+    }
     assert {table for table in used if len(used[table]) == len(before[table])} <= shared
     engine.admin.delete_queue("orders")
     after = all_rows(engine)

@@ -44,7 +44,15 @@ def test_codes_are_unique():
 
 def test_only_transient_errors_are_retryable():
     names = {kind.__name__ for kind in ALL if kind.retryable}
-    assert names == {"HostGone", "NoHost", "QueueFull", "QueuePaused", "StoreBusy", "StoreFull"}
+    assert names == {
+        "HostGone",
+        "NoHost",
+        "OutboxError",
+        "QueueFull",
+        "QueuePaused",
+        "StoreBusy",
+        "StoreFull",
+    }
 
 
 class Unprintable(int):
@@ -82,7 +90,8 @@ def test_every_error_is_exported():
 @pytest.mark.spark
 def test_public_exceptions_are_defined_in_the_errors_module():
     for module in pkgutil.walk_packages(embedq.__path__, "embedq."):
-        if not module.name.endswith("__main__"):
+        # Django's models and views can be imported only in a configured project.
+        if not module.name.endswith(("__main__", "django.dashboard", "django.outbox.models")):
             importlib.import_module(module.name)
     internal, rest = set(), [errors.EmbedqError]
     while rest:

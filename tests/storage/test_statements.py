@@ -110,7 +110,7 @@ def test_every_index_is_used(database: sqlite3.Connection) -> None:
         name
         for (name,) in database.execute(
             "SELECT name FROM sqlite_schema WHERE sql LIKE 'CREATE INDEX%' "
-            f"AND tbl_name NOT IN {schema.JOB_TABLES}"
+            f"AND tbl_name NOT IN {(*schema.JOB_TABLES, 'outbox_key')}"
         )
     ]
     assert [name for name in indexes if name not in steps] == []

@@ -20,6 +20,7 @@ def test_ratios_are_computed_within_each_round():
         ("scaling", "stats ms, 300 queues"),
         ("listeners", "TMQ"),
         ("job_limits", "jobs beside an exhausted rate"),
+        ("outbox", "relay from SQLite"),
         ("migration", "migration with unique keys ms"),
     ],
 )

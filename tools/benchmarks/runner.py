@@ -32,6 +32,7 @@ DEFAULT_SUITES = (
     "job_limits",
     "jobs_taskito",
     "startup",
+    "outbox",
     "web",
 )
 SUITES = (*DEFAULT_SUITES, "migration", "spark")

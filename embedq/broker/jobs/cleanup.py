@@ -21,7 +21,9 @@ class JobCleanup:
     def __init__(self, engine: Core) -> None:
         self._engine = engine
         self._checked_commit = -1
-        self._scanned = dict.fromkeys((*job_queries.DETAIL_TABLES, "step_run", "job_failure"), 0)
+        self._scanned = dict.fromkeys(
+            (*job_queries.DETAIL_TABLES, "step_run", "outbox_key", "job_failure"), 0
+        )
 
     def wake_waiters(self) -> None:
         """Wake the waiters whose job was purged."""

@@ -126,6 +126,9 @@ class DeleteJobs(Op, msgspec.Struct):
             for table in ("job", *DETAIL_TABLES):
                 tx.execute(f"DELETE FROM {table} WHERE seq IN ({','.join('?' * size)})", part)
             delete_orphaned_step_runs(tx, part)
+            among = f"WHERE seq IN ({sql.placeholders(size)})"
+            tx.execute(f"DELETE FROM outbox_key {among} AND relayed IS NULL", part)
+            tx.execute(f"UPDATE outbox_key SET seq=NULL {among}", part)  # until it is released
         delete_orphaned_failures(tx, self.seqs)
 
 
@@ -194,6 +197,7 @@ def record_redrive(db: sqlite3.Connection, old: int, new: int, now: int, *, resu
         (now, old, now + RECORD_TTL_MS, new, old),
     ).rowcount
     if is_job:
+        db.execute("UPDATE outbox_key SET seq=? WHERE seq=?", (new, old))
         for table in DETAIL_TABLES if resume else ("job_key",):
             db.execute(f"UPDATE {table} SET seq=? WHERE seq=?", (new, old))
         db.execute("UPDATE schedule SET last_seq=? WHERE last_seq=?", (new, old))

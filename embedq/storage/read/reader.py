@@ -11,7 +11,7 @@ from embedq.errors import QueueNotFound, short_repr
 from embedq.ids import MessageIds
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
-from embedq.storage.read import browse, job_scan, jobs, queries, ranges
+from embedq.storage.read import browse, job_scan, jobs, outbox, queries, ranges
 from embedq.storage.rows import DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
 
 P = ParamSpec("P")
@@ -142,6 +142,14 @@ class DatabaseReader:
             candidates=candidates,
             live_spans=live_spans,
         )
+
+    def outbox_job(self, key: str) -> int | None:
+        """Return the seq for the id of a call from an outbox. See `outbox.job_seq`."""
+        return self.read(outbox.job_seq, key)
+
+    def outbox_reports(self) -> list[outbox.OutboxStatus]:
+        """Return the latest report of a relay about each outbox."""
+        return self.read(outbox.reports, self.now_ms())
 
     def schedule_list(self) -> list[jobs.ScheduleRecord]:
         """Return all schedules in name order."""

@@ -62,6 +62,7 @@ _CONSEQUENCES: Final = {
     "job_signal": "some signals must be sent again",
     "job_cancellation": "some children of cancelled jobs will run",
     "step_run": "the history lacks some steps",
+    "outbox_key": "an outbox row may be relayed twice, and some job ids no longer resolve",
     "rate_usage": "a rate limit may be exceeded for one period",
     "redaction": "commands may show secrets until the application has started",
     "schedule": "some schedules will not catch up on missed ticks",

@@ -1,0 +1,187 @@
+"""`Outboxes`: the outboxes of one broker, as queues, jobs, `join` and the sandbox use them."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import NamedTuple
+
+from embedq import tracing
+from embedq.app.backend import BackendHolder
+from embedq.app.outbox import transactions
+from embedq.app.outbox.context import Context
+from embedq.app.outbox.interface import CurrentTransaction, Drafts
+from embedq.app.outbox.outbox import Outbox
+from embedq.app.outbox.relay import Relay
+from embedq.app.outbox.rows import NewRow, decode_message, new_rows
+from embedq.app.outbox.table import Table
+from embedq.app.outbox.transfer import Transfer, check_owner
+from embedq.broker.encoding import body_too_large, row_from_draft
+from embedq.broker.jobs.calls import job_name
+from embedq.message import Receipt
+from embedq.policy import Duration
+from embedq.storage.fork import on_fork
+from embedq.storage.read.jobs import JobRecord
+
+_log = logging.getLogger("embedq.outbox")
+
+
+class Outboxes:
+    """The declared outboxes. This is also the background service that runs their relays."""
+
+    def __init__(self, holder: BackendHolder) -> None:
+        self.holder = holder
+        self.current: CurrentTransaction | None = None
+        self._outboxes: dict[str, Outbox] = {}
+        #: None unless the broker is running.
+        self._relays: dict[str, Relay] | None = None
+        self._context = Context(holder)
+        self._written_scope: str | None = None
+        on_fork(self)
+
+    def add(self, database: object, name: str, remember: Duration) -> Outbox:
+        """Declare an outbox. The caller holds the broker's lock. See `Broker.outbox`."""
+        outbox = Outbox(self._context, database, name, remember)
+        previous = self._outboxes.get(name)
+        if previous is not None and previous.database is not database and not self._context.scope:
+            _log.warning(
+                "outbox %r was declared again, which replaces the earlier declaration; "
+                "to use several databases, give each outbox its own name=",
+                name,
+            )
+        self._outboxes = {**self._outboxes, name: outbox}
+        self._start_relay(outbox)
+        return outbox
+
+    def now_ms(self) -> int:
+        """Return the broker's time without opening its database file."""
+        return self._context.now_ms()
+
+    # The relays
+
+    def start(self) -> None:
+        """Start a relay for each outbox."""
+        with self.holder.lock:
+            self._relays = {}
+            for outbox in self._outboxes.values():
+                self._start_relay(outbox)
+
+    def _start_relay(self, outbox: Outbox) -> None:
+        if self._relays is not None and self.holder.current is not None:
+            if (previous := self._relays.get(outbox.name)) is not None:
+                previous.stop()
+            relay = self._relays[outbox.name] = Relay(outbox, self.holder)
+            relay.start()
+
+    def stop(self) -> None:
+        """Stop the relays."""
+        relays, self._relays = self._relays or {}, None
+        for relay in list(relays.values()):
+            relay.stop()
+
+    def forked_in_child(self) -> None:
+        """Forget the parent's relays."""
+        self._relays = None
+
+    def relay_now(self) -> None:
+        """Relay the committed rows on this thread, except those of full queues."""
+        for outbox in self._outboxes.values():
+            outbox.transfer(Transfer.move_all)
+
+    def relay_in_sandbox(self) -> None:
+        """Like `relay_now`, but only if this broker has written rows in the current test."""
+        if self._written_scope == self._context.scope:
+            self.relay_now()
+
+    # Enqueueing
+
+    def insert(self, transaction: object, drafts: Drafts, *, is_job: bool) -> list[Receipt]:
+        """Insert messages in the caller's transaction. Return their receipts, queue by queue."""
+        with self._rows(drafts, is_job=is_job) as (rows, receipts):
+            if rows:
+                transactions.insert(transaction, rows)
+        return receipts
+
+    async def ainsert(self, transaction: object, drafts: Drafts, *, is_job: bool) -> list[Receipt]:
+        """Async variant of `insert`."""
+        with self._rows(drafts, is_job=is_job) as (rows, receipts):
+            if rows:
+                await transactions.ainsert(transaction, rows)
+        return receipts
+
+    @contextmanager
+    def _rows(
+        self, drafts: Drafts, *, is_job: bool
+    ) -> Iterator[tuple[Sequence[NewRow], list[Receipt]]]:
+        """Yield the rows and their receipts, in a send span for each queue."""
+        rows: list[NewRow] = []
+        receipts: list[Receipt] = []
+        scope, now, limits = self._context.scope, self.now_ms(), self.holder.limits
+        self._written_scope = scope
+        with ExitStack() as stack:
+            for queue, messages in drafts.items():
+                size = max([len(message.body) for message in messages], default=0)
+                if size > limits.body_bytes:
+                    raise body_too_large(_Named(queue), size, limits)
+                traced = stack.enter_context(tracing.send_span(queue, messages, limits))
+                added = new_rows(scope, queue, messages, now, is_job=is_job)
+                traced += [Receipt(row["key"], 0) for row in added]
+                rows += added
+                receipts += traced
+            yield rows, receipts
+
+    # Rows that have not been relayed
+
+    def pending_queues(self) -> set[str]:
+        """Return the queues that have committed, readable rows."""
+        if self._context.in_sandbox and self._written_scope != self._context.scope:
+            return set()  # a sandbox must not need a database that the test does not use
+
+        def queues(table: Table) -> list[str]:
+            found = list(table.queues())
+            if found and not table.scope:
+                check_owner(table.owner(), self.holder.backend.ids)
+            return found
+
+        return {name for each in self._outboxes.values() for name in each.connect(queues) or ()}
+
+    def pending_job(self, key: str) -> JobRecord | None:
+        """Describe a call whose row is committed. The record's seq is 0."""
+        for outbox in self._outboxes.values():
+            if (found := outbox.connect(lambda table: table.find(key))) is None:
+                continue
+            queue, enqueued, stored = found
+            message = decode_message(key, stored)
+            row = row_from_draft(message.draft, self.now_ms())
+            if message.is_job:
+                return JobRecord(
+                    seq=0,
+                    name=job_name(row.body),
+                    queue=queue,
+                    state="queued" if row.due is None else "delayed",
+                    priority=row.priority,
+                    headers=row.headers,
+                    body=row.body,
+                    attempts=0,
+                    enqueued=enqueued,
+                    due=message.draft.available_at_ms,
+                    started=None,
+                    finished=None,
+                    reason="",
+                )
+        return None
+
+    def relay_job(self, key: str) -> None:
+        """Relay a committed call and the earlier rows of its queue now, or raise QueueFull."""
+        for outbox in self._outboxes.values():
+            outbox.transfer(lambda transfer: transfer.move_through(key))
+
+    def cancel(self, key: str) -> None:
+        """Cancel a call, unless it has been relayed."""
+        for outbox in self._outboxes.values():
+            outbox.transfer(lambda transfer: transfer.cancel(key))
+
+
+class _Named(NamedTuple):
+    name: str

@@ -1,0 +1,272 @@
+"""Handles of calls in an outbox, `join`, and the sandbox."""
+
+import asyncio
+import sys
+import textwrap
+from contextlib import closing
+from unittest.mock import call
+
+import pytest
+
+import embedq
+from embedq import (
+    Broker,
+    InvalidOption,
+    JobCancelled,
+    JobFailed,
+    JobNotFound,
+    QueueFull,
+    RetryPolicy,
+)
+from embedq.app.outbox.registry import Outboxes
+from embedq.app.outbox.table import Table
+from embedq.testing import Sandbox
+from tests.outbox.test_relay import only_sqlite, outbox_of, relay, release, stored_keys
+from tests.polling import wait_until
+from tests.processes import TIMEOUT_S, run
+
+
+def enqueue(database, job, *args, **options):
+    with database.transaction() as connection:
+        return job.using(transaction=connection, **options).enqueue(*args)
+
+
+def test_handle_from_the_enqueue_to_the_result(brokers, database, path):
+    broker = brokers()
+    double = broker.job(lambda n: 2 * n, name="double")
+    with closing(database.connect()) as connection:
+        rolled_back = double.using(transaction=connection).enqueue(1)
+        connection.rollback()
+        handle = double.using(transaction=connection, priority=4).enqueue(21)
+        for method in (handle.status, handle.result, handle.cancel, rolled_back.status):
+            with pytest.raises(JobNotFound, match="still open or was rolled back"):
+                method()
+        connection.commit()
+    status = broker.get_job(handle.id).status()
+    assert (status.id, status.state, status.args, status.priority) == (
+        handle.id,
+        "queued",
+        [21],
+        4,
+    )
+    assert enqueue(database, double, 1, delay="1h").status().state == "delayed"
+    with pytest.raises(TimeoutError):
+        handle.result(0.02)
+    with pytest.raises(TimeoutError):
+        asyncio.run(handle.aresult(0.02))
+    with broker:
+        assert handle.result(TIMEOUT_S) == 42
+        assert handle.status().headers["outbox-id"] == handle.id
+    assert handle.status().result == 42  # the broker is stopped
+    with Broker(path) as without_outbox:
+        assert without_outbox.get_job(handle.id).result(0) == 42
+
+
+@only_sqlite
+def test_status_while_the_row_is_being_relayed(brokers, database, monkeypatch):
+    broker, find = brokers(), Table.find
+    handle = enqueue(database, broker.job(lambda: 1, name="job"))
+    monkeypatch.setattr(Table, "find", lambda *args: (relay(broker), find(*args))[1])
+    assert handle.status().state == "queued"
+
+
+@pytest.mark.parametrize("overtaken", [False, True])
+def test_cancel_of_a_pending_call(brokers, database, monkeypatch, overtaken):
+    broker, find, calls = brokers(), Table.find, []
+    handle = enqueue(database, broker.job(lambda n: calls.extend([n]), name="job"), 1)
+
+    def find_and_be_overtaken(*args):
+        row = find(*args)
+        relay(broker)
+        release(broker, 0)
+        return row
+
+    if overtaken:
+        monkeypatch.setattr(Table, "find", find_and_be_overtaken)
+    assert handle.cancel()
+    with broker:
+        broker.join(TIMEOUT_S)
+        with pytest.raises(JobCancelled):
+            handle.result(0)
+        assert [(each.state, each.args) for each in broker.jobs.list()] == [("cancelled", [1])]
+    assert (calls, database.rows()) == ([], 0)
+
+
+@only_sqlite
+def test_run_now_relays_a_pending_call(brokers, database):
+    broker = brokers()
+    job = broker.job(lambda: 1, name="job")
+    broker.queue("job", max_length=1)
+    first, second = (enqueue(database, job, delay="1h") for _ in range(2))
+    assert first.run_now()
+    assert first.status().state == "queued"
+    with pytest.raises(QueueFull):
+        second.run_now()
+
+
+@only_sqlite
+def test_call_whose_unique_key_is_held_resolves_to_the_holder(brokers, database):
+    broker = brokers()
+    echo = broker.job(lambda n: n, name="echo")
+    handles = [echo.using(unique_key="a").enqueue(1)]
+    for number, key in ((2, "a"), (3, "b"), (4, "b")):
+        handles.append(enqueue(database, echo, number, unique_key=key))
+    assert enqueue(database, echo, 5, unique_key="a").cancel()  # does not cancel the holder
+    relay(broker)
+    with broker:
+        assert [each.result(TIMEOUT_S) for each in handles] == [1, 1, 3, 3]
+
+
+@only_sqlite
+@pytest.mark.parametrize("released_first", [False, True])
+def test_id_resolves_as_long_as_the_job_exists(brokers, database, clock, released_first):
+    broker, results = brokers(clock=clock), [5]
+    retry = RetryPolicy(max_attempts=1)
+    job = broker.job(lambda: results[1], name="job", retry=retry, result_ttl="30d")
+    handle = enqueue(database, job)
+    with broker:
+        with pytest.raises(JobFailed):
+            handle.result(TIMEOUT_S)
+        results.append(6)
+        broker.queue("job").dead.redrive()
+        assert handle.result(TIMEOUT_S) == 6
+        wait_until(lambda: database.rows() == 0)
+    broker = brokers(clock=clock)  # without a relay
+    clock.advance(20 * 86_400)  # the message id from before the redrive has expired
+    if released_first:
+        release(broker)
+    broker.backend.maintenance.run_once()
+    assert broker.get_job(handle.id).result(0) == 6
+    clock.advance(20 * 86_400)
+    broker.backend.maintenance.run_once()
+    with pytest.raises(JobNotFound):
+        broker.get_job(handle.id)
+    if not released_first:
+        assert stored_keys(broker) == 1
+        release(broker)
+    wait_until(lambda: stored_keys(broker) == 0)
+
+
+@only_sqlite
+@pytest.mark.parametrize("method", ["purge", "delete"])
+def test_key_of_a_removed_job_is_deleted(brokers, database, clock, method):
+    broker = brokers(clock=clock)
+    enqueue(database, broker.job(lambda: 1, name="job"))
+    relay(broker)
+    release(broker, 0)
+    getattr(broker.queue("job"), method)()
+    clock.advance(120)
+    broker.backend.maintenance.run_once()
+    wait_until(lambda: stored_keys(broker) == 0)
+
+
+@pytest.mark.parametrize("how", ["join", "ajoin", "burst"])
+def test_join_waits_for_rows_that_handlers_commit(brokers, database, how):
+    broker, seen = brokers(), []
+
+    @broker.job(name="countdown")
+    def countdown(n):
+        seen.append(n)
+        if n:
+            enqueue(database, countdown, n - 1)
+
+    enqueue(database, countdown, 3)
+    if how == "burst":
+        broker.run(burst=True)
+    else:
+        with broker:
+            broker.join(TIMEOUT_S) if how == "join" else asyncio.run(broker.ajoin(TIMEOUT_S))
+    assert seen == [3, 2, 1, 0]
+
+
+@only_sqlite
+def test_join_notices_a_row_that_moves_between_its_checks(brokers, database, monkeypatch):
+    broker, pending = brokers(), Outboxes.pending_queues
+    enqueue(database, broker.job(lambda: 1, name="job"))
+    monkeypatch.setattr(Outboxes, "pending_queues", lambda o: (relay(broker), pending(o))[1])
+    with pytest.raises(TimeoutError):
+        broker.queue("job").join(0.05)
+
+
+@only_sqlite
+def test_join_counts_only_the_rows_of_its_unpaused_queues(brokers, database):
+    broker = brokers()
+    queue = broker.queue("q")
+    with database.transaction() as connection:
+        queue.put(b"x", transaction=connection)
+    with pytest.raises(TimeoutError, match="rows in the outbox"):
+        queue.join(0.05)
+    broker.queue("other").join(0)
+    queue.pause()
+    queue.join(0)
+
+
+@only_sqlite
+def test_workflow_from_the_outbox(brokers, database):
+    broker = brokers()
+    double = broker.job(lambda n: 2 * n, name="double")
+
+    @broker.job(name="parent")
+    def parent():
+        with database.transaction() as connection, pytest.raises(InvalidOption):
+            embedq.gather("refused", [double.using(transaction=connection).call(1)])
+        return embedq.gather("children", [double.call(embedq.wait_for("number", int))])
+
+    handle = enqueue(database, parent)
+    assert handle.signal("number", 21)  # before any relay runs
+    with broker:
+        assert handle.result(TIMEOUT_S) == [42]
+
+
+@only_sqlite
+def test_sandbox(brokers, database):
+    broker = brokers()
+    double = broker.job(lambda n: 2 * n, name="double")
+    chain = broker.job(lambda n: enqueue(database, double, n).id, name="chain")
+    for _ in range(2):
+        with Sandbox() as sandbox:
+            with database.transaction() as connection:
+                double.using(transaction=connection).enqueue(0)
+                assert sandbox.calls(double) == []
+                connection.rollback()
+            delayed = enqueue(database, double, 1, delay="1h")
+            assert sandbox.calls(double) == [call(1)]
+            child = enqueue(database, chain, 2)
+            broker.join()
+            assert broker.get_job(child.result(0)).status().result == 4
+            assert sandbox.advance("59m") == []
+            assert len(sandbox.advance("1m")) == 1
+            assert delayed.result(0) == 2
+            assert asyncio.run(enqueue(database, double, 3).aresult()) == 6
+            assert outbox_of(broker).status().pending == 0
+            enqueue(database, double, 4)  # must not run in the next test
+
+
+@pytest.mark.slow
+def test_job_in_a_worker_process_enqueues_in_its_transaction(database, path, tmp_path):
+    source = f"""
+        import embedq
+        from tests.outbox.databases import Database
+
+        database = Database({database.url!r})
+        broker = embedq.Broker({str(path)!r})
+        outbox = broker.outbox(database.connect)
+
+        @broker.job(name="child")
+        def child(n):
+            return 2 * n
+
+        @broker.job(name="parent", pool="process", concurrency=1)
+        def parent(n):
+            with database.transaction() as connection:
+                handle = child.using(transaction=connection).enqueue(n)
+            return handle.result({TIMEOUT_S})
+
+        if __name__ == "__main__":
+            outbox.create_table()
+            with broker:
+                print(parent.enqueue(21).result({TIMEOUT_S}))
+    """
+    (tmp_path / "shop.py").write_text(textwrap.dedent(source))
+    done = run([sys.executable, tmp_path / "shop.py"], capture_output=True, text=True)
+    assert done.stdout == "42\n", done.stderr
