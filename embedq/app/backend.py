@@ -320,12 +320,12 @@ class BackendHolder:
                 hint="declare one with broker.outbox(engine)",
                 argument="transaction",
             )
-        current = self.outboxes and self.outboxes.current
+        current = None if self.outboxes is None else self.outboxes.current
         return current.get() if argument is None and current is not None else argument
 
     async def atransaction_for(self, argument: object) -> object:
         """Async variant of `transaction_for`."""
-        current = self.outboxes and self.outboxes.current
+        current = None if self.outboxes is None else self.outboxes.current
         if argument is None and current is not None:
             return await current.aget()
         return self.transaction_for(argument)

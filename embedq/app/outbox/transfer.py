@@ -91,7 +91,8 @@ class Transfer:
 
     def _move(self, outbox: str, queue: str, limit: int) -> bool:
         """Move the first rows of a queue. Return False if the queue is full."""
-        batch, stored = self._select(queue, limit), []
+        batch = self._select(queue, limit)
+        stored: list[str] = []
         if len(batch) == BATCH_ROWS:
             # For a backlog, delete the previous batch and select the next one during each put.
             with ThreadPoolExecutor(1, "embedq-outbox-put") as executor:

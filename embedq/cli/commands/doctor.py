@@ -13,6 +13,7 @@ from typing import Final
 import click
 
 import embedq
+from embedq.broker.monitoring.outbox_problems import outbox_problems
 from embedq.cli import database, output
 from embedq.cli.commands.admin import delete_group_command
 from embedq.cli.commands.recovery import finding_text, json_finding
@@ -123,6 +124,7 @@ def _check_database(
         snapshot = view.counts(alive=alive)
         findings += _check_contents(view, owner, snapshot, facts)
         findings += _check_jobs(view, path, alive=alive)
+        findings += _check_outboxes(view, facts)
     except (NotAnEmbedqFile, SchemaTooNew):
         raise
     except StoreCorrupt as error:
@@ -398,6 +400,18 @@ def _check_jobs(view: ReadOnlyStore, path: str, *, alive: bool) -> Iterator[Find
             return  # `_check_live_host` reports a host that does not respond
     for calls in unknown_calls(backlog, processes):
         yield Finding(Severity.WARNING if alive else Severity.NOTE, *describe_unknown(calls))
+
+
+def _check_outboxes(view: ReadOnlyStore, facts: Facts) -> Iterator[Finding]:
+    """Yield findings from the latest reports of the relays, and append to `facts`."""
+    now, summaries = view.now_ms(), []
+    for status in view.outbox_reports():
+        rows = pluralize(status.pending, "pending row")
+        summaries.append(f"{status.name}: {rows} at {iso(status.at_ms)}")
+        for text, hint in outbox_problems(status, now):
+            yield Finding(Severity.WARNING, text, hint)
+    if summaries:
+        facts.append(("outboxes", "; ".join(summaries)))
 
 
 def _oldest_at(queue: QueueCount) -> int:

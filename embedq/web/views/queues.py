@@ -10,6 +10,7 @@ from starlette.responses import Response
 
 from embedq.app.queue import message_from_row
 from embedq.broker.features import Feature
+from embedq.broker.monitoring.outbox_problems import outbox_problems
 from embedq.broker.monitoring.stats import QueueStats
 from embedq.errors import UnknownMessage
 from embedq.ids import SEQ_MAX
@@ -37,8 +38,12 @@ def overview(context: Context) -> Response:
     rows.sort(key=lambda row: (_SEVERITY[row[1][0].level], row[0].name))
     offset = context.integer("offset", 0)
     end = offset + PAGE_SIZE
+    outboxes, now = context.reader.outbox_reports(), context.reader.now_ms()
     return context.render(
         "overview.html",
+        outboxes=outboxes,
+        outbox_problems=[each for status in outboxes for each in outbox_problems(status, now)],
+        now_ms=now,
         rows=rows[offset:end],
         next_url=end < len(rows) and context.current_url(offset=end),
     )
