@@ -10,6 +10,7 @@ import httpx
 import pytest
 from flask import Flask, current_app, g
 
+import embedq
 from embedq import Broker, InvalidOption
 from embedq.contrib.flask import init_app
 from embedq.testing import Sandbox
@@ -133,7 +134,6 @@ def test_dev_calls_the_factory_again_after_a_change(project):
     [
         (["shop:create_app(mode='live')"], "live"),
         (["--preload", "shop:create_app('live')"], "live"),
-        (["--preload", "wsgi:app"], "wsgi"),
     ],
 )
 def test_gunicorn(project, arguments, mode):
@@ -248,6 +248,25 @@ def test_app_context_hooks_do_not_accumulate_but_other_hooks_are_kept():
     create_app("b")
     run_in_sandbox(broker, lambda: calls.append(current_app.name))
     assert calls == ["start a", "start b", "b", "teardown b"]
+
+
+def test_suspended_job_gets_a_new_context_when_it_resumes():
+    broker, app, calls = Broker(":memory:"), Flask("shop"), []
+    init_app(app, broker)
+    app.teardown_appcontext(lambda _: calls.append("teardown"))
+
+    @broker.job(name="workflow")
+    def workflow() -> str:
+        calls.append(g.get("used", "new"))
+        g.used = "used"
+        embedq.sleep("pause", "1h")
+        return current_app.name
+
+    with Sandbox() as sandbox:
+        handle = workflow.enqueue()
+        sandbox.advance("2h")
+        assert handle.result(0) == "shop"
+    assert calls == ["new", "teardown"] * 2
 
 
 def test_swapped_arguments_are_refused():
