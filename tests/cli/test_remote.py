@@ -39,6 +39,8 @@ def test_output_equals_that_of_the_local_command(embedq, tmp_path, monkeypatch):
             "dead list orders --limit 1 --after 1",
             "dead show orders 2",
             "jobs list",
+            "jobs list --search abs --since 1h",
+            "jobs count",
             f"jobs show {handle.id}",
             "schedules list",
         ):
@@ -49,4 +51,6 @@ def test_output_equals_that_of_the_local_command(embedq, tmp_path, monkeypatch):
         for command in ("stats missing", "peek missing", "dead list missing", "jobs show 1"):
             words = command.split()
             assert embedq.error(*words, "--db", endpoint) == embedq.error(*words)
+        assert embedq.json("jobs", "run-now", "--name", "abs", "--db", endpoint)["changed"]
+        assert handle.result(60) == 1
         held.ack()

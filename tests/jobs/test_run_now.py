@@ -138,6 +138,35 @@ def test_idle_worker_is_woken(path, role):
         assert handle.result(TIMEOUT_S) == -1
 
 
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"concurrency_per_key": 1, "limit_key": lambda n: str(n % 5)}],
+    ids=["plain", "limited"],
+)
+def test_jobs_run_once_per_attempt_while_the_index_is_refilled(path, options):
+    calls, broker = [], Broker(path, durability="normal")
+    job = declare(broker, calls, concurrency=3, **options)
+    numbers = range(-100, 100)
+    later = (
+        job.using(delay=86_400 + n, ordering_key=f"k{n}" if n % 9 == 0 else None) for n in numbers
+    )
+    handles = broker.jobs.enqueue_many(
+        each.call(n) for each, n in zip(later, numbers, strict=True)
+    )
+    (group,) = broker.backend.groups()
+    group.index._head_max = broker.backend.load_chunk = 4
+    group.index.reset(group.floor)
+
+    def run_all():
+        for handle in random.sample(handles, len(handles)):
+            handle.run_now()
+        return broker.jobs.counts()["succeeded"] == len(handles)
+
+    with broker:
+        wait_until(run_all)
+    assert sorted(calls) == sorted([*numbers, *range(-100, 0)])
+
+
 def test_job_precedes_prefetched_jobs(path):
     calls, reached, proceed = [], threading.Event(), threading.Event()
     broker = Broker(path, durability="normal")

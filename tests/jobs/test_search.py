@@ -1,13 +1,17 @@
 """Searching, filtering and counting jobs, and their stored failures."""
 
 import sqlite3
+import subprocess
+import sys
 from contextlib import closing
 from datetime import UTC, datetime
 
 import msgspec
 import pytest
 
+import embedq
 from embedq import Broker, ErrorInfo, InvalidOption, JobNotFound, RetryPolicy
+from embedq.broker.core import StoreOnlyTask
 from embedq.broker.jobs.cleanup import JobCleanup
 from embedq.storage.inspect import check
 from embedq.storage.ops import job_failures
@@ -329,3 +333,53 @@ def test_failures_in_a_client_a_stopped_broker_and_a_salvaged_file(path, tmp_pat
     with closing(sqlite3.connect(tmp_path / "new.db")) as db:
         (error,) = db.execute("SELECT error FROM job_failure").fetchone()
     assert ErrorInfo.decode(error).message == "smtp down"
+
+
+def test_suspended_job_is_found_and_counted_but_not_run_now(app, box):
+    errors = [OSError("smtp down")]
+
+    @app.job(retry=RetryPolicy(base=0))
+    def workflow(order):
+        if errors:
+            raise errors.pop()
+        embedq.sleep("cool-off", "1h")
+
+    sleeping, cancelled = workflow.enqueue(4711), workflow.enqueue(4712)
+    box.run_until_idle()
+    assert found(app, "4711 smtp", state="suspended") == found(app, errors=True) == [sleeping.id]
+    assert app.jobs.counts()["suspended"] == 2
+    assert sleeping.run_now() is False
+    assert app.jobs.cancel([cancelled.id]) == [cancelled.id]
+    box.advance("59m")
+    assert sleeping.status().state == "suspended"
+    box.advance("2m")
+    status = sleeping.status()
+    assert (status.state, len(status.failures)) == ("succeeded", 1)
+    assert cancelled.status().failures == []
+
+
+def test_waiting_job_is_found_by_its_id_and_by_an_error_that_is_no_longer_stored(app, box):
+    job = declare(app, [OSError("smtp down")])
+    retrying = job.enqueue(1)
+    box.run_until_idle()
+    queued = job.enqueue(2)
+    assert found(app, f"confirm {queued.id[-8:]}") == found(app, queued.id[-8:]) == [queued.id]
+    ids = [row[0] for row in rows(app, "job_failure")]
+    app.backend.writer.run(StoreOnlyTask(job_failures.DeleteFailures(ids)))
+    assert found(app, "smtp") == found(app, errors=True) == [retrying.id]
+
+
+@pytest.mark.slow
+def test_attempt_that_killed_the_host_is_recorded(path):
+    program = (
+        "import embedq, os, sys\n"
+        "with embedq.Broker(sys.argv[1]) as broker:\n"
+        "    broker.job(lambda: os.kill(os.getpid(), 9), name='confirm_order').enqueue().result()"
+    )
+    subprocess.run([sys.executable, "-c", program, path], timeout=TIMEOUT_S, check=False)
+    with Broker(path) as broker:
+        declare(broker)
+        (job,) = broker.jobs.list()
+        broker.get_job(job.id).result(TIMEOUT_S)
+        assert [each.attempt for each in broker.jobs.status(job.id).failures] == [1]
+        assert found(broker, errors=True, since="1h") == [job.id]
