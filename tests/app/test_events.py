@@ -57,6 +57,9 @@ class Scenario:
     def crash(self) -> None:
         """Close the database uncleanly, as if the process had been killed."""
         engine = self.backend
+        self.broker.wait_until_served()
+        self.broker.holder.node._server.stop()
+        self.broker.holder.current = None  # A later sandbox must not close it again.
         engine.maintenance.stop()
         engine.writer.close()
         engine.store.close(clean=False)
