@@ -21,7 +21,7 @@ from embedq.limits import LIMITS, MIB
 _DELIMITERS: Final = {",": "comma", ";": "semicolon", "\t": "tab", "|": "pipe"}
 #: The lines and characters from which the delimiter is detected.
 _SAMPLE_LINES, _SAMPLE_CHARS = 100, MIB
-_SEPARATOR_LINE: Final = re.compile(r'"?sep=(.)"?\n', re.IGNORECASE)
+_SEPARATOR_LINE: Final = re.compile(r'"?sep=(.)"?[\r\n]*', re.IGNORECASE)
 _BLANK_LINE: Final = re.compile(r"[\s,;]*")
 #: A number or date, which is unlikely to be a column name.
 _VALUE: Final = re.compile(r"[-+]?[0-9][0-9.,:/ -]*")
@@ -47,7 +47,8 @@ _HEADER_HINT: Final = (
 class CsvReader:
     """Reads CSV input. The keyword arguments are the options of `embedq put --csv`.
 
-    The constructor detects the delimiter and reads the header row.
+    The constructor detects the delimiter and reads the header row. `allow_nul` accepts NUL
+    characters after the first line.
     """
 
     def __init__(
@@ -59,8 +60,10 @@ class CsvReader:
         decimal: str | None = None,
         header_row: int | None = None,
         columns: str | None = None,
+        allow_nul: bool = False,
     ) -> None:
-        csv.field_size_limit(max(csv.field_size_limit(), LIMITS.body_bytes))
+        csv.field_size_limit(max(csv.field_size_limit(), source.line_bytes))
+        self._allow_nul = allow_nul
         self._name = source.name
         self._decimal = decimal
         self._first_row: dict[str, str] = {}
@@ -85,8 +88,21 @@ class CsvReader:
         self._check_columns(first, explicit=bool(columns or header_row))
         self._converters = dict(map(self._parse_type, types))
 
+    @property
+    def columns(self) -> list[str]:
+        """The names of the columns."""
+        return list(filter(None, self._columns))
+
     def messages(self) -> Iterator[Line]:
         """Yield the line number and JSON body of each row."""
+        for number, row in self.rows():
+            body = msgspec.json.encode(self._convert(number, row) if self._converters else row)
+            if len(body) > LIMITS.body_bytes:
+                raise too_long(self._name, number)
+            yield number, body
+
+    def rows(self) -> Iterator[tuple[int, dict[str, str]]]:
+        """Yield the line number and the cells of each row, by column name."""
         columns = self._columns
         required = max(index for index, name in enumerate(columns, 1) if name)
         has_unnamed = "" in columns
@@ -104,10 +120,7 @@ class CsvReader:
                 self._check_unnamed(number, fields)
                 row.pop("", None)
             self._first_row = self._first_row or row
-            body = msgspec.json.encode(self._convert(number, row) if self._converters else row)
-            if len(body) > LIMITS.body_bytes:
-                raise too_long(self._name, number)
-            yield number, body
+            yield number, row
 
     def suggested_types(self) -> str:
         """Return --type options for the numbers in the first row, unless types were given."""
@@ -122,20 +135,20 @@ class CsvReader:
 
     def _decode(self, source: Input) -> Iterator[tuple[int, str]]:
         hint = "save it as CSV UTF-8"
-        for number, line in filter(None, source.lines()):
+        for number, line in filter(None, source.lines(endings=True)):
             if number == 1 and line.startswith(_WORKBOOK_SIGNATURES):
                 raise self._error(number, "this is a workbook or archive, not CSV", hint)
-            if b"\0" in line:
+            if b"\0" in line and (number == 1 or not self._allow_nul):
                 raise self._error(number, "the data is binary, not CSV", hint)
             try:
-                yield number, line.decode() + "\n"
+                yield number, line.decode()
             except UnicodeDecodeError:
                 hint += ", or name its encoding, such as --encoding cp1252"
                 raise self._error(number, "not valid UTF-8", hint) from None
 
     def _detect(self, number: int, sample: list[str]) -> str:
         """Return the only delimiter that fits the first row, or else all rows, of the sample."""
-        if sample[0].startswith(('{"', "[{", "{\n", "[\n")):
+        if sample[0].startswith(('{"', "[{")) or sample[0].rstrip("\r\n") in {"{", "["}:
             hint = "for one JSON document per line, use --lines --content-type json"
             raise self._error(number, "this is JSON, not CSV", hint)
         widths = {each: _field_counts(sample, each) for each in _DELIMITERS}
@@ -159,13 +172,12 @@ class CsvReader:
         self, first: int, lines: Iterable[str], *, spaced: bool
     ) -> Iterator[tuple[int, list[str]]]:
         """Yield the rows that are not blank, with the number of their first line."""
-        reader = csv.reader(lines, delimiter=self._delimiter, skipinitialspace=spaced, strict=True)
         number = first
         try:
-            for fields in reader:
+            for line_count, fields in _records(lines, self._delimiter, spaced=spaced):
                 if any(map(str.strip, fields)):
                     yield number, fields
-                number = first + reader.line_num
+                number = first + line_count
         except csv.Error as error:
             hint = 'close every quoted value, and write a quote inside it as ""'
             raise self._error(number, f"invalid CSV: {error}", hint) from None
@@ -275,13 +287,38 @@ def _take_sample(lines: Iterator[tuple[int, str]]) -> list[tuple[int, str]]:
     return sample
 
 
+def _records(
+    lines: Iterable[str], delimiter: str, *, spaced: bool
+) -> Iterator[tuple[int, list[str]]]:
+    """Yield the number of lines read so far and the fields of each row. Raises csv.Error.
+
+    Spreadsheets quote the values of a TSV file, but most other programs do not. A TSV line with
+    text after a closing quote is therefore split at its tabs, and keeps its quotes.
+    """
+    line = ""
+    source = (line := each for each in lines)
+    reader = csv.reader(source, delimiter=delimiter, skipinitialspace=spaced, strict=True)
+    while True:
+        before = reader.line_num
+        try:
+            fields = next(reader)
+        except StopIteration:
+            return
+        except csv.Error as error:
+            is_literal = "expected after" in str(error) and reader.line_num == before + 1
+            if delimiter != "\t" or not is_literal:
+                raise
+            fields = line.rstrip("\r\n").split("\t")
+        yield reader.line_num, fields
+
+
 def _field_counts(sample: list[str], delimiter: str) -> list[int]:
     """Return the number of fields in each row, up to the first syntax error."""
     counts = []
     with suppress(csv.Error):
-        for fields in csv.reader(sample, delimiter=delimiter, skipinitialspace=True, strict=True):
+        for _, fields in _records(sample, delimiter, spaced=True):
             if any(map(str.strip, fields)):
-                counts.append(len(fields))  # noqa: PERF401  # keeps the rows before an error
+                counts.append(len(fields))  # keeps the rows before an error
     return counts or [1]
 
 

@@ -1,11 +1,13 @@
-"""Streaming input for `embedq put`: decoding, line splitting and batching."""
+"""Streaming input for `embedq put` and `import`: decoding, line splitting and batching."""
 
 from __future__ import annotations
 
 import os
+import re
 import select
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from itertools import chain
 from typing import BinaryIO, Final, NamedTuple
 
 from embedq.errors import InvalidOption, LimitExceeded
@@ -17,6 +19,7 @@ BATCH_LINES: Final = 1000
 BATCH_BYTES: Final = 1 << 20
 
 _READ_BYTES: Final = 1 << 16
+_QUOTED: Final = re.compile(rb'"[^"]*(?:"|$)')
 #: Input counts as idle if nothing arrives for this long.
 _IDLE_MS: Final = 50
 
@@ -35,10 +38,17 @@ class Input:
     """A file or pipe that is read line by line. `name` identifies it in error messages.
 
     Text is converted to UTF-8. Binary input is split at LF and is otherwise unchanged.
+    `line_bytes` limits the length of a line, by default to that of a body.
     """
 
     def __init__(
-        self, stream: BinaryIO, name: str, encoding: str | None = None, *, binary: bool = False
+        self,
+        stream: BinaryIO,
+        name: str,
+        encoding: str | None = None,
+        *,
+        binary: bool = False,
+        line_bytes: int | None = None,
     ) -> None:
         try:
             "a".encode(encoding or "utf-8")
@@ -49,6 +59,10 @@ class Input:
                 argument="encoding",
             ) from None
         self.name = name
+        self.line_bytes = line_bytes or LIMITS.body_bytes
+        #: The number of bytes that have been read.
+        self.position = 0
+        self._head = b""
         self._stream = stream
         self._encoding = encoding
         self._binary = binary
@@ -56,24 +70,39 @@ class Input:
         with suppress(OSError):  # an in-memory stream has no descriptor
             self._descriptor = stream.fileno()
 
-    def lines(self) -> Iterator[Line | None]:
-        """Yield each line without its ending, and None before waiting for more input."""
-        chunks: Iterator[bytes] = iter(self._read, b"")
+    def peek(self, size: int) -> bytes:
+        """Return the first `size` bytes, undecoded. Call it before `lines`."""
+        while len(self._head) < size and (chunk := self._read()):
+            self._head += chunk
+        return self._head[:size]
+
+    def lines(self, *, endings: bool = False) -> Iterator[Line | None]:
+        """Yield each line, with its ending if `endings` is true, and None before waiting."""
+        chunks: Iterator[bytes] = chain(filter(None, [self._head]), iter(self._read, b""))
         if not self._binary:
             chunks = iter_utf8(chunks, self.name, self._encoding)
         number = 1
-        rest = newline = b""
+        newline = b""
+        rest = bytearray()
         for chunk in chunks:
-            newline = newline or self._detect_newline(chunk)
-            *complete, rest = (rest + chunk).split(newline) if newline in chunk else [rest + chunk]
+            # Only CSV keeps its endings, and those inside its quoted values can differ.
+            newline = newline or self._detect_newline(
+                _QUOTED.sub(b"_", chunk) if endings else chunk
+            )
+            *complete, partial = chunk.split(newline)
+            if complete:
+                complete[0], rest = bytes(rest) + complete[0], bytearray()
+            rest += partial
             for line in complete:
-                yield self._line(number, line)
+                checked = self._line(number, line)
+                yield (number, line + newline) if endings else checked
                 number += 1
-            self._line(number, rest)  # refuse an oversized line before reading all of it
+            if len(rest) > self.line_bytes:
+                self._line(number, bytes(rest))  # refuse the line before reading all of it
             if complete and not self._is_ready():
                 yield None
         if rest:
-            yield self._line(number, rest)
+            yield self._line(number, bytes(rest))
 
     def _detect_newline(self, start: bytes) -> bytes:
         # Excel's "CSV (Macintosh)" format ends lines with CR. In a pipe, an LF may still follow.
@@ -83,15 +112,17 @@ class Input:
     def _line(self, number: int, line: bytes) -> Line:
         if not self._binary:
             line = line.rstrip(b"\r")
-        if len(line) > LIMITS.body_bytes:
+        if len(line) > self.line_bytes:
             raise too_long(self.name, number)
         return number, line
 
     def _read(self) -> bytes:
         if self._descriptor is None:
-            return self._stream.read(_READ_BYTES)
-        # Bypass the stream's buffer, because a buffered read waits until the buffer is full.
-        return os.read(self._descriptor, _READ_BYTES)
+            chunk = self._stream.read(_READ_BYTES)
+        else:  # bypass the stream's buffer, because a buffered read waits until it is full
+            chunk = os.read(self._descriptor, _READ_BYTES)
+        self.position += len(chunk)
+        return chunk
 
     def _is_ready(self) -> bool:
         if self._descriptor is None:

@@ -9,10 +9,11 @@ import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from sqlite_utils import Database
 
+from embedq.errors import InvalidPayload
 from embedq.limits import MIB
 
 _BATCH_ROWS: Final = 5_000
@@ -25,6 +26,31 @@ def write_table(
     """Write rows to a table in a new database. The caller must sync the file. Raises OSError."""
     with _io_errors("the exported table"), closing(_open(str(path))) as database:
         _insert(database, name, columns, rows, lambda _: None)
+
+
+def read_tables(path: Path, names: Sequence[str]) -> Iterator[tuple[int, int, dict[str, Any]]]:
+    """Yield the total number of rows, and the rowid and values of each row of the named tables.
+
+    Raises InvalidPayload if the file is damaged or has none of the tables.
+    """
+    try:
+        with closing(
+            sqlite3.connect(f"{path.resolve().as_uri()}?mode=ro", uri=True)
+        ) as connection:
+            database = Database(connection, execute_plugins=False)
+            tables = [database.table(name) for name in names if name in database.table_names()]
+            if not tables:
+                raise InvalidPayload(
+                    f"{path} has none of the tables {', '.join(names)}",
+                    hint="pass a file that `embedq export` wrote",
+                )
+            total = sum(table.count for table in tables)
+            for table in tables:
+                for row in table.rows_where(select="rowid AS rowid, *", order_by="rowid"):
+                    yield total, row.pop("rowid"), row
+    except sqlite3.Error as error:
+        hint = "export or copy the file again"
+        raise InvalidPayload(f"cannot read {path}: {error}", hint=hint) from None
 
 
 class StagingTable:

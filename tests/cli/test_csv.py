@@ -34,7 +34,24 @@ def test_every_dialect_gives_the_same_rows(delimiter, encoding, newline, quoting
     text = io.StringIO()
     writer = csv.writer(text, delimiter=delimiter, quoting=quoting, lineterminator="\n")
     writer.writerows([ROWS[0], *(row.values() for row in ROWS)])
-    assert read(text.getvalue().replace("\n", newline).encode(encoding)) == ROWS
+    expected = [{name: cell.replace("\n", newline) for name, cell in row.items()} for row in ROWS]
+    assert read(text.getvalue().replace("\n", newline).encode(encoding)) == expected
+
+
+@pytest.mark.parametrize("inner", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize("outer", ["\n", "\r\n", "\r"])
+def test_line_endings_inside_a_quoted_value_are_kept(inner, outer):
+    assert read(f'id,note{outer}1,"a{inner}b"{outer}') == [{"id": "1", "note": f"a{inner}b"}]
+
+
+def test_tsv_value_may_start_with_a_quote():
+    rows = '1\t"Heroes" live\r\n2\t"say ""hi"""\n3\t12" single\n'
+    titles = ['"Heroes" live', 'say "hi"', '12" single']
+    assert [row["title"] for row in read(f"id\ttitle\n{rows}")] == titles
+    assert [row["title"] for row in read(rows, columns="id,title")] == titles
+    for invalid in ('id,title\n1,"Heroes" live\n', 'id\ttitle\n1\t"open\n2\t"x" y\n'):
+        with pytest.raises(InvalidPayload, match="line 2"):
+            read(invalid)
 
 
 @pytest.mark.parametrize(

@@ -226,3 +226,36 @@ def test_a_pause_after_a_full_batch_releases_the_database():
         pipe.write(b"a\n" * BATCH_LINES)
         batches = line_batches(stream)
         assert [next(batches).idle, next(batches).idle] == [False, True]
+
+
+@pytest.mark.parametrize("mode", ["--lines", "--lines --content-type json", "--csv"])
+def test_putting_an_export_warns_and_names_import(embedq, mode):
+    embedq.ok("put", "q", "x")
+    name = "out.csv" if mode == "--csv" else "out.jsonl"
+    embedq.ok("export", "-o", name)
+    result = embedq("put", "other", "--file", name, *mode.split())
+    assert (result.exit_code, "`embedq import`" in result.stderr) == (0, True)
+    assert "import" not in embedq("put", "other", "-", *mode.split(), stdin="1\n").stderr
+
+
+def test_csv_prints_the_columns_that_it_found(embedq):
+    rows = "ann@example.org\nbob@example.org\n"
+    note = embedq("put", "q", "-", "--csv", stdin=rows).stderr
+    assert "'ann@example.org'" in note
+    assert "--columns" in note
+    assert embedq("put", "q", "-", "--csv", "--columns", "email", stdin=rows).stderr == ""
+
+
+@pytest.mark.parametrize("text", ['[\n {"id":1},\n {"id":2}\n]\n', '\n[{"id":1},\n{"id":2}]'])
+def test_json_array_over_several_lines_is_named(embedq, text):
+    result = embedq("put", "q", "-", "--lines", "--content-type", "json", stdin=text)
+    assert (result.exit_code, "JSON array" in result.stderr) == (2, True)
+    assert not embedq.db.exists()
+
+
+def test_oversized_file_is_reported_with_its_size(embedq, tmp_path):
+    with (tmp_path / "big").open("wb") as file:
+        file.truncate(2 << 30)
+    assert f"{2 << 30} bytes" in embedq.error("put", "q", "--file", "big")[1]["message"]
+    piped = embedq("put", "q", "-", stdin=bytes(LIMITS.body_bytes + 9))
+    assert f"more than {LIMITS.body_bytes} bytes" in piped.stderr

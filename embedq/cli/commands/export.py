@@ -20,17 +20,20 @@ import msgspec
 
 from embedq.broker.admin import QueueInfo
 from embedq.broker.dead_letters import decode_attempts
-from embedq.broker.redaction import Redact, safe_redactor
+from embedq.broker.redactor import Redactor
 from embedq.cli import database, output
+from embedq.cli.export_input import needs_apostrophe
 from embedq.cli.formatting import iso, json_message, pluralize, stored_headers
-from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.options import GlobalOptions, global_options, no_redact_option, pass_global_options
 from embedq.cli.values import UserPath, parse_past_time
 from embedq.errors import InvalidOption
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.payload import content_type
+from embedq.storage.read.jobs import job_queues
 from embedq.storage.read.reader import StoredQueue
 from embedq.storage.read.readonly import ReadOnlyStore
+from embedq.storage.read.settled import settled_from
 from embedq.storage.schema import APPLICATION_ID
 from embedq.support.printable import escape_controls
 
@@ -44,8 +47,13 @@ _FORMAT_BY_SUFFIX: Final = {
     ".sqlite": "sqlite",
     ".sqlite3": "sqlite",
 }
-_INTEGER_COLUMNS: Final = {"seq", "number", "priority", "attempt", "attempts", "duration_ms"}
-_BODY_COLUMNS: Final = "priority ordering_key headers content_type encoding body"
+_INTEGER_COLUMNS: Final = {
+    *("seq", "number", "priority", "attempt", "attempts", "duration_ms", "max_attempts"),
+    *("is_job", "settled", "redacted"),
+}
+_BODY_COLUMNS: Final = (
+    "priority ordering_key headers content_type encoding body max_attempts is_job"
+)
 _ERROR_COLUMNS: Final = "error_type error_message traceback"
 _OUTCOMES: Final = {each.value: each.name.lower() for each in Outcome}
 _DATABASE_SUFFIXES: Final = ("", "-wal", "-shm", ".lock", ".ballast", ".fatal")
@@ -77,6 +85,7 @@ _APPLICATION_ID: Final = slice(68, 72)
     help="Only rows put, dead-lettered or finished since: 2027-01-31, or 2h for two hours ago.",
 )
 @click.option("--overwrite", is_flag=True, help="Replace the output file if it exists.")
+@no_redact_option
 @global_options
 @pass_global_options
 def export(
@@ -94,7 +103,8 @@ def export(
 
     This is read-only and can run while the database is in use. The output file appears only when
     it is complete. In CSV, text that a spreadsheet would run as a formula gets a leading
-    apostrophe. An SQLite file has one table: messages, dead_letters or history.
+    apostrophe. An SQLite file has one table: messages, dead_letters or history. `embedq import`
+    restores messages and dead letters.
 
     \b
     Examples:
@@ -116,7 +126,7 @@ def export(
             f"note: retain is not set for {', '.join(names)}, so settled messages have no history",
             as_json=common.json,
         )
-    redact = safe_redactor(database.load_settings(common).redact)
+    redact = database.redactor(common, view)
     on_terminal = path is None and sys.stdout is not None and sys.stdout.isatty()
     count = 0
 
@@ -163,26 +173,39 @@ class _Dataset(NamedTuple):
     table: str
     noun: str
     columns: list[str]
-    read: Callable[[ReadOnlyStore, StoredQueue | QueueInfo, int, Redact], Iterator[Record]]
+    read: Callable[[ReadOnlyStore, StoredQueue | QueueInfo, int, Redactor], Iterator[Record]]
 
 
 def _messages(
-    view: ReadOnlyStore, queue: StoredQueue | QueueInfo, since_ms: int, _: Redact
+    view: ReadOnlyStore, queue: StoredQueue | QueueInfo, since_ms: int, _: Redactor
 ) -> Iterator[Record]:
+    is_job = queue.name in view.read(job_queues)
+    offset_groups = [g.id for g in view.queue(queue.name).groups if g.hold_ms is not None]
+    settled: dict[int, bool] = {}
     for message in view.iter_messages(queue.id):
-        if message.put_at >= since_ms:
-            yield json_message(view.ids, queue.name, message)
+        if message.put_at < since_ms:
+            continue
+        if message.seq not in settled:
+            settled = view.read(settled_from, queue.id, message.seq, offset_groups)
+        yield {
+            **json_message(view.ids, queue.name, message),
+            "max_attempts": message.max_attempts,
+            "is_job": is_job,
+            "settled": settled.get(message.seq, False),
+        }
 
 
 def _dead_letters(
-    view: ReadOnlyStore, queue: StoredQueue | QueueInfo, since_ms: int, redact: Redact
+    view: ReadOnlyStore, queue: StoredQueue | QueueInfo, since_ms: int, redact: Redactor
 ) -> Iterator[Record]:
     groups = {group.id: group.name for group in view.catalogue()[1]}
+    is_job = queue.name in view.read(job_queues)
     for row in view.iter_dead_letters(queue.id):
         if row.died < since_ms:
             continue
         attempts = decode_attempts(row)
         headers = stored_headers(row.headers)
+        visible = headers and redact.headers(headers)
         yield {
             "id": view.ids.encode(row.seq),
             "seq": row.seq,
@@ -198,14 +221,17 @@ def _dead_letters(
             **_error_fields(attempts[-1].error if attempts else None, redact),
             "priority": row.priority,
             "ordering_key": row.key,
-            "headers": headers and {name: redact(value) for name, value in headers.items()},
+            "headers": visible,
             "content_type": content_type(row.kind),
             **output.json_body(row.body),
+            "max_attempts": row.max_attempts,
+            "is_job": is_job,
+            "redacted": visible != headers,
         }
 
 
 def _history(
-    view: ReadOnlyStore, queue: StoredQueue | QueueInfo, since_ms: int, redact: Redact
+    view: ReadOnlyStore, queue: StoredQueue | QueueInfo, since_ms: int, redact: Redactor
 ) -> Iterator[Record]:
     for row in view.iter_history(queue.id):
         if row.ended >= since_ms:
@@ -225,7 +251,7 @@ def _history(
             }
 
 
-def _error_fields(error: ErrorInfo | None, redact: Redact) -> Record:
+def _error_fields(error: ErrorInfo | None, redact: Redactor) -> Record:
     return {
         "error_type": error and error.type,
         "error_message": error and redact(error.message),
@@ -236,14 +262,14 @@ def _error_fields(error: ErrorInfo | None, redact: Redact) -> Record:
 _MESSAGES: Final = _Dataset(
     "messages",
     "message",
-    f"id seq queue put_at available_at expires_at {_BODY_COLUMNS}".split(),
+    f"id seq queue put_at available_at expires_at {_BODY_COLUMNS} settled".split(),
     _messages,
 )
 _DEAD_LETTERS: Final = _Dataset(
     "dead_letters",
     "dead letter",
     "id seq number queue group reason detail put_at died_at moved_by attempts "
-    f"{_ERROR_COLUMNS} {_BODY_COLUMNS}".split(),
+    f"{_ERROR_COLUMNS} {_BODY_COLUMNS} redacted".split(),
     _dead_letters,
 )
 _HISTORY: Final = _Dataset(
@@ -342,10 +368,8 @@ def _write_text(
 
 def _csv_cell(value: object) -> object:
     if isinstance(value, str):
-        # Escaping a leading apostrophe too makes the change reversible.
-        is_formula = value.lstrip().startswith(("=", "+", "-", "@"))
-        return f"'{value}" if is_formula or value.startswith(("\t", "\r", "'")) else value
-    return msgspec.json.encode(value).decode() if isinstance(value, dict) else value
+        return f"'{value}" if needs_apostrophe(value) else value
+    return msgspec.json.encode(value).decode() if isinstance(value, dict | bool) else value
 
 
 def _write_escaped(line: bytes) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import stat
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
@@ -11,12 +12,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import click
+import msgspec
 
 from embedq.broker.features import Feature
 from embedq.broker.jobs.calls import job_name
 from embedq.cli import database, output
+from embedq.cli.export_input import is_export
 from embedq.cli.formatting import pluralize
-from embedq.cli.line_input import Batch, Input, batched
+from embedq.cli.line_input import Batch, Input, Line, batched
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
 from embedq.cli.put_options import (
     CSV_OPTIONS,
@@ -27,7 +30,7 @@ from embedq.cli.put_options import (
 )
 from embedq.cli.values import UserPath
 from embedq.clock import SystemClock
-from embedq.errors import EmbedqError, InvalidOption, InvalidPayload
+from embedq.errors import EmbedqError, InvalidOption, InvalidPayload, LimitExceeded, short_repr
 from embedq.limits import LIMITS
 from embedq.names import check_queue_name
 from embedq.payload import decode
@@ -133,8 +136,8 @@ def put(
             else:
                 importer.put_lines(source, kind, keep_empty=options["keep_empty"])
             return
-        data = _read(stream)
-    if kind == _JSON and detect_encoding(data) != "utf-8" and len(data) <= LIMITS.body_bytes:
+        data = _read(stream, name)
+    if kind == _JSON and detect_encoding(data) != "utf-8":
         data = decode_text(data, name).encode()
     bodies = [(_detect_kind(data, kind), data)]  # validate before creating the database
     with database.open_backend(common, create=True) as backend:
@@ -194,9 +197,22 @@ def _open_source(body: str | None, file: Path | None, stack: ExitStack) -> Binar
     return sys.stdin.buffer
 
 
-def _read(source: BinaryIO) -> bytes:
+def _read(source: BinaryIO, name: str) -> bytes:
     # One extra byte is enough to detect an oversized body without reading all of it.
-    return source.read(LIMITS.body_bytes + 1)
+    limit = LIMITS.body_bytes
+    data = source.read(limit + 1)
+    if len(data) <= limit:
+        return data
+    size = f"more than {limit}"
+    with suppress(OSError):  # an in-memory stream has no descriptor
+        status = os.fstat(source.fileno())
+        if stat.S_ISREG(status.st_mode):
+            size = str(status.st_size)
+    raise LimitExceeded(
+        f"{name} is {size} bytes; the limit for a body is {limit}",
+        hint="put the path of the file instead, or split it with --lines or --csv",
+        limit="body_bytes",
+    )
 
 
 def _detect_kind(body: bytes, kind: int | None) -> int:
@@ -282,19 +298,46 @@ class _Importer:
                 if not keep_empty and kind != _BYTES:
                     lines = [each for each in lines if each[1].strip()]
                     skipped += len(batch.lines) - len(lines)
-                if kind is None and lines and not self._stored and _is_json_object(lines[0][1]):
-                    self._note("hint: lines are put as text; use --content-type json for JSON")
+                if lines and not self._stored:
+                    self._check_first_line(source.name, lines[0], kind)
                 yield Batch(lines, batch.idle)
 
         self._put_batches(batches(), source.name, kind)
         if skipped:
             self._note(f"skipped {pluralize(skipped, 'empty line')}; see --keep-empty")
 
+    def _check_first_line(self, name: str, line: Line, kind: int | None) -> None:
+        """Point out input that is probably meant for another command or option."""
+        number, text = line
+        is_json = _is_json_object(text)
+        if is_json and is_export(_field_names(text)):
+            self._warn_about_export(name)
+        elif is_json and kind is None:
+            self._note("hint: lines are put as text; use --content-type json for JSON")
+        elif kind == _JSON and not is_json and text.lstrip().startswith(b"["):
+            raise InvalidPayload(
+                f"{name}, line {number} starts a JSON array that does not end on that line; "
+                "--lines expects one JSON document per line",
+                hint="convert the file with `jq -c '.[]'`, or omit --lines to put one message",
+                line=number,
+            )
+
+    def _warn_about_export(self, name: str) -> None:
+        self._note(
+            f"warning: {name} was written by `embedq export`, and each whole record becomes a "
+            "body; use `embedq import` to restore the original messages"
+        )
+
     def put_csv(self, source: Input, options: dict[str, Any]) -> None:
         """Validate all rows into a temporary table, then store them."""
         from embedq.cli.csv_input import CsvReader  # noqa: PLC0415
 
         reader = CsvReader(source, **options)
+        if is_export(reader.columns):
+            self._warn_about_export(source.name)
+        elif not options["columns"]:
+            names = ", ".join(map(short_repr, reader.columns))
+            self._note(f"columns: {names}; without a header row, use --columns")
         from embedq.storage.tables import StagingTable  # noqa: PLC0415  # slow to import
 
         with closing(StagingTable()) as table:
@@ -370,6 +413,13 @@ class _Importer:
 
     def _note(self, text: str) -> None:
         output.note(text, as_json=self._common.json)
+
+
+def _field_names(document: bytes) -> Iterable[str]:
+    try:
+        return msgspec.json.decode(document, type=dict[str, msgspec.Raw])
+    except (ValueError, msgspec.DecodeError, RecursionError):
+        return ()
 
 
 def _is_json_object(line: bytes) -> bool:
