@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from embedq.app.offline import OfflineAdmin
+from embedq.broker.features import Feature
 from embedq.broker.monitoring.consumer_metrics import BUCKETS, ConsumerMetrics, Histogram
-from embedq.errors import EmbedqError, MissingExtra
+from embedq.errors import EmbedqError, InvalidOption, MissingExtra, short_repr
 from embedq.ipc.address import is_address
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.runtime_dir import find_host
+from embedq.storage.read.history import JobTotals
 from embedq.storage.read.readonly import ReadOnlyStore
 from embedq.support.extras import install_hint
 
@@ -46,6 +49,7 @@ _GROUP_LABELS: Final = ("queue", "group")
 _QUEUE_GAUGES: Final = (
     ("embedq_backlog_messages", "length", "Messages that at least one group has not settled."),
     ("embedq_oldest_message_age_seconds", "oldest_s", "Age of the oldest unsettled message."),
+    ("embedq_overdue_seconds", "overdue_s", "Longest time that a waiting message has been due."),
     ("embedq_dead_letters", "dead", "Stored dead letters."),
     ("embedq_queue_paused", "paused", "1 if the queue is paused."),
 )
@@ -71,28 +75,59 @@ class Collector:
     Args:
         broker: The application's broker. The collector never makes it the host: if it is not
             open, each scrape connects to the running host, or reads the file if there is none.
+            A mapping of names to brokers gives each series the label `broker`.
+        prefix: Replaces "embedq" in the metric names. Each collector in a registry needs its own.
     """
 
-    def __init__(self, broker: Broker) -> None:
-        self._broker = broker
+    def __init__(self, broker: Broker | Mapping[str, Broker], *, prefix: str = "embedq") -> None:
+        if type(prefix) is not str or not re.fullmatch("[a-zA-Z_][a-zA-Z0-9_]*", prefix):
+            raise InvalidOption(
+                f"prefix must be a valid metric name, got {short_repr(prefix)}",
+                hint="use letters, digits and underscores, such as 'embedq_mail'",
+                argument="prefix",
+            )
+        self._prefix = prefix
+        self._brokers = (
+            [({"broker": str(name)}, each) for name, each in broker.items()]
+            if isinstance(broker, Mapping)
+            else [({}, broker)]
+        )
 
     def describe(self) -> list[Metric]:
         """Return one metric name, so that the registry does not call `collect` to find them."""
-        return [_up(healthy=False)]
+        return self._merge([({}, [_up(healthy=False)])])
 
     def collect(self) -> list[Metric]:
         """Return the current metrics, or only `embedq_up 0` if the database is unavailable."""
-        path = self._broker.holder.path
+        return self._merge([(labels, self._scrape(broker)) for labels, broker in self._brokers])
+
+    def _merge(self, scrapes: Sequence[tuple[dict[str, str], list[Metric]]]) -> list[Metric]:
+        """Combine the samples by family, because an exposition may name a family only once."""
+        families: dict[str, Metric] = {}
+        for labels, metrics in scrapes:
+            for metric in metrics:
+                empty = Metric(self._name(metric.name), metric.documentation, metric.type)
+                families.setdefault(metric.name, empty).samples += [
+                    sample._replace(name=self._name(sample.name), labels=labels | sample.labels)
+                    for sample in metric.samples
+                ]
+        return list(families.values())
+
+    def _name(self, name: str) -> str:
+        return self._prefix + name.removeprefix("embedq")
+
+    def _scrape(self, broker: Broker) -> list[Metric]:
+        path = broker.holder.path
         try:
-            with self._connect() as backend:
+            with self._connect(broker) as backend:
                 admin = OfflineAdmin(ReadOnlyStore(path)) if backend is None else backend.admin
                 return list(_Scrape(backend, path, admin.stats()).collect())
         except EmbedqError:
-            return self.describe()
+            return [_up(healthy=False)]
 
     @contextmanager
-    def _connect(self) -> Iterator[Backend | None]:
-        holder = self._broker.holder
+    def _connect(self, broker: Broker) -> Iterator[Backend | None]:
+        holder = broker.holder
         if not holder.may_become_host:
             yield holder.backend
             return
@@ -138,6 +173,9 @@ class _Scrape(NamedTuple):
             yield from _counters(stats)
             with suppress(EmbedqError):  # A 0.1.0 host does not have them.
                 yield from _consumers(stats.queues, backend.admin.consumer_metrics())
+            with suppress(EmbedqError):
+                if backend.supports(Feature.HISTORY):
+                    yield from _jobs(backend)
 
 
 def _up(*, healthy: bool) -> Metric:
@@ -201,6 +239,34 @@ def _consumers(queues: Sequence[QueueStats], totals: list[ConsumerMetrics]) -> l
         run.add_metric(labels, _buckets(metrics.run), metrics.run.total)
         restarts.add_metric(labels, metrics.restarts)
     return [wait, run, restarts]
+
+
+def _jobs(backend: Backend) -> list[Metric]:
+    # Prometheus reserves the label `job` for the scrape target.
+    attempts = CounterMetricFamily(
+        "embedq_job_attempts", "Attempts that succeeded or failed.", labels=["job_name"]
+    )
+    failures = CounterMetricFamily(
+        "embedq_job_failures", "Attempts that failed, timed out or crashed.", labels=["job_name"]
+    )
+    durations = Metric(
+        "embedq_job_duration_seconds",
+        "Duration of successful attempts. The quantiles cover the last hour.",
+        "summary",
+    )
+    recent = {stats.name: stats for stats in backend.admin.job_stats("hour")}
+    totals = backend.admin.job_totals()
+    for name in sorted(recent.keys() | totals.keys()):
+        total, labels = totals.get(name, JobTotals()), {"job_name": name}
+        attempts.add_metric([name], total.succeeded + total.failed)
+        failures.add_metric([name], total.failed)
+        stats = recent.get(name)
+        for quantile, value in (("0.5", stats.p50_s), ("0.95", stats.p95_s)) if stats else ():
+            if value is not None:
+                durations.add_sample(durations.name, {**labels, "quantile": quantile}, value)
+        durations.add_sample(f"{durations.name}_count", labels, total.succeeded)
+        durations.add_sample(f"{durations.name}_sum", labels, total.total_us / 1e6)
+    return [attempts, failures, durations]
 
 
 def _buckets(histogram: Histogram) -> list[tuple[str, int]]:

@@ -32,7 +32,8 @@ API: Final = """
     embedq:Delivery embedq:Batch embedq:RetryPolicy embedq:Retry embedq:Reject
     embedq:Receipt embedq:Message embedq:DeadLetter embedq:AttemptRecord embedq:WatchedFile
     embedq.broker.monitoring.stats:BrokerStats embedq.broker.monitoring.stats:QueueStats
-    embedq.broker.monitoring.stats:GroupStats
+    embedq.broker.monitoring.stats:GroupStats embedq.broker.monitoring.history:QueueInterval
+    embedq.broker.monitoring.history:JobStats
     embedq:Job embedq:JobCall embedq:JobHandle embedq:JobStatus embedq.jobs.registry:Jobs
     embedq.jobs.status:ScheduleStatus embedq:step embedq:current_job
     embedq:gather embedq:wait_for embedq:sleep

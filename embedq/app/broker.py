@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from embedq.app.listeners import BrokerListener, ListenerService
     from embedq.app.outbox.outbox import Outbox
     from embedq.broker.backend import Backend
+    from embedq.broker.monitoring.history import QueueInterval
     from embedq.jobs.handle import JobHandle
     from embedq.jobs.job import Job, JobDecorator, JobOptions
     from embedq.jobs.registry import Jobs
@@ -823,6 +824,31 @@ class Broker:
         return self.holder.reader.admin.stats(running=running, stuck=stuck)
 
     astats = async_variant(stats)
+
+    def history(
+        self, period: Literal["hour", "day", "week"] = "hour", *, queue: str | None = None
+    ) -> list[QueueInterval]:
+        """Return the recorded puts, acks, failures and backlog, which survive restarts.
+
+        Args:
+            period: The last "hour" by minute, "day" by 15 minutes, or "week" by hour.
+            queue: A queue name, or None for the total of all queues.
+
+        Returns:
+            One `QueueInterval` per interval, oldest first. The last one is still in progress.
+
+        Raises:
+            QueueNotFound: The queue does not exist.
+            UnsupportedOption: The host runs embedq 0.2.0 or earlier.
+        """
+        from embedq.broker.monitoring.history import check_period  # noqa: PLC0415
+
+        check_period(period)
+        if queue is not None:
+            check_queue_name(queue)
+        return self.holder.reader.admin.queue_history(queue, period)
+
+    ahistory = async_variant(history)
 
     def backup(self, path: str | os.PathLike[str], *, overwrite: bool = False) -> BackupReport:
         """Write a consistent copy of the database to a file, while other calls continue.

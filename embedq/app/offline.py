@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NoReturn
 
 from embedq.broker.admin import GroupInfo, QueueInfo
+from embedq.broker.monitoring import history
 from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
 from embedq.broker.redaction import Redact
 from embedq.errors import GroupNotFound, NotRunning, QueueNotFound
@@ -91,6 +92,23 @@ class OfflineAdmin:
             raise GroupNotFound(f"queue {queue!r} has no group {group!r}")
         return stats
 
+    def queue_history(self, queue: str | None, period: str) -> list[history.QueueInterval]:
+        """Return the intervals of a queue, or of all queues."""
+
+        def backlog() -> int:
+            return sum(each.length for each in self.stats().queues if queue in {None, each.name})
+
+        id_ = None if queue is None else self.info(queue).id
+        return history.queue_history(self._store, id_, period, backlog)
+
+    def job_stats(self, period: str) -> list[history.JobStats]:
+        """Return the statistics of each job."""
+        return history.job_stats(self._store, period)
+
+    def job_history(self, name: str, period: str) -> list[history.JobStats]:
+        """Return the statistics of one job for each interval."""
+        return history.job_history(self._store, name, period)
+
     def dead_count(self, queue: str) -> int:
         """Return the number of dead letters in a queue."""
         return self.queue_stats(queue).dead
@@ -115,6 +133,7 @@ def _queue_stats(queue: QueueCount, now_ms: int) -> QueueStats:
         max_length=queue.policy.max_length,
         put=0,
         oldest_s=age(queue.oldest_at),
+        overdue_s=age(queue.due_at),
         groups=tuple(
             GroupStats(
                 name=group.name,
@@ -125,6 +144,7 @@ def _queue_stats(queue: QueueCount, now_ms: int) -> QueueStats:
                 acked=0,
                 waiters=0,
                 oldest_s=age(group.oldest_at),
+                overdue_s=age(group.due_at),
             )
             for group in queue.groups
         ),

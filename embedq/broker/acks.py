@@ -7,7 +7,7 @@ from zlib import crc32
 
 from embedq.broker.core import Core
 from embedq.broker.dead_letters import record_dead_letter
-from embedq.broker.dispositions import JobResult
+from embedq.broker.dispositions import AckWithResult, JobResult
 from embedq.broker.encoding import truncate_text
 from embedq.broker.redaction import safe_redactor
 from embedq.broker.refill import advance_key
@@ -90,20 +90,25 @@ class AckWithResultsTask(AckTask):
     __slots__ = ("_results",)
 
     def __init__(
-        self, engine: Core, group: GroupState, results: Mapping[Lease, JobResult]
+        self, engine: Core, group: GroupState, results: Mapping[Lease, AckWithResult]
     ) -> None:
         super().__init__(engine, group, list(results))
         self._results = results
-        self.size += sum([len(result[1]) + 128 for result in results.values()])
+        self.size += sum([len(ack.result[1]) + 128 for ack in results.values()])
 
     def ops(self) -> Sequence[Op]:
         """Return the results, followed by the ack that deletes their messages."""
-        results = [(lease.seq, lease.attempt, self._results[lease]) for lease in self._valid]
+        results = [
+            (lease.seq, lease.attempt, self._results[lease].result) for lease in self._valid
+        ]
         return (save_results_op(results, self._engine.now_ms()), *super().ops())
 
     def apply(self) -> None:
         """Apply the ack and wake the callers that wait for these jobs."""
         super().apply()
+        if self._valid:
+            acks = map(self._results.__getitem__, self._valid)
+            self._engine.history.record_successes(self._group.queue.id, acks)
         self._engine.job_waiters.wake(lease.seq for lease in self._valid)
 
 
@@ -163,6 +168,8 @@ class RejectTask(SettleTask):
         """End the leases and record the dead letters."""
         if not self._valid:
             return
+        if self._reason not in {Reason.EXPIRED, Reason.CORRUPT}:  # no handler has run
+            self._engine.history.record_failures(self._valid)
         for lease, op in zip(self._valid, self._ops, strict=True):
             self._group.remove_lease(lease)
             record_dead_letter(self._engine, self._group, op, lease.key, logged=self.logged)

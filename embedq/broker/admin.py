@@ -26,12 +26,14 @@ from embedq.broker.dispositions import BY_ID, parse_disposition
 from embedq.broker.expiry import set_expiry
 from embedq.broker.features import Feature
 from embedq.broker.idle import IdleState, IdleWait, Target
+from embedq.broker.imported import ImportedLetter, import_dead_letters
 from embedq.broker.jobs import schedules, suspension, tasks as job_tasks
 from embedq.broker.jobs.run_now import run_now
 from embedq.broker.jobs.waiting import await_job, wait_for_job
 from embedq.broker.limits import keys as limit_keys
 from embedq.broker.limits.limiter import limits_of, set_limits
 from embedq.broker.limits.options import DeliveryLimit
+from embedq.broker.monitoring import history
 from embedq.broker.monitoring.consumer_metrics import ConsumerMetrics
 from embedq.broker.monitoring.counts_report import CountsReport, host_counts
 from embedq.broker.monitoring.delivery_status import DeliveryStatus, summarize_deliveries
@@ -70,6 +72,7 @@ from embedq.storage.read import (
     scan,
     workflows,
 )
+from embedq.storage.read.history import JobTotals
 from embedq.storage.read.job_scan import JobFilter, ScanResult
 from embedq.storage.read.jobs import (
     JOB_GROUP,
@@ -333,7 +336,39 @@ class Admin:
         """Return the handler timings and worker restarts of all processes, for each group."""
         return self._engine.metrics_registry.totals()
 
+    @requires(Feature.HISTORY)
+    def queue_history(self, queue: str | None, period: str) -> list[history.QueueInterval]:
+        """Return the intervals of a queue, or of all queues, in an "hour", "day" or "week"."""
+        engine = self._engine
+        queues = list(engine.queues.values()) if queue is None else [self._queue(queue)]
+        ensure_exact_counts(engine)
+        engine.history.save()
+        id_, backlog = None if queue is None else queues[0].id, sum(q.length for q in queues)
+        return history.queue_history(engine.reader, id_, period, lambda: backlog)
+
+    @requires(Feature.HISTORY)
+    def job_stats(self, period: str) -> list[history.JobStats]:
+        """Return the statistics of each job that ran in a period, the highest p95 first."""
+        self._engine.history.save()
+        return history.job_stats(self._engine.reader, period)
+
+    @requires(Feature.HISTORY)
+    def job_history(self, name: str, period: str) -> list[history.JobStats]:
+        """Return the statistics of one job for each interval of a period."""
+        self._engine.history.save()
+        return history.job_history(self._engine.reader, name, period)
+
+    @requires(Feature.HISTORY)
+    def job_totals(self) -> dict[str, JobTotals]:
+        """Return the attempts since the host started, by job name."""
+        return self._engine.history.totals()
+
     # Dead letters
+
+    @requires(Feature.DEAD_LETTER_IMPORT)
+    def import_dead_letters(self, queue: str, letters: list[ImportedLetter]) -> int:
+        """Store the dead letters whose dedup key is new, and return their number."""
+        return import_dead_letters(self._engine, self._queue(queue), letters)
 
     def dead_count(self, queue: str) -> int:
         """Return the number of dead letters in a queue."""

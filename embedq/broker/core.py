@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Protocol
 
+from embedq.broker.dispositions import AckWithResult
 from embedq.broker.jobs.waiters import JobWaiters
 from embedq.broker.leases import Deadlines, PendingReleases, RecoveredLeases
 from embedq.broker.monitoring.consumer_metrics import MetricsRegistry
@@ -12,12 +13,13 @@ from embedq.broker.monitoring.processes import ProcessRegistry
 from embedq.broker.prefetched import Prefetched
 from embedq.broker.recalls import Recalls
 from embedq.broker.redaction import Redact
-from embedq.broker.state import GroupState, QueueState
+from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.errors import InvalidOption, short_repr
 from embedq.events import Events
 from embedq.ids import MessageIds
 from embedq.limits import Limits
 from embedq.storage.ops import Op, PruneScanned, PruneSettled
+from embedq.storage.read.history import JobTotals
 from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.store import Store
 from embedq.storage.writer import Task, Writer
@@ -47,6 +49,28 @@ class MaintenanceHooks(Protocol):
 
     def recount(self) -> None:
         """Recompute the message counts from the store."""
+
+
+class HistoryHooks(Protocol):
+    """The part of `HistoryRecorder` that other modules call."""
+
+    def record_successes(self, queue: int, acks: Iterable[AckWithResult]) -> None:
+        """Count jobs that have succeeded. Requires the writer lock."""
+
+    def record_failures(self, leases: Iterable[Lease]) -> None:
+        """Count failed attempts. Requires the writer lock."""
+
+    def record_interrupted(self, group: GroupState, seq: int, attempt: int) -> None:
+        """Count an attempt that ended with the previous host. Requires the writer lock."""
+
+    def run(self) -> None:
+        """Take a sample, and save the history if that is due."""
+
+    def save(self) -> None:
+        """Save the history now."""
+
+    def totals(self) -> dict[str, JobTotals]:
+        """Return the attempts since the host started, by job name."""
 
 
 class Core(Protocol):
@@ -87,6 +111,10 @@ class Core(Protocol):
     @property
     def maintenance(self) -> MaintenanceHooks:
         """The maintenance scheduler."""
+
+    @property
+    def history(self) -> HistoryHooks:
+        """The recorder of the history of queues and jobs."""
 
     @property
     def path(self) -> str:

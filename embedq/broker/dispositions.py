@@ -26,10 +26,12 @@ JobResult = tuple[str, bytes, int, int]
 class AckWithResult(Ack):
     """A job succeeded. Its result is stored in the same commit as the acknowledgement.
 
-    Crash recovery must not replace it with a plain `Ack`, which would lose the result.
+    Crash recovery must not replace it with a plain `Ack`, which would lose the result. `run_us`
+    is the job's duration in microseconds, which the time of a prefetched commit would overstate.
     """
 
     result: JobResult
+    run_us: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,6 +26,7 @@ from embedq.broker.limits.limiter import load_limits
 from embedq.broker.maintenance import Maintenance, SaveCounts
 from embedq.broker.monitoring.consumer_metrics import MetricsRegistry
 from embedq.broker.monitoring.processes import ProcessRegistry
+from embedq.broker.monitoring.recorder import HistoryRecorder
 from embedq.broker.multi_put import MultiQueueRequest
 from embedq.broker.prefetched import Prefetched
 from embedq.broker.purge import cancel_messages
@@ -108,6 +109,7 @@ class Engine:
             max_bytes=limits.group_max_bytes,
             clock=self.clock,
         )
+        self.history: HistoryRecorder = HistoryRecorder(self)
         self.pending_releases = PendingReleases(self.writer)
         self.prefetched = Prefetched(self.writer, self.settle, lambda: self.recalls)
         own = OpenSession(session or f"host-{os.getpid()}", self.now_ms())
@@ -678,6 +680,7 @@ class Engine:
         try:
             if self.store.stopped is None:
                 self.prefetched.settle_finished()  # the final tasks would release them
+                self.history.save()
                 self.writer.close(final_tasks)
                 clean = True
         finally:

@@ -14,6 +14,8 @@ class Feature(Enum):
 
     DEAD_LETTER_EDITING = "editing dead letters"
     FAILURE_RECORDS = "forwarding log records of failed attempts to a client"
+    DEAD_LETTER_IMPORT = "importing dead letters"
+    HISTORY = "job statistics and the history of queues"
     JOB_ATTEMPTS = "attempt limits by job name"
     JOB_DISCOVERY = "listing job queues and their waiting calls"
     JOB_SEARCH = "searching and counting jobs"

@@ -166,6 +166,7 @@ def count_open_delivery(
 ) -> None:
     """Charge a delivery that an earlier host left open to `entry`. Requires the writer lock."""
     row = engine.store.latest(group.id, touched.seq)
+    engine.history.record_interrupted(group, touched.seq, touched.attempt)
     entry.crashed_epoch = touched.epoch
     if row is not None:
         entry.open_outcome = open_delivery_outcome(engine, row)

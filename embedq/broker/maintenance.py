@@ -195,6 +195,7 @@ class Maintenance:
             self._job_cleanup.delete_expired,
             self._sweep,
             self._gap_scanner.find_gaps,
+            self._engine.history.run,
             self._save_or_compact,
             self.wake_due,
         ):

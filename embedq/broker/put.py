@@ -305,9 +305,7 @@ class RowsPut(PutTask):
 
 def queue_length(queue: QueueState) -> int:
     """Return the number of messages that at least one group has not settled."""
-    if queue.policy.retain_ms is None or not queue.groups:
-        return queue.stored
-    return queue.stored - min(group.settled for group in queue.groups)
+    return queue.length
 
 
 def excess_length(queue: QueueState, count: int) -> int:

@@ -78,6 +78,7 @@ class NackTask(SettleTask):
         if not self._valid:
             return
         group = self._group
+        self._engine.history.record_failures(self._valid)
         for lease, op in self._planned:
             group.remove_lease(lease)
             if isinstance(op, MoveToDead):
@@ -192,6 +193,7 @@ class CrashTask(SettleTask):
         if not self._valid:
             return
         engine, group = self._engine, self._group
+        engine.history.record_failures(self._valid)
         for lease, op in self._planned:
             group.remove_lease(lease)
             crashes = _crash_count(lease)

@@ -21,7 +21,6 @@ from embedq.broker.dispositions import (
     Ack,
     AckWithResult,
     Disposition,
-    JobResult,
     Nack,
     Rejected,
     Released,
@@ -70,14 +69,14 @@ def _settle_tasks(engine: Core, pairs: SettlePairs) -> list[SettleTask]:
     for lease, disposition in pairs:
         dispositions.setdefault(lease, disposition)
     acked: dict[GroupState, list[Lease]] = {}
-    results: dict[GroupState, dict[Lease, JobResult]] = {}
+    results: dict[GroupState, dict[Lease, AckWithResult]] = {}
     released: dict[tuple[GroupState, type[ReleaseTask]], list[Lease]] = {}
     tasks: list[SettleTask] = []
     for lease, disposition in dispositions.items():
         group = lease.group
         match disposition:
             case AckWithResult():
-                results.setdefault(group, {})[lease] = disposition.result
+                results.setdefault(group, {})[lease] = disposition
             case Ack():
                 acked.setdefault(group, []).append(lease)
             case Released():

@@ -19,6 +19,7 @@ from embedq.storage import reentry
 from embedq.storage.ops import PutPlain
 from embedq.storage.read import ranges, workflows
 from embedq.storage.read.limits import bodies_of
+from embedq.storage.read.overdue import Cursor
 from embedq.storage.rows import GroupRow, QueueRow, Stored, Tally
 from embedq.storage.store import Store
 from embedq.support.locks import new_lock
@@ -263,6 +264,7 @@ class QueueState:
         "last",
         "name",
         "needs_collect",
+        "overdue_cursor",
         "paused",
         "policy",
         "puts",
@@ -286,6 +288,7 @@ class QueueState:
         #: If true, claims read bodies outside the writer lock so that other calls are not delayed.
         self.has_large_bodies = False
         self.groups: list[GroupState] = []
+        self.overdue_cursor = Cursor()  # used while the queue has no groups
         self.puts = 0  # messages stored since the host opened
         self.blocked_puts = Waiters()  # puts that wait for capacity
         self.joiners = Waiters()  # calls that wait until the queue is idle
@@ -298,6 +301,13 @@ class QueueState:
 
     def __repr__(self) -> str:
         return f"<Queue {self.name!r}: {self.stored} stored, {self.dead} dead>"
+
+    @property
+    def length(self) -> int:
+        """The number of messages that at least one group has not settled."""
+        if self.policy.retain_ms is None or not self.groups:
+            return self.stored
+        return self.stored - min(group.settled for group in self.groups)
 
     def check_exists(self) -> None:
         """Raise QueueNotFound if the queue was deleted."""
@@ -407,6 +417,7 @@ class GroupState(AttemptLimits):
         "loading",
         "loading_guard",
         "name",
+        "overdue_cursor",
         "queue",
         "rescan_keys",
         "retired",
@@ -427,6 +438,8 @@ class GroupState(AttemptLimits):
         #: The maximum hold time of an offset group (0: unlimited). None for a consumer group.
         self.hold_ms = row.hold_ms
         self.settled = row.settled
+        #: The generation of the index for which the cursor is valid, and the cursor.
+        self.overdue_cursor = (0, Cursor())
         self.retired = 0  # how far retention has scanned the group's history
         self.leases: dict[int, Lease] = {}
         self.waiters = Waiters()

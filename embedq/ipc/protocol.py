@@ -117,6 +117,7 @@ class WireDisposition(msgspec.Struct, frozen=True, array_like=True, gc=False):
     result: JobResult | None = None
     unstarted: bool = False
     logged: bool = False
+    run_us: int | None = None
 
 
 class WireLease(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -468,7 +469,7 @@ def disposition_to_wire(
         return WireDisposition(*token)
     match disposition:
         case AckWithResult():
-            return WireDisposition(*token, result=disposition.result)
+            return WireDisposition(*token, result=disposition.result, run_us=disposition.run_us)
         case Ack():
             return WireDisposition(*token)
         case Released():
@@ -502,7 +503,7 @@ def disposition_to_wire(
 def disposition_from_wire(wire: WireDisposition) -> Disposition:
     """Convert a disposition received from a client. Raises ProtocolError if it is invalid."""
     if wire.what == ACK_CODE:
-        return ACK if wire.result is None else AckWithResult(wire.result)
+        return ACK if wire.result is None else AckWithResult(wire.result, wire.run_us)
     if wire.what == RELEASE_CODE:
         return UNSTARTED if wire.unstarted else RELEASED_TO_TAIL if wire.tail else RELEASED
     try:

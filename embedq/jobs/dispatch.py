@@ -41,7 +41,7 @@ def _run(
     job, function, args, kwargs = _decode(jobs, body)
     if job.takes_spark:
         job.bind_spark(spark, args, kwargs)
-    started = delivery.backend.now_ms()
+    started = delivery.backend.now_ms(), delivery.backend.monotonic()
     context, value = JobContext(delivery), None
     token = CURRENT_JOB.set(context)
     try:
@@ -67,7 +67,7 @@ async def _arun(jobs: Mapping[str, AnyJob], body: bytes, delivery: Delivery[byte
     job, function, args, kwargs = _decode(jobs, body)
     if not job.is_async:
         return await asyncio.to_thread(_run, jobs, body, delivery)
-    started = delivery.backend.now_ms()
+    started = delivery.backend.now_ms(), delivery.backend.monotonic()
     context, value = JobContext(delivery), None
     CURRENT_JOB.set(context)  # the task has its own context
     try:
@@ -118,8 +118,9 @@ def _resolve_alias(jobs: Mapping[str, AnyJob], alias: AnyJob, call: Call) -> Any
 
 
 def _disposition(
-    job: AnyJob, delivery: Delivery[bytes], value: object, started: int
+    job: AnyJob, delivery: Delivery[bytes], value: object, started: tuple[int, float]
 ) -> AckWithResult:
+    started_ms, run_us = started[0], int((delivery.backend.monotonic() - started[1]) * 1e6)
     if value is Retry or value is Reject:
         value = value()
     if isinstance(value, DeliveryOutcome):
@@ -133,4 +134,4 @@ def _disposition(
                 raise StaleLease("the attempt has timed out") from None
             # A retry would repeat the job's side effects and fail in the same way.
             raise Reject("the job ran, but its result cannot be stored") from error
-    return AckWithResult((job.name, result, started, job.result_ttl_ms))
+    return AckWithResult((job.name, result, started_ms, job.result_ttl_ms), run_us)

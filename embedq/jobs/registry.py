@@ -15,6 +15,7 @@ import msgspec
 from embedq.broker.async_variant import async_variant
 from embedq.broker.backend import Backend
 from embedq.broker.jobs.schedules import schedule_not_found
+from embedq.broker.monitoring.history import JobStats, check_period
 from embedq.broker.redactor import Redactor
 from embedq.clock import parse_duration
 from embedq.errors import EmbedqError, InvalidOption, UnsupportedOption, short_repr
@@ -430,6 +431,44 @@ class Jobs:
         return make_definition(
             job.name, job.queue, body, options, timetable, catch_up=catch_up, overlap=overlap
         )
+
+    # Statistics
+
+    def stats(self, period: Literal["hour", "day", "week"] = "hour") -> builtins.list[JobStats]:
+        """Return the count, failures, p50 and p95 of each job that ran, the highest p95 first.
+
+        The figures cover all workers, survive restarts and do not depend on `result_ttl`.
+
+        Args:
+            period: The last "hour", "day" or "week".
+
+        Raises:
+            UnsupportedOption: The host runs embedq 0.2.0 or earlier.
+        """
+        check_period(period)
+        found: builtins.list[JobStats] = self._broker.holder.reader.admin.job_stats(period)
+        return found
+
+    astats = async_variant(stats)
+
+    def history(
+        self, name: str, period: Literal["hour", "day", "week"] = "hour"
+    ) -> builtins.list[JobStats]:
+        """Return the figures of `stats` for one job and each interval, oldest first.
+
+        Args:
+            name: The job name.
+            period: The last "hour" by minute, "day" by 15 minutes, or "week" by hour.
+
+        Raises:
+            UnsupportedOption: The host runs embedq 0.2.0 or earlier.
+        """
+        check_key(name, "job name")
+        check_period(period)
+        found: builtins.list[JobStats] = self._broker.holder.reader.admin.job_history(name, period)
+        return found
+
+    ahistory = async_variant(history)
 
     # Enqueueing
 

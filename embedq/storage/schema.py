@@ -343,6 +343,33 @@ CREATE TABLE rate_usage (
   PRIMARY KEY (grp, expires, window)
 ) WITHOUT ROWID;
 
+-- The activity of each queue in the intervals of the last hour, day and week.
+CREATE TABLE queue_history (
+  queue  INTEGER NOT NULL,                 -- 0: all queues
+  step   INTEGER NOT NULL,                 -- ms: the length of the interval
+  start  INTEGER NOT NULL,                 -- ms
+  put    INTEGER NOT NULL,
+  acked  INTEGER NOT NULL,
+  failed INTEGER NOT NULL,
+  first  INTEGER NOT NULL,                 -- the first, highest and last backlog
+  peak   INTEGER NOT NULL,
+  last   INTEGER NOT NULL,
+  PRIMARY KEY (queue, step, start)
+) WITHOUT ROWID;
+
+-- The attempts of each job in the same intervals.
+CREATE TABLE job_history (
+  step      INTEGER NOT NULL,              -- ms
+  start     INTEGER NOT NULL,              -- ms
+  queue     INTEGER NOT NULL,              -- 0: the jobs beyond the limit on names
+  name      TEXT NOT NULL,
+  succeeded INTEGER NOT NULL,
+  failed    INTEGER NOT NULL,
+  total_us  INTEGER NOT NULL,              -- the duration of the successful attempts
+  durations BLOB NOT NULL,                 -- MessagePack: their number by histogram bucket
+  PRIMARY KEY (step, start, queue, name)
+) WITHOUT ROWID;
+
 -- What applications hide, for processes that display the data without the application's settings.
 CREATE TABLE redaction (
   id   INTEGER PRIMARY KEY,

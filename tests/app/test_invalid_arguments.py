@@ -170,6 +170,10 @@ INVALID: dict[str, tuple[Call, dict[str, list[Any]]]] = {
         lambda sample, **kwargs: sample.broker.run(**kwargs),
         {"grace": _DURATIONS, "burst": ["yes", 1, None]},
     ),
+    "Broker.history": (
+        lambda sample, **kwargs: sample.broker.history(**kwargs),
+        {"period": ["month", 3, None, ["hour"]], "queue": ["", 3, b"orders"]},
+    ),
     "Broker.backup": (
         lambda sample, **kwargs: sample.broker.backup(**{"path": "copy.db", **kwargs}),
         {"path": ["", 3, None, b"copy.db", "a\0b"], "overwrite": ["yes", 1, None]},

@@ -178,6 +178,7 @@ def use_every_table(engine, clock, name):
     admin.stage_put(name, name, "published", 0, chunk)
     admin.stage_publish(name, name, 0, [Part("published", 1, 1)])
     admin.stage_put(name, name, "staged", 0, chunk)
+    engine.history.save()
 
 
 def test_no_table_keeps_a_row_of_the_queue(engine, clock):
@@ -199,6 +200,8 @@ def test_no_table_keeps_a_row_of_the_queue(engine, clock):
     engine.admin.delete_queue("orders")
     after = all_rows(engine)
     assert set(after.pop("meta")) ^ set(before["meta"]) == {"deleted:queue"}  # reserves its id
+    other = {0, engine.queue("other").id}  # 0 has the totals, which include deleted queues
+    assert {row[0] for row in after.pop("queue_history")} == other
     assert after.pop("schedule") == used["schedule"]  # its next tick creates the queue again
     assert {table: len(rows) for table, rows in after.items()} == {
         table: len(before[table]) for table in after

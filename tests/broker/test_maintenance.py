@@ -45,7 +45,7 @@ def test_pass_expires_leases_in_every_group(
     clock.advance(9.999)
     assert commits(engine) == 0
     clock.advance(0.001)
-    assert commits(engine) == 2
+    assert commits(engine) == 3  # one for each group, and the history
     assert (len(group.leases), len(audit.leases)) == (0, 1)
     (row,) = [row for row in engine.store.deliveries(1) if row.group == group.id]
     assert (row.outcome, row.ended) == (Outcome.TIMED_OUT, engine.now_ms())
@@ -137,7 +137,7 @@ def test_counts_floors_and_bounds_are_saved_once_a_minute(path: Path, clock: Vir
     engine.put_many(queue, [b"body"] * 5)
     engine.ack(*engine.claim(group, 3))
     clock.advance(59.9)
-    assert commits(engine) == 0
+    assert commits(engine) == 1  # the history
     clock.advance(0.1)
     assert commits(engine) == 2
     ((row,), (member,)) = engine.store.catalogue()

@@ -3,12 +3,13 @@
 import shutil
 import subprocess
 import sys
+from functools import partial
 
 import pytest
-from prometheus_client import CollectorRegistry
+from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from embedq import Broker, RetryPolicy
+from embedq import Broker, InvalidOption, RetryPolicy
 from embedq.metrics import Collector, render
 from tests import processes
 from tests.polling import wait_until
@@ -63,6 +64,49 @@ def test_backlog_age_and_wait_time(clock):
             sample("wait_seconds_bucket", le=le, **LABELS) for le in ("2.5", "10.0", "30.0")
         ]
         assert buckets == [0, 1, 2]
+
+
+def test_overdue_counts_from_the_due_time(clock):
+    with Broker(":memory:", clock=clock) as broker:
+        broker.queue("q").put(1, delay="15s")
+        assert sampler(broker)("overdue_seconds", queue="q") == 0
+        clock.advance(20)
+        assert sampler(broker)("overdue_seconds", queue="q") == 5
+
+
+def test_job_figures(clock):
+    with Broker(":memory:", clock=clock) as broker:
+
+        @broker.job(name="work", concurrency=1, retry=RetryPolicy(max_attempts=1))
+        def work(seconds: int) -> None:
+            clock.advance(4 / seconds)
+
+        broker.jobs.enqueue_many(map(work.call, (0, 1, 4, 4)))[-1].result(600)
+        sample = partial(sampler(broker), job_name="work")
+        assert (sample("job_attempts_total"), sample("job_failures_total")) == (4, 1)
+        quantiles = [sample("job_duration_seconds", quantile=each) for each in ("0.5", "0.95")]
+        assert quantiles == pytest.approx([1, 4], rel=0.05)
+        clock.advance(7200)
+        assert sample("job_duration_seconds", quantile="0.5") is None
+        assert sample("job_duration_seconds_count") == 3
+
+
+@pytest.mark.broker(virtual_time=True)
+def test_brokers_share_a_registry_by_label_or_by_prefix(broker, path):
+    broker.queue("q").put(1)
+    missing = Broker(path)
+    registry = CollectorRegistry()
+    registry.register(Collector({"shop": broker, "mail": missing}))
+    registry.register(Collector(broker, prefix="shop"))
+    value = registry.get_sample_value
+    assert [value("embedq_up", {"broker": name}) for name in ("shop", "mail")] == [1, 0]
+    assert value("embedq_messages_put_total", {"broker": "shop", "queue": "q"}) == 1
+    assert value("shop_messages_put_total", {"queue": "q"}) == 1
+    types = [line for line in generate_latest(registry).splitlines() if b"# TYPE" in line]
+    assert len(types) == len(set(types))
+    assert generate_latest(Collector(broker)) == render(broker.backend, ":memory:")[0]
+    with pytest.raises(InvalidOption):
+        Collector(broker, prefix="a-b")
 
 
 def divide(body: int):

@@ -19,6 +19,8 @@ NOT_MODELLED = {ops.StartStep, ops.EndStep, ops.StopAwaiting, ops.DeleteFailures
 NOT_MODELLED |= {ops.AddRedactionRules, ops.ClearRedactionRules}
 #: Workflows are tested in tests/workflows.
 NOT_MODELLED |= {kind for kind in KINDS if kind.__module__ == ops.workflows.__name__}
+#: It has no history of queues and jobs, and no imported dead letters.
+NOT_MODELLED |= {ops.AddHistory, ops.AddDeadLetters}
 ORACLE_KINDS = [kind for kind in KINDS if kind not in NOT_MODELLED]
 
 

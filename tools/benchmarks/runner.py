@@ -30,6 +30,7 @@ DEFAULT_SUITES = (
     "listeners",
     "jobs",
     "job_limits",
+    "history",
     "jobs_taskito",
     "startup",
     "outbox",

@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+from functools import partial
+from typing import Final
+
 import msgspec
+from msgspec.structs import force_setattr
 
 from embedq.broker.core import Core
 from embedq.broker.prefetched import GroupCounts
 from embedq.broker.put import queue_length
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import StoreCorrupt, StoreFailed
+from embedq.storage.read.overdue import Cursor, earliest_due
 from embedq.support.serializable import Serializable
+
+#: A host of an earlier release omits `overdue_s`, which then has the value of `oldest_s`.
+_NOT_REPORTED: Final = -1.0
 
 
 class GroupStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
@@ -25,6 +33,8 @@ class GroupStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         acked: Acknowledgements since the host started.
         waiters: Claims that are waiting for a message.
         oldest_s: The age in seconds of the oldest unsettled message, or None.
+        overdue_s: The longest time in seconds that a waiting message has been due, or None if
+            none is due. A message is due when it is put, its delay ends or its retry may start.
         suspended: Jobs that wait for children, a signal or the end of a sleep.
     """
 
@@ -37,6 +47,11 @@ class GroupStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     waiters: int
     oldest_s: float | None
     suspended: int = 0
+    overdue_s: float | None = _NOT_REPORTED
+
+    def __post_init__(self) -> None:
+        if self.overdue_s == _NOT_REPORTED:
+            force_setattr(self, "overdue_s", self.oldest_s)
 
 
 class QueueStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
@@ -51,6 +66,7 @@ class QueueStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         max_length: The limit for `length`, or None.
         put: Messages stored since the host started.
         oldest_s: The age in seconds of the oldest unsettled message, or None.
+        overdue_s: The highest `overdue_s` of the groups, or of all messages if there are none.
         groups: Statistics for each group.
         events: The queue's event counts since the host started, by event name.
     """
@@ -65,6 +81,11 @@ class QueueStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     oldest_s: float | None
     groups: tuple[GroupStats, ...]
     events: dict[str, int]
+    overdue_s: float | None = _NOT_REPORTED
+
+    def __post_init__(self) -> None:
+        if self.overdue_s == _NOT_REPORTED:
+            force_setattr(self, "overdue_s", self.oldest_s)
 
     def group(self, name: str) -> GroupStats | None:
         """Return the statistics for the named group, or None if it does not exist."""
@@ -138,6 +159,7 @@ def _group_stats(engine: Core, group: GroupState, counts: GroupCounts) -> GroupS
         acked=counts.acked,
         waiters=len(group.waiters),
         oldest_s=_group_age(engine, group, counts.floor or 0),
+        overdue_s=_group_overdue(engine, group) if counts.waiting > 0 else None,
     )
 
 
@@ -171,6 +193,41 @@ def _age_of_first(engine: Core, queue: QueueState, after: int) -> float | None:
     return None if put_at is None else max(0, engine.now_ms() - put_at) / 1000
 
 
+def _group_overdue(engine: Core, group: GroupState) -> float | None:
+    if _has_failed(engine):
+        return None
+    with engine.writer.entry, engine.writer.lock:
+        engine.writer.settle()
+        index, floor = group.index, group.current_floor()
+        generation = index.generation  # changes when a seek moves the group back
+        requeued = [heap[0] for heap in (*index.requeued, index.suspects) if heap]
+    valid_for, cursor = group.overdue_cursor
+    cursor = cursor if valid_for == generation else Cursor()
+    cursor = cursor._replace(seq=max(cursor.seq, floor))
+    seconds, cursor = _overdue(engine, group.queue, group.id, cursor, requeued)
+    group.overdue_cursor = generation, cursor
+    return seconds
+
+
+def _overdue(
+    engine: Core, queue: QueueState, group: int | None, cursor: Cursor, requeued: list[int]
+) -> tuple[float | None, Cursor]:
+    now = engine.now_ms()
+    due, cursor = engine.store.query(
+        partial(
+            earliest_due,
+            queue=queue.id,
+            group=group,
+            spans=queue.spans(cursor.seq),
+            now=now,
+            epoch=engine.store.epoch,
+            cursor=cursor,
+            requeued=requeued,
+        )
+    )
+    return None if due is None else max(0, now - due) / 1000, cursor
+
+
 def queue_stats(engine: Core, queue: QueueState) -> QueueStats:
     """Return the statistics for one queue and its groups."""
     ensure_exact_counts(engine)
@@ -185,8 +242,10 @@ def queue_stats(engine: Core, queue: QueueState) -> QueueStats:
     events["delivered"] = sum(group.delivered for group in groups)
     if groups or not queue.stored or _has_failed(engine):
         oldest = max((g.oldest_s for g in groups if g.oldest_s is not None), default=None)
+        overdue = max((g.overdue_s for g in groups if g.overdue_s is not None), default=None)
     else:
         oldest = _age_of_first(engine, queue, 0)
+        overdue, queue.overdue_cursor = _overdue(engine, queue, None, queue.overdue_cursor, [])
     return QueueStats(
         name=queue.name,
         paused=queue.paused,
@@ -196,6 +255,7 @@ def queue_stats(engine: Core, queue: QueueState) -> QueueStats:
         max_length=queue.policy.max_length,
         put=queue.puts,
         oldest_s=oldest,
+        overdue_s=overdue,
         groups=groups,
         events=events,
     )

@@ -29,7 +29,7 @@ from embedq.message import ErrorInfo
 if TYPE_CHECKING:
     from embedq.broker.redactor import Redactor
     from embedq.storage.disk.lockfile import Owner
-    from embedq.storage.read.counts import OfflineStats, QueueCount
+    from embedq.storage.read.counts import GroupCount, OfflineStats, QueueCount
     from embedq.storage.rows import DeliveryRow
 
 _PEEK_LIMIT: Final = 1000
@@ -153,7 +153,8 @@ def stats(common: GlobalOptions, queue: str | None) -> None:
 
     WAITING includes DELAYED messages, which are not due yet, and INTERRUPTED messages, which were
     leased when a host crashed and will be redelivered. LEASED messages are being handled now.
-    DEAD counts dead letters; list them with `embedq dead list`.
+    DEAD counts dead letters; list them with `embedq dead list`. OLDEST is the age of the oldest
+    unsettled message, and OVERDUE the longest time that a waiting message has been due.
     """
     snapshot, dead, owner = _read_counts(common)
     chosen = [each for each in snapshot.queues if queue in {None, each.name}]
@@ -164,8 +165,18 @@ def stats(common: GlobalOptions, queue: str | None) -> None:
         output.print_json({**_json_head(snapshot, owner), "queues": data})
         return
     rows = [row for each in chosen for row in _group_rows(each, snapshot, dead)]
-    head = ("QUEUE", "GROUP", "WAITING", "DELAYED", "LEASED", "INTERRUPTED", "DEAD", "OLDEST")
-    output.echo(table(head, rows, right="WAITING DELAYED LEASED INTERRUPTED DEAD OLDEST"))
+    head = (
+        "QUEUE",
+        "GROUP",
+        "WAITING",
+        "DELAYED",
+        "LEASED",
+        "INTERRUPTED",
+        "DEAD",
+        "OLDEST",
+        "OVERDUE",
+    )
+    output.echo(table(head, rows, right=" ".join(head[2:])))
     output.echo(_footer(snapshot, owner))
 
 
@@ -177,12 +188,16 @@ def _group_rows(
         group_dead = dead.get((queue.name, group.name), 0)
         other_dead -= group_dead
         counts = (group.waiting, group.delayed, group.leased, group.interrupted, group_dead)
-        yield (queue.name, group.name, *map(number, counts), age(_age(group.oldest_at, snapshot)))
+        yield (queue.name, group.name, *map(number, counts), *_ages(group, snapshot))
     if not queue.groups:
-        oldest = age(_age(queue.oldest_at, snapshot))
-        yield (queue.name, ABSENT, number(queue.length), "", "", "", number(queue.dead), oldest)
+        ages = _ages(queue, snapshot)
+        yield (queue.name, ABSENT, number(queue.length), "", "", "", number(queue.dead), *ages)
     elif other_dead > 0:  # dead letters of deleted groups
-        yield (queue.name, ABSENT, "", "", "", "", number(other_dead), "")
+        yield (queue.name, ABSENT, "", "", "", "", number(other_dead), "", "")
+
+
+def _ages(count: QueueCount | GroupCount, snapshot: OfflineStats) -> tuple[str, str]:
+    return age(_age(count.oldest_at, snapshot)), age(_age(count.due_at, snapshot))
 
 
 def _read_counts(common: GlobalOptions) -> tuple[OfflineStats, _DeadCounts, Owner | None]:
@@ -230,6 +245,7 @@ def _json_queue(queue: QueueCount, snapshot: OfflineStats, dead: _DeadCounts) ->
         "max_length": queue.policy.max_length,
         "stranded": queue.stranded,
         "oldest_s": _age(queue.oldest_at, snapshot),
+        "overdue_s": _age(queue.due_at, snapshot),
         "groups": [
             {
                 "name": group.name,
@@ -239,6 +255,7 @@ def _json_queue(queue: QueueCount, snapshot: OfflineStats, dead: _DeadCounts) ->
                 "interrupted": group.interrupted,
                 "dead": dead.get((queue.name, group.name), 0),
                 "oldest_s": _age(group.oldest_at, snapshot),
+                "overdue_s": _age(group.due_at, snapshot),
             }
             for group in queue.groups
         ],

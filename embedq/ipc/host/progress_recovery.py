@@ -130,7 +130,12 @@ class _RecoverProgress(Task):
             recovered.released.update(self._released)
             for session in self._hosts:  # their running deliveries count as a crash of the host
                 recovered.sessions.pop(session, None)
+        history = self._engine.history
         for group, row in self._rows:
+            if (saved := self._results.get(row.counter)) is not None:
+                history.record_successes(group.queue.id, [saved])
+            elif self._progress[row.session or 0].get(row.counter) is Progress.FAILED:
+                history.record_failure(group, row.seq)
             group.leases.pop(row.seq, None)  # maintenance may have loaded the message already
         for group, ack in self._acks.items():
             group.count_settled(len(ack.seqs), ack.removed)

@@ -28,7 +28,7 @@ _HEADER: Final = struct.Struct("<QII")
 _READ_BYTES: Final = 256
 _FLAGS: Final = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(JobResult).decode
+_decode = msgspec.msgpack.Decoder(tuple[JobResult, int | None]).decode
 
 
 class ResultFile:
@@ -38,9 +38,9 @@ class ResultFile:
         self.path = table_path.with_suffix(SUFFIX)
         self._fd = -1
 
-    def write(self, slot: int, counter: int, result: JobResult) -> bool:
+    def write(self, slot: int, counter: int, ack: AckWithResult) -> bool:
         """Store a result. Return False if it is too large or the write fails."""
-        data = _encode(result)
+        data = _encode((ack.result, ack.run_us))
         size = _HEADER.size + len(data)
         if size > RECORD_BYTES:
             return False
@@ -68,19 +68,20 @@ def read_results(table_path: str | Path, slots: Mapping[int, int]) -> dict[int, 
             for counter, slot in slots.items():
                 result = _read_record(fd, slot * RECORD_BYTES, counter)
                 if result is not None:
-                    results[counter] = AckWithResult(result)
+                    results[counter] = result
         finally:
             os.close(fd)
     return results
 
 
-def _read_record(fd: int, offset: int, expected_counter: int) -> JobResult | None:
+def _read_record(fd: int, offset: int, expected_counter: int) -> AckWithResult | None:
     record = os.pread(fd, _READ_BYTES, offset)
     try:
         counter, length, checksum = _HEADER.unpack_from(record)
         if _HEADER.size + length > len(record):
             record = os.pread(fd, RECORD_BYTES, offset)
         data = record[_HEADER.size : _HEADER.size + length]
-        return _decode(data) if counter == expected_counter and crc32(data) == checksum else None
+        is_intact = counter == expected_counter and crc32(data) == checksum
+        return AckWithResult(*_decode(data)) if is_intact else None
     except (struct.error, msgspec.DecodeError):
         return None

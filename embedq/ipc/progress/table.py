@@ -162,7 +162,7 @@ class ProgressTable:
         if not self.belongs_to(slot, counter):
             return False
         saved = type(disposition) is AckWithResult and self._results.write(
-            slot, counter, disposition.result
+            slot, counter, disposition
         )
         self._write(slot, counter | (RESULT_BITS if saved else FAILED_BIT))
         return saved

@@ -4,7 +4,14 @@ A batch of operations is atomic. All times are wall-clock milliseconds since the
 """
 
 from embedq.storage.ops.base import Op, Transaction
-from embedq.storage.ops.dead_letters import Expire, MoveToDead, PurgeDead, Redrive
+from embedq.storage.ops.dead_letters import (
+    AddDeadLetters,
+    Expire,
+    MoveToDead,
+    NewDeadLetter,
+    PurgeDead,
+    Redrive,
+)
 from embedq.storage.ops.deliveries import (
     Ack,
     Fail,
@@ -22,6 +29,7 @@ from embedq.storage.ops.groups import (
     RemoveGroup,
     Rewind,
 )
+from embedq.storage.ops.history import AddHistory
 from embedq.storage.ops.job_failures import DeleteFailures
 from embedq.storage.ops.jobs import (
     RECORD_TTL_MS,
@@ -69,6 +77,8 @@ __all__ = [
     "RECORD_TTL_MS",
     "SESSION_TTL_MS",
     "Ack",
+    "AddDeadLetters",
+    "AddHistory",
     "AddRedactionRules",
     "AdvanceOffset",
     "Cancel",
@@ -92,6 +102,7 @@ __all__ = [
     "MarkJobQueue",
     "MarkOffsetGroup",
     "MoveToDead",
+    "NewDeadLetter",
     "Op",
     "OpenSession",
     "OpenWait",

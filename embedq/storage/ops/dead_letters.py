@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+from typing import NamedTuple
 from zlib import crc32
 
 import msgspec
@@ -14,10 +15,10 @@ from embedq.storage import statements as sql
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.job_failures import move_failures, record_failure
 from embedq.storage.ops.jobs import record_redrive
-from embedq.storage.ops.messages import delete_messages, delete_settled
+from embedq.storage.ops.messages import DEDUP_FIND, DEDUP_SET, delete_messages, delete_settled
 from embedq.storage.ops.workflows import redrive_workflow
 from embedq.storage.read import jobs as job_queries, queries
-from embedq.storage.rows import REDRIVEN_FROM, DeadRow, DeliveryRow, Stored
+from embedq.storage.rows import REDRIVEN_FROM, DeadRow, DeliveryRow, Row, Stored
 
 _decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
 DEAD_ADD = (
@@ -206,6 +207,43 @@ def _attempts(connection: sqlite3.Connection, op: MoveToDead, rows: list[Deliver
             )
         )
     return msgspec.msgpack.encode(records)
+
+
+class NewDeadLetter(NamedTuple):
+    """A dead letter that was never a message of this database."""
+
+    message: Row
+    group: int
+    put_at: int
+    died: int
+    reason: Reason
+    detail: str
+    moved_by: str
+    attempts: bytes
+
+
+class AddDeadLetters(Op, msgspec.Struct):
+    """Store dead letters under new seqs, unless their dedup key is held. Result: `added`."""
+
+    queue: int
+    now: int
+    letters: list[NewDeadLetter]
+    added: int = 0
+
+    def execute(self, tx: Transaction) -> None:
+        self.added = 0
+        for row, group, put_at, *failure in self.letters:
+            key = (self.queue, row.dedup_key)
+            is_known = tx.execute(DEDUP_FIND, (*key, self.now)).fetchone()
+            if is_known or self.queue not in tx.catalogue.queues:
+                continue
+            seq = tx.take_seqs(1)
+            if row.dedup_key is not None:
+                tx.execute(DEDUP_SET, (*key, seq, row.dedup_until))
+            options = (row.priority, row.key, row.max_attempts, row.headers, row.body)
+            values = (seq, group, self.queue, *failure, put_at, row.kind, row.crc, *options)
+            tx.execute(DEAD_ADD, values)
+            self.added += 1
 
 
 DEAD_DELETE = "DELETE FROM dead WHERE id=? AND queue=?"

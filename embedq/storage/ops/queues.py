@@ -81,6 +81,8 @@ class DeleteQueue(Op, msgspec.Struct):
         self.removed = tx.execute(f"DELETE {_MESSAGES}", window).rowcount
         for table in ("dead", "dedup", "stage", "sink", "job_key"):
             tx.execute(f"DELETE FROM {table} WHERE queue=?", (self.queue,))
+        for table in ("queue_history", "job_history"):
+            tx.execute(f"DELETE FROM {table} WHERE queue=?", (self.queue,))
         for group in tx.catalogue.members.get(self.queue, {}).values():
             delete_group(tx, group.id)
         tx.workflows.note_ended_between(*window)

@@ -10,6 +10,7 @@ import msgspec
 
 from embedq.errors import StageLost
 from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.ops.dead_letters import AddDeadLetters
 from embedq.storage.ops.messages import PutPlain, PutRows
 from embedq.storage.staged import Part, PlainChunk, SinkRow, decode_chunk
 
@@ -183,4 +184,4 @@ class PruneSinks(Op, msgspec.Struct):
 
 
 #: Operations that add data, and are refused when disk space is low.
-PUT_OPS = (PutPlain, PutRows, Stage, Publish)
+PUT_OPS = (PutPlain, PutRows, Stage, Publish, AddDeadLetters)

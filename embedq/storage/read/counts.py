@@ -9,7 +9,8 @@ from typing import Final, NamedTuple
 
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
-from embedq.storage.read import queries
+from embedq.storage.read import queries, ranges
+from embedq.storage.read.overdue import earliest_due
 from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.rows import GroupRow, QueueRow
 
@@ -50,7 +51,8 @@ class GroupCount:
     """Statistics of one group. Times are wall-clock milliseconds, or None if not applicable.
 
     `waiting` includes `delayed` and `interrupted` (left open by a dead host). `leased` counts the
-    open deliveries of a live host, the oldest of which started at `leased_at`.
+    open deliveries of a live host, the oldest of which started at `leased_at`. `due_at` is the
+    earliest due time of a waiting message that is due.
     """
 
     name: str
@@ -60,6 +62,7 @@ class GroupCount:
     interrupted: int = 0
     leased_at: int | None = None
     oldest_at: int | None = None
+    due_at: int | None = None
 
 
 @dataclass(slots=True)
@@ -80,6 +83,7 @@ class QueueCount:
     oldest_at: int | None = None
     stranded: int = 0
     groups: list[GroupCount] = field(default_factory=list)
+    due_at: int | None = None
 
 
 @dataclass(slots=True)
@@ -109,6 +113,8 @@ class _Snapshot(NamedTuple):
     stored: dict[int, int]
     settled: dict[int, int]
     upto: int
+    now: int
+    epoch: int | None
 
 
 def collect_stats(
@@ -163,6 +169,8 @@ def _first_snapshot(db: sqlite3.Connection, now: int) -> _Snapshot:
         stored,
         settled,
         upto,
+        now,
+        meta.get("epoch"),
     )
 
 
@@ -219,6 +227,7 @@ def _queue(
         )
         if stored > done:
             count.oldest_at = _oldest(store, group, snapshot.last)
+            count.due_at = store.read(_due_at, snapshot, row.id, group.id, alive=alive)
         found.groups.append(count)
     # Messages that only offset groups have skipped remain for the first consumer group.
     if any(group.hold_ms is None for group in groups) and min(settled) > 0:
@@ -227,10 +236,21 @@ def _queue(
     if groups:
         ages = [group.oldest_at for group in found.groups if group.oldest_at is not None]
         found.oldest_at = min(ages, default=None)
+        due = [group.due_at for group in found.groups if group.due_at is not None]
+        found.due_at = min(due, default=None)
     elif stored:
         first = store.read(lambda db: db.execute(_OLDEST_STORED, (row.id,)).fetchone())
         found.oldest_at = first[0] if first else None
+        found.due_at = store.read(_due_at, snapshot, row.id, None, alive=alive)
     return found
+
+
+def _due_at(
+    db: sqlite3.Connection, snapshot: _Snapshot, queue: int, group: int | None, *, alive: bool
+) -> int | None:
+    spans = ranges.stored_spans(db, queue, 0, snapshot.last)
+    epoch = snapshot.epoch if alive else None
+    return earliest_due(db, queue, group, spans, now=snapshot.now, epoch=epoch)[0]
 
 
 def _stranded(store: DatabaseReader, queue: int, floor: int) -> int:

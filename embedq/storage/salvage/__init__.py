@@ -63,6 +63,8 @@ _CONSEQUENCES: Final = {
     "job_cancellation": "some children of cancelled jobs will run",
     "step_run": "the history lacks some steps",
     "outbox_key": "an outbox row may be relayed twice, and some job ids no longer resolve",
+    "queue_history": "the charts lack some intervals",
+    "job_history": "the job statistics lack some attempts",
     "rate_usage": "a rate limit may be exceeded for one period",
     "redaction": "commands may show secrets until the application has started",
     "schedule": "some schedules will not catch up on missed ticks",

@@ -1,0 +1,66 @@
+"""Storing of dead letters that were exported from another database."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from embedq.broker.core import Core, ExclusiveOpsTask
+from embedq.broker.encoding import check_batch, row_from_draft, truncate_text
+from embedq.broker.registry import ensure_group
+from embedq.broker.state import QueueState
+from embedq.lifecycle import Outcome, Reason
+from embedq.message import AttemptRecord, Draft, ErrorInfo
+from embedq.storage.ops import AddDeadLetters, NewDeadLetter
+
+
+class ImportedLetter(msgspec.Struct, frozen=True, kw_only=True):
+    """A dead letter with the error of its last attempt. `group` is None if it was removed."""
+
+    message: Draft
+    group: str | None
+    reason: Reason
+    detail: str
+    moved_by: str
+    put_at: int
+    died_at: int
+    attempts: int
+    error: ErrorInfo | None
+
+
+def import_dead_letters(engine: Core, queue: QueueState, letters: Sequence[ImportedLetter]) -> int:
+    """Store the dead letters whose dedup key is new in one commit, and return their number."""
+    check_batch(queue, [len(letter.message.body) for letter in letters], engine.limits)
+    names = dict.fromkeys(letter.group for letter in letters if letter.group is not None)
+    groups = {name: ensure_group(engine, queue, name, "auto").id for name in names}
+    now = engine.now_ms()
+    rows = [
+        NewDeadLetter(
+            row_from_draft(letter.message, now),
+            0 if letter.group is None else groups[letter.group],  # no group has the id 0
+            letter.put_at,
+            letter.died_at,
+            letter.reason,
+            truncate_text(letter.detail),
+            truncate_text(letter.moved_by),
+            msgspec.msgpack.encode(_attempts(letter)),
+        )
+        for letter in letters
+    ]
+    op = AddDeadLetters(queue.id, now, rows)
+
+    def count() -> None:
+        queue.dead += op.added
+
+    engine.writer.run(ExclusiveOpsTask([op], count))
+    queue.check_exists()
+    return op.added
+
+
+def _attempts(letter: ImportedLetter) -> list[AttemptRecord]:
+    if not letter.attempts:
+        return []
+    outcome = Outcome.CRASHED if letter.reason is Reason.CRASHED else Outcome.FAILED
+    at = letter.died_at
+    return [AttemptRecord(letter.attempts, at, at, "", outcome, letter.error)]

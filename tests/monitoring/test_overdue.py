@@ -1,0 +1,107 @@
+"""`overdue_s`: how long the oldest waiting message has been due."""
+
+import random
+
+import msgspec
+import pytest
+
+from embedq.app.offline import OfflineAdmin
+from embedq.broker.dispositions import RELEASED, Nack
+from embedq.broker.monitoring.stats import QueueStats
+from embedq.message import Draft
+from embedq.policy import QueuePolicy
+from embedq.storage.read.counts import collect_stats
+
+DAY = 86_400
+
+
+def overdue(engine):
+    """Return the host's figure, after checking that a count of the rows agrees."""
+    seconds = engine.admin.queue_stats("q").overdue_s
+    due_at = collect_stats(engine.reader, alive=True).queues[0].due_at
+    assert seconds == (None if due_at is None else (engine.now_ms() - due_at) / 1000)
+    return seconds
+
+
+def put(engine, delay_s=0, **options):
+    draft = Draft(b"", available_at_ms=engine.now_ms() + 1000 * delay_s, **options)
+    return engine.put_drafts(engine.queue("q"), [draft])[0].seq
+
+
+@pytest.mark.parametrize("has_group", [False, True])
+def test_delayed_message_counts_from_its_due_time(engine, clock, has_group):
+    if has_group:
+        engine.group(engine.queue("q"))
+    put(engine, 10 * DAY)
+    clock.advance(9 * DAY)
+    assert (overdue(engine), engine.admin.queue_stats("q").oldest_s) == (None, 9 * DAY)
+    clock.advance(DAY + 7)
+    put(engine)
+    assert overdue(engine) == OfflineAdmin(engine.reader).queue_stats("q").overdue_s == 7
+
+
+def test_retry_counts_from_its_next_attempt(engine, clock):
+    group = engine.group(engine.queue("q"))
+    put(engine)
+    put(engine, 10 * DAY)
+    (lease,) = engine.claim(group)
+    clock.advance(5)
+    assert overdue(engine) is None
+    engine.fail(lease, delay_s=100)
+    clock.advance(99)
+    assert overdue(engine) is None
+    clock.advance(4)
+    assert overdue(engine) == 3
+
+
+def test_released_retry_and_seek_are_overdue_again(engine, clock):
+    group = engine.group(engine.queue("q", QueuePolicy(retain_ms=1000 * DAY)))
+    first = put(engine)
+    put(engine, DAY)
+    engine.fail(*engine.claim(group), delay_s=1)
+    assert overdue(engine) is None
+    clock.advance(2)
+    engine.release(engine.claim(group))
+    assert overdue(engine) == 2
+    engine.ack(*engine.claim(group))
+    assert overdue(engine) is None
+    engine.admin.seek("q", "default", first)
+    assert overdue(engine) == 2
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_random_operations_match_a_model(engine, clock, seed):
+    rng = random.Random(seed)
+    policy = QueuePolicy(retain_ms=1000 * DAY if seed % 2 else None, max_attempts=0)
+    group = engine.group(engine.queue("q", policy))
+    due, leases = {}, []
+    for _ in range(150):
+        clock.advance(rng.randrange(4))
+        now, delay = engine.now_ms(), rng.choice([0, 0, 3, 40])
+        action = rng.choice(["put", "claim", "settle"])
+        if action == "put":
+            due[put(engine, delay, priority=rng.choice([0, 0, 5]))] = now + 1000 * delay
+        elif action == "claim":
+            leases += engine.claim(group, 1, 3600)
+        elif leases:
+            lease = leases.pop(rng.randrange(len(leases)))
+            if rng.random() < 0.4:
+                engine.ack(lease)
+                del due[lease.seq]
+            elif lease.attempt == 1 and rng.random() < 0.5:
+                engine.settle([(lease, RELEASED)])
+            else:
+                engine.settle([(lease, Nack(None, delay))])
+                due[lease.seq] = now + 1000 * delay
+        waiting = [due[seq] for seq in due.keys() - {lease.seq for lease in leases}]
+        assert overdue(engine) == max(
+            ((now - at) / 1000 for at in waiting if at <= now), default=None
+        )
+
+
+def test_older_host_reports_the_age_instead(engine, clock):
+    put(engine, DAY)
+    clock.advance(5)
+    fields = engine.admin.queue_stats("q").to_dict()
+    del fields["overdue_s"]
+    assert msgspec.convert(fields, QueueStats).overdue_s == 5
