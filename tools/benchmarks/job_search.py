@@ -11,6 +11,7 @@ from benchmarks.measure import Case, Run
 from benchmarks.web import dashboard, milliseconds
 from embedq import Broker, ErrorInfo
 from embedq.broker.dispositions import AckWithResult
+from embedq.broker.engine import Engine
 from embedq.jobs.job import AnyJob
 
 _BATCH = 1000
@@ -24,9 +25,9 @@ def fill(broker: Broker, job: AnyJob, count: int) -> str:
     for start in range(1, count, _BATCH):
         orders = range(start, min(start + _BATCH, count))
         broker.jobs.enqueue_many(job.call(n, email=f"user{n}@example.org") for n in orders)
-    engine = broker.backend.local_engine
-    if engine is None:
-        raise RuntimeError("the benchmark must be the host of its database")
+    engine = broker.backend
+    if not isinstance(engine, Engine):
+        raise TypeError("the benchmark must be the host of its database")
     group, error = engine.group(engine.queue(job.queue)), ErrorInfo("OSError", "smtp is down")
     for start in range(0, count // 2, _BATCH):
         leases = list(engine.claim(group, min(_BATCH, count // 2 - start)))
