@@ -490,6 +490,9 @@ def check_messages(
         if message is None:
             bad.append((lease, None))
             continue
+        if lease.entry is not None and lease.entry.resumed_at:
+            # The consumer must not report the suspension as time spent waiting for a worker.
+            message = message._replace(due=lease.entry.resumed_at)
         lease.message = message
         body, headers = message.body, message.headers
         expires = message.expires

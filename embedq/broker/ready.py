@@ -45,6 +45,7 @@ class Entry:
         "max_attempts",
         "open_outcome",
         "priority",
+        "resumed_at",
         "suspect",
     )
 
@@ -62,6 +63,7 @@ class Entry:
         self.key = key
         self.max_attempts = max_attempts
         self.suspect = False
+        self.resumed_at = 0  # when the job's suspension ended, in ms
         self.crashed_epoch = 0  # epoch of the host that left the latest delivery open
         self.open_outcome = Outcome.CRASHED  # the outcome to record for that delivery
 
@@ -355,6 +357,7 @@ class ReadyIndex:
 
     def resume(self, due: int, seq: int, entry: Entry) -> None:
         """Add a job that is no longer suspended."""
+        entry.resumed_at = due
         # If the job's ordering key is not active yet, a refill will find the job.
         if entry.key is None or self.suspended_keys.pop(seq, None) is not None:
             self.retry_at(due, seq, entry)

@@ -46,6 +46,7 @@ _ENQUEUED_HEADER: Final = "django-enqueued-at"
 _RUN_AFTER_HEADER: Final = "django-run-after"
 _STATUSES: Final = {
     "running": "RUNNING",
+    "suspended": "RUNNING",
     "succeeded": "SUCCESSFUL",
     "failed": "FAILED",
     "cancelled": "FAILED",

@@ -129,12 +129,12 @@ class WorkflowTracker:
 
     def _fail_child(self, wait: int, seq: int) -> int:
         """Record why a child ended, unless it has not. Return the number of updated positions."""
-        record = job_queries.get_job(self._db, seq, 0)
-        if record is None:
+        child = job_queries.locate(self._db, seq, 0)
+        if child is None:
             failure = _REMOVED
-        elif record.state == "cancelled":
+        elif child.state == "cancelled":
             failure = ChildFailure("cancelled")
-        elif record.state == "failed":
+        elif child.state == "failed" and (record := job_queries.get_job(self._db, seq, 0)):
             error = record.errors[-1] if record.errors else None
             failure = ChildFailure("failed", record.reason, error)
         else:

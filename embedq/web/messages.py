@@ -12,7 +12,7 @@ from embedq.lifecycle import FINAL, Outcome
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage.read import browse
 from embedq.storage.read.reader import DatabaseReader
-from embedq.storage.rows import DeliveryRow, GroupRow
+from embedq.storage.rows import SUSPENDED, DeliveryRow, GroupRow
 
 _MIN_GAP: Final = 64
 _MAX_GAPS: Final = 2000
@@ -95,6 +95,8 @@ def group_statuses(
             state = "settled"
         elif attempts and attempts[-1].ended_ms is None:
             state = "running"
+        elif rows and rows[-1].due == SUSPENDED:
+            state = "suspended"
         else:
             due = rows[-1].due if rows else record.row.due
             due = due if due is not None and due > now_ms else None

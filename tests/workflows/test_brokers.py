@@ -7,7 +7,10 @@ import pytest
 
 import embedq
 from embedq import Broker, JobFailed, RetryPolicy, gather, sleep, wait_for
+from embedq.storage.inspect import check
 from embedq.storage.salvage import salvage
+from tests import processes
+from tests.app.test_remote_host import remote  # noqa: F401
 from tests.jobs.deploy import declare_in_worker, deploy
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
@@ -75,12 +78,26 @@ def test_worker_in_a_client(path, function):
             wait_until(lambda: len(client.backend.held_leases) <= 1)
 
 
+@pytest.mark.slow
+def test_tcp_worker_continues_after_the_host_is_killed(remote, monkeypatch):  # noqa: F811
+    monkeypatch.setattr("embedq.app.roles.CONNECT_TIMEOUT_S", TIMEOUT_S)
+    host, broker = remote.host(), remote.broker()
+    job = declare(broker)
+    with broker:
+        handle = job.enqueue()
+        wait_until(lambda: (wait := handle.status().waiting_for) and wait.kind == "signal")
+        processes.kill(host)
+        remote.host()
+        check_workflow(broker, handle)
+
+
 def open_broker(path, clock):
     broker = Broker(path, clock=clock, durability="normal")
     job = broker.job(lambda: wait_for("ok", timeout="1h"), name="job", timeout="10m", retry=ONCE)
     return broker, job
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [None, "k"])
 def test_suspension_and_its_deadline_survive_restarts(path, clock, key):
     broker, job = open_broker(path, clock)
@@ -111,6 +128,25 @@ def test_suspended_jobs_are_not_in_memory(path, clock):
             (group,) = broker.backend.groups()
             assert (group.index.entries, group.leases, group.index.next_due()) == ({}, {}, None)
             assert broker.queue("job").stats().group("default").suspended == 30
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_suspension_is_not_reported_as_time_in_the_queue(path, clock, restart):
+    broker, job = open_broker(path, clock)
+    handle = job.enqueue()
+    broker.run(burst=True)
+    broker, _ = open_broker(path, clock)
+    clock.advance(1800)
+    broker.backend.admin.wait_idle(None, 0, True)  # loads the ready index
+    broker.get_job(handle.id).signal("ok")
+    if restart:
+        broker.stop()
+        broker, _ = open_broker(path, clock)
+    clock.advance(5)
+    backend = broker.backend
+    (lease,) = backend.claim(*backend.groups())
+    assert backend.now_ms() - lease.message.due == pytest.approx(5000, abs=1)
+    broker.stop()
 
 
 def test_join_waits_for_children_and_then_their_parent(path):
@@ -153,8 +189,10 @@ def test_next_host_cancels_the_remaining_children(path, monkeypatch):
 
 def test_damaged_result_is_detected(path):
     broker, handle = suspended_parent(path)
+    assert check(path).findings == []
     with closing(sqlite3.connect(path)) as db, db:
         db.execute("UPDATE job_child SET result=x'37' WHERE position=0")
+    assert len(check(path).findings) == 1
     with broker:
         finish_delayed(broker)
         with pytest.raises(JobFailed, match="damaged"):

@@ -28,6 +28,7 @@ from embedq.storage.read import workflows
 from embedq.testing import Sandbox
 
 ONCE = RetryPolicy(max_attempts=1)
+with_transaction = None
 
 
 @dataclass
@@ -337,15 +338,18 @@ def test_changed_calls_are_reported(app, box):
         (lambda: gather("g", [], timeout="soon"), InvalidOption),
         (lambda: gather([], []), InvalidName),
         (lambda: gather("g", [Broker(":memory:").job(invert).call(1)]), InvalidOption),
+        (lambda: gather("g", [with_transaction.call(1)]), InvalidOption),
         (lambda: wait_for("w", "3d"), InvalidOption),
         (lambda: wait_for("w", asyncio.Lock), InvalidOption),
         (lambda: sleep("s", -1), InvalidOption),
         (lambda: sleep("s", "1000d"), InvalidOption),
         (lambda: step("s", int) or sleep("s", 1), UsageError),
     ],
-    ids=map(str, range(10)),
+    ids=map(str, range(11)),
 )
 def test_invalid_arguments(app, box, misuse, error):
+    global with_transaction  # noqa: PLW0603
+    with_transaction = app.job(invert).using(transaction=object())
     app.job(misuse, name="job", retry=ONCE).enqueue()
     (attempt,) = box.run_until_idle()
     assert type(attempt.error) is error

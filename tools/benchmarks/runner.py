@@ -32,6 +32,7 @@ DEFAULT_SUITES = (
     "job_limits",
     "history",
     "jobs_taskito",
+    "workflows",
     "startup",
     "outbox",
     "web",

@@ -9,7 +9,7 @@ import msgspec
 
 from embedq.lifecycle import FINAL, Outcome
 from embedq.message import ErrorInfo
-from embedq.storage.rows import DeliveryRow
+from embedq.storage.rows import SUSPENDED, DeliveryRow
 
 
 class DeliveryStatus(msgspec.Struct, frozen=True):
@@ -47,5 +47,6 @@ def summarize_deliveries(
         else:
             state = "running" if last.ended is None else "waiting"
         error = next((ErrorInfo.decode(row.error) for row in reversed(rows) if row.error), None)
-        retry_at = last.due if (last.due or 0) > 0 else None  # negative: a place at the tail
+        # A negative value is a place at the tail.
+        retry_at = last.due if 0 < (last.due or 0) < SUSPENDED else None
         yield DeliveryStatus(seq, groups[group], last.attempt, state, error, retry_at)
