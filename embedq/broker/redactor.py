@@ -22,6 +22,7 @@ from embedq.broker.redaction_rules import Literals, Rule, parse_position
 from embedq.errors import InvalidOption
 from embedq.message import DeadLetter, ErrorInfo
 from embedq.storage.read.jobs import JobRecord, ScheduleRecord
+from embedq.storage.read.workflows import SignalRecord
 from embedq.storage.rows import Stored
 
 #: Replaces application data if the application's redact function is not available.
@@ -170,7 +171,22 @@ class Redactor:
             progress=progress and replace(progress, message=hide.text(progress.message)),
             steps=[(hide.text(name), at) for name, at in record.steps],
             result=record.result and hide._json(record.result),  # noqa: SLF001
+            wait=record.wait and replace(record.wait, name=hide.text(record.wait.name)),
+            signals=[hide._signal(each) for each in record.signals],  # noqa: SLF001
         )
+
+    def _signal(self, signal: SignalRecord) -> SignalRecord:
+        """Redact a signal like a keyword argument with its name."""
+        name, value = self.text(signal.name), None
+        if signal.value:
+            # A list, because a value that has the key "job" must not be taken for a call.
+            data = self._json(b"[{%b:%b}]" % (_encode(signal.name), signal.value))
+            shown = msgspec.json.decode(data)
+            for container in (list, dict):  # a pattern can hide either of them as a whole
+                if isinstance(shown, container):
+                    shown = next(iter(shown.values() if isinstance(shown, dict) else shown))
+            value = _encode(shown)
+        return replace(signal, name=name, value=value)
 
     def message(self, row: Stored) -> Stored:
         """Return a message as it may be displayed."""

@@ -22,6 +22,7 @@ state_option = click.option("--state", type=click.Choice(STATES), help="Filter b
 _OPTIONS = (
     click.option("--name", help="Filter by job name."),
     click.option("--queue", help="Filter by queue."),
+    click.option("--parent", metavar="ID", help="Only the children of this job."),
     click.option(
         "--search",
         metavar="TEXT",

@@ -199,9 +199,10 @@ jobs = LazyGroup(
         "run-now": _command("job_actions.run_now", "Run delayed or retrying jobs now."),
         "redrive": _command("job_actions.redrive", "Enqueue failed jobs again."),
         "cancel": _command("job_actions.cancel", "Cancel jobs."),
+        "signal": _command("job_actions.signal", "Send a signal to a job."),
     },
     name="jobs",
-    help="Enqueue, search, retry and cancel background jobs.",
+    help="Enqueue, search, retry, cancel and signal background jobs.",
     no_args_is_help=True,
 )
 

@@ -1,15 +1,21 @@
-"""Actions on a selection of jobs. Each returns the seqs that it changed, and skips the others."""
+"""Actions on jobs, for `Jobs`, the command line and the dashboard.
+
+An action on a selection returns the seqs that it changed, and skips the others.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
+import msgspec
+
 from embedq.broker.backend import Backend
 from embedq.broker.dead_letters import DeadLetterFilter
-from embedq.errors import InvalidOption, UnknownMessage, short_repr
+from embedq.broker.jobs.suspension import check_signal
+from embedq.errors import InvalidOption, InvalidPayload, JobError, UnknownMessage, short_repr
 from embedq.ids import MessageIds
-from embedq.jobs.handle import job_seq
+from embedq.jobs.handle import existing, job_seq
 from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, PAGE_MAX
 
 
@@ -53,3 +59,26 @@ def redrive(backend: Backend, seqs: Sequence[int], *, by: str) -> list[int]:
                 if backend.admin.redrive(record.queue, letter, by):
                     redriven.append(seq)
     return redriven
+
+
+def signal(backend: Backend, job_id: str, name: str, text: bytes) -> None:
+    """Send JSON text as a signal. Raises JobError if the job does not accept it."""
+    seq = job_seq(backend.ids, job_id)
+    try:
+        msgspec.json.decode(text)
+        value = msgspec.json.format(text, indent=-1)
+    except (ValueError, RecursionError) as error:
+        raise InvalidPayload(
+            f"the value of a signal must be JSON: {error}",
+            hint="""write true, 42 or {"by": "ann"}, and put a string in double quotes""",
+        ) from None
+    check_signal(name, value, backend.limits)
+    if backend.admin.job_signal(seq, name, value):
+        return
+    state = existing(backend.admin.job_get(seq), job_id).state
+    problem = "its wait has already ended, or it has another value with this name"
+    hint = "a job accepts one value per name, until the wait times out"
+    if state in {"succeeded", "cancelled"}:
+        problem, hint = f"its state is {state}", "only an unfinished or failed job accepts signals"
+    message = f"job {job_id} did not accept the signal {short_repr(name)}: {problem}"
+    raise JobError(message, hint=hint, state=state)

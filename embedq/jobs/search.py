@@ -21,6 +21,7 @@ from embedq.broker.redactor import UNAVAILABLE, Redactor
 from embedq.clock import SystemClock, parse_duration
 from embedq.errors import InvalidOption, UnknownMessage, UnsupportedOption, short_repr
 from embedq.ids import MessageIds
+from embedq.jobs.handle import job_seq
 from embedq.storage.read.job_scan import JobFilter, ScanResult, is_short_id
 from embedq.storage.read.jobs import LISTED_BYTES, PAGE_MAX, STATES, JobRecord, check_state
 
@@ -75,8 +76,9 @@ def make_filter(
     since: PastTime | None = None,
     until: PastTime | None = None,
     errors: bool = False,
+    parent: str | None = None,
 ) -> JobFilter:
-    """Check the filters of `Jobs.list` and convert them. Raises InvalidOption."""
+    """Check the filters of `Jobs.list` and convert them. Raises InvalidOption or JobNotFound."""
     check_state(state)
     if type(errors) is not bool:
         message = f"errors must be True or False, got {short_repr(errors)}"
@@ -93,7 +95,8 @@ def make_filter(
         with suppress(UnknownMessage):
             seq = ids.decode(words[0])
             words = ()
-    return JobFilter(state, name, queue, words, since_ms, until_ms, errors, seq)
+    parent_seq = None if parent is None else job_seq(ids, parent)
+    return JobFilter(state, name, queue, words, since_ms, until_ms, errors, seq, parent_seq)
 
 
 def _words(search: object) -> tuple[str, ...]:

@@ -18,7 +18,7 @@ from embedq.storage.read.jobs import (
     JobState,
     ScheduleRecord,
 )
-from embedq.storage.read.workflows import WaitKind
+from embedq.storage.read.workflows import SignalRecord, WaitKind
 from embedq.support.serializable import Serializable
 
 
@@ -69,6 +69,15 @@ class WaitStatus(Serializable, msgspec.Struct, frozen=True):
     children: ChildCounts | None
 
 
+class SignalStatus(Serializable, msgspec.Struct, frozen=True):
+    """A signal that a job has received. A value above 16 KiB is `omitted`, and `value` is None."""
+
+    name: str
+    sent_at: datetime
+    value: Any
+    omitted: bool = False
+
+
 class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     """A snapshot of a job.
 
@@ -100,6 +109,8 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
             which the job is suspended, or None.
         parent_id: The id of the job that gathers this one, or None.
         children: The `total`, `succeeded` and `failed` children of all its gathers, or None.
+        signals: The `name`, `sent_at` and JSON `value` of the latest 20 signals, oldest first.
+            Lists omit them.
     """
 
     id: str
@@ -126,6 +137,7 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     waiting_for: WaitStatus | None = None
     parent_id: str | None = None
     children: ChildCounts | None = None
+    signals: list[SignalStatus] = []
 
     @property
     def finished(self) -> bool:
@@ -221,7 +233,15 @@ def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
         waiting_for=_wait_status(record),
         parent_id=None if record.parent is None else ids.encode(record.parent),
         children=None if record.children is None else ChildCounts(*record.children),
+        signals=[_signal_status(each) for each in record.signals],
     )
+
+
+def _signal_status(signal: SignalRecord) -> SignalStatus:
+    with suppress(ValueError, RecursionError):
+        value = msgspec.json.decode(signal.value or b"")
+        return SignalStatus(signal.name, to_datetime(signal.sent), value)
+    return SignalStatus(signal.name, to_datetime(signal.sent), None, omitted=True)
 
 
 def _wait_status(record: JobRecord) -> WaitStatus | None:

@@ -51,6 +51,7 @@ ACTIONS: Final[Mapping[str, tuple[View | None, View]]] = {
     "/jobs/cancel": (job_list.confirm, job_list.apply),
     "/job/run": (None, jobs.run_now),
     "/job/cancel": (jobs.confirm_cancel, jobs.cancel),
+    "/job/signal": (jobs.signal_form, jobs.send_signal),
     "/schedule/run": (jobs.confirm_run, jobs.run_schedule),
     "/schedule/pause": (None, jobs.set_schedule_paused),
     "/schedule/resume": (None, jobs.set_schedule_paused),

@@ -1,7 +1,9 @@
-"""The commands `embedq jobs run-now`, `cancel` and `redrive`, for ids or for a filter."""
+"""The commands `embedq jobs run-now`, `cancel`, `redrive` and `signal`."""
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -13,10 +15,11 @@ from embedq.cli import database, output
 from embedq.cli.formatting import pluralize
 from embedq.cli.job_filters import filter_options, job_filter, state_option
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
-from embedq.errors import JobError
+from embedq.errors import JobError, LimitExceeded
 from embedq.jobs import actions
 from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.search import JobSearch
+from embedq.limits import LIMITS
 from embedq.storage.read.job_scan import JobFilter
 from embedq.storage.read.jobs import FINAL_STATES, STATES
 
@@ -81,6 +84,40 @@ def cancel(
     expected = "a finished job cannot be cancelled, and a running one needs --force"
     action = partial(actions.cancel, force=force)
     _apply(common, selected, action, "cancelled", expected if job_ids else None)
+
+
+@click.command(context_settings={"ignore_unknown_options": True})  # a value can be negative
+@click.argument("job_id", metavar="ID")
+@click.argument("name")
+@click.argument("value", default="null")
+@global_options
+@pass_global_options
+def signal(common: GlobalOptions, job_id: str, name: str, value: str) -> None:
+    """Send the signal NAME to a job. It is kept if the job is not waiting for it yet.
+
+    VALUE is a JSON value, such as true or '{"by": "ann"}', or "-" to read it from standard input.
+    The default is null.
+    """
+    if name.startswith("--") or value.startswith("--"):
+        raise click.NoSuchOption(name if name.startswith("--") else value)
+    text = _read_signal() if value == "-" else os.fsencode(value)
+    with database.open_backend(common) as backend:
+        actions.signal(backend, job_id, name, text)
+    if common.json:
+        output.print_json({"id": job_id, "signal": name})
+    else:
+        output.echo(f"job {job_id} has received the signal {name!r}")
+
+
+def _read_signal() -> bytes:
+    text = b"" if sys.stdin is None else sys.stdin.buffer.read(LIMITS.signal_bytes + 2)
+    if len(text) > LIMITS.signal_bytes + 1:  # a final newline does not count
+        raise LimitExceeded(
+            f"the value of the signal exceeds signal_bytes={LIMITS.signal_bytes}",
+            hint="write the data to a file or a database and send its location",
+            limit="signal_bytes",
+        )
+    return text
 
 
 def _cancel_one(common: GlobalOptions, job_id: str, *, force: bool) -> None:

@@ -28,7 +28,7 @@ from embedq.cli.options import (
 )
 from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.search import JobSearch, as_listed, find_job
-from embedq.jobs.status import JobStatus, job_status
+from embedq.jobs.status import ChildCounts, JobStatus, SignalStatus, job_status
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.jobs import JobProgress, JobRecord
 from embedq.support.humanize import elapsed
@@ -88,7 +88,7 @@ def list_jobs(
             age(max(0, now - record.enqueued) / 1000),
             elapsed(status.duration_s),
             truncate(_arguments(status), 30) or ABSENT,
-            truncate(_summary(record)),
+            truncate(_wait(status) or _summary(record)),
         )
         for record, status in zip(records, statuses, strict=True)
     ]
@@ -121,7 +121,7 @@ def count(common: GlobalOptions, /, **filters: Any) -> None:  # noqa: ANN401
 @global_options
 @pass_global_options
 def show(common: GlobalOptions, job_id: str) -> None:
-    """Show a job's arguments, progress, steps, failed attempts, and result or error."""
+    """Show a job's arguments, progress, steps, children, signals, and result or errors."""
     view = database.open_reader(common)
     seq = job_seq(view.ids, job_id)
     record = database.redactor(common, view).job(existing(find_job(view, seq), job_id))
@@ -129,19 +129,24 @@ def show(common: GlobalOptions, job_id: str) -> None:
     if common.json:
         output.print_json(status.to_dict())
         return
+    wait = status.waiting_for
     pairs = [
         ("id", status.id),
         ("job", f"{status.name}({_arguments(status)})"),
         ("queue", status.queue),
         ("state", status.state),
+        ("waiting for", _wait(status) or ABSENT),
+        ("parent", status.parent_id or ABSENT),
+        ("children", ABSENT if status.children is None else _children(status.children)),
         ("attempts", str(status.attempts)),
         ("enqueued", timestamp(record.enqueued)),
-        ("due", timestamp(record.due)),
+        ("times out" if wait and wait.kind != "sleep" else "due", timestamp(record.due)),
         ("started", timestamp(record.started)),
         ("finished", timestamp(record.finished)),
         ("duration", elapsed(status.duration_s)),
         ("progress", _progress(status.progress)),
         *[("step", f"{name} (finished {timestamp(at)})") for name, at in record.steps],
+        *[("signal", _signal(each)) for each in status.signals],
         *[
             ("failure", f"{timestamp(f.failed)}, attempt {f.attempt}: {error_summary(f.error)}")
             for f in record.failures
@@ -150,6 +155,10 @@ def show(common: GlobalOptions, job_id: str) -> None:
         ("reason", status.reason or ABSENT),
     ]
     output.echo(fields([pair for pair in pairs if pair[1] != ABSENT]))
+    if status.children is not None:
+        output.note(
+            f"list the children with `embedq jobs list --parent {status.id}`", as_json=False
+        )
     error = status.error or (status.failures[-1].error if status.failures else None)
     if error is not None:
         text = f"\n{error.traceback.rstrip()}\n{error.type}: {error.message}"
@@ -171,6 +180,24 @@ def _result(record: JobRecord) -> str:
     if record.expired:
         return "expired"
     return "damaged; run `embedq check`" if record.result is None else record.result.decode()
+
+
+def _wait(status: JobStatus) -> str:
+    if (wait := status.waiting_for) is None:
+        return ""
+    text = f"{wait.kind} {_json(wait.name)}"
+    return text if wait.children is None else f"{text}: {_children(wait.children)}"
+
+
+def _children(counts: ChildCounts) -> str:
+    failed = f", {number(counts.failed)} failed" if counts.failed else ""
+    return f"{number(counts.succeeded)}/{number(counts.total)} succeeded{failed}"
+
+
+def _signal(signal: SignalStatus) -> str:
+    value = "(too large to show)" if signal.omitted else _json(signal.value)
+    sent = timestamp(round(signal.sent_at.timestamp() * 1000))
+    return f"{signal.name} = {value} (sent {sent})"
 
 
 def _summary(record: JobRecord) -> str:

@@ -15,7 +15,7 @@ import msgspec
 
 from embedq.clock import SystemClock
 from embedq.ids import MessageIds
-from embedq.storage.read import jobs, ranges
+from embedq.storage.read import jobs, ranges, workflows
 from embedq.storage.read.job_failures import failures_of
 from embedq.storage.read.jobs import JobRecord
 
@@ -62,6 +62,8 @@ class JobFilter(msgspec.Struct, frozen=True):
     errors: bool = False
     #: Only this job.
     seq: int | None = None
+    #: Only the children of this job.
+    parent: int | None = None
 
     @property
     def has_period(self) -> bool:
@@ -71,7 +73,8 @@ class JobFilter(msgspec.Struct, frozen=True):
     @property
     def includes_expired(self) -> bool:
         """Whether jobs with failures match after their results have expired."""
-        return bool(self.words or self.errors or self.has_period or self.seq is not None)
+        has_id = self.seq is not None or self.parent is not None
+        return bool(self.words or self.errors or self.has_period or has_id)
 
 
 class ScanResult(msgspec.Struct):
@@ -150,11 +153,10 @@ class _Scanner:
         self._values: dict[str, Any] = {"now": now, "size": jobs.LISTED_BYTES}
         self._short_id = next(filter(is_short_id, selection.words), None)
         self._where = " AND ".join(self._conditions()) or "1"
-        if selection.seq is not None:
-            candidates = [jobs.current_seq(db, selection.seq)]
-        self._sources = self._finished() + self._failed() + self._pending(candidates)
-        if selection.seq is not None:
-            only = self._listed(candidates or ())
+        only = self._selected_by_id()
+        pending = self._pending(candidates if only is None else ())
+        self._sources = self._finished() + self._failed() + pending
+        if only is not None:
             self._sources = [_Source(each.query, only, is_index=True) for each in self._sources]
         self._spans: list[ranges.Range] = []
         if any(source.table == "msg" for source in self._sources):
@@ -169,6 +171,20 @@ class _Scanner:
 
     def _listed(self, seqs: Sequence[int]) -> str:
         return f"(SELECT value AS seq FROM json_each({self._bind(str(list(seqs)))}))"
+
+    def _selected_by_id(self) -> str | None:
+        """Return a table of the seqs that `seq` and `parent` allow, or None without them."""
+        db, seq, parent = self._db, self._selection.seq, self._selection.parent
+        if parent is None:
+            return None if seq is None else self._listed([jobs.current_seq(db, seq)])
+        parent = jobs.current_seq(db, parent)
+        if seq is None and len(few := workflows.child_seqs(db, parent, _FEW)) < _FEW:
+            return self._listed(few)
+        one = "" if seq is None else f" AND seq={self._bind(jobs.current_seq(db, seq))}"
+        return (
+            "(SELECT seq FROM job_child INDEXED BY job_child_seq "
+            f"WHERE +wait IN (SELECT id FROM job_wait WHERE seq={self._bind(parent)}){one})"
+        )
 
     def _finished(self) -> list[_Source]:
         selection, query = self._selection, jobs.FINISHED

@@ -137,6 +137,7 @@ class JobRecord(msgspec.Struct):
     parent: int | None = None
     #: How many children the job has, and how many have succeeded and failed.
     children: tuple[int, int, int] | None = None
+    signals: list[workflows.SignalRecord] = []
 
     def __post_init__(self) -> None:
         if self.wait is not None:  # see `ipc.rpc`, which sends this state as "delayed"
@@ -258,6 +259,7 @@ def get_job(db: sqlite3.Connection, seq: int, now: int) -> JobRecord | None:
                 steps(db, seq) + workflows.finished_waits(db, seq), key=lambda step: step[1]
             )
             record.failures = failures_of(db, seq)
+            record.signals = workflows.latest_signals(db, seq, LISTED_BYTES)
             if record.state == "succeeded" and is_intact(*stored[1:]):
                 record.result = stored[2]
             return record

@@ -22,6 +22,8 @@ _WAIT_COLUMNS: Final = "id,name,kind,state,started,deadline,finished,total,succe
 #: The children and result bytes of one `ChildPage`.
 _PAGE_CHILDREN: Final = 20_000
 _PAGE_BYTES: Final = 4 << 20
+#: The signals of one `JobRecord`.
+_LISTED_SIGNALS: Final = 20
 _CHILD_RANGE: Final = (
     "FROM (SELECT * FROM job_child WHERE wait=? AND position>=? ORDER BY position LIMIT ?)"
 )
@@ -41,6 +43,14 @@ class WaitRecord(msgspec.Struct):
     succeeded: int
     failed: int
     value: bytes | None = None
+
+
+class SignalRecord(msgspec.Struct, frozen=True):
+    """A signal that a job has received. `value` is None if it is too large to list, or damaged."""
+
+    name: str
+    sent: int
+    value: bytes | None
 
 
 class ChildFailure(msgspec.Struct, frozen=True):
@@ -110,6 +120,25 @@ def get_signal(db: sqlite3.Connection, seq: int, name: str) -> bytes | None:
     query = "SELECT crc,result FROM job_signal WHERE seq=? AND name=?"
     crc, value = db.execute(query, (seq, name)).fetchone() or (None, None)
     return value if isinstance(value, bytes) and crc32(value) == crc else None
+
+
+def latest_signals(db: sqlite3.Connection, seq: int, size: int) -> list[SignalRecord]:
+    """Return a job's latest signals, oldest first, without the values above `size` bytes."""
+    rows = db.execute(
+        "SELECT name,sent,crc,CASE WHEN length(result)<=? THEN result END FROM job_signal "
+        "WHERE seq=? ORDER BY +id DESC LIMIT ?",
+        (size, seq, _LISTED_SIGNALS),
+    ).fetchall()
+    return [
+        SignalRecord(name, sent, data if isinstance(data, bytes) and crc32(data) == crc else None)
+        for name, sent, crc, data in reversed(rows)
+    ]
+
+
+def child_seqs(db: sqlite3.Connection, seq: int, limit: int) -> list[int]:
+    """Return up to `limit` children of a job. A child of several calls is repeated."""
+    query = "SELECT c.seq FROM job_wait w CROSS JOIN job_child c ON c.wait=w.id WHERE w.seq=?"
+    return [child for (child,) in db.execute(f"{query} LIMIT ?", (seq, limit))]
 
 
 def child_page(db: sqlite3.Connection, wait: int, start: int) -> ChildPage:

@@ -22,6 +22,7 @@ from embedq.storage.read.job_scan import JobFilter
 from embedq.storage.read.jobs import FINAL_STATES, PAGE_MAX, STATES
 from embedq.support.humanize import pluralize
 from embedq.web.context import PAGE_SIZE, Context
+from embedq.web.views.jobs import job_link
 
 #: With more pending jobs than this, scanning the newest messages fills a page sooner.
 _MAX_CANDIDATES: Final = 2000
@@ -29,7 +30,7 @@ _MAX_CANDIDATES: Final = 2000
 _SEARCH_S: Final = 0.5
 _COUNT_S: Final = 0.2
 _COUNT_MAX: Final = 10_000
-_FILTERS: Final = ("state", "name", "queue", "search", "period", "since", "until")
+_FILTERS: Final = ("state", "name", "queue", "parent", "search", "period", "since", "until")
 _PERIODS: Final = {
     "": "Any time",
     "1h": "Last hour",
@@ -97,6 +98,7 @@ def job_list(context: Context) -> Response:
         periods=_PERIODS,
         period=_period(context),
         selection=selection,
+        parent=None if selection.parent is None else job_link(context, selection.parent),
         is_unfinished=before is not None and not is_full,
         next_url=before is not None and context.current_url(before=before),
     )
@@ -133,6 +135,7 @@ def _filter(context: Context) -> JobFilter:
         state=tab if tab in STATES else None,
         name=params.get("name"),
         queue=params.get("queue"),
+        parent=params.get("parent"),
         search=params.get("search"),
         since=_time(params.get("since"), "since") if is_custom else period or None,
         until=_time(params.get("until"), "until") if is_custom else None,

@@ -3,15 +3,31 @@
 from __future__ import annotations
 
 import secrets
+from http import HTTPStatus
+from typing import NamedTuple
 
 from starlette.responses import Response
 
-from embedq.jobs import search
+from embedq.errors import EmbedqError, JobNotFound
+from embedq.jobs import actions, search
 from embedq.jobs.handle import existing
 from embedq.jobs.status import job_status, schedule_status
 from embedq.storage.read import browse, jobs as job_queries
 from embedq.storage.read.jobs import JobRecord
 from embedq.web.context import PAGE_SIZE, Context
+
+
+class JobLink(NamedTuple):
+    """A job that a page refers to. `name` is None if the job no longer exists."""
+
+    id: str
+    name: str | None
+
+
+def job_link(context: Context, seq: int) -> JobLink:
+    """Return the id and name of a job."""
+    record = search.find_job(context.reader, seq)
+    return JobLink(context.reader.ids.encode(seq), None if record is None else record.name)
 
 
 def find_job(context: Context, job_id: str) -> JobRecord | None:
@@ -21,7 +37,7 @@ def find_job(context: Context, job_id: str) -> JobRecord | None:
 
 
 def job_detail(context: Context) -> Response:
-    """Show a job's arguments, progress, steps and result or error."""
+    """Show a job's arguments, progress, steps, children, signals and result or error."""
     reader, job_id = context.reader, context.text("id")
     record = existing(find_job(context, job_id), job_id)
     letters = reader.read(browse.dead_by_seq, record.seq)
@@ -31,6 +47,7 @@ def job_detail(context: Context) -> Response:
         "job.html",
         job=job_status(context.redact.job(record), reader.ids),
         has_result=record.result is not None,
+        parent=None if record.parent is None else job_link(context, record.parent),
         letter=next((each for each in letters if each.group == job_group), None),
     )
 
@@ -49,8 +66,12 @@ def confirm_cancel(context: Context) -> Response:
     record = existing(find_job(context, job_id), job_id)
     running = record.state == "running"
     text = "The job will not run. This cannot be undone."
-    if running:
+    if record.state == "suspended":
+        text = "The job will not be resumed. This cannot be undone."
+    elif running:
         text = "The job is running. It will stop at its next step, and its result is discarded."
+    if record.children is not None and sum(record.children[1:]) < record.children[0]:
+        text += " Its unfinished children are also cancelled."
     return context.render(
         "confirm.html",
         title=f"Cancel {record.name}?",
@@ -69,6 +90,42 @@ def cancel(context: Context) -> Response:
         record = backend.admin.job_cancel(backend.ids.decode(job_id), force=force)
     cancelled = existing(record, job_id).state == "cancelled"
     return context.redirect("/job", id=job_id, done="cancelled" if cancelled else "not-cancelled")
+
+
+def signal_form(context: Context) -> Response:
+    """Ask for a signal's name and value. The default name is the one that the job waits for."""
+    return _signal_page(context, None)
+
+
+def send_signal(context: Context) -> Response:
+    """Send a signal, or show the form again with the reason why it was refused."""
+    job_id, name, text = context.text("id"), context.text("name"), context.text("value")
+    try:
+        with context.source.writable() as backend:
+            actions.signal(backend, job_id, name, text.encode())
+    except JobNotFound:
+        raise
+    except EmbedqError as error:
+        return _signal_page(context, error)
+    return context.redirect("/job", id=job_id, done="signalled")
+
+
+def _signal_page(context: Context, error: EmbedqError | None) -> Response:
+    job_id = context.text("id")
+    record = existing(find_job(context, job_id), job_id)
+    shown, name, text = context.redact.job(record), "", ""
+    if error is not None:  # never from a URL, so that a link cannot choose the value
+        name, text = context.text("name"), context.text("value")
+    elif record.wait is not None and record.wait.kind == "signal" and shown.wait == record.wait:
+        name = record.wait.name
+    return context.render(
+        "job_signal.html",
+        HTTPStatus.OK if error is None else HTTPStatus.BAD_REQUEST,
+        job=job_status(shown, context.reader.ids),
+        name=name,
+        text=text,
+        error=error,
+    )
 
 
 def schedule_list(context: Context) -> Response:
