@@ -169,6 +169,8 @@ class _Scrape(NamedTuple):
         yield from _gauges(stats.queues)
         if stats.path is not None and not is_address(path):
             yield from _disk(Path(path).resolve())
+        with suppress(EmbedqError):
+            yield from _outboxes(backend, path)
         if backend is not None:
             yield from _counters(stats)
             with suppress(EmbedqError):  # A 0.1.0 host does not have them.
@@ -194,6 +196,34 @@ def _gauges(queues: Sequence[QueueStats]) -> Iterator[Metric]:
             for group in queue.groups:
                 family.add_metric([queue.name, group.name], getattr(group, attribute))
         yield family
+
+
+def _outboxes(backend: Backend | None, path: str) -> list[Metric]:
+    if backend is None:
+        store = ReadOnlyStore(path)
+        reports, now = store.outbox_reports(), store.now_ms()
+    else:
+        reports = backend.admin.outbox_reports() if backend.supports(Feature.OUTBOX) else []
+        now = backend.now_ms()
+    up = GaugeMetricFamily(
+        "embedq_outbox_relay_up", "1 if a relay has recently reported no error.", labels=["outbox"]
+    )
+    pending, unreadable, age = (
+        GaugeMetricFamily(f"embedq_outbox_{name}", text, labels=["outbox", "queue"])
+        for name, text in (
+            ("pending_rows", "Committed rows that have not been relayed."),
+            ("unreadable_rows", "Rows that the relay cannot decode."),
+            ("oldest_row_age_seconds", "Age of the oldest pending row."),
+        )
+    )
+    for report in reports:
+        up.add_metric([report.name], int(report.error is None and not report.is_stale(now)))
+        for each in report.queues:
+            labels = [report.name, each.queue]
+            pending.add_metric(labels, each.pending)
+            unreadable.add_metric(labels, each.unreadable)
+            age.add_metric(labels, max(0, now - (each.oldest_ms or now)) / 1000)
+    return [up, pending, unreadable, age] if reports else []
 
 
 def _disk(path: Path) -> Iterator[Metric]:

@@ -4,8 +4,10 @@ import json
 import sys
 
 import pytest
+from prometheus_client import CollectorRegistry
 
 import embedq.web
+from embedq.metrics import Collector
 from tests.outbox.test_relay import commit, report
 from tests.polling import wait_until
 from tests.processes import run
@@ -44,6 +46,23 @@ def test_doctor(troubled, path):
     text = json.dumps(found["findings"])
     for expected in ("2 pending rows", "which is full", "1 unreadable row", "no relay"):
         assert expected in text
+
+
+def test_metrics(troubled, clock):
+    registry = CollectorRegistry()
+    registry.register(Collector(troubled))
+
+    def sample(name, **labels):
+        return registry.get_sample_value(f"embedq_outbox_{name}", {"outbox": "default", **labels})
+
+    assert sample("pending_rows", queue="<b>small") == 2
+    assert sample("unreadable_rows", queue="<b>small") == 1
+    assert sample("oldest_row_age_seconds", queue="<b>small") == 30
+    assert sample("relay_up") == 1
+    troubled.holder.outboxes.stop()
+    clock.advance(600)
+    assert sample("oldest_row_age_seconds", queue="<b>small") == 630
+    assert sample("relay_up") == 0
 
 
 def test_dashboard(troubled):

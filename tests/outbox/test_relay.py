@@ -385,7 +385,9 @@ def test_child_of_a_fork_inherits_no_connection_and_can_relay(database, path):
             connections.discard(self)
 
     def connect():
-        connection = sqlite3.connect(database.url.removeprefix("sqlite:///"), 60, factory=Tracked)
+        connection = sqlite3.connect(
+            database.url.removeprefix("sqlite:///"), timeout=60, factory=Tracked
+        )
         connections.add(connection)
         return connection
 

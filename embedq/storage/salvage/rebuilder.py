@@ -295,6 +295,7 @@ class Rebuilder:
             ("seq", "dead"),
             ("seq", "delivery"),
             ("seq", "dedup"),
+            ("seq", "outbox_key"),
             ("floor", "consumer_group"),
             *[("seq", each) for each in ("job", *job_queries.DETAIL_TABLES)],
         ):
