@@ -12,7 +12,6 @@ from embedq.limits import LIMITS, Limits
 from embedq.storage.connection import Durability
 from embedq.storage.memory import MemoryStore
 from embedq.storage.sqlite import open_store
-from embedq.storage.verify import Verifier
 
 MEMORY = ":memory:"
 
@@ -79,5 +78,7 @@ def _open_file(
     if not (store.files.created or previous.clean or previous.same_boot):
         # After a reboot, a power loss may have corrupted the file. Within the same boot the kernel
         # has all writes, so SQLite's WAL recovery is sufficient.
+        from embedq.storage.verify import Verifier  # noqa: PLC0415  # lazy import
+
         engine.maintenance.verifier = Verifier(store)
     return engine

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from embedq.broker.core import Core, ExclusiveOpsTask
 from embedq.broker.expiry import ExpiryScanner
@@ -30,9 +30,11 @@ from embedq.storage.ops import (
     SaveState,
 )
 from embedq.storage.rows import Tally
-from embedq.storage.verify import Verifier
 from embedq.storage.writer import Task
 from embedq.support.locks import new_lock
+
+if TYPE_CHECKING:
+    from embedq.storage.verify import Verifier
 
 _log = logging.getLogger("embedq.maintenance")
 INTERVAL_S = 1.0

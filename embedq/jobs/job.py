@@ -7,7 +7,6 @@ import functools
 import inspect
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from datetime import datetime
-from difflib import get_close_matches
 from hashlib import blake2b
 from typing import (
     Any,
@@ -340,6 +339,8 @@ def _checked_limit_key(value: object) -> Callable[..., object] | None:
 def _check_known(call: str, options: Mapping[str, object], known: type) -> None:
     names = known.__annotations__
     for name in options.keys() - names.keys():
+        from difflib import get_close_matches  # noqa: PLC0415  # lazy import
+
         similar = get_close_matches(name, names, 1)
         hint = f"did you mean {similar[0]}=?" if similar else f"valid options: {', '.join(names)}"
         raise InvalidOption(f"{call} has no option {name!r}", hint=hint, argument=name)

@@ -17,7 +17,7 @@ asyncio click concurrent cronsim difflib multiprocessing socket sqlite_utils ssl
 tempfile tomllib watchdog zmq zoneinfo
 embedq.cli embedq.ipc.client embedq.ipc.host.server embedq.ipc.keys embedq.ipc.protocol
 embedq.jobs embedq.net embedq.spark embedq.web embedq.broker.admin embedq.broker.redactor
-embedq.storage.backup
+embedq.storage.backup embedq.storage.verify
 embedq.workers.manager embedq.workers.options embedq.workers.runner embedq.workers.spec
 """.split()
 SCRIPT = """

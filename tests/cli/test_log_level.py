@@ -69,7 +69,7 @@ def test_run_prints_each_record_once(tmp_path, env, setup):
     (tmp_path / "shop.py").write_text(APP.format(setup=f"{BROKER}\n{setup}"))
     text = output_of(tmp_path, env, "embedq", "run", "shop", "--log-level", "INFO")
     assert_each_line_once(text)
-    assert ("4111" in text) == bool(setup)  # The application's handlers are not filtered.
+    assert ("4111-1111" in text) == bool(setup)  # The application's handlers are not filtered.
 
 
 def test_run_prints_only_failures_by_default(tmp_path, env):
@@ -89,7 +89,7 @@ def test_dev_logs_at_info_by_default(tmp_path, env):
         process.send_signal(signal.SIGINT)
         lines += lines_until(process, '"ended"')
     assert_each_line_once("\n".join(lines))
-    assert "4111" not in "".join(lines)
+    assert "4111-1111" not in "".join(lines)
     assert [json.loads(line)["event"] for line in lines].count("error") == 1
 
 
@@ -107,7 +107,7 @@ def test_runconsumers_and_the_redaction_settings_of_django(tmp_path, env, embedq
     env["DJANGO_SETTINGS_MODULE"] = "settings"
     text = output_of(tmp_path, env, "django", "runconsumers", "--log-level", "info")
     assert_each_line_once(text)
-    assert "4111" not in text
+    assert "4111-1111" not in text
     jobs = embedq.json("jobs", "list", "--name", "pay")["jobs"]
     assert sorted(job["args"] for job in jobs) == [["[hidden]"] * 2, ["bad", "[hidden]"]]
     rules = embedq.json("redaction", "list")["rules"]

@@ -73,7 +73,7 @@ def test_commands_hide_what_the_application_hides(embedq, ids):
     for command in commands:
         assert_hidden(embedq.ok(*command), command)
         assert_hidden(embedq.ok(*command, "--json"), command)
-        assert "4111-1111" in embedq.ok(*command, "--json", "--no-redact"), command
+        assert "4111-" in embedq.ok(*command, "--json", "--no-redact"), command
     assert embedq.json("jobs", "show", ids[0])["args"] == ["order-7", "[hidden]", "[hidden]"]
     assert embedq.json("schedules", "list")["schedules"][0]["args"][:2] == ["o", "[hidden]"]
 

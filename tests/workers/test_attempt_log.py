@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from embedq import Broker, Reject, RetryPolicy, current_job
+from embedq import Broker, Reject, RetryPolicy, current_job, wait_for
 from embedq.workers.attempt_log import MAX_RECORDS, WINDOW_S, AttemptLog
 from tests.workers.process_app import App, until
 
@@ -103,6 +103,18 @@ def test_each_job_logs_its_outcome_at_info(caplog):
     assert {each["handler"] for each in fields} == {"work"}
     outcomes = ["cancelled", "failed"] + ["retrying", "succeeded"] * (MAX_RECORDS + 5)
     assert sorted(each["outcome"] for each in fields) == sorted(outcomes)
+
+
+def test_suspension_is_an_outcome_and_no_failure(caplog):
+    caplog.set_level(logging.INFO)
+    with Broker(":memory:") as broker:
+        handle = broker.job(lambda: wait_for("go", int), name="work").enqueue()
+        until(lambda: "job work was suspended" in caplog.text)
+        handle.signal("go", 1)
+        assert handle.result(60) == 1
+    records = [each for each in caplog.records if "outcome" in each.embedq]
+    assert [each.embedq["outcome"] for each in records] == ["suspended", "succeeded"]
+    assert attempt_records(caplog) == []
 
 
 def test_no_record_is_built_while_info_is_disabled(monkeypatch):
