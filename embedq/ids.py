@@ -7,6 +7,7 @@ yet, so its id is "f", 11 digits for the time in milliseconds, and 20 random dig
 
 import hmac
 import os
+from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Final
 
@@ -74,6 +75,15 @@ class MessageIds:
         if not hmac.compare_digest(self._tag(seq), message_id[_SEQ_DIGITS:]):
             raise _unknown(message_id, "was not issued by this store")
         return seq
+
+    def ending_with(self, seqs: Iterable[int], digits: str) -> list[int]:
+        """Return the seqs whose ids end with an even number of hexadecimal digits, at most 20."""
+        key, end = self._key, bytes.fromhex(digits)
+        return [
+            seq
+            for seq in seqs  # `_tag` is inlined, because a search passes every seq
+            if blake2b(seq.to_bytes(8), key=key, digest_size=_TAG_BYTES).digest().endswith(end)
+        ]
 
     def _tag(self, seq: int) -> str:
         # A single call is faster than copying a pre-keyed hasher.

@@ -53,4 +53,4 @@ def filter_options(command: F) -> F:
 def job_filter(view: ReadOnlyStore | RemoteReader, options: Mapping[str, Any]) -> JobFilter:
     """Convert the values of the filter options."""
     times = {name: parse_time_or_age(options[name], f"--{name}") for name in ("since", "until")}
-    return make_filter(view.ids, view.now_ms(), **{**options, **times})
+    return make_filter(view.ids, view.now_ms(), view.outbox_job, **{**options, **times})

@@ -14,20 +14,19 @@ from embedq.broker.backend import Backend
 from embedq.broker.dead_letters import DeadLetterFilter
 from embedq.broker.jobs.suspension import check_signal
 from embedq.errors import InvalidOption, InvalidPayload, JobError, UnknownMessage, short_repr
-from embedq.ids import MessageIds
 from embedq.jobs.handle import existing, job_seq
 from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, PAGE_MAX
 
 
-def selected_seqs(ids: MessageIds, job_ids: Iterable[str]) -> list[int]:
-    """Decode job ids and remove duplicates. Raises JobNotFound if one is not a job id."""
+def selected_jobs(backend: Backend, job_ids: Iterable[str]) -> dict[int, str]:
+    """Return job ids by seq, without duplicates. Raises JobNotFound if one is not a job id."""
     if isinstance(job_ids, str | bytes) or not isinstance(job_ids, Iterable):
         raise InvalidOption(
             f"ids must be a list of job ids, got {short_repr(job_ids)}",
             hint="for example, [job.id for job in broker.jobs.list(state='retrying')]",
             argument="ids",
         )
-    return list(dict.fromkeys(job_seq(ids, each) for each in job_ids))
+    return {job_seq(backend.ids, each, backend.admin.outbox_job): each for each in job_ids}
 
 
 def run_now(backend: Backend, seqs: Sequence[int]) -> list[int]:

@@ -18,7 +18,7 @@ from embedq.broker.jobs.schedules import schedule_not_found
 from embedq.broker.monitoring.history import JobStats, check_period
 from embedq.broker.redactor import Redactor
 from embedq.clock import parse_duration
-from embedq.errors import EmbedqError, InvalidOption, UnsupportedOption, short_repr
+from embedq.errors import EmbedqError, InvalidOption, short_repr
 from embedq.jobs import actions
 from embedq.jobs.aliases import ScriptAliases
 from embedq.jobs.call import CallBatch, JobCall
@@ -119,15 +119,7 @@ class Jobs:
             UnsupportedOption: The host runs a version of embedq that lacks one of the filters.
         """
         selection = self._filter(state, name, queue, search, since, until, errors=errors)
-        try:
-            return self._page(selection, before, limit, None).jobs
-        except UnsupportedOption:
-            if selection.includes_expired:
-                raise
-        backend = self._broker.holder.reader
-        seq = None if before is None else job_seq(backend.ids, before)
-        records = backend.admin.job_list(state, name, queue, seq, limit)
-        return [job_status(record, backend.ids) for record in records]
+        return self._page(selection, before, limit, None).jobs
 
     def search(
         self,
@@ -181,6 +173,7 @@ class Jobs:
         return make_filter(
             backend.ids,
             backend.now_ms(),
+            backend.admin.outbox_job,
             state=state,
             name=name,
             queue=queue,
@@ -202,9 +195,10 @@ class Jobs:
         self, selection: JobFilter, before: str | None, limit: int, timeout: float | None
     ) -> JobPage:
         check_page_size(limit)
-        ids = self._broker.holder.reader.ids
+        backend = self._broker.holder.reader
+        ids = backend.ids
         seq = None if before is None else job_seq(ids, before)
-        found = self._search(selection).page(seq, limit, timeout)
+        found = self._search(selection).page_or_list(backend.admin.job_list, seq, limit, timeout)
         jobs = [job_status(as_listed(record), ids) for record in found.records]
         return JobPage(jobs, None if found.before is None else ids.encode(found.before))
 
@@ -213,14 +207,14 @@ class Jobs:
     def run_now(self, ids: Iterable[str]) -> builtins.list[str]:
         """Call `JobHandle.run_now` for several jobs. Return the delayed and retrying ones' ids."""
         backend = self._broker.backend
-        seqs = actions.run_now(backend, actions.selected_seqs(backend.ids, ids))
-        return [backend.ids.encode(seq) for seq in seqs]
+        selected = actions.selected_jobs(backend, ids)
+        return [selected[seq] for seq in actions.run_now(backend, [*selected])]
 
     def cancel(self, ids: Iterable[str], *, force: bool = False) -> builtins.list[str]:
         """Call `JobHandle.cancel` for several jobs. Return the ids that this call cancelled."""
         backend = self._broker.backend
-        seqs = actions.cancel(backend, actions.selected_seqs(backend.ids, ids), force=force)
-        return [backend.ids.encode(seq) for seq in seqs]
+        selected = actions.selected_jobs(backend, ids)
+        return [selected[seq] for seq in actions.cancel(backend, [*selected], force=force)]
 
     def redrive(self, ids: Iterable[str]) -> builtins.list[str]:
         """Redrive the failed jobs among `ids` and return those ids, which remain valid for a week.
@@ -228,8 +222,8 @@ class Jobs:
         A job is skipped while an unfinished call holds its unique key.
         """
         backend = self._broker.backend
-        seqs = actions.redrive(backend, actions.selected_seqs(backend.ids, ids), by="program")
-        return [backend.ids.encode(seq) for seq in seqs]
+        selected = actions.selected_jobs(backend, ids)
+        return [selected[seq] for seq in actions.redrive(backend, [*selected], by="program")]
 
     # Schedules
 

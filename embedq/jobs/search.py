@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from embedq.broker.redaction import HIDDEN
 from embedq.broker.redactor import UNAVAILABLE, Redactor
 from embedq.clock import SystemClock, parse_duration
-from embedq.errors import InvalidOption, UnknownMessage, UnsupportedOption, short_repr
+from embedq.errors import InvalidOption, JobNotFound, UnsupportedOption, short_repr
 from embedq.ids import MessageIds
 from embedq.jobs.handle import job_seq
 from embedq.storage.read.job_scan import JobFilter, ScanResult, is_short_id
@@ -68,6 +68,7 @@ class Count(NamedTuple):
 def make_filter(
     ids: MessageIds,
     now_ms: int,
+    outbox_job: Callable[[str], int | None],
     *,
     state: str | None = None,
     name: str | None = None,
@@ -75,12 +76,12 @@ def make_filter(
     search: str | None = None,
     since: PastTime | None = None,
     until: PastTime | None = None,
-    errors: bool = False,
+    errors: object = False,
     parent: str | None = None,
 ) -> JobFilter:
     """Check the filters of `Jobs.list` and convert them. Raises InvalidOption or JobNotFound."""
     check_state(state)
-    if type(errors) is not bool:
+    if not isinstance(errors, bool):
         message = f"errors must be True or False, got {short_repr(errors)}"
         raise InvalidOption(message, argument="errors")
     since_ms, until_ms = _time_ms(since, "since", now_ms), _time_ms(until, "until", now_ms)
@@ -92,10 +93,10 @@ def make_filter(
         )
     words, seq = _words(search), None
     if len(words) == 1:
-        with suppress(UnknownMessage):
-            seq = ids.decode(words[0])
+        with suppress(JobNotFound):
+            seq = job_seq(ids, words[0], outbox_job)
             words = ()
-    parent_seq = None if parent is None else job_seq(ids, parent)
+    parent_seq = None if parent is None else job_seq(ids, parent, outbox_job)
     return JobFilter(state, name, queue, words, since_ms, until_ms, errors, seq, parent_seq)
 
 

@@ -9,6 +9,7 @@ from unittest.mock import call
 import pytest
 
 import embedq
+import embedq.web
 from embedq import (
     Broker,
     InvalidOption,
@@ -21,9 +22,11 @@ from embedq import (
 from embedq.app.outbox.registry import Outboxes
 from embedq.app.outbox.table import Table
 from embedq.testing import Sandbox
+from tests.cli.conftest import Command
 from tests.outbox.test_relay import only_sqlite, outbox_of, relay, release, stored_keys
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S, run
+from tests.web.harness import TOKEN, Client
 
 
 def enqueue(database, job, *args, **options):
@@ -102,6 +105,25 @@ def test_run_now_relays_a_pending_call(brokers, database):
     assert first.status().state == "queued"
     with pytest.raises(QueueFull):
         second.run_now()
+
+
+@only_sqlite
+def test_id_of_a_relayed_call_works_in_searches_actions_commands_and_pages(
+    brokers, database, path
+):
+    broker = brokers()
+    job = broker.job(lambda: 1, name="job")
+    first, second = (enqueue(database, job, delay="1h") for _ in range(2))
+    relay(broker)
+    stored = first.status().id
+    assert [each.id for each in broker.jobs.list(search=first.id)] == [stored]
+    assert broker.jobs.run_now([first.id]) == [first.id]
+    assert stored in Client(embedq.web.app(broker, token=TOKEN)).page("/search", q=first.id)
+    broker.stop()
+    run = Command(path)
+    assert run.json("jobs", "show", first.id)["id"] == stored
+    assert run.json("jobs", "run-now", second.id)["changed"] == [second.id]
+    assert run.json("jobs", "cancel", second.id)["state"] == "cancelled"
 
 
 @only_sqlite

@@ -30,6 +30,7 @@ DEFAULT_SUITES = (
     "listeners",
     "jobs",
     "job_limits",
+    "job_search",
     "history",
     "jobs_taskito",
     "workflows",

@@ -122,7 +122,9 @@ def _read_signal() -> bytes:
 
 def _cancel_one(common: GlobalOptions, job_id: str, *, force: bool) -> None:
     with database.open_backend(common) as backend:
-        record = backend.admin.job_cancel(job_seq(backend.ids, job_id), force=force)
+        record = backend.admin.job_cancel(
+            job_seq(backend.ids, job_id, backend.admin.outbox_job), force=force
+        )
     state = existing(record, job_id).state
     if state != "cancelled":
         hint = "pass --force to cancel a running job" if state == "running" else None
@@ -168,13 +170,13 @@ def _apply(
 ) -> None:
     """Run an action and report it. With `expected`, a job that it skips is an error."""
     with database.open_backend(common) as backend:
-        seqs = actions.selected_seqs(backend.ids, job_ids)
-        done = set(action(backend, seqs))
-        changed = [backend.ids.encode(seq) for seq in seqs if seq in done]
-        skipped = [backend.ids.encode(seq) for seq in seqs if seq not in done]
+        selected = actions.selected_jobs(backend, job_ids)
+        done = set(action(backend, [*selected]))
+        changed = [job_id for seq, job_id in selected.items() if seq in done]
+        skipped = [job_id for seq, job_id in selected.items() if seq not in done]
         summary = f"{pluralize(len(changed), 'job')} {outcome}"
         if skipped and expected:
-            first = backend.admin.job_get(backend.ids.decode(skipped[0]))
+            first = backend.admin.job_get(next(seq for seq in selected if seq not in done))
             if not changed:
                 existing(first, skipped[0])
             problem = "does not exist" if first is None else f"has the state {first.state}"

@@ -123,7 +123,7 @@ def count(common: GlobalOptions, /, **filters: Any) -> None:  # noqa: ANN401
 def show(common: GlobalOptions, job_id: str) -> None:
     """Show a job's arguments, progress, steps, children, signals, and result or errors."""
     view = database.open_reader(common)
-    seq = job_seq(view.ids, job_id)
+    seq = job_seq(view.ids, job_id, view.outbox_job)
     record = database.redactor(common, view).job(existing(find_job(view, seq), job_id))
     status = job_status(record, view.ids)
     if common.json:

@@ -95,8 +95,8 @@ class _Source(NamedTuple):
 
 
 def is_short_id(word: str) -> bool:
-    """Return whether a search word can be the end of an id."""
-    return re.fullmatch(f"[0-9a-f]{{{SHORT_ID_DIGITS},31}}", word) is not None
+    """Return whether a search word can be a short id."""
+    return re.fullmatch(f"[0-9a-f]{{{SHORT_ID_DIGITS}}}", word) is not None
 
 
 def scan(
@@ -152,7 +152,9 @@ class _Scanner:
         self._db, self._ids, self._now, self._selection = db, ids, now, selection
         self._values: dict[str, Any] = {"now": now, "size": jobs.LISTED_BYTES}
         self._short_id = next(filter(is_short_id, selection.words), None)
-        self._where = " AND ".join(self._conditions()) or "1"
+        words = sorted(selection.words, key=len, reverse=True)[:_SQL_WORDS]
+        self._where = " AND ".join([*self._conditions(), *map(self._may_contain, words)]) or "1"
+        self._narrowed = f"{jobs.PENDING} AND {self._message_test(words[0]) if words else 1}"
         only = self._selected_by_id()
         pending = self._pending(candidates if only is None else ())
         self._sources = self._finished() + self._failed() + pending
@@ -225,7 +227,7 @@ class _Scanner:
                 _Source(jobs.PENDING, "job_failure", is_index=True),
                 _Source(others, "delivery", is_index=True),
             ]
-        return [_Source(jobs.PENDING, "msg")]
+        return [_Source(self._narrowed, "msg")]
 
     # Conditions
 
@@ -244,30 +246,45 @@ class _Scanner:
                 conditions.append(f"(enqueued {within} OR finished {within} OR {failed})")
         elif selection.errors:
             conditions.append(f"({_HAS_FAILURES} OR state='failed' OR error IS NOT NULL)")
-        words = sorted(selection.words, key=len, reverse=True)[:_SQL_WORDS]
-        return conditions + [self._may_contain(word) for word in words]
+        return conditions
 
-    def _may_contain(self, word: str) -> str:
+    def _in_body(self, word: str, body: str) -> str:
         """Test for the longest part of a word that JSON stores without escapes."""
         part = max(re.findall(r"[^\W_]+", word), key=len, default="")
+        text = f"CAST({body} AS TEXT)"
         if part.isascii():
-            in_call = f"CAST(body AS TEXT) LIKE {self._bind(f'%{part}%')}"
-        else:  # LIKE ignores only the case of ASCII letters, and other producers escape the rest
-            pattern = self._bind("*" + "".join(f"[{c}{c.upper()}]" for c in part) + "*")
-            in_call = f"CAST(body AS TEXT) GLOB {pattern} OR instr(CAST(body AS TEXT),'\\u')"
+            return f"{text} LIKE {self._bind(f'%{part}%')}"
+        # LIKE ignores only the case of ASCII letters, and other producers escape the rest. GLOB is
+        # slow, so it skips bodies that have one byte per character.
+        pattern = self._bind("*" + "".join(f"[{c}{c.upper()}]" for c in part) + "*")
+        return f"length({text})<length({body}) AND {text} GLOB {pattern} OR {text} LIKE '%\\u%'"
+
+    def _in_id(self, word: str, seq: str) -> str:
+        if word == self._short_id:
+            return f"{seq} IN (SELECT value FROM json_each(:by_id))"
+        return "1" if is_short_id(word) else "0"
+
+    def _message_test(self, word: str) -> str:
+        """Like `_may_contain`, but rule out most messages before their deliveries are read."""
+        return (
+            f"(length(m.body)>:size OR {self._in_body(word, 'm.body')} "
+            f"OR +m.seq IN (SELECT seq FROM job_failure WHERE {_WINDOW} UNION ALL "
+            f"SELECT seq FROM delivery WHERE {_WINDOW} AND error IS NOT NULL) "
+            f"OR {self._in_id(word, '+m.seq')})"
+        )
+
+    def _may_contain(self, word: str) -> str:
         # Errors are MessagePack, at whose NUL bytes LIKE would stop.
         letters = self._bind(max(re.findall("[a-z0-9]+", word), key=len, default=""))
         in_error = f"instr(lower(CAST(error AS TEXT)),{letters})"
         tests = [
             "body IS NULL",
-            in_call,
+            self._in_body(word, "body"),
             in_error,
             f"reason<>'' AND instr(lower(reason),{letters})",
             _with_failure(in_error),
+            self._in_id(word, "seq"),
         ]
-        if is_short_id(word):
-            is_used = word == self._short_id
-            tests.append("seq IN (SELECT value FROM json_each(:by_id))" if is_used else "1")
         return f"({' OR '.join(tests)})"
 
     # Windows
@@ -319,7 +336,7 @@ class _Scanner:
         query = f"SELECT json_group_array(seq) FROM {source.table} WHERE {_WINDOW}"
         seqs = msgspec.json.decode(self._execute(query, *span).fetchone()[0])
         redriven = f"SELECT seq,origin FROM job_failure WHERE {_WINDOW} AND origin<>seq"
-        return [seq for seq in seqs if encode(seq).endswith(suffix)] + [
+        return self._ids.ending_with(seqs, suffix) + [
             seq for seq, old in self._execute(redriven, *span) if encode(old).endswith(suffix)
         ]
 
@@ -339,6 +356,7 @@ class _Scanner:
         record.failures = failures_of(db, record.seq)
         if record.body is None and (self._selection.words or record.errors or record.failures):
             values = {"now": self._now, "size": _UNLIMITED, "seq": record.seq}
+            query = jobs.PENDING if query == self._narrowed else query
             whole = f"WITH j({_COLUMNS}) AS ({query} AND m.seq=:seq) SELECT body FROM j"
             (record.body,) = db.execute(whole, values).fetchone()
         if record.state in {"succeeded", "cancelled"} and record.failures:

@@ -15,6 +15,7 @@ from starlette.responses import Response
 from embedq.broker.backend import Backend
 from embedq.errors import short_repr
 from embedq.jobs import actions
+from embedq.jobs.handle import job_seq
 from embedq.jobs.search import ERRORS, Count, JobSearch, Scan, as_listed, make_filter
 from embedq.jobs.status import job_status
 from embedq.storage.read import jobs as job_queries
@@ -132,6 +133,7 @@ def _filter(context: Context) -> JobFilter:
     return make_filter(
         context.reader.ids,
         context.reader.now_ms(),
+        context.reader.outbox_job,
         state=tab if tab in STATES else None,
         name=params.get("name"),
         queue=params.get("queue"),
@@ -220,7 +222,7 @@ def _decode(context: Context, job_ids: list[str]) -> list[int]:
     if len(job_ids) > PAGE_MAX:
         problem = f"An action accepts at most {PAGE_MAX:,} jobs, got {len(job_ids):,}."
         raise HTTPException(HTTPStatus.BAD_REQUEST, problem)
-    return actions.selected_seqs(context.reader.ids, job_ids)
+    return list(dict.fromkeys(job_seq(context.reader.ids, each) for each in job_ids))
 
 
 def apply(context: Context) -> Response:

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from starlette.responses import Response
 
 from embedq.errors import EmbedqError, JobNotFound
+from embedq.ids import is_outbox_id
 from embedq.jobs import actions, search
 from embedq.jobs.handle import existing
 from embedq.jobs.status import job_status, schedule_status
@@ -33,7 +34,8 @@ def job_link(context: Context, seq: int) -> JobLink:
 def find_job(context: Context, job_id: str) -> JobRecord | None:
     """Return the job with this id, or None."""
     reader = context.reader
-    return search.find_job(reader, reader.ids.decode(job_id))
+    seq = reader.outbox_job(job_id) if is_outbox_id(job_id) else None
+    return search.find_job(reader, seq or reader.ids.decode(job_id))
 
 
 def job_detail(context: Context) -> Response:
