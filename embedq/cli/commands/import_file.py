@@ -1,0 +1,221 @@
+"""`embedq import`: restore the messages and dead letters that `embedq export` wrote."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack
+from itertools import groupby
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from embedq.broker.features import Feature
+from embedq.cli import database, output
+from embedq.cli.export_input import LINE_BYTES, ExportFile
+from embedq.cli.export_records import Record, parse_record
+from embedq.cli.formatting import pluralize
+from embedq.cli.line_input import BATCH_BYTES, BATCH_LINES, Input
+from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.values import UserPath
+from embedq.clock import SystemClock
+from embedq.errors import EmbedqError, InvalidPayload, UnknownMessage
+from embedq.names import check_queue_name
+
+if TYPE_CHECKING:
+    from embedq.broker.backend import Backend, QueueHandle
+
+_CONTINUE: Final = "run the same command again to continue without duplicates"
+
+
+@click.command("import")
+@click.argument("file", type=UserPath(exists=True, dir_okay=False, readable=True, allow_dash=True))
+@click.option("--queue", help="Import all records into this queue instead of their own.")
+@click.option(
+    "--include-settled", is_flag=True, help="Also import retained messages that were processed."
+)
+@click.option(
+    "--allow-redacted", is_flag=True, help="Import dead letters whose headers were redacted."
+)
+@click.option(
+    "--dedup-scope",
+    metavar="NAME",
+    default="",
+    help="Skip only the records that were imported with this NAME, to import a file again.",
+)
+@click.option(
+    "--encoding", metavar="NAME", help="The encoding, such as cp1252. Default: UTF-8 or UTF-16."
+)
+@click.option("--delimiter", metavar="CHAR", help="For CSV, the delimiter. Default: detected.")
+@click.option(
+    "--header-row",
+    metavar="N",
+    type=click.IntRange(1),
+    help="For CSV, the line that has the column names.",
+)
+@global_options
+@pass_global_options
+def import_file(common: GlobalOptions, /, file: str, **options: Any) -> None:  # noqa: ANN401
+    """Restore the messages or dead letters in FILE, which `embedq export` wrote.
+
+    FILE is JSON Lines, CSV or SQLite, or "-" for standard input. Queues and the database are
+    created if needed. Messages keep their bodies, headers, priorities, ordering keys, attempt
+    limits, due times and expiry times, and get new ids. Dead letters remain dead letters.
+
+    The import stops at the first invalid record. Records that were imported in the last seven
+    days are skipped, so the same command continues after an error or a kill.
+
+    \b
+    Examples:
+      embedq export orders -o orders.csv
+      embedq import orders.csv --queue orders-copy
+    """  # noqa: D301
+    if options["queue"] is not None:
+        check_queue_name(options["queue"])
+    with ExitStack() as stack:
+        if file != "-":
+            stream, name = stack.enter_context(Path(file).open("rb")), file
+        elif sys.stdin is not None:
+            stream, name = sys.stdin.buffer, "the input"  # type: ignore[assignment]
+        else:
+            raise click.UsageError("cannot read the records: standard input is closed")
+        source = ExportFile(
+            Input(stream, name, options["encoding"], line_bytes=LINE_BYTES),
+            Path(file) if file != "-" and Path(file).is_file() else None,
+            {key: options[key] for key in ("delimiter", "header_row")},
+        )
+        counts = _Importer(common, source, options).run()
+    _print_summary(common, counts)
+
+
+def _print_summary(common: GlobalOptions, counts: Counter[str]) -> None:
+    if common.json:
+        names = ("messages", "dead_letters", "duplicates", "settled")
+        output.print_json({name: counts[name] for name in names})
+        return
+    messages, letters = counts["messages"], counts["dead_letters"]
+    parts = [pluralize(messages, "message")] if messages or not letters else []
+    parts += [pluralize(letters, "dead letter")] if letters else []
+    output.echo(f"{' and '.join(parts)} imported")
+    for name, noun, text in (
+        ("duplicates", "record", "already in the database or imported before; see --dedup-scope"),
+        ("settled", "message", "already processed before the export; see --include-settled"),
+    ):
+        if counts[name]:
+            output.note(f"skipped {pluralize(counts[name], noun)}: {text}", as_json=False)
+
+
+class _Importer:
+    """Stores the records of a file in order, in batches."""
+
+    def __init__(self, common: GlobalOptions, source: ExportFile, options: dict[str, Any]) -> None:
+        self._common = common
+        self._source = source
+        self._options = options
+        self._counts: Counter[str] = Counter()
+        self._job_queues: set[str] = set()
+
+    def run(self) -> Counter[str]:
+        """Import the file and count the records by outcome."""
+        common, counts = self._common, self._counts
+        bar = output.Progress("importing records", as_json=common.json)
+        try:
+            with ExitStack() as stack, bar:
+                backend = None
+                for batch, idle in self._batches():
+                    if batch and backend is None:
+                        backend = stack.enter_context(database.open_backend(common, create=True))
+                    if backend is not None:
+                        self._store(backend, batch)
+                    if idle:  # release the database while waiting for input
+                        stack.close()
+                        backend = None
+                    bar(counts.total(), self._source.estimate_total(counts.total()))
+        except EmbedqError as error:
+            stored = error.details["stored_records"] = counts["messages"] + counts["dead_letters"]
+            done = f"stored {pluralize(stored, 'record')}; {_CONTINUE}"
+            parts = (error.hint, done if counts.total() else "nothing was stored")
+            error.hint = "; ".join(filter(None, parts))
+            raise
+        except (KeyboardInterrupt, SystemExit):
+            output.note(f"interrupted: {_CONTINUE}", as_json=common.json)
+            raise
+        return counts
+
+    def _batches(self) -> Iterator[tuple[list[Record], bool]]:
+        """Yield batches, and whether the input is idle. The records before an error are kept."""
+        batch: list[Record] = []
+        size = 0
+        try:
+            for item in self._source.records():
+                if item is not None:
+                    batch.append(self._parse(*item))
+                    size += len(batch[-1].message.body)
+                if item is None or len(batch) >= BATCH_LINES or size >= BATCH_BYTES:
+                    yield batch, item is None
+                    batch, size = [], 0
+        except EmbedqError:
+            yield batch, False
+            raise
+        yield batch, False
+
+    def _parse(self, number: int, fields: dict[str, Any]) -> Record:
+        options = self._options
+        if options["queue"] is not None:
+            fields["queue"] = options["queue"]
+        try:
+            record = parse_record(fields, options["dedup_scope"], int(SystemClock().time() * 1000))
+            if record.redacted and not options["allow_redacted"]:
+                raise InvalidPayload(  # gets the line number below
+                    "the export has redacted the headers of this dead letter",
+                    hint="export it again with --no-redact, or pass --allow-redacted",
+                )
+        except EmbedqError as error:
+            hint = error.hint or "correct or remove the record"
+            raise self._source.error(number, error.message, hint) from error
+        return record
+
+    def _store(self, backend: Backend, batch: list[Record]) -> None:
+        wanted = [each for each in batch if self._options["include_settled"] or not each.settled]
+        self._counts["settled"] += len(batch) - len(wanted)
+        # Order matters only within a queue, so each queue needs only one commit per batch.
+        wanted.sort(key=lambda record: record.queue)
+        for name, group in groupby(wanted, lambda record: record.queue):
+            records = list(group)
+            queue = backend.declare(name, {})
+            if name not in self._job_queues and any(record.is_job for record in records):
+                backend.admin.job_register(name)
+                self._job_queues.add(name)
+            new = [each for each in records if not self._is_stored(backend, queue, each)]
+            self._counts["duplicates"] += len(records) - len(new)
+            self._put(backend, queue, [each for each in new if each.letter is None])
+            if letters := [each.letter for each in new if each.letter is not None]:
+                backend.require(Feature.DEAD_LETTER_IMPORT)
+                added = backend.admin.import_dead_letters(name, letters)
+                self._counts.update(dead_letters=added, duplicates=len(letters) - added)
+
+    def _put(self, backend: Backend, queue: QueueHandle, records: list[Record]) -> None:
+        drafts = [record.message for record in records]
+        # Fill a bounded queue as far as possible. Do not wait, because there may be no consumer.
+        parts = [drafts] if queue.policy.max_length is None else [[each] for each in drafts]
+        for part in filter(None, parts):
+            receipts = backend.put_drafts(queue, part, 0.0)
+            self._counts.update(
+                "duplicates" if each.duplicate else "messages" for each in receipts
+            )
+
+    def _is_stored(self, backend: Backend, queue: QueueHandle, record: Record) -> bool:
+        """Return whether the queue is the record's origin and still has it."""
+        if self._options["dedup_scope"] or record.settled:
+            return False
+        try:
+            seq = backend.ids.decode(record.id)
+        except UnknownMessage:
+            return False
+        if record.letter is None:
+            return any(row.seq == seq for row in backend.admin.peek(queue.name, 1, seq - 1))
+        groups = backend.admin.info(queue.name).groups
+        own = (group.id for group in groups if group.name == record.letter.group)
+        return any(backend.admin.dead_letter(seq, group) for group in own)
