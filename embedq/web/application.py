@@ -19,7 +19,7 @@ from embedq import errors
 from embedq.web import security
 from embedq.web.context import Context, SharedState
 from embedq.web.source import Source
-from embedq.web.views import dead_letters, job_list, jobs, monitoring, queues
+from embedq.web.views import dead_letters, history, job_list, jobs, monitoring, queues
 
 View = Callable[[Context], Response]
 
@@ -31,6 +31,7 @@ PAGES: Final[Mapping[str, View]] = {
     "/dead/group": dead_letters.group_detail,
     "/dead/letter": dead_letters.letter_detail,
     "/jobs": job_list.job_list,
+    "/jobs/stats": history.job_stats,
     "/job": jobs.job_detail,
     "/schedules": jobs.schedule_list,
     "/search": queues.search,

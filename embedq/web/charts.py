@@ -4,11 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Final, NamedTuple
-
-from embedq.web.monitor import Sample
-
-_MIN_SPAN_S: Final = 30
+from typing import NamedTuple
 
 
 class Line(NamedTuple):
@@ -20,42 +16,34 @@ class Line(NamedTuple):
 
 
 class Chart(NamedTuple):
-    """The lines of a chart and the extent of its axes."""
+    """The lines of a chart, and the value at the top of its axis."""
 
     lines: list[Line]
     top: float
-    span_s: int
 
 
-def chart(history: Sequence[Sample], *names: str, max_points: int = 200) -> Chart:
-    """Plot "backlog", or the per-second rates of the other `Sample` fields."""
-    if len(history) <= 1:
-        return Chart([], 2, _MIN_SPAN_S)
-    now = history[-1].at
-    span = max(_MIN_SPAN_S, 5 * math.ceil((now - history[0].at) / 5))
-    samples = history[:: -math.ceil(len(history) / max_points)][::-1]
-    xs = [round(1000 - 1000 * (now - sample.at) / span) for sample in samples]
-    series = {name: _values(samples, name) for name in names}
-    top = _axis_top(max(map(max, series.values())))
+def chart(intervals: Sequence[object], *names: str, smallest_top: float = 2) -> Chart:
+    """Plot attributes of at least two equally long intervals. A value of None is omitted."""
+    xs = [round(1000 * index / (len(intervals) - 1)) for index in range(len(intervals))]
+    series = {
+        name: [
+            (x, value)
+            for x, interval in zip(xs, intervals, strict=True)
+            if (value := getattr(interval, name)) is not None
+        ]
+        for name in names
+    }
+    top = _axis_top(max([smallest_top, *(y for values in series.values() for _, y in values)]))
     lines = []
     for name, values in series.items():
-        points = " ".join(
-            f"{x},{100 - 100 * y / top:.1f}" for x, y in zip(xs, values, strict=True)
-        )
-        lines.append(Line(name, points, f"{xs[0]},100 {points} 1000,100"))
-    return Chart(lines, top, span)
-
-
-def _values(samples: Sequence[Sample], name: str) -> list[float]:
-    if name == "backlog":
-        return [sample.backlog for sample in samples]
-    rates = [getattr(sample, name) / sample.seconds for sample in samples[1:]]
-    return [rates[0], *rates]  # the first sample has no preceding interval
+        if values:
+            pairs = [f"{x},{100 - 100 * y / top:.1f}" for x, y in values]
+            points = " ".join(pairs * 2 if len(pairs) == 1 else pairs)  # one point is not drawn
+            lines.append(Line(name, points, f"{values[0][0]},100 {points} {values[-1][0]},100"))
+    return Chart(lines, top)
 
 
 def _axis_top(largest: float) -> float:
     """Round up to a number whose half is also a round number."""
-    if largest <= 1:
-        return 2
     magnitude = 10.0 ** math.floor(math.log10(largest))
     return next(step * magnitude for step in (1, 2, 4, 6, 8, 10) if step * magnitude >= largest)

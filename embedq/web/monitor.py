@@ -1,4 +1,4 @@
-"""Sampling of statistics, their recent history, and the warnings derived from them."""
+"""Sampling of statistics, and the current rates and warnings derived from the samples."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ from embedq.web.source import Source
 
 StatsT = TypeVar("StatsT", QueueStats, GroupStats)
 
-HISTORY_S: Final = 300
 #: Live updates share a snapshot for this long, however many pages are open.
 SAMPLE_INTERVAL_S: Final = 1.5
 #: With very many queues, statistics are sampled less often to limit the load on the host.
@@ -34,6 +33,8 @@ _ACTIVE_S: Final = 30
 _TREND_WINDOW_S: Final = 60
 _TREND_MIN_S: Final = 15
 _TREND_MIN_MESSAGES: Final = 10
+#: Statistics from an unchanged file are read again after this long, as messages become due.
+_FILE_CACHE_MS: Final = 60_000
 
 
 class Sample(NamedTuple):
@@ -76,13 +77,18 @@ class Snapshot:
         """Why the store or an internal thread of the host or this client has failed, or ""."""
         return str(self.stats.trouble or (self.backend and self.backend.failure) or "")
 
+    @property
+    def lacks_history(self) -> bool:
+        """Whether a host is running that records no history."""
+        return self.host_lacks(Feature.HISTORY)
+
     def host_lacks(self, feature: Feature) -> bool:
         """Return whether a host is running that does not support a feature."""
         return self.backend is not None and not self.backend.supports(feature)
 
 
 class Monitor:
-    """Takes snapshots on demand and keeps five minutes of history in memory. Thread-safe."""
+    """Takes snapshots on demand and keeps the samples of the last minute. Thread-safe."""
 
     def __init__(self, source: Source, monotonic: Callable[[], float]) -> None:
         self._source = source
@@ -140,7 +146,7 @@ class Monitor:
     def _read_file(self) -> BrokerStats:
         """Read statistics from the file. After a crash this counts all rows, so it is cached."""
         store = ReadOnlyStore(self._source.path)
-        version = store.signature(), find_host(store.path)
+        version = store.signature(), find_host(store.path), store.now_ms() // _FILE_CACHE_MS
         if self._file_stats is None or self._file_stats[0] != version:
             self._file_stats = version, store.now_ms(), OfflineAdmin(store).stats()
         _, read_ms, stats = self._file_stats
@@ -153,7 +159,7 @@ class Monitor:
 
     def _record(self, current: Snapshot, previous: Snapshot) -> None:
         now, seconds = current.at, current.at - previous.at
-        if seconds > HISTORY_S:
+        if seconds > _TREND_WINDOW_S:
             previous, seconds = current, 0
         # Counters restart at zero with each host.
         same_host = current.stats.epoch == previous.stats.epoch
@@ -174,7 +180,7 @@ class Monitor:
         self._history = {name: self._history.get(name, deque()) for name in samples}
         for name, history in self._history.items():
             history.append(samples[name])
-            while history[0].at < now - HISTORY_S:
+            while history[0].at < now - _TREND_WINDOW_S:
                 history.popleft()
         self._active_at = {key: at for key, at in self._active_at.items() if now - at < _ACTIVE_S}
 
@@ -222,10 +228,9 @@ def rate(history: Sequence[Sample], counter: str) -> float:
 
 def _is_growing(history: Sequence[Sample]) -> bool:
     """Return whether the backlog rose in each third of the last minute, unlike after one burst."""
-    recent = [each for each in history if each.at >= history[-1].at - _TREND_WINDOW_S]
-    if not recent or recent[-1].at - recent[0].at < _TREND_MIN_S:
+    if not history or history[-1].at - history[0].at < _TREND_MIN_S:
         return False
-    sizes = [recent[(len(recent) - 1) * third // 3].backlog for third in range(4)]
+    sizes = [history[(len(history) - 1) * third // 3].backlog for third in range(4)]
     return sizes[-1] - sizes[0] >= _TREND_MIN_MESSAGES and all(a < b for a, b in pairwise(sizes))
 
 
@@ -237,4 +242,5 @@ def _counters(queue: QueueStats | None) -> tuple[int, int, int]:
 
 
 def _aged(stats: StatsT, seconds: float) -> StatsT:
-    return stats if stats.oldest_s is None else replace(stats, oldest_s=stats.oldest_s + seconds)
+    ages = {"oldest_s": stats.oldest_s, "overdue_s": stats.overdue_s}
+    return replace(stats, **{name: age + seconds for name, age in ages.items() if age is not None})

@@ -1,10 +1,12 @@
 """Rates, history, charts and queue warnings."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from embedq import Broker
 from embedq.web.charts import chart
-from embedq.web.monitor import Monitor, Sample, rate
+from embedq.web.monitor import Monitor, rate
 from embedq.web.source import BrokerSource
 from tests.web.harness import dead_letter
 
@@ -60,7 +62,7 @@ def test_live_updates_share_a_snapshot_and_history_is_bounded(monitor, clock):
     for _ in range(50):
         clock.advance(10)
         assert monitor.snapshot(cached=True) is monitor.snapshot(cached=True)
-    assert len(monitor.history()) == 31
+    assert len(monitor.history()) == 7
 
 
 def test_rates_continue_after_a_host_restart(path, clock):
@@ -75,6 +77,6 @@ def test_rates_continue_after_a_host_restart(path, clock):
 
 
 def test_chart_coordinates():
-    result = chart([Sample(0, 0, 0), Sample(3, 3, 35), Sample(15, 12, 10)], "backlog")
-    assert (result.top, result.span_s) == (40, 30)
-    assert result.lines[0].points == "500,100.0 600,12.5 1000,75.0"
+    result = chart([SimpleNamespace(value=each) for each in (0, 35, None, None, 10)], "value")
+    assert result.top == 40
+    assert result.lines[0].points == "0,100.0 250,12.5 1000,75.0"

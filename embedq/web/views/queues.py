@@ -21,6 +21,7 @@ from embedq.support.humanize import pluralize
 from embedq.web import bodies
 from embedq.web.context import PAGE_SIZE, Context
 from embedq.web.messages import group_statuses
+from embedq.web.views.history import backlog_trends, period_of, queue_intervals
 from embedq.web.views.jobs import find_job
 
 _SEVERITY: Final = {"danger": 0, "warning": 1, "ok": 2, "neutral": 2}
@@ -45,6 +46,9 @@ def overview(context: Context) -> Response:
         outbox_problems=[each for status in outboxes for each in outbox_problems(status, now)],
         now_ms=now,
         rows=rows[offset:end],
+        period=period_of(context),
+        intervals=queue_intervals(context),
+        trends=backlog_trends(context, [queue for queue, _ in rows[offset:end]]),
         next_url=end < len(rows) and context.current_url(offset=end),
     )
 
@@ -83,6 +87,8 @@ def queue_detail(context: Context) -> Response:
     return context.render(
         "queue.html",
         queue=stats,
+        period=period_of(context),
+        intervals=queue_intervals(context, stats),
         policy=queue.policy,
         limits=_limits(context, stats),
         tab=tab,

@@ -1,0 +1,76 @@
+"""The job statistics page, and the data of the charts on other pages."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final
+
+from starlette.responses import Response
+
+from embedq.app.offline import OfflineAdmin
+from embedq.broker.features import Feature
+from embedq.broker.monitoring import history
+from embedq.broker.monitoring.history import QueueInterval
+from embedq.broker.monitoring.stats import QueueStats
+from embedq.storage.read.history import PERIODS
+from embedq.web.context import PAGE_SIZE, Context
+
+if TYPE_CHECKING:
+    from embedq.broker.admin import Admin
+
+_ORDERS: Final = ("p95_s", "p50_s", "total_s", "count", "failures")
+
+
+def job_stats(context: Context) -> Response:
+    """List the figures of each job, or show the charts of one job."""
+    period, order = period_of(context), context.choice("sort", *_ORDERS)
+    admin = _admin(context)
+    jobs = admin.job_stats(period)
+    if (name := context.params.get("name")) is not None:
+        return context.render(
+            "job_history.html",
+            name=name,
+            period=period,
+            total=next((job for job in jobs if job.name == name), None),
+            intervals=admin.job_history(name, period),
+        )
+    jobs.sort(key=lambda job: -(getattr(job, order) or 0))
+    offset = context.integer("offset", 0)
+    end = offset + PAGE_SIZE
+    return context.render(
+        "job_stats.html",
+        period=period,
+        order=order,
+        jobs=jobs[offset:end],
+        next_url=end < len(jobs) and context.current_url(offset=end),
+    )
+
+
+def period_of(context: Context) -> str:
+    """Return the selected period of the charts."""
+    return context.choice("period", *PERIODS)
+
+
+def queue_intervals(context: Context, queue: QueueStats | None = None) -> list[QueueInterval]:
+    """Return the intervals of a queue, or of all queues."""
+    return _admin(context).queue_history(queue.name if queue else None, period_of(context))
+
+
+def backlog_trends(
+    context: Context, queues: Iterable[QueueStats]
+) -> dict[str, list[QueueInterval]]:
+    """Return the saved intervals by queue name, without one request to the host for each."""
+    reader, period = context.reader, period_of(context)
+    ids = {row.name: row.id for row in reader.catalogue()[0]}
+
+    def intervals(queue: QueueStats) -> list[QueueInterval]:
+        return history.queue_history(reader, ids[queue.name], period, lambda: queue.length)
+
+    return {queue.name: intervals(queue) for queue in queues if queue.name in ids}
+
+
+def _admin(context: Context) -> Admin | OfflineAdmin:
+    backend = context.snapshot.backend
+    if backend is not None and backend.supports(Feature.HISTORY):
+        return backend.admin
+    return OfflineAdmin(context.reader)
