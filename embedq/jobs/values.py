@@ -9,7 +9,7 @@ from contextlib import suppress
 from decimal import Decimal
 from functools import cached_property, lru_cache
 from types import NoneType
-from typing import Any, Final, get_origin
+from typing import Any, Final
 
 import msgspec
 
@@ -290,8 +290,9 @@ def annotation_codec(
 def type_codec(hint: object) -> ValueCodec:
     """Return the codec for a type. Raises InvalidOption if JSON cannot be decoded to it."""
     codec = None
-    if isinstance(hint, type) or hint is None or hint is Any or get_origin(hint) is not None:
-        codec = _codec_for(hint, is_result=False)
+    if not isinstance(hint, str):  # probably a timeout, and a forward reference has no namespace
+        with suppress(NameError, TypeError):
+            codec = _codec_for(hint, is_result=False)
     if codec is None or isinstance(codec, _UnusableCodec):
         raise InvalidOption(
             f"type must be a type that JSON can be decoded to, got {short_repr(hint)}",

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 from dataclasses import dataclass, replace
 from datetime import date, timedelta
+from typing import Literal, NewType
 
 import pytest
 
@@ -186,6 +187,15 @@ def test_signal_is_typed_and_kept_until_the_wait(app, box):
         late.signal("after")
 
 
+@pytest.mark.parametrize(
+    "kind", [NewType("Id", int), Literal[7], int | None], ids=["new", "literal", "union"]
+)
+def test_signal_type_can_be_any_annotation(app, box, kind):
+    handle = app.job(lambda: wait_for("n", kind), name="job").enqueue()
+    handle.signal("n", 7)
+    assert handle.result() == 7
+
+
 def test_deadline_is_stored_once_and_a_late_signal_is_refused(app, box):
     times = []
 
@@ -339,13 +349,14 @@ def test_changed_calls_are_reported(app, box):
         (lambda: gather([], []), InvalidName),
         (lambda: gather("g", [Broker(":memory:").job(invert).call(1)]), InvalidOption),
         (lambda: gather("g", [with_transaction.call(1)]), InvalidOption),
+        (lambda: wait_for("w", 30), InvalidOption),
         (lambda: wait_for("w", "3d"), InvalidOption),
         (lambda: wait_for("w", asyncio.Lock), InvalidOption),
         (lambda: sleep("s", -1), InvalidOption),
         (lambda: sleep("s", "1000d"), InvalidOption),
         (lambda: step("s", int) or sleep("s", 1), UsageError),
     ],
-    ids=map(str, range(11)),
+    ids=map(str, range(12)),
 )
 def test_invalid_arguments(app, box, misuse, error):
     global with_transaction  # noqa: PLW0603
