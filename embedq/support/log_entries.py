@@ -47,7 +47,14 @@ class LogEntry(msgspec.Struct, frozen=True):
         )
         if self.error is not None:  # Formatters print this instead of formatting the exception.
             record.exc_text = escape_controls(format_error(*self.error), keep="\n\t")
-        logger.handle(record)
+        if logger.hasHandlers() or logger.isEnabledFor(logging.WARNING):
+            logger.handle(record)
+        elif logger.filter(record):
+            # A program without handlers sets the level to ERROR to keep failures off standard
+            # error. This bypasses `logging.lastResort`, but not the hooks of an error tracker.
+            silent = logging.Logger(logger.name)  # noqa: LOG001 - not part of the hierarchy
+            silent.addHandler(logging.NullHandler())
+            silent.handle(record)
 
 
 def format_error(type_name: str, message: str, traceback: str) -> str:

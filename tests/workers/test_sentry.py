@@ -144,6 +144,19 @@ def test_secrets_reach_neither_sentry_nor_the_log(tmp_path, caplog, events, opti
     assert TOKEN not in json.dumps(events) + caplog.text
 
 
+def test_level_error_without_handlers_reports_but_does_not_print(
+    events, caplog, capsys, monkeypatch
+):
+    caplog.set_level(logging.ERROR, "embedq")
+    monkeypatch.setattr(logging.getLogger("embedq"), "handlers", [])
+    monkeypatch.setattr(logging.getLogger("embedq"), "propagate", False)
+    with Broker(":memory:") as broker:
+        broker.job(os.stat, name="stat", retry=RetryPolicy(max_attempts=1)).enqueue("/missing")
+        broker.join(60)
+    assert len(events) == 1
+    assert capsys.readouterr().err == ""
+
+
 def test_final_failures_are_not_rate_limited(events):
     with Broker(":memory:") as broker:
         job = broker.job(os.stat, name="stat", retry=RetryPolicy(max_attempts=1))
