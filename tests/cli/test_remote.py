@@ -9,7 +9,11 @@ from tests.ipc.tcp import free_port, make_keys
 
 def without_times(value):
     if isinstance(value, dict):
-        return {k: without_times(v) for k, v in value.items() if k not in {"at", "oldest_s"}}
+        return {
+            k: without_times(v)
+            for k, v in value.items()
+            if k not in {"at", "oldest_s", "overdue_s"}
+        }
     return list(map(without_times, value)) if isinstance(value, list) else value
 
 

@@ -21,6 +21,7 @@ from embedq.cli.program import program
 from embedq.storage.ops import history as history_ops
 from embedq.storage.read.history import JOB_NAMES_MAX, OTHER_JOBS, PERIODS
 from tests.app.harness import ROOT
+from tests.ipc.tcp import free_port, make_keys
 from tests.polling import wait_until
 
 ENV = {**os.environ, "PYTHONPATH": str(ROOT)}
@@ -251,6 +252,21 @@ def test_every_pool_of_a_client_is_counted(path, release, release_envs):
         found = host.jobs.stats()
     assert counts(found) == {"thread": (61, 1), "async": (61, 1), "process": (63, 2)}
     assert all(each.p95_s for each in found)
+
+
+@pytest.mark.slow
+def test_remote_worker_is_counted_and_reads_the_figures(path, tmp_path, monkeypatch):
+    monkeypatch.setenv("EMBEDQ_KEYS", str(make_keys(tmp_path / "keys", "ada")))
+    endpoint = f"tcp://127.0.0.1:{free_port()}"
+    with Broker(path, endpoint=endpoint, durability="normal") as host:
+        host.wait_until_served()
+        remote = Broker(endpoint)
+        invert = remote.job(lambda n: 1 / n, name="invert", retry=RetryPolicy(max_attempts=1))
+        with remote:
+            remote.jobs.enqueue_many(map(invert.call, range(3)))
+            remote.join(60)
+            assert counts(remote.jobs.stats()) == counts(host.jobs.stats()) == {"invert": (3, 1)}
+            assert sum(each.failed for each in remote.history(queue="invert")) == 1
 
 
 @pytest.mark.slow
