@@ -39,6 +39,7 @@ PAD = "pad"
 _PRELOAD = (
     "tests.reliability.harness.broker_host",
     "tests.reliability.harness.single_operation",
+    "tests.reliability.harness.workflow_host",
     "embedq.ipc.host.server",
     "embedq.ipc.host.router",
     "embedq.workers.manager",
@@ -49,7 +50,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     """A child's task.
 
     `kind` is "mix" or "script" (engine_workload), "mixed" or "mixed drain" (broker_host), "jobs"
-    (job_workload), "migrate", or the name of a single operation (single_operation).
+    (job_workload), "workflows" or "workflows drain" (workflow_host),
+    "migrate", or the name of a single operation (single_operation).
     """
 
     path: str
@@ -187,6 +189,11 @@ def work(job: Job, log: Callable[[Event], object]) -> None:
         return
     if job.kind == "jobs":
         job_workload.run(job.path, log, job.planted)
+        return
+    if job.kind.startswith("workflows"):
+        from tests.reliability.harness.workflow_host import WorkflowHost
+
+        WorkflowHost(job, log).run()
         return
     if job.kind.startswith("mixed"):
         from tests.reliability.harness.broker_host import BrokerHost
