@@ -1,4 +1,4 @@
-"""The job guarantees J1 to J5 of docs/guarantees.md, for every pair of features.
+"""The job guarantees J1 to J6 of docs/guarantees.md, for every pair of features.
 
 Each row runs one scenario on a real broker and in the sandbox, and both must give the expected
 observations. The sandbox has no processes and no timeouts, so there the job raises `Crash` instead
@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 import pytest
 
+import embedq
 from embedq import Reject, RetryPolicy, UniqueKeyHeld, astep, current_job, step
 from embedq.testing import Crash, Sandbox
 from tests import processes
@@ -34,6 +35,7 @@ class Row(NamedTuple):
     limit: str | None
     unique: str | None
     steps: str | None
+    waits: str | None
     event: str | None
 
 
@@ -45,23 +47,24 @@ VALUES = (
     (None, "rate", "concurrency"),
     (None, "finish", "start"),
     (None, "steps"),
+    (None, "waits"),  # gather, wait_for and sleep
     (None, "cancel", "redrive", "failover"),
 )
 #: A covering array: every pair of values is in some row. The columns are the fields of `Row`.
 TABLE = """
-    process  async  shared  -        rate         finish  steps  -
-    process  def    shared  timeout  -            -       -      -
-    -        async  own     -        -            -       steps  -
-    -        def    shared  -        concurrency  start   steps  -
-    process  def    shared  timeout  concurrency  finish  -      cancel
-    -        async  shared  -        rate         start   -      cancel
-    -        def    own     -        -            -       steps  cancel
-    process  async  own     timeout  -            start   -      failover
-    -        async  own     -        concurrency  finish  steps  failover
-    -        def    shared  timeout  rate         -       steps  failover
-    process  async  shared  -        concurrency  -       -      redrive
-    process  def    own     timeout  rate         start   steps  redrive
-    -        def    shared  -        -            finish  steps  redrive
+    process  async  shared  -        rate         finish  steps  -      -
+    process  def    shared  timeout  -            -       -      waits  -
+    -        async  own     -        -            -       steps  waits  -
+    -        def    shared  -        concurrency  start   steps  waits  -
+    process  def    shared  timeout  concurrency  finish  -      waits  cancel
+    -        async  shared  -        rate         start   -      waits  cancel
+    -        def    own     -        -            -       steps  -      cancel
+    process  async  own     timeout  -            start   -      -      failover
+    -        async  own     -        concurrency  finish  steps  waits  failover
+    -        def    shared  timeout  rate         -       steps  waits  failover
+    process  async  shared  -        concurrency  -       -      -      redrive
+    process  def    own     timeout  rate         start   steps  waits  redrive
+    -        def    shared  -        -            finish  steps  waits  redrive
 """
 ROWS = [
     Row(*(None if word == "-" else word for word in line.split()))
@@ -71,7 +74,8 @@ ROWS = [
 JOB_TIMEOUT_S = 1.0
 #: Long enough for calls to overlap if nothing prevents it.
 WORK_S = 0.01
-RATE, BURST = 10, 12
+RATE, BURST = 14, 16
+CHILDREN = 2
 LIMITS = {"rate": {"rate_per_key": f"{RATE}/h"}, "concurrency": {"concurrency_per_key": 1}}
 HOST = """
 from tests.jobs.deploy import load
@@ -107,6 +111,11 @@ class Application:
         if self.row.unique:
             options |= {"unique_key": key, "unique_until": self.row.unique}
         return self.job.using(**options)
+
+    def children(self):
+        """Return calls that need the main call's concurrency slot, but not its rate."""
+        key = "child" if self.row.limit == "rate" else "main"
+        return [self.job.call(key, "child")] * CHILDREN
 
     def is_held(self, key):
         handle = self.using(key, delay="30d").enqueue(key, "probe")
@@ -150,6 +159,10 @@ def work(key: str, role: str) -> list:
             time.sleep(WORK_S)
         return [started, time.monotonic()]
     token = record("step returned", step("token", make_token)) if app.row.steps else None
+    if app.row.waits:
+        record("gathered", embedq.gather("children", app.children()))
+        record("received", embedq.wait_for("approved", str))
+        embedq.sleep("pause", WORK_S)
     if must_time_out():
         with suppress(Exception):
             current_job().cancelled.wait(TIMEOUT_S)
@@ -164,6 +177,10 @@ async def awork(key: str, role: str) -> list:
             await asyncio.sleep(WORK_S)
         return [started, time.monotonic()]
     token = record("step returned", await astep("token", make_token)) if app.row.steps else None
+    if app.row.waits:
+        record("gathered", await embedq.agather("children", app.children()))
+        record("received", await embedq.await_for("approved", str))
+        await embedq.asleep("pause", WORK_S)
     if must_time_out():
         with suppress(asyncio.CancelledError):
             await asyncio.Event().wait()
@@ -219,6 +236,14 @@ def redrive(main, wait):
     return False
 
 
+def approve(main, wait):
+    """Signal the main call once it waits for that. Return whether it held its key meanwhile."""
+    wait(lambda: (waiting := main.status().waiting_for) and waiting.kind == "signal")
+    is_held = app.is_held("main")
+    assert main.signal("approved", "yes")
+    return is_held
+
+
 def observe(wait, take_over):
     """Run the scenario and return what a user can observe."""
     row, jobs, seen = app.row, app.broker.jobs, {}
@@ -233,6 +258,7 @@ def observe(wait, take_over):
     wait(lambda: not jobs.list(state="running"))
 
     main = app.using("main").enqueue("main", "main")
+    seen["J3 held while suspended"] = row.waits and approve(main, wait)
     if row.event == "failover":
         take_over()
     seen["J3 redrive refused"] = row.event == "redrive" and redrive(main, wait)
@@ -249,6 +275,8 @@ def observe(wait, take_over):
     token = steps[first][1] if steps else None
     spans = sorted(each.result for each in succeeded(burst))
     ticks = [t for each in jobs.list(limit=1000) if (t := each.headers.get("embedq-tick"))]
+    children = [each for each in jobs.list(limit=1000)[::-1] if each.args[1:] == ["child"]]
+    results = [jobs.status(each.id).result for each in children]
     return seen | {
         "J1 state": status.state,
         "J1 result of the last attempt": status.result == ["done", token],
@@ -262,25 +290,33 @@ def observe(wait, take_over):
         "J4 overlap": row.limit == "concurrency" and any(a[1] > b[0] for a, b in pairwise(spans)),
         "J5 tick repeated": len(set(ticks)) < len(ticks),
         "J5 schedules": jobs.schedules(),
+        "J6 children": [(each.state, each.parent_id == status.id) for each in children],
+        "J6 results in every run": {value == results for _, value in journal("gathered")},
+        "J6 signal in every run": {value for _, value in journal("received")},
     }
 
 
 def expected(row):
     faults = {"redrive": "repaired", "failover": "failover"}
+    waits = ["children", "approved", "pause"] if row.waits else []
     return {
         "J1 state": "cancelled" if row.event == "cancel" else "succeeded",
         "J1 result of the last attempt": row.event != "cancel",
         "J1 faults": [each for each in (row.timeout, faults.get(row.event)) if each],
-        "J2 stored steps": ["token"] if row.steps else [],
+        "J2 stored steps": ["token", *waits] if row.steps else waits,
         "J2 step repeated or changed": False,
         "J3 redrive refused": row.event == "redrive" and row.unique is not None,
         "J3 held while waiting": row.unique is not None,
         "J3 held while running": row.unique == "finish",
+        "J3 held while suspended": row.waits and row.unique is not None,
         "J3 held when finished": False,
         "J4 starts": RATE if row.limit == "rate" else BURST,
         "J4 overlap": False,
         "J5 tick repeated": False,
         "J5 schedules": [],
+        "J6 children": [("succeeded", True)] * CHILDREN if row.waits else [],
+        "J6 results in every run": {True} if row.waits else set(),
+        "J6 signal in every run": {"yes"} if row.waits else set(),
     }
 
 
