@@ -18,15 +18,21 @@ from embedq.jobs.handle import existing, job_seq
 from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, PAGE_MAX
 
 
-def selected_jobs(backend: Backend, job_ids: Iterable[str]) -> dict[int, str]:
-    """Return job ids by seq, without duplicates. Raises JobNotFound if one is not a job id."""
+def checked_ids(job_ids: Iterable[str]) -> list[str]:
+    """Return the argument as a list, or raise InvalidOption."""
     if isinstance(job_ids, str | bytes) or not isinstance(job_ids, Iterable):
         raise InvalidOption(
             f"ids must be a list of job ids, got {short_repr(job_ids)}",
             hint="for example, [job.id for job in broker.jobs.list(state='retrying')]",
             argument="ids",
         )
-    return {job_seq(backend.ids, each, backend.admin.outbox_job): each for each in job_ids}
+    return list(job_ids)
+
+
+def selected_jobs(backend: Backend, job_ids: Iterable[str]) -> dict[int, str]:
+    """Return job ids by seq, without duplicates. Raises JobNotFound if one is not a job id."""
+    outbox_job = backend.admin.outbox_job
+    return {job_seq(backend.ids, each, outbox_job): each for each in checked_ids(job_ids)}
 
 
 def run_now(backend: Backend, seqs: Sequence[int]) -> list[int]:
@@ -62,7 +68,7 @@ def redrive(backend: Backend, seqs: Sequence[int], *, by: str) -> list[int]:
 
 def signal(backend: Backend, job_id: str, name: str, text: bytes) -> None:
     """Send JSON text as a signal. Raises JobError if the job does not accept it."""
-    seq = job_seq(backend.ids, job_id)
+    seq = job_seq(backend.ids, job_id, backend.admin.outbox_job)
     try:
         msgspec.json.decode(text)
         value = msgspec.json.format(text, indent=-1)

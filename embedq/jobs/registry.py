@@ -19,6 +19,7 @@ from embedq.broker.monitoring.history import JobStats, check_period
 from embedq.broker.redactor import Redactor
 from embedq.clock import parse_duration
 from embedq.errors import EmbedqError, InvalidOption, short_repr
+from embedq.ids import is_outbox_id
 from embedq.jobs import actions
 from embedq.jobs.aliases import ScriptAliases
 from embedq.jobs.call import CallBatch, JobCall
@@ -207,14 +208,16 @@ class Jobs:
     def run_now(self, ids: Iterable[str]) -> builtins.list[str]:
         """Call `JobHandle.run_now` for several jobs. Return the delayed and retrying ones' ids."""
         backend = self._broker.backend
-        selected = actions.selected_jobs(backend, ids)
-        return [selected[seq] for seq in actions.run_now(backend, [*selected])]
+        selected, pending = self._select(ids)
+        changed = [selected[seq] for seq in actions.run_now(backend, [*selected])]
+        return changed + [id for id in pending if self._handle(id).run_now()]
 
     def cancel(self, ids: Iterable[str], *, force: bool = False) -> builtins.list[str]:
         """Call `JobHandle.cancel` for several jobs. Return the ids that this call cancelled."""
         backend = self._broker.backend
-        selected = actions.selected_jobs(backend, ids)
-        return [selected[seq] for seq in actions.cancel(backend, [*selected], force=force)]
+        selected, pending = self._select(ids)
+        changed = [selected[seq] for seq in actions.cancel(backend, [*selected], force=force)]
+        return changed + [id for id in pending if self._handle(id).cancel(force=force)]
 
     def redrive(self, ids: Iterable[str]) -> builtins.list[str]:
         """Redrive the failed jobs among `ids` and return those ids, which remain valid for a week.
@@ -222,8 +225,18 @@ class Jobs:
         A job is skipped while an unfinished call holds its unique key.
         """
         backend = self._broker.backend
-        selected = actions.selected_jobs(backend, ids)
+        selected, _ = self._select(ids)
         return [selected[seq] for seq in actions.redrive(backend, [*selected], by="program")]
+
+    def _select(self, ids: Iterable[str]) -> tuple[dict[int, str], builtins.list[str]]:
+        """Return the ids of stored jobs by seq, and the ids of calls that are in an outbox."""
+        backend, outboxes, pending = self._broker.backend, self._broker.holder.outboxes, {}
+        ids = actions.checked_ids(ids)
+        if outboxes is not None:
+            unknown = (id for id in filter(is_outbox_id, ids) if not backend.admin.outbox_job(id))
+            pending = dict.fromkeys(filter(outboxes.pending_job, unknown))
+            ids = [id for id in ids if not (is_outbox_id(id) and id in pending)]
+        return actions.selected_jobs(backend, ids), [*pending]
 
     # Schedules
 

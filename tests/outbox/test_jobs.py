@@ -127,6 +127,33 @@ def test_id_of_a_relayed_call_works_in_searches_actions_commands_and_pages(
 
 
 @only_sqlite
+def test_actions_on_a_selection_include_pending_calls(brokers, database):
+    broker = brokers()
+    job = broker.job(lambda: 1, name="job")
+    stored = job.using(delay="1h").enqueue().id
+    first, second = (enqueue(database, job, delay="1h").id for _ in range(2))
+    with pytest.raises(JobNotFound):
+        broker.jobs.cancel([second, "nonsense"])
+    assert broker.jobs.redrive([first, stored]) == []
+    assert broker.jobs.cancel(iter([stored, second, second])) == [stored, second]
+    assert broker.jobs.run_now([first, second]) == [first]
+    assert [broker.jobs.status(id).state for id in (first, second)] == ["queued", "cancelled"]
+
+
+@only_sqlite
+def test_dashboard_cancels_by_the_id_of_a_handle_and_explains_a_pending_one(brokers, database):
+    broker = brokers()
+    handle = enqueue(database, broker.job(lambda: 1, name="job"))
+    broker.wait_until_served()
+    client = Client(embedq.web.app(broker, token=TOKEN))
+    page = client.get(f"/job?id={handle.id}")
+    assert (page.status_code, "outbox" in page.text) == (404, True)
+    relay(broker)
+    client.post("/job/cancel", id=handle.id)
+    assert handle.status().state == "cancelled"
+
+
+@only_sqlite
 def test_call_whose_unique_key_is_held_resolves_to_the_holder(brokers, database):
     broker = brokers()
     echo = broker.job(lambda n: n, name="echo")

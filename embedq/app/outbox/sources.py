@@ -20,13 +20,17 @@ T = TypeVar("T")
 
 
 class Connection:
-    """A DB-API connection on which each statement is a transaction, unless `commits` is false."""
+    """A DB-API connection on which each statement is a transaction of its own.
+
+    With `commits`, which is for SQLite, it ends any transaction that the driver has begun.
+    """
 
     def __init__(
         self, raw: Any, dialect: Dialect, paramstyle: str, *, commits: bool = True
     ) -> None:
         self.dialect: Dialect = dialect
         self._raw = raw
+        self._driver = getattr(raw, "driver_connection", raw)
         self._paramstyle = paramstyle
         self._commits = commits
         self._statements: dict[str, str] = {}
@@ -46,7 +50,8 @@ class Connection:
             converted = self._statements[statement] = self._convert(statement)
         self._cursor.execute(converted, tuple(values))
         rows = list(self._cursor.fetchall()) if statement.startswith("SELECT") else []
-        if self._commits:
+        # With aiosqlite, each call is a round trip to another thread.
+        if self._commits and self._driver.in_transaction:
             self._raw.commit()
         return rows
 

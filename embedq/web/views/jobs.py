@@ -11,7 +11,7 @@ from starlette.responses import Response
 from embedq.errors import EmbedqError, JobNotFound
 from embedq.ids import is_outbox_id
 from embedq.jobs import actions, search
-from embedq.jobs.handle import existing
+from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.status import job_status, schedule_status
 from embedq.storage.read import browse, jobs as job_queries
 from embedq.storage.read.jobs import JobRecord
@@ -34,8 +34,14 @@ def job_link(context: Context, seq: int) -> JobLink:
 def find_job(context: Context, job_id: str) -> JobRecord | None:
     """Return the job with this id, or None."""
     reader = context.reader
-    seq = reader.outbox_job(job_id) if is_outbox_id(job_id) else None
-    return search.find_job(reader, seq or reader.ids.decode(job_id))
+    return search.find_job(reader, _seq(context, job_id))
+
+
+def _seq(context: Context, job_id: str) -> int:
+    reader = context.reader
+    if is_outbox_id(job_id):
+        return job_seq(reader.ids, job_id, reader.outbox_job)
+    return reader.ids.decode(job_id)
 
 
 def job_detail(context: Context) -> Response:
@@ -58,7 +64,7 @@ def run_now(context: Context) -> Response:
     """End the wait of a delayed or retrying job."""
     job_id = context.text("id")
     with context.source.writable() as backend:
-        is_due = backend.admin.job_run_now([backend.ids.decode(job_id)])
+        is_due = backend.admin.job_run_now([_seq(context, job_id)])
     return context.redirect("/job", id=job_id, done="due" if is_due else "not-due")
 
 
@@ -89,7 +95,7 @@ def cancel(context: Context) -> Response:
     """Cancel a job. A running job is cancelled only if that was confirmed."""
     job_id, force = context.text("id"), bool(context.integer("force", 0))
     with context.source.writable() as backend:
-        record = backend.admin.job_cancel(backend.ids.decode(job_id), force=force)
+        record = backend.admin.job_cancel(_seq(context, job_id), force=force)
     cancelled = existing(record, job_id).state == "cancelled"
     return context.redirect("/job", id=job_id, done="cancelled" if cancelled else "not-cancelled")
 
