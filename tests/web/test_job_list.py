@@ -82,6 +82,11 @@ def test_invalid_filter_is_a_bad_request(client, params):
     assert client.get("/jobs", **params).status_code == 400
 
 
+def test_search_box_finds_an_argument_that_looks_like_an_id(client, confirm):
+    handle = confirm.enqueue("c0ffee00" * 4)
+    assert rows(client.page("/search", q="c0ffee00" * 4)) == [handle.id]
+
+
 def test_unfinished_search_has_a_link_that_continues_it(client, broker, confirm, monkeypatch):
     for module, name in ((job_scan, "_SCAN_S"), (job_list, "_SEARCH_S"), (job_list, "_COUNT_S")):
         monkeypatch.setattr(module, name, 0)

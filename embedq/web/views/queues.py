@@ -59,8 +59,12 @@ def search(context: Context) -> Response:
     if context.snapshot.stats.queue(text):
         return context.redirect("/queue", name=text)
     if re.fullmatch("[0-9a-f]{32}", message_id := text.lower()):
-        is_job = find_job(context, message_id) is not None
-        return context.redirect("/job" if is_job else "/message", id=message_id)
+        try:
+            is_job = find_job(context, message_id) is not None
+            return context.redirect("/job" if is_job else "/message", id=message_id)
+        except UnknownMessage:  # it can be an argument, such as a UUID
+            if not context.reader.read(job_queues):
+                raise
     in_name = any(text.lower() in queue.name.lower() for queue in context.snapshot.stats.queues)
     if text and not in_name and context.reader.read(job_queues):
         return context.redirect("/jobs", search=text)
