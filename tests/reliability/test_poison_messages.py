@@ -1,6 +1,7 @@
 """Poison messages that crash their host, for each kind of crash and consumer (P5)."""
 
 import os
+import re
 import sys
 from collections import Counter
 from pathlib import Path
@@ -51,7 +52,9 @@ class Scenario:
                 capture_output=True,
                 text=True,
             )
-            assert "Traceback" not in ended.stderr, ended.stderr
+            # The only traceback is that of a crash, in the record of its dead letter.
+            rest = re.sub(r"was dead-lettered: crashed .*\nTraceback", "", ended.stderr)
+            assert "Traceback" not in rest, ended.stderr
             self.codes.append(ended.returncode)
         return self
 

@@ -1,6 +1,7 @@
 """Attempt limits and isolation for messages that crash the host."""
 
 import os
+import re
 import sys
 from collections import Counter
 from pathlib import Path
@@ -49,7 +50,9 @@ class Scenario:
                 text=True,
             )
             self.codes.append(ended.returncode)
-            assert "Traceback" not in ended.stderr, ended.stderr
+            # The only traceback is that of a crash, in the record of its dead letter.
+            rest = re.sub(r"was dead-lettered: crashed .*\nTraceback", "", ended.stderr)
+            assert "Traceback" not in rest, ended.stderr
             if ended.returncode == 0:
                 return
         pytest.fail(f"the program did not exit: {self.codes}")
