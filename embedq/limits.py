@@ -43,13 +43,6 @@ class Limits:
     #: bytes: All bodies of one batch. This keeps a transaction well below the WAL limit.
     batch_bytes: int = 64 * MIB
 
-    # Workflows
-
-    #: jobs: Children of one `gather`, which are stored in one transaction.
-    gather_children: int = 100_000
-    #: bytes: The JSON value of one signal.
-    signal_bytes: int = 1 * MIB
-
     # Leases and attempts
 
     #: seconds: Shortest lease. A shorter one could expire before the ack is written.
@@ -99,6 +92,13 @@ class Limits:
     load_chunk: int = 2_000
     #: messages: Ready index entries kept in memory per group and priority.
     head_max: int = 20_000
+
+    # Workflows
+
+    #: jobs: Children of one `gather`, which are stored in one transaction.
+    gather_children: int = 100_000
+    #: bytes: The JSON value of one signal.
+    signal_bytes: int = 1 * MIB
 
 
 LIMITS: Final = Limits()
