@@ -7,6 +7,7 @@ a search cannot reveal what a page would hide.
 from __future__ import annotations
 
 import math
+import re
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -36,6 +37,7 @@ ERRORS: Final = "errors"
 #: The jobs per scan of a search by words, some of which turn out not to match.
 _CANDIDATES: Final = 100
 _MARKERS: Final = (UNAVAILABLE, HIDDEN, "(hidden: the redact= function failed)")
+_NAMED_NUMBER: Final = re.compile(r".+=-?\d+(\.\d+)?")
 _monotonic = SystemClock.monotonic
 
 
@@ -204,7 +206,7 @@ class JobSearch:
         text = _searchable_text(self._redactor.job(record))
         seqs = {record.seq, *(failure.origin for failure in record.failures)}
         return all(
-            word in text
+            _contains(text, word)
             or (is_short_id(word) and any(self._ids.encode(seq).endswith(word) for seq in seqs))
             for word in self._selection.words
         )
@@ -244,6 +246,15 @@ class JobSearch:
 def as_listed(record: JobRecord) -> JobRecord:
     """Omit large arguments, which a scan includes so that they can be searched and redacted."""
     return replace(record, body=None) if len(record.body or b"") > LISTED_BYTES else record
+
+
+def _contains(text: str, word: str) -> bool:
+    """Return whether a word is part of the text. `order=1` is not part of `order=10`."""
+    if word not in text:
+        return False
+    if _NAMED_NUMBER.fullmatch(word) is None:
+        return True
+    return re.search(rf"{re.escape(word)}(?!\.?\d)", text) is not None
 
 
 def _has_failed(record: JobRecord, selection: JobFilter) -> bool:

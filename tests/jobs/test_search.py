@@ -104,6 +104,14 @@ def test_search_text_is_literal_and_ignores_case(app, value, search):
     assert found(app, search) == [handle.id]
 
 
+def test_number_after_an_argument_name_matches_only_that_number(app):
+    job = declare(app)
+    ids = {value: job.enqueue(order=value).id for value in (1, "1", 10, "11", 1.5, 1.55, -1, -12)}
+    assert found(app, "order=1") == [ids["1"], ids[1]]
+    assert found(app, "order=1.5") == [ids[1.5]]
+    assert found(app, "order=-1") == [ids[-1]]
+
+
 def test_search_finds_escaped_json_of_other_producers(app):
     job = declare(app)
     job.enqueue(1)
