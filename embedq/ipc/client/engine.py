@@ -265,7 +265,7 @@ class RemoteEngine:
         self._name = name or f"client-{os.getpid()}{suffix}"
         self._supervisor = supervisor
         self._epoch = 0
-        self._clock_offset_ms = 0
+        self._clock_offset_ms = self._hello_ms = 0
         self._progress: ProgressTable | None = None
         #: Prevents a reconnect from changing lease counters during a progress table update.
         self._progress_lock = new_lock()
@@ -334,6 +334,7 @@ class RemoteEngine:
         )
 
     def _hello(self) -> protocol.Hello:
+        self._hello_ms = int(self.clock.time() * 1000)
         return protocol.Hello(
             versions=list(protocol.VERSIONS),
             session=self.token,
@@ -354,7 +355,9 @@ class RemoteEngine:
         if self._epoch not in {0, welcome.epoch}:
             self._resend_max_attempts()
         self._epoch = welcome.epoch
-        self._clock_offset_ms = welcome.now_ms - int(self.clock.time() * 1000)
+        # The host read its clock during the handshake. A time in that range is no clock offset.
+        nearest_ms = min(max(welcome.now_ms, self._hello_ms), int(self.clock.time() * 1000))
+        self._clock_offset_ms = welcome.now_ms - nearest_ms
         if self.events.names or self.events.runs_consumers:
             self._subscribe(self.events.names)
         self._resend_renewals()
