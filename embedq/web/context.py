@@ -89,7 +89,7 @@ class Context:
         """Return a parameter that must be one of `choices`. The first is the default."""
         value = self.params.get(name, choices[0])
         if value not in choices:
-            problem = f"The parameter {name} must be one of: {', '.join(choices)}."
+            problem = f"The parameter {name} must be one of: {', '.join(filter(None, choices))}."
             raise HTTPException(HTTPStatus.BAD_REQUEST, problem)
         return value
 

@@ -184,3 +184,9 @@ def test_filter_selection_and_times_in_a_browser(dashboard, box, confirm, errors
         for _ in range(2):
             assert "2027-01-31 03:30:00 GMT+5:30" in page.inner_text("aside")
             assert page.evaluate("refresh()") == ""
+
+
+def test_error_for_an_unknown_period_lists_the_named_periods(client):
+    response = client.get("/jobs?period=day")
+    assert response.status_code == 400
+    assert "one of: 1h, 12h" in response.text
