@@ -1,45 +1,26 @@
 """The dashboard in headless Chromium."""
 
-import shutil
 from contextlib import contextmanager
 
 import pytest
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
+from tests.web.browser import new_page
 from tests.web.harness import TOKEN, crawl, dead_letter, fill_every_field, serve
 
 pytestmark = pytest.mark.slow
 
-FLAGS = [
-    "--disable-gpu",
-    "--disable-quic",
-    "--no-first-run",
-    "--disable-background-networking",
-    "--disable-component-update",
-    "--disable-sync",
-]
 MARKUP = "\"'></title></textarea></pre><img data-injected src=x onerror=alert(1)>{{7*7}}"
 
 
 @contextmanager
 def open_page(dashboard, **options):
-    """Sign in to a mounted dashboard. Script errors and CSP violations fail the test."""
-    from playwright.sync_api import sync_playwright
-
-    executable = shutil.which("chromium") or pytest.skip("chromium is not installed")
+    """Sign in to a mounted dashboard."""
     app = Starlette(routes=[Mount("/queues", dashboard)])
-    with serve(app) as url, sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=executable, args=FLAGS)
-        page = browser.new_page(base_url=f"{url}/queues/", **options)
-        page.set_default_timeout(90_000)
-        problems = []
-        page.on("pageerror", lambda error: problems.append(str(error)))
-        page.on("console", lambda log: "Security Policy" in log.text and problems.append(log.text))
+    with serve(app) as url, new_page(f"{url}/queues/", **options) as page:
         page.goto(f"?token={TOKEN}")
         yield page
-        browser.close()
-    assert problems == []
 
 
 def test_find_a_failure_read_its_traceback_and_redrive_it(dashboard, orders):
