@@ -111,6 +111,9 @@ class Host:
             self.backend = Engine(self.memory, clock=clock, limits=limits)
             self.backend.maintenance.start()
         elif _may_be_short_script(settings):
+            # The server needs this module, whose import fails once the main thread has ended.
+            import concurrent.futures.thread  # noqa: F401, PLC0415
+
             self.backend = _open_engine(settings.path, settings.durability, limits, clock)
             self._delay, self._path = threading.Event(), settings.path
         else:
@@ -160,7 +163,9 @@ class Host:
             # The socket is unusable, but this process can still use its own queues.
             self.backend.events.emit("not_served", path=self.path, detail=error.message)
         except BaseException as error:  # noqa: BLE001 - Broker.run() raises it
-            self.backend.abort("embedq-ipc-start", error)
+            # Python 3.12 and later refuse to start a thread while the process exits.
+            if threading.main_thread().is_alive() or not isinstance(error, RuntimeError):
+                self.backend.abort("embedq-ipc-start", error)
 
     def wait_until_served(self) -> None:
         """Wait until the server has started or failed to start."""

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 
 #: Modules and packages that the script must not import.
 UNUSED = """
-asyncio click concurrent cronsim difflib multiprocessing socket sqlite_utils ssl subprocess
+asyncio click cronsim difflib multiprocessing socket sqlite_utils ssl subprocess
 tempfile tomllib watchdog zmq zoneinfo
 embedq.cli embedq.ipc.client embedq.ipc.host.server embedq.ipc.keys embedq.ipc.protocol
 embedq.jobs embedq.net embedq.spark embedq.web embedq.broker.admin embedq.broker.redactor
@@ -66,3 +66,26 @@ def test_producer_that_keeps_running_serves_clients(tmp_path):
             assert client.queue("q").get(TIMEOUT_S).body == 1
         process.communicate(b"\n", TIMEOUT_S)
     assert process.returncode == 0
+
+
+def test_thread_that_outlives_the_main_thread_keeps_its_broker(tmp_path):
+    script = """
+import threading
+from embedq import Broker
+from embedq.app import host
+host.SERVE_DELAY_S = 3600
+broker = Broker("q.db")
+broker.queue("q").put(1)
+
+def produce():
+    threading.main_thread().join()
+    broker.holder.node._delay.set()  # the delay ends while the interpreter shuts down
+    broker.holder.node._startup.join()
+    broker.queue("q").put(2)
+
+threading.Thread(target=produce).start()
+"""
+    ended = run([sys.executable, "-c", script], cwd=tmp_path, capture_output=True, text=True)
+    assert (ended.returncode, ended.stderr) == (0, "")
+    with Broker(tmp_path / "q.db") as broker:
+        assert broker.queue("q").stats().length == 2
