@@ -96,11 +96,12 @@ class Jobs:
         since: PastTime | None = None,
         until: PastTime | None = None,
         errors: bool = False,
+        parent: str | None = None,
     ) -> builtins.list[JobStatus]:
         """Return jobs, newest first. Steps, results and arguments above 16 KiB are omitted.
 
-        With `search`, a time or `errors`, jobs that have failed attempts are also returned after
-        their results have expired.
+        With `search`, a time, `errors` or `parent`, jobs that have failed attempts are also
+        returned after their results have expired.
 
         Args:
             state: Only jobs in this state.
@@ -114,12 +115,16 @@ class Jobs:
                 time: an aware datetime, or an age such as "12h".
             until: Like `since`, but before this time.
             errors: Only jobs with a failed attempt, which must be in the period if one is given.
+            parent: Only the direct children of the job with this id.
 
         Raises:
             InvalidOption: An argument is invalid.
+            JobNotFound: `before` or `parent` is not a job id.
             UnsupportedOption: The host runs a version of embedq that lacks one of the filters.
         """
-        selection = self._filter(state, name, queue, search, since, until, errors=errors)
+        selection = self._filter(
+            state, name, queue, search, since, until, errors=errors, parent=parent
+        )
         return self._page(selection, before, limit, None).jobs
 
     def search(
@@ -132,6 +137,7 @@ class Jobs:
         since: PastTime | None = None,
         until: PastTime | None = None,
         errors: bool = False,
+        parent: str | None = None,
         before: str | None = None,
         limit: int = 50,
         timeout: Duration | None = 0.5,
@@ -142,7 +148,9 @@ class Jobs:
             A page with the `jobs` found so far. Unless its `before` is None, pass that to the
                 next call to continue.
         """
-        selection = self._filter(state, name, queue, text, since, until, errors=errors)
+        selection = self._filter(
+            state, name, queue, text, since, until, errors=errors, parent=parent
+        )
         seconds = None if timeout is None else parse_duration(timeout, "timeout")
         return self._page(selection, before, limit, seconds)
 
@@ -154,9 +162,12 @@ class Jobs:
         search: str | None = None,
         since: PastTime | None = None,
         until: PastTime | None = None,
+        parent: str | None = None,
     ) -> dict[str, int]:
         """Count what `list` finds in each state, and under "errors" with `errors=True`."""
-        selection = self._filter(None, name, queue, search, since, until, errors=False)
+        selection = self._filter(
+            None, name, queue, search, since, until, errors=False, parent=parent
+        )
         return {key: count.jobs for key, count in self._search(selection).counts().items()}
 
     def _filter(
@@ -169,6 +180,7 @@ class Jobs:
         until: PastTime | None,
         *,
         errors: bool,
+        parent: str | None,
     ) -> JobFilter:
         backend = self._broker.holder.reader
         return make_filter(
@@ -182,6 +194,7 @@ class Jobs:
             since=since,
             until=until,
             errors=errors,
+            parent=parent,
         )
 
     def _search(self, selection: JobFilter) -> JobSearch:

@@ -6,7 +6,7 @@ import re
 import pytest
 
 import embedq.web
-from embedq import Broker, Reject, gather, sleep, wait_for
+from embedq import Broker, JobNotFound, Reject, gather, sleep, wait_for
 from embedq.cli.exits import Exit
 from embedq.limits import LIMITS
 from embedq.storage.read import job_scan
@@ -89,6 +89,21 @@ def test_commands_show_the_wait_the_parent_and_the_children(run, backfill):
     assert run.json("jobs", "cancel", "--parent", parent.id, "--yes")["changed"] == [
         children[1]["id"]
     ]
+
+
+def test_parent_filter_of_the_api(broker, backfill):
+    parent, _ = backfill(1, -1), backfill(7)
+    children = broker.jobs.list(parent=parent.id)
+    assert [(each.args, each.parent_id) for each in children] == [
+        ([-1], parent.id),
+        ([1], parent.id),
+    ]
+    assert broker.jobs.search(parent=parent.id, timeout=None).jobs == children
+    assert sum(broker.jobs.counts(parent=parent.id).values()) == 2
+    assert broker.jobs.list(parent=children[0].id) == []
+    for value in ("", "nonsense", 5, parent):
+        with pytest.raises(JobNotFound):
+            broker.jobs.list(parent=value)
 
 
 @pytest.mark.parametrize("few", [2, 2000])
