@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import logging
+import os
 import runpy
+import signal
 import sys
 import tempfile
 from pathlib import Path
 
 import pytest
 
-from tests import released
+from tests import processes, released
 from tests.docs import transcript
 from tests.docs.markdown import ROOT
 
 FOLDER = ROOT / "examples"
+#: Less compilation, which a JVM that runs for a few seconds does not benefit from.
+SHORT_LIVED_JVM = "-XX:TieredStopAtLevel=1"
 EXAMPLES = [
     *(("current", path.stem) for path in sorted(FOLDER.glob("spark_*.txt"))),
     *((version, name) for version in released.COMMITS for name in ("spark_job", "spark_pipeline")),
@@ -26,7 +30,7 @@ EXAMPLES = [
 def test_example_output(version, name, spark, tmp_path, monkeypatch, capsys):
     folder = FOLDER if version == "current" else released.examples(tmp_path, version)
     path = folder / f"{name}.py"
-    (step,) = transcript.steps(path.with_suffix(".txt"))
+    *killed, step = transcript.steps(path.with_suffix(".txt"))
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setattr(sys, "argv", step.command.split())
@@ -34,6 +38,17 @@ def test_example_output(version, name, spark, tmp_path, monkeypatch, capsys):
     monkeypatch.syspath_prepend(folder)
     if "sample" in step.command:
         transcript.make_sample(tmp_path / "sample")
+    for each in killed:  # a step that ends in SIGKILL needs its own process and JVM
+        done = processes.run(
+            [sys.executable, str(path), *each.command.split()[1:]],
+            env={**os.environ, "TMPDIR": str(tmp_path), "JAVA_TOOL_OPTIONS": SHORT_LIVED_JVM},
+            capture_output=True,
+            text=True,
+            check=False,
+            timeout=280,
+        )
+        assert done.returncode == -signal.SIGKILL, done.stderr
+        assert transcript.fits(each.output, f"{done.stdout}Killed\n"), done.stdout
     run(path)
     printed = capsys.readouterr().out
     # 0.2.0 reworded this error message.
