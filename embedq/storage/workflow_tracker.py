@@ -203,7 +203,11 @@ class WorkflowTracker:
             (now, seq, SUSPENDED),
         ).fetchall()
         if rows:
-            update = "UPDATE delivery SET due=? WHERE seq=? AND +due=?"
-            self._db.execute(update, (now, seq, SUSPENDED))
+            # The history measures the lateness of the first attempt from `ended`.
+            update = (
+                "UPDATE delivery SET due=:now,ended=CASE WHEN attempt THEN ended "
+                "ELSE max(:now,started+1) END WHERE seq=:seq AND +due=:suspended"
+            )
+            self._db.execute(update, {"now": now, "seq": seq, "suspended": SUSPENDED})
             self.resumed += map(Resumed._make, rows)
             self.version += 1

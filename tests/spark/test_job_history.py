@@ -4,7 +4,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from embedq import Broker, JobFailed, RetryPolicy, current_job, step
+from embedq import Broker, JobFailed, RetryPolicy, current_job, step, wait_for
+from embedq.broker.jobs.schedules import TICK_HEADER
 from tests.ipc.test_features import host
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
@@ -84,6 +85,26 @@ def test_scheduled_call_is_due_at_its_tick_and_a_redriven_call_at_its_put(path, 
         {"due_at": tick, "lateness_s": 600},
         {"due_at": tick + timedelta(seconds=660), "lateness_s": 0},
     ]
+
+
+@pytest.mark.parametrize("scheduled", [False, True])
+def test_lateness_of_a_resumed_job_excludes_its_suspension(path, clock, scheduled):
+    broker = Broker(path, clock=clock, durability="normal")
+    job = broker.job(lambda: wait_for("ok"), name="job", retain="7d", result_ttl="1s")
+    tick = {TICK_HEADER: str(int(clock.time() * 1000))}
+    with broker:
+        handle, queue = job.using(headers=tick if scheduled else {}).enqueue(), broker.queue("job")
+        wait_until(lambda: handle.status().waiting_for)
+        queue.pause()
+        clock.advance(3600)
+        handle.signal("ok")
+        clock.advance(3)
+        queue.resume()
+        handle.result(TIMEOUT_S)
+        clock.advance(60)
+        broker.backend.maintenance.run_once()  # deletes the result and the wait
+    rows = direct.read({"path": path, "subscribe": "job", "include": "history"}, "lateness_s")
+    assert rows == [{"lateness_s": 3}]
 
 
 def test_interrupted_step_lasts_until_the_end_of_its_attempt(path, clock):

@@ -37,6 +37,11 @@ _STEP_RUNS: Final = (
     "ifnull(r.ended, d.ended)-r.started)) "
     "FROM step_run r WHERE r.seq=d.seq AND r.grp=d.grp AND r.attempt=d.attempt"
 )
+#: When a job was last resumed before its first attempt ended, or NULL.
+_RESUMED: Final = (
+    "(SELECT r.ended FROM delivery r WHERE r.seq=d.seq AND r.grp=d.grp AND r.attempt=0 "
+    "AND r.outcome IS NULL AND r.ended>r.started)"
+)
 
 #: The position column, FROM clause and owner (queue or group) column of each source.
 SOURCES: Final[dict[ScanSource, tuple[str, str, str]]] = {
@@ -69,7 +74,7 @@ NUMBERS: Final[dict[ScanSource, dict[str, str]]] = {
         "outcome": "d.outcome",
         "crashes": "d.crashes",
         "put_at": "m.put_at",
-        "due_at": "ifnull(m.due, m.put_at)",
+        "due_at": f"coalesce(CASE WHEN {_IS_JOB} THEN {_RESUMED} END, m.due, m.put_at)",
     },
     "dead": {
         "number": "x.id",
@@ -89,7 +94,8 @@ TEXTS: Final[dict[ScanSource, dict[str, str]]] = {
         "worker": "s.name",
         "error": "d.error",
         "job": f"CASE WHEN {_IS_JOB} THEN nullif({JOB_NAME}, '') END",
-        "job_headers": f"CASE WHEN {_IS_JOB} THEN m.headers END",
+        # The tick in the headers replaces `due_at`, unless the job was resumed.
+        "job_headers": f"CASE WHEN {_IS_JOB} AND {_RESUMED} IS NULL THEN m.headers END",
         "steps": f"CASE WHEN {_IS_JOB} THEN ({_STEP_RUNS}) END",
     },
     "dead": {
