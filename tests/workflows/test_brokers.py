@@ -1,5 +1,6 @@
 """Workflows on running brokers: pools, clients, restarts, `join` and damaged files."""
 
+import socket
 import sqlite3
 from contextlib import closing
 
@@ -8,6 +9,7 @@ import pytest
 import embedq
 from embedq import Broker, JobFailed, RetryPolicy, gather, sleep, wait_for
 from embedq.storage.inspect import check
+from embedq.storage.read import job_scan, jobs as job_queries
 from embedq.storage.salvage import salvage
 from tests import processes
 from tests.app.test_remote_host import remote  # noqa: F401
@@ -214,3 +216,48 @@ def test_salvage_repeats_only_the_children_whose_rows_are_lost(path):
 
 
 declare_in_worker()
+
+
+@pytest.mark.parametrize(("confirms", "reason"), [(True, "removed"), (False, "max_attempts")])
+def test_network_client_that_ends_a_child_resumes_the_parent(path, confirms, reason):
+    broker = Broker(path, durability="normal")
+    child = broker.job(leaf, name="child", retry=ONCE)
+
+    @broker.job(name="parent")
+    def parent():
+        (error,) = gather("all", [child.call(2)], return_exceptions=True)
+        return error.details["reason"]
+
+    broker.consumers.keep(["parent"])
+    with broker:
+        listener = broker.listen("sspq://127.0.0.1:0?queue=child")
+        handle = parent.enqueue()
+        with socket.create_connection(listener.address, TIMEOUT_S) as client:
+            client.sendall(bytes.fromhex("5599 ec 00 00000000"))  # RECEIVE
+            with client.makefile("rb") as stream:
+                assert b'"child"' in stream.read(int.from_bytes(stream.read(8)[4:]))
+            if confirms:
+                client.sendall(bytes.fromhex("5599 c0 00 00000000"))  # CONFIRM
+        assert handle.result(TIMEOUT_S) == reason
+
+
+@pytest.mark.parametrize("state", ["running", "retrying"])
+@pytest.mark.parametrize("search", [False, True])
+def test_listing_other_states_does_not_read_the_suspended_calls(app, box, state, search):
+    app.jobs.enqueue_many([app.job(lambda: wait_for("ok"), name="job").call()] * 250)
+    box.run_until_idle()
+    backend = app.backend
+
+    def instructions(db, state):
+        steps = []
+        db.set_progress_handler(lambda: steps.append(1), 100)
+        if search:
+            selection = job_scan.JobFilter(state, "other")
+            job_scan.scan(db, backend.ids, backend.now_ms(), selection, None, 0)
+        else:
+            job_queries.list_jobs(db, backend.now_ms(), state=state, name="other")
+        db.set_progress_handler(None, 0)
+        return len(steps)
+
+    read = backend.reader.read
+    assert read(instructions, state) < read(instructions, "suspended") / 2

@@ -92,6 +92,8 @@ class _Source(NamedTuple):
     table: str
     #: The table only lists seqs, which the query must look up.
     is_index: bool = False
+    #: Selects the rows of such a table.
+    condition: str = "1"
 
 
 def is_short_id(word: str) -> bool:
@@ -219,8 +221,9 @@ class _Scanner:
             candidates = delayed if len(delayed) < _FEW else None
         if candidates is not None:
             return [_Source(jobs.PENDING, self._listed(candidates), is_index=True)]
-        if selection.state in {"running", "retrying", "suspended"}:
-            return [_Source(jobs.PENDING, "delivery", is_index=True)]
+        if selection.state in jobs.DELIVERY_BY_STATE:
+            condition = jobs.DELIVERY_BY_STATE[selection.state]
+            return [_Source(jobs.PENDING, "delivery", is_index=True, condition=condition)]
         if selection.errors:
             others = f"{jobs.PENDING} AND m.seq NOT IN (SELECT seq FROM job_failure)"
             return [
@@ -322,7 +325,8 @@ class _Scanner:
                 self._values["by_id"] = str(self._with_short_id(source, self._short_id, span))
             within = "m.seq>:low AND m.seq<=:high"
             if source.is_index:
-                within = f"m.seq IN (SELECT seq FROM {source.table} WHERE {_WINDOW})"
+                listed = f"SELECT seq FROM {source.table} WHERE {_WINDOW} AND {source.condition}"
+                within = f"m.seq IN ({listed})"
             query = (
                 f"WITH j({_COLUMNS}) AS ({source.query} AND {within}) "
                 f"SELECT {columns} FROM j WHERE {self._where} {tail}"

@@ -86,14 +86,20 @@ _SOURCES: Final = (FINISHED, FAILED, PENDING)
 _CANCELLED: Final = FINISHED.replace("NOT INDEXED", "INDEXED BY job_cancelled").replace(
     "IN ('succeeded','cancelled')", "= 'cancelled'"
 )
-_DELIVERED: Final = f"{PENDING} AND m.seq IN (SELECT seq FROM delivery)"
+#: A condition that one `delivery` row meets if its job is in the state.
+DELIVERY_BY_STATE: Final = {
+    "running": "ended IS NULL",
+    "suspended": f"+due={SUSPENDED}",
+    "retrying": f"attempt AND due IS NOT {SUSPENDED}",
+}
 _SOURCE_BY_STATE: Final = {
     "succeeded": FINISHED,
     "cancelled": _CANCELLED,
     "failed": FAILED,
-    "running": _DELIVERED,
-    "suspended": _DELIVERED,
-    "retrying": _DELIVERED,
+    **{
+        state: f"{PENDING} AND m.seq IN (SELECT seq FROM delivery WHERE {condition})"
+        for state, condition in DELIVERY_BY_STATE.items()
+    },
 }
 
 
