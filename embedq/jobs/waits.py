@@ -12,6 +12,8 @@ from embedq.broker.jobs.suspension import Children, WaitRequest
 from embedq.decisions import Reject
 from embedq.errors import QueueNotFound, StaleLease, UsageError
 from embedq.jobs.attempt import check_running, check_timeout, write_fenced
+from embedq.jobs.call_digest import calls_differ
+from embedq.names import check_key
 from embedq.storage.read.workflows import WaitRecord
 
 E = TypeVar("E", bound=Exception)
@@ -33,6 +35,7 @@ class Waits:
         self._reserve_name = reserve_name
         self._suspension: tuple[WaitRequest, Children] | None = None
         self._permanent: list[Exception] = []
+        self._signals: set[str] = set()
 
     @property
     def is_suspending(self) -> bool:
@@ -49,15 +52,20 @@ class Waits:
     ) -> WaitRecord:
         """Return a wait that has ended, or raise `JobSuspended`."""
         delivery = self.delivery
+        check_key(request.name, "step name")
+        if request.kind == "signal" and request.name in self._signals:
+            self.check_active()
+            raise UsageError(
+                f"this job has already waited for the signal {request.name!r}",
+                hint="a job receives one value per signal name; wait once with the whole timeout, "
+                f'or wait for f"{request.name}-{{index}}" and send the signal with that name',
+            )
         self._reserve_name(request.name)
+        if request.kind == "signal":
+            self._signals.add(request.name)
         check_running(delivery)
         wait = write_fenced(delivery, delivery.backend.admin.job_enter_wait, request)
-        if wait is not None and (wait.kind, wait.total) != (request.kind, request.total):
-            error = UsageError(
-                f"step {request.name!r} is {_describe(request)}, but it was {_describe(wait)} "
-                "in an earlier run of this job",
-                hint="a job must repeat its steps; compute a list that can change in embedq.step",
-            )
+        if wait is not None and (error := _mismatch(request, wait)):
             raise self.permanent(error)
         if wait is not None and wait.state in {"done", "timeout"}:
             return wait
@@ -102,7 +110,28 @@ class Waits:
         delivery.disposition = SUSPENDED
 
 
+def _mismatch(request: WaitRequest, wait: WaitRecord) -> UsageError | None:
+    """Return an error if the stored wait is not the one that the job has reached."""
+    hint = (
+        "compute the arguments in embedq.step, and build the calls from its result; to repair "
+        "this job, restore its calls or rename the gather, which runs all of them, and redrive it"
+    )
+    if (wait.kind, wait.total) != (request.kind, request.total):
+        return UsageError(
+            f"step {request.name!r} is {_describe(request)}, but it was {_describe(wait)} "
+            "in an earlier run of this job",
+            hint=hint if wait.kind == request.kind else "rename the step, then redrive the job",
+        )
+    if calls_differ(wait.digest, request.digest):
+        return UsageError(
+            f"gather {request.name!r} has calls with other arguments or in another order than in "
+            "an earlier run of this job, so the stored results do not belong to them",
+            hint=hint,
+        )
+    return None
+
+
 def _describe(wait: WaitRequest | WaitRecord) -> str:
     if wait.kind == "gather":
-        return f"a gather of {wait.total} calls"
+        return f"a gather of {wait.total} call{'' if wait.total == 1 else 's'}"
     return "a sleep" if wait.kind == "sleep" else "a wait for a signal"

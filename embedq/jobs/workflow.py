@@ -3,29 +3,33 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from datetime import timedelta
 from itertools import islice
 from typing import Any, Literal, TypeVar, overload
 
 import msgspec
 
 from embedq.broker.jobs.suspension import Children, WaitRequest, check_child_count
-from embedq.clock import to_ms
+from embedq.clock import parse_duration, to_ms
 from embedq.errors import (
     InvalidOption,
     InvalidPayload,
     JobError,
+    JobFailed,
     LimitExceeded,
     UsageError,
     short_repr,
 )
 from embedq.jobs.call import JobCall, Producer
+from embedq.jobs.call_digest import digest_calls
 from embedq.jobs.context import CURRENT_JOB
 from embedq.jobs.failures import job_error
+from embedq.jobs.handle import JobHandle
 from embedq.jobs.values import ValueCodec, type_codec
 from embedq.jobs.waits import Waits
+from embedq.limits import LIMITS
 from embedq.policy import Duration
 from embedq.storage.read.workflows import ChildFailure, WaitRecord
-from embedq.workers.outcomes import check_delay
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -72,11 +76,13 @@ def gather(
         JobCancelled: A child was cancelled.
         TimeoutError: Some children had not ended after `timeout`.
         LimitExceeded: The calls exceed `gather_children` or `batch_bytes`.
-        UsageError: No job is running, or the job has already used this name.
+        UsageError: No job is running, the job has already used this name, or the calls differ
+            from those of an earlier run.
     """
     waits = _current_waits("gather")
     found = _checked_calls(waits, calls)
-    request = WaitRequest(name, "gather", _timeout_ms(timeout), len(found))
+    digest = digest_calls(call.body for call in found)
+    request = WaitRequest(name, "gather", _timeout_ms(timeout), len(found), digest)
     wait = waits.enter(request, lambda: _children(waits, name, found))
     if wait.state == "timeout":
         message = f"gather {name!r} timed out before its {wait.total} children had ended"
@@ -127,13 +133,14 @@ def sleep(name: str, duration: Duration) -> None:
 
     Args:
         name: Identifies the step within the job.
-        duration: Seconds, a `timedelta`, or a string such as "1h".
+        duration: Seconds, a `timedelta`, or a string such as "1h". A negative number or
+            `timedelta` counts as zero.
 
     Raises:
         UsageError: No job is running, or the job has already used this name.
     """
     waits = _current_waits("sleep")
-    waits.enter(WaitRequest(name, "sleep", to_ms(check_delay(duration, "duration"))))
+    waits.enter(WaitRequest(name, "sleep", _duration_ms(duration, "duration")))
 
 
 @overload
@@ -192,13 +199,30 @@ def _current_waits(function: str) -> Waits:
     if context is None:
         raise UsageError(
             f"embedq.{function}() suspends the running job, but this thread is not running a job",
-            hint="enqueue the job instead of calling it; in a test, use embedq.testing.Sandbox",
+            hint="wait in the job's own thread, and enqueue the job instead of calling it; "
+            "in a test, use embedq.testing.Sandbox",
         )
     return context.waits
 
 
 def _timeout_ms(timeout: Duration | None) -> int | None:
-    return None if timeout is None else to_ms(check_delay(timeout, "timeout"))
+    return None if timeout is None else _duration_ms(timeout, "timeout")
+
+
+def _duration_ms(duration: Duration, argument: str) -> int:
+    # The time remaining until a date is negative in the runs after that date.
+    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    if isinstance(seconds, int | float) and seconds < 0:
+        return 0
+    seconds = parse_duration(duration, argument)
+    if seconds > LIMITS.delay_max_s:
+        raise InvalidOption(
+            f"{argument} must be at most {LIMITS.delay_max_s / 86_400:g} days, "
+            f"got {short_repr(duration)}",
+            hint="use several waits, or no timeout",
+            argument=argument,
+        )
+    return to_ms(seconds)
 
 
 def _checked_calls(waits: Waits, calls: object) -> list[JobCall[Any]]:
@@ -208,6 +232,13 @@ def _checked_calls(waits: Waits, calls: object) -> list[JobCall[Any]]:
         found = list(islice(calls, limits.gather_children + 1))
     if not isinstance(calls, Iterable) or set(map(type, found)) - {JobCall}:
         wrong = next((each for each in found if type(each) is not JobCall), calls)
+        if isinstance(wrong, JobHandle):
+            mistake = InvalidOption(
+                "gather expects job calls, got the handle of a job that is already enqueued",
+                hint="replace job.enqueue(...) with job.call(...)",
+                argument="calls",
+            )
+            raise waits.permanent(mistake)  # each retry would enqueue the jobs again
         raise InvalidOption(
             f"gather expects an iterable of job calls, got {short_repr(wrong)}",
             hint='write gather("name", [load.call(day) for day in days])',
@@ -279,6 +310,12 @@ def _results(
             failure = msgspec.json.decode(data, type=ChildFailure)
             id_ = backend.ids.encode(page.failed[index])
             error = job_error(job.name, id_, failure.state, failure.reason, failure.error)
+            if isinstance(error, JobFailed):
+                error.hint = (
+                    f"{wait.failed} of {wait.total} calls of gather {wait.name!r} did not "
+                    "succeed; if the parent has failed too, fix the cause, then repeat them with "
+                    f"`embedq jobs redrive {waits.delivery.id}`"
+                )
             if not return_exceptions:
                 raise error
             values.append(error)

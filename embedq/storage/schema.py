@@ -302,6 +302,7 @@ CREATE TABLE job_wait (
   total     INTEGER NOT NULL,              -- rows in job_child
   succeeded INTEGER NOT NULL DEFAULT 0,
   failed    INTEGER NOT NULL DEFAULT 0,    -- includes cancelled children
+  digest    TEXT NOT NULL DEFAULT '',      -- checksums of the calls of a gather
   UNIQUE (seq, name)
 );
 CREATE INDEX job_wait_due ON job_wait (deadline) WHERE state = 'open' AND deadline IS NOT NULL;

@@ -36,6 +36,8 @@ T = TypeVar("T")
 
 #: Added to each time, so that truncating and rounding to milliseconds give the same result.
 _OFFSET_S: Final = 0.0001
+#: The suspended jobs that are examined to explain an endless wait.
+_HINT_JOBS: Final = 100
 #: Brokers that have survived a garbage collection between tests.
 _long_lived: weakref.WeakSet[Broker] = weakref.WeakSet()
 
@@ -315,13 +317,24 @@ class Sandbox:
         if not times:
             raise UsageError(
                 "this call would wait forever: nothing is left to run in the sandbox",
-                hint="check that the module with the consumer is imported, or pass a timeout",
+                hint=self._missing_signal_hint()
+                or "check that the module with the consumer is imported, or pass a timeout",
             )
         self._clock.advance(min(times) / 1000 + _OFFSET_S - self._clock.time())
         for engine in self._engines.values():
             engine.maintenance.run_once()
             engine.events.flush()
         self._enqueue_ticks()
+
+    def _missing_signal_hint(self) -> str | None:
+        for engine in self._engines.values():
+            for job in engine.admin.job_list("suspended", None, None, None, _HINT_JOBS):
+                if job.wait is not None and job.wait.kind == "signal":
+                    return (
+                        f"job {job.name!r} waits for the signal {job.wait.name!r}; "
+                        "send it with handle.signal() first, or pass a timeout"
+                    )
+        return None
 
     def _due_times(self) -> Iterator[int | None]:
         for engine in self._engines.values():

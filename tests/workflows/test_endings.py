@@ -1,5 +1,7 @@
 """Every way in which a child or a parent can end, and redrives."""
 
+import contextlib
+
 import pytest
 
 from embedq import JobCancelled, JobFailed, Reject, RetryPolicy, gather, sleep, step, wait_for
@@ -325,3 +327,83 @@ def test_redrive_restarts_only_the_timeout_that_failed_the_job(app, box):
             handle.result()
         app.queue("job").dead.redrive()
     assert (handle.result(0), len(box.calls(child))) == (1, 1)
+
+
+@pytest.mark.parametrize("child_first", [False, True])
+def test_redrive_repeats_a_gather_whose_error_was_raised_after_another_wait(app, box, child_first):
+    results = [1, 0, 0]
+    flaky = app.job(lambda: sleep("slow", 60) or 1 / results.pop(), name="flaky", retry=ONCE)
+    notify = app.job(lambda: None, name="notify")
+
+    @app.job
+    def parent():
+        try:
+            return gather("all", [flaky.call()])
+        except JobFailed:
+            gather("notify", [notify.call()])
+            raise
+
+    handle = parent.enqueue()
+    for _ in range(2):
+        with pytest.raises(JobFailed):
+            handle.result()
+        if child_first and results == [1]:
+            app.queue("flaky").dead.redrive()
+            box.advance("2d")  # the child's result expires
+        app.queue("flaky").pause()
+        app.jobs.redrive([handle.id])
+        box.run_until_idle()
+        assert handle.status().finished or handle.status().waiting_for.name == "all"
+        app.queue("flaky").resume()
+    assert (handle.result(), results, len(box.calls(notify))) == ([1.0], [], 1)
+
+
+def test_redrive_uses_a_late_signal_that_the_failed_job_accepted(app, box):
+    job = app.job(lambda: wait_for("n", timeout="2h"), name="job")
+    handle = job.using(ttl="1h").enqueue()
+    box.advance("90m")
+    box.advance("2h")
+    assert handle.status().reason.startswith("expired")
+    assert handle.signal("n", 5)
+    app.jobs.redrive([handle.id])
+    assert handle.result() == 5
+
+
+def test_redrive_restarts_a_timeout_that_was_raised_after_another_wait(app, box):
+    @app.job
+    def job():
+        try:
+            return wait_for("n", timeout="1h")
+        except TimeoutError:
+            sleep("notify", 1)
+            raise
+
+    handle = job.enqueue()
+    box.advance("2h")
+    app.jobs.redrive([handle.id])
+    box.run_until_idle()
+    assert handle.status().waiting_for.name == "n"
+    box.advance("2h")
+    assert handle.status().state == "failed"
+    assert handle.signal("n", 5)
+    app.jobs.redrive([handle.id])
+    assert handle.result() == 5
+
+
+@pytest.mark.parametrize("first", [None, "earlier"])
+def test_failed_job_accepts_no_signal_for_a_wait_that_it_has_passed(app, box, first):
+    @app.job(retry=ONCE)
+    def job():
+        with contextlib.suppress(TimeoutError):
+            wait_for("n", timeout=1)
+        sleep("pause", 1)
+        raise TimeoutError("of a socket")
+
+    handle = job.enqueue()
+    if first:
+        handle.signal("n", first)
+    box.advance("1h")
+    assert not handle.signal("n", 5)
+    app.jobs.redrive([handle.id])
+    box.run_until_idle()
+    assert handle.status().state == "failed"

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from datetime import date, timedelta
 from typing import Literal, NewType
@@ -30,6 +31,7 @@ from embedq.testing import Sandbox
 
 ONCE = RetryPolicy(max_attempts=1)
 with_transaction = None
+jobs = {}
 
 
 @dataclass
@@ -340,6 +342,126 @@ def test_changed_calls_are_reported(app, box):
         handle.result()
 
 
+def gather_in_two_runs(app, first, second):
+    """Enqueue a job that passes other calls to its gather when it is resumed."""
+    runs = [first]
+    job = app.job(lambda: gather("all", runs.pop() if runs else second), name="parent")
+    return job.enqueue()
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ([(1,), (2,)], [(2,), (1,)]),
+        ([("a.csv",)], [("b.csv",)]),
+        ([(1, 2)], [(2, 1)]),
+        ([(1, 23)], [(12, 3)]),
+        ([([1, 2],), ([3],)], [([1],), ([2, 3],)]),
+    ],
+    ids=["order", "value", "swapped", "boundary", "batches"],
+)
+def test_results_are_not_returned_for_other_arguments(app, box, first, second):
+    child = app.job(lambda *args: args, name="child")
+    handle = gather_in_two_runs(app, *([child.call(*a) for a in run] for run in (first, second)))
+    with pytest.raises(JobFailed, match="other arguments or in another order"):
+        handle.result()
+    assert (handle.status().attempts, len(box.calls(child))) == (1, len(first))
+
+
+def test_results_are_not_returned_for_other_jobs(app, box):
+    calls = [app.job(lambda: 1, name=name).call() for name in "ab"]
+    with pytest.raises(JobFailed, match="in another order"):
+        gather_in_two_runs(app, calls, calls[::-1]).result()
+
+
+@pytest.mark.parametrize("change", ["set order", "key order", "new parameter", "renamed job"])
+def test_equivalent_calls_get_the_stored_results(app, box, change):
+    child, renamed = (app.job(lambda value, new=0: 7, name=name) for name in ("child", "renamed"))
+    first, second = {
+        "set order": (child.call(["a", "b"]), child.call(["b", "a"])),
+        "key order": (child.call({"a": 1, "b": 2}), child.call({"b": 2, "a": 1})),
+        "new parameter": (child.call(1), child.call(1, new=1)),
+        "renamed job": (child.call(1), renamed.call(1)),
+    }[change]
+    assert gather_in_two_runs(app, [first], [second]).result() == [7]
+
+
+def test_job_with_changed_calls_is_repaired_by_a_new_gather_name(app, box):
+    child, names, numbers = app.job(invert), ["all"], [4, 2, 1]
+    job = app.job(lambda: gather(names[0], [child.call(numbers.pop())]), name="parent")
+    handle = job.enqueue()
+    with pytest.raises(JobFailed, match="rename the gather"):
+        handle.result()
+    names[0], numbers[:] = "all-2", [4, 4]
+    app.jobs.redrive([handle.id])
+    assert handle.result() == [0.25]
+
+
+@pytest.mark.parametrize("convert", [lambda delta: delta, timedelta.total_seconds])
+def test_duration_that_is_computed_from_a_time_can_become_negative(app, box, convert):
+    start = box.now
+
+    @app.job(retry=ONCE)
+    def job():
+        sleep("until", convert(start + timedelta(1) - box.now))
+        with contextlib.suppress(TimeoutError):
+            wait_for("ok", timeout=convert(start + timedelta(2) - box.now))
+        sleep("more", "1d")
+
+    job.enqueue().result()
+    assert box.now == start + timedelta(3)
+
+
+def test_error_of_a_gather_names_the_job_to_redrive(app, box):
+    child = app.job(invert, retry=ONCE)
+    handle = app.job(lambda: gather("all", map(child.call, (0, 1, 0))), name="parent").enqueue()
+    box.run_until_idle()
+    hint = handle.status().error.message.rpartition("hint: ")[2]
+    assert "2 of 3 calls of gather 'all'" in hint
+    assert f"`embedq jobs redrive {handle.id}`" in hint
+
+
+def in_a_thread():
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(sleep, "pause", 1).result()
+
+
+def repeated_signal():
+    for _ in range(2):
+        wait_for("ok")
+
+
+@pytest.mark.parametrize(
+    ("mistake", "text"),
+    [
+        (in_a_thread, "the job's own thread"),
+        (repeated_signal, "one value per signal name"),
+        (lambda: gather("g", [jobs["child"].enqueue(1)]), "already enqueued"),
+        (lambda: sleep("s", "400d"), "at most 365 days"),
+    ],
+    ids=["thread", "signal", "enqueue", "duration"],
+)
+def test_error_explains_a_common_mistake(app, box, mistake, text):
+    jobs["child"] = app.job(invert)
+    handle = app.job(mistake, name="job", retry=ONCE).enqueue()
+    handle.signal("ok")
+    box.run_until_idle()
+    assert text in handle.status().error.message
+
+
+def test_enqueue_instead_of_call_is_not_repeated_by_retries(app, box):
+    child = app.job(invert)
+    with pytest.raises(JobFailed):
+        app.job(lambda: gather("g", [child.enqueue(1)]), name="parent").enqueue().result()
+    assert len(box.calls(child)) == 1
+
+
+def test_sandbox_names_the_signal_that_a_job_waits_for(app, box):
+    child = app.job(lambda: wait_for("approved"), name="child")
+    with pytest.raises(UsageError, match="job 'child' waits for the signal 'approved'"):
+        app.job(lambda: gather("g", [child.call()]), name="root").enqueue().result()
+
+
 @pytest.mark.parametrize(
     ("misuse", "error"),
     [
@@ -352,7 +474,7 @@ def test_changed_calls_are_reported(app, box):
         (lambda: wait_for("w", 30), InvalidOption),
         (lambda: wait_for("w", "3d"), InvalidOption),
         (lambda: wait_for("w", asyncio.Lock), InvalidOption),
-        (lambda: sleep("s", -1), InvalidOption),
+        (lambda: sleep("s", "-1s"), InvalidOption),
         (lambda: sleep("s", "1000d"), InvalidOption),
         (lambda: step("s", int) or sleep("s", 1), UsageError),
     ],

@@ -27,12 +27,13 @@ from embedq.storage.writer import Task
 
 
 class WaitRequest(msgspec.Struct, frozen=True):
-    """A wait that a job has reached. `total` is the number of its children."""
+    """A wait that a job has reached. `total` and `digest` describe the calls of a gather."""
 
     name: str
     kind: WaitKind
     timeout_ms: int | None = None
     total: int = 0
+    digest: str = ""
 
 
 class Children(msgspec.Struct, frozen=True):
@@ -107,7 +108,9 @@ def _open_op(engine: Core, seq: int, request: WaitRequest, queues: list[QueueSta
     now = engine.now_ms()
     deadline = None if request.timeout_ms is None else now + request.timeout_ms
     ids = [queue.id for queue in queues]
-    return OpenWait(seq, request.name, request.kind, now, deadline, request.total, ids)
+    return OpenWait(
+        seq, request.name, request.kind, now, deadline, request.total, request.digest, ids
+    )
 
 
 def _rows(engine: Core, request: WaitRequest, children: Children) -> list[tuple[QueueState, Row]]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import suppress
+from typing import Final
 from zlib import crc32
 
 import msgspec
@@ -18,9 +19,16 @@ from embedq.storage import statements as sql
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.deliveries import postpone
 from embedq.storage.ops.messages import PutRows
-from embedq.storage.read import jobs as job_queries, workflows as workflow_queries
-from embedq.storage.read.workflows import WaitKind
+from embedq.storage.read import jobs as job_queries, queries, workflows as workflow_queries
+from embedq.storage.read.workflows import WaitKind, WaitRecord, WaitState
 from embedq.storage.rows import SUSPENDED, DeadRow
+
+#: The state of a wait that raises each error.
+_STATE_BY_ERROR: Final[dict[str | None, WaitState]] = {
+    "embedq.errors.JobFailed": "done",
+    "embedq.errors.JobCancelled": "done",
+    "TimeoutError": "timeout",
+}
 
 
 class OpenWait(Op, msgspec.Struct):
@@ -35,6 +43,7 @@ class OpenWait(Op, msgspec.Struct):
     now: int
     deadline: int | None
     total: int
+    digest: str
     queues: list[int]
     id: int = 0
 
@@ -43,11 +52,11 @@ class OpenWait(Op, msgspec.Struct):
         for queue in self.queues:  # the next host finds the queues by this flag
             tx.execute("UPDATE queue SET is_job=1 WHERE id=? AND NOT is_job", (queue,))
         tx.execute(
-            "INSERT INTO job_wait(seq,name,kind,state,started,deadline,total) "
-            "VALUES (?,?,?,'open',?,?,?) ON CONFLICT(seq,name) DO UPDATE SET state='open',"
+            "INSERT INTO job_wait(seq,name,kind,state,started,deadline,total,digest) "
+            "VALUES (?,?,?,'open',?,?,?,?) ON CONFLICT(seq,name) DO UPDATE SET state='open',"
             "finished=NULL,deadline=ifnull(deadline,excluded.deadline) "
             "WHERE state IN ('repeat','cancelled')",
-            (self.seq, self.name, self.kind, self.now, self.deadline, self.total),
+            (self.seq, self.name, self.kind, self.now, self.deadline, self.total, self.digest),
         )
         query = "SELECT id FROM job_wait WHERE seq=? AND name=?"
         (self.id,) = tx.execute(query, (self.seq, self.name)).fetchone()
@@ -172,7 +181,9 @@ class SaveSignal(Op, msgspec.Struct):
         stored = workflow_queries.get_signal(db, job.seq, self.name)
         last = workflow_queries.last_wait(db, job.seq)
         # A failed job may need a correct or a late signal before it is redriven.
-        replaces = job.state == "failed" and (wait is None or (last and last.id) == wait.id)
+        replaces = job.state == "failed" and (
+            wait is None or (last and last.id) == wait.id or _has_failed_at(db, job.seq, wait.id)
+        )
         is_late = wait is not None and (
             wait.state != "open" or (wait.deadline is not None and wait.deadline <= self.now)
         )
@@ -208,7 +219,7 @@ class ForgetCancellations(Op, msgspec.Struct):
 
 
 def redrive_workflow(db: sqlite3.Connection, letter: DeadRow, seq: int) -> None:
-    """Update the parents and the last wait of a dead letter that is now the message `seq`."""
+    """Update the parents and the failed wait of a dead letter that is now the message `seq`."""
     for wait, parent, state, position in db.execute(
         "SELECT w.id,w.seq,w.state,c.position FROM job_child c CROSS JOIN job_wait w "
         "ON w.id=c.wait WHERE c.seq=? AND c.state='failed'",
@@ -222,24 +233,44 @@ def redrive_workflow(db: sqlite3.Connection, letter: DeadRow, seq: int) -> None:
             )
             db.execute("UPDATE job_wait SET failed=failed-1 WHERE id=?", (wait,))
     db.execute("UPDATE job_child SET seq=? WHERE seq=?", (seq, letter.seq))
-    last = workflow_queries.last_wait(db, seq)
-    if last is None or (last.state == "timeout" and not _has_timed_out(letter)):
-        return
-    if last.kind == "gather" and (last.state == "timeout" or last.succeeded < last.total):
-        db.execute("UPDATE job_wait SET state='repeat',deadline=NULL WHERE id=?", (last.id,))
-    elif last.state == "timeout":
-        db.execute("DELETE FROM job_wait WHERE id=?", (last.id,))
+    failed = _failed_wait(db, seq, letter)
+    if failed is not None and failed.kind == "gather":
+        db.execute("UPDATE job_wait SET state='repeat',deadline=NULL WHERE id=?", (failed.id,))
+    elif failed is not None:
+        db.execute("DELETE FROM job_wait WHERE id=?", (failed.id,))
+
+
+def _failed_wait(db: sqlite3.Connection, seq: int, letter: DeadRow) -> WaitRecord | None:
+    """Return the wait that a redrive of the job `seq` repeats."""
+    last, error = workflow_queries.last_wait(db, seq), _last_error_type(letter)
+    if last is None:
+        return None
+    if last.state == "timeout":
+        # A timeout that the job has handled stands, unless the job has accepted a signal since.
+        has_signal = last.kind == "signal" and workflow_queries.get_signal(db, seq, last.name)
+        if error == "TimeoutError" or has_signal:
+            return last
+    elif last.succeeded < last.total:
+        return last
+    # The job may have waited again before it re-raised the error of a wait. Such a timeout
+    # rejects the job, whereas a TimeoutError of the application is retried.
+    if error not in _STATE_BY_ERROR or (error == "TimeoutError" and letter.reason != "rejected"):
+        return None
+    return workflow_queries.last_unsuccessful_wait(db, seq, _STATE_BY_ERROR[error])
 
 
 def _has_failed_at(db: sqlite3.Connection, seq: int, wait: int) -> bool:
-    """Return whether a job is a dead letter whose last wait is `wait`."""
-    last = workflow_queries.last_wait(db, seq)
-    return last is not None and last.id == wait and job_queries.failed_group(db, seq) is not None
+    """Return whether a job is a dead letter whose redrive repeats `wait`."""
+    group = job_queries.failed_group(db, seq)
+    letter = None if group is None else queries.dead_letter(db, seq, group)
+    failed = None if letter is None else _failed_wait(db, seq, letter)
+    return failed is not None and failed.id == wait
 
 
-def _has_timed_out(letter: DeadRow) -> bool:
-    """Return whether a job failed with TimeoutError, instead of handling it."""
+def _last_error_type(letter: DeadRow) -> str | None:
+    """Return the type of the exception that ended a job's last attempt."""
     with suppress(msgspec.DecodeError, UnicodeError):
         attempts = msgspec.msgpack.decode(letter.attempts or b"", type=list[AttemptRecord])
-        return any(last.error and last.error.type == "TimeoutError" for last in attempts[-1:])
-    return False
+        if attempts and (error := attempts[-1].error):
+            return error.type
+    return None

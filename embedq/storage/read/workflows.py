@@ -18,7 +18,7 @@ WaitKind = Literal["gather", "signal", "sleep"]
 #: "repeat" marks a gather whose unsuccessful children run again when the job next reaches it.
 WaitState = Literal["open", "done", "timeout", "cancelled", "repeat"]
 
-_WAIT_COLUMNS: Final = "id,name,kind,state,started,deadline,finished,total,succeeded,failed"
+_WAIT_COLUMNS: Final = "id,name,kind,state,started,deadline,finished,total,succeeded,failed,digest"
 #: The children and result bytes of one `ChildPage`.
 _PAGE_CHILDREN: Final = 20_000
 _PAGE_BYTES: Final = 4 << 20
@@ -42,6 +42,7 @@ class WaitRecord(msgspec.Struct):
     total: int
     succeeded: int
     failed: int
+    digest: str = ""
     value: bytes | None = None
 
 
@@ -84,11 +85,21 @@ def get_wait(db: sqlite3.Connection, seq: int, name: str) -> WaitRecord | None:
 
 
 def last_wait(db: sqlite3.Connection, seq: int) -> WaitRecord | None:
-    """Return the wait that a job reached last."""
+    """Return the wait that a job reached last. A redrive can reopen an earlier one."""
+    query = f"SELECT {_WAIT_COLUMNS} FROM job_wait WHERE seq=? ORDER BY state='open' DESC,id DESC"
+    row = db.execute(f"{query} LIMIT 1", (seq,)).fetchone()
+    return None if row is None else WaitRecord(*row)
+
+
+def last_unsuccessful_wait(
+    db: sqlite3.Connection, seq: int, state: WaitState
+) -> WaitRecord | None:
+    """Return a job's last wait that timed out, or that is done but has an unsuccessful child."""
     query = (
-        f"SELECT {_WAIT_COLUMNS} FROM job_wait WHERE id=(SELECT max(id) FROM job_wait WHERE seq=?)"
+        f"SELECT {_WAIT_COLUMNS} FROM job_wait WHERE seq=? AND state=? "
+        "AND (state='timeout' OR succeeded<total) ORDER BY id DESC LIMIT 1"
     )
-    row = db.execute(query, (seq,)).fetchone()
+    row = db.execute(query, (seq, state)).fetchone()
     return None if row is None else WaitRecord(*row)
 
 
