@@ -94,6 +94,7 @@ def queue_detail(context: Context) -> Response:
         period=period_of(context),
         intervals=queue_intervals(context, stats),
         policy=queue.policy,
+        has_jobs=stats.name in reader.read(job_queues),
         limits=_limits(context, stats),
         tab=tab,
         rows=rows,
