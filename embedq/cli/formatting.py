@@ -53,7 +53,12 @@ def preview(body: bytes, limit: int = _PREVIEW) -> str:
 
 
 def error_summary(error: ErrorInfo) -> str:
-    """Return an error's type and message."""
+    """Return an error's type and message, without the child's traceback in a `JobFailed`."""
+    if error.type == "embedq.errors.JobFailed":
+        lines = [
+            line for line in error.message.splitlines() if not line.startswith((" ", "hint:"))
+        ]
+        return ": ".join([error.type, *lines])
     return f"{error.type}: {error.message}"
 
 

@@ -143,6 +143,21 @@ def test_signal_command_resumes_the_job(run, approval, arguments, stdin, value):
     assert (signal["name"], signal["value"], signal["omitted"]) == ("approved", value, False)
 
 
+def test_signal_command_notes_that_the_job_waits_for_another_name(run, approval):
+    handle = approval()
+    assert "another name" in run("jobs", "signal", handle.id, "aproved", "true").stderr
+    assert run("jobs", "signal", handle.id, "approved", "true").stderr == ""
+
+
+def test_show_summarizes_the_failure_of_a_child_in_one_line(run, broker):
+    child = broker.job(lambda: 1 / 0, name="child", retry=embedq.RetryPolicy(1))
+    handle = broker.job(lambda: gather("all", [child.call()]), name="parent").enqueue()
+    wait_until(lambda: handle.status().failures)
+    (line,) = re.findall("^failure .*", run.ok("jobs", "show", handle.id), re.MULTILINE)
+    assert line.endswith("failed): ZeroDivisionError: division by zero")
+    assert "File" not in line
+
+
 def test_signal_command_refuses_bad_input(run, approval):
     handle = approval()
     for value in ("yes", "", "1 2", "NaN", '"\udcff"', "[" * 100_000):

@@ -102,7 +102,14 @@ def signal(common: GlobalOptions, job_id: str, name: str, value: str) -> None:
         raise click.NoSuchOption(name if name.startswith("--") else value)
     text = _read_signal() if value == "-" else os.fsencode(value)
     with database.open_backend(common) as backend:
+        before = backend.admin.job_get(job_seq(backend.ids, job_id, backend.admin.outbox_job))
         actions.signal(backend, job_id, name, text)
+    if before and before.wait and before.wait.kind == "signal" and before.wait.name != name:
+        output.note(
+            "the signal is kept, but the job is waiting for one with another name; "
+            f"see `embedq jobs show {job_id}`",
+            as_json=common.json,
+        )
     if common.json:
         output.print_json({"id": job_id, "signal": name})
     else:
