@@ -181,7 +181,7 @@ CATALOGUE: Final[Mapping[str, EventSpec]] = {
         "a handler ran longer than its timeout",
     ),
     "stuck_slot": _spec(
-        WARNING,
+        ERROR,
         "queue group consumer id seq thread handler",
         _MESSAGE + ": {handler} did not return after cancellation; abandoning thread {thread}",
         "a handler thread ignored cancellation and cannot be stopped",

@@ -20,14 +20,15 @@ from embedq.names import check_queue_name
 from embedq.support.locks import new_lock
 from embedq.support.log_entries import LogEntry
 from embedq.support.log_records import install_record_defaults
+from embedq.support.log_routing import prints_text, write_selectively
 from embedq.support.printable import escape_controls
 
 #: Maximum number of undispatched events. Further events are dropped and counted.
 BACKLOG: Final = 10_000
 #: The subscription with which a client asks to write the host's ERROR records of failed attempts.
 FAILURE_RECORDS: Final = "failure_records"
-#: These events are logged as a part of the single record of an attempt, by the modules
-#: `workers.attempt_log` and `broker.failure_log`.
+#: These events repeat the record of an attempt, from `workers.attempt_log` or
+#: `broker.failure_log`. Handlers that only print text do not receive them.
 _PART_OF_ATTEMPT: Final = frozenset(
     {"handler_failed", "handler_timeout", "dead", "crashed_delivery", "suspect"}
 )
@@ -120,9 +121,7 @@ class Events:
 
     def wanted(self, name: str) -> bool:
         """Return whether the event is logged or has a listener."""
-        return name in self._listeners or (
-            _log.isEnabledFor(CATALOGUE[name].level or -1) and name not in _PART_OF_ATTEMPT
-        )
+        return name in self._listeners or _log.isEnabledFor(CATALOGUE[name].level or -1)
 
     def has_listeners(self, name: str) -> bool:
         """Return whether the event has a listener."""
@@ -199,8 +198,17 @@ class Events:
     def _log_event(self, notice: Notice) -> None:
         try:
             level = CATALOGUE[notice.name].level
-            if _log.isEnabledFor(level) and notice.name not in _PART_OF_ATTEMPT:
-                extra = {"event": notice.name, "embedq": dict(notice.fields)}
+            if not _log.isEnabledFor(level):
+                return
+            repeats = notice.name in _PART_OF_ATTEMPT
+            extra = {"event": notice.name, "embedq": dict(notice.fields)}
+            # An error tracker already reports the failed attempt of a stuck handler.
+            if repeats or notice.name == "stuck_slot":
+                record = _log.makeRecord(
+                    _log.name, level, __file__, 0, "%s", (notice.text,), None, extra=extra
+                )
+                write_selectively(_log, record, lambda each: not (repeats and prints_text(each)))
+            else:
                 _log.log(level, "%s", notice.text, extra=extra)
         except Exception:  # noqa: BLE001  # A field's __repr__ can raise.
             _log.exception("could not log event %r", notice.name)

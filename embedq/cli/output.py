@@ -17,6 +17,7 @@ import click
 
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError
+from embedq.support.log_routing import TextHandler
 from embedq.support.printable import escape_controls
 
 _BAR_WIDTH: Final = 30
@@ -215,7 +216,7 @@ def _is_interactive() -> bool:
     return sys.stdin is not None and sys.stdin.isatty()
 
 
-class _WarningHandler(logging.Handler):
+class _WarningHandler(TextHandler):
     """Prints warnings and errors to standard error. With --json, prints only failed attempts."""
 
     def __init__(self, *, as_json: bool) -> None:

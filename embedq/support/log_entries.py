@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
+from embedq.support.log_routing import prints_text, write_selectively
 from embedq.support.printable import escape_controls
 
 _FRAME: Final = r'(?m)^  File "(.*)", line (\d{1,9}),? in (.*)$'
@@ -16,7 +17,10 @@ _CHAIN: Final = "The above led to the following exception:\n"
 
 
 class LogEntry(msgspec.Struct, frozen=True):
-    """A log record. `event` and `fields` become its attributes `event` and `embedq`.
+    """A log record. `fields` becomes its attribute `embedq`.
+
+    `event` names the event that the entry describes. That event has a record of its own, so the
+    attribute `event` remains empty, and a handler counts each event once.
 
     `error` holds the type, message and traceback of an exception, which are already redacted.
     """
@@ -43,11 +47,13 @@ class LogEntry(msgspec.Struct, frozen=True):
             escape_controls(self.text, keep="\n\t"),
             (),
             None if exception is None else (type(exception), exception, exception.__traceback__),
-            extra={"event": self.event, "embedq": self.fields},
+            extra={"event": "", "embedq": self.fields},
         )
         if self.error is not None:  # Formatters print this instead of formatting the exception.
             record.exc_text = escape_controls(format_error(*self.error), keep="\n\t")
-        if logger.hasHandlers() or logger.isEnabledFor(logging.WARNING):
+        if self.event and self.logger == "embedq" and self.error is None:
+            write_selectively(logger, record, prints_text)  # The others get the event's record.
+        elif logger.hasHandlers() or logger.isEnabledFor(logging.WARNING):
             logger.handle(record)
         elif logger.filter(record):
             # A program without handlers sets the level to ERROR to keep failures off standard

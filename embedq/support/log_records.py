@@ -11,6 +11,7 @@ LOGGERS: Final = (
     "embedq.jobs",
     "embedq.maintenance",
     "embedq.net",
+    "embedq.outbox",
     "embedq.spark",
     "embedq.storage",
     "embedq.web",

@@ -10,6 +10,7 @@ from contextlib import suppress
 from datetime import datetime
 from typing import ClassVar, Final, Literal, NamedTuple
 
+from embedq.support.log_routing import TextHandler
 from embedq.support.printable import escape_controls
 
 LEVELS: Final = ("debug", "info", "warning", "error", "critical")
@@ -32,7 +33,7 @@ class ConsoleOptions(NamedTuple):
     ignored: frozenset[str] = frozenset()
 
 
-class ConsoleHandler(logging.Handler):
+class ConsoleHandler(TextHandler):
     """Prints each record that the application's own handlers do not print to the console."""
 
     #: The options of the installed handler, which worker processes adopt.

@@ -30,4 +30,4 @@ def test_events_keep_their_names_among_other_records(caplog):
         queue.pause()
         queue.put(1)
     found = {(each.name, each.event, each.embedq.get("queue")) for each in caplog.records}
-    assert found >= {("embedq.attempts", "dead", "q"), ("embedq", "", "q")}
+    assert found >= {("embedq", "dead", "q"), ("embedq.attempts", "", "q"), ("embedq", "", "q")}

@@ -91,7 +91,7 @@ def test_event_text_escapes_control_characters(events, caplog):
     events.emit("not_served", path="p", detail=detail)
     events.log(LogEntry("embedq", logging.WARNING, detail))
     assert events.flush()
-    assert [shown[1:-1] in text for text in caplog.messages] == [True, True]
+    assert [shown[1:-1] in text for text in caplog.messages] == [True, True, True]
 
 
 def test_listener_can_filter_by_queue_or_receive_all_events(events):

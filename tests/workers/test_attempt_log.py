@@ -1,6 +1,8 @@
 """Logging of attempts."""
 
+import io
 import logging
+import re
 
 import pytest
 
@@ -66,8 +68,8 @@ def test_rate_limit_counts_suppressed_failures(clock, caplog):
     assert [each["suppressed"] for each in fields if "suppressed" in each] == [7, 3]
 
 
-def test_records_have_the_fields_of_the_events_that_they_replace(caplog):
-    caplog.set_level(logging.INFO)
+def fail_twice():
+    """Return the events of a message that fails both of its attempts."""
     notices = []
     with Broker(":memory:") as broker:
         broker.on("*", notices.append)
@@ -75,12 +77,51 @@ def test_records_have_the_fields_of_the_events_that_they_replace(caplog):
         queue.consumer(lambda number: 1 / number)
         queue.put(0)
         broker.join(60)
-    notices = [each for each in notices if each.name in ("handler_failed", "dead")]
-    assert [each.name for each in notices] == ["handler_failed", "handler_failed", "dead"]
-    records = [each for each in caplog.records if "id" in each.embedq]
-    for record, notice in zip(records, notices[::2], strict=True):
-        assert record.event == notice.name
-        assert record.embedq.items() >= notice.fields.items()
+    return [each for each in notices if each.name in ("handler_failed", "dead")]
+
+
+def test_each_event_of_a_failure_has_one_record_on_the_embedq_logger(caplog):
+    caplog.set_level(logging.INFO)
+    notices = fail_twice()
+    records = [each for each in caplog.records if each.event in ("handler_failed", "dead")]
+    assert [(each.name, each.event, each.levelname) for each in records] == [
+        ("embedq", "handler_failed", "INFO"),
+        ("embedq", "handler_failed", "INFO"),
+        ("embedq", "dead", "WARNING"),
+    ]
+    assert [each.embedq for each in records] == [each.fields for each in notices]
+
+
+@pytest.mark.parametrize(
+    ("template", "filters", "expected"),
+    [
+        ("> %(levelname)s", [], ["ERROR", "WARNING"]),
+        ("> %(levelname)s%(event)s", [], ["ERROR", "WARNING", "WARNINGdead"]),
+        ("> %(levelname)s", [lambda record: record.event == "dead"], ["WARNING"]),
+    ],
+)
+def test_stream_handler_prints_events_only_if_it_can_read_them(
+    monkeypatch, template, filters, expected
+):
+    handler = logging.StreamHandler(io.StringIO())
+    handler.setFormatter(logging.Formatter(template))
+    handler.filters = filters
+    monkeypatch.setattr(logging.getLogger("embedq"), "handlers", [handler])
+    fail_twice()
+    assert sorted(re.findall("(?m)^> (.*)", handler.stream.getvalue())) == expected
+
+
+@pytest.mark.slow
+def test_crashes_keep_the_records_of_their_events(tmp_path, caplog):
+    source = FAILING.format(keyword="def", options="pool='process'")
+    with App(tmp_path, source.replace("raise ValueError", "os._exit(1); ")) as app:
+        app.module.jobs.put(1)
+        app.wait("jobs")
+    found = [(each.name, each.levelname, getattr(each, "event", "")) for each in caplog.records]
+    assert found.count(("embedq", "WARNING", "dead")) == 1
+    assert ("embedq", "WARNING", "suspect") in found
+    assert ("embedq", "WARNING", "crashed_delivery") in found
+    assert ("embedq", "WARNING", "") not in found
 
 
 def test_each_job_logs_its_outcome_at_info(caplog):

@@ -214,7 +214,7 @@ def test_worker_events_reach_the_application_once(
     fields = app.events("handler_failed")[0]
     assert (fields["queue"], fields["consumer"], fields["seq"]) == ("jobs", "work", 1)
     assert fields["error"] == "ValueError: no 1"
-    assert sum("ValueError: no 1" in each.getMessage() for each in caplog.records) == 1
+    assert sum("attempt 1: ValueError: no 1" in each.getMessage() for each in caplog.records) == 1
     assert app.records() == [["heard", str(os.getpid())]] * 2
     out, err = capfd.readouterr()
     assert "the handler prints 1\nthe handler prints 2\n" in out

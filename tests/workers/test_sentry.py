@@ -76,6 +76,17 @@ def events():
     client.close()
 
 
+@pytest.fixture
+def printed():
+    """The records that a standard stream handler prints."""
+    found = []
+    handler = logging.StreamHandler()
+    handler.emit = found.append
+    logging.getLogger().addHandler(handler)
+    yield found
+    logging.getLogger().removeHandler(handler)
+
+
 def fail(folder, events, statement, *, keyword="def", options="", settings=""):
     """Run a job until it has failed, and return its handle's id and Sentry's exception."""
     source = SOURCE.format(
@@ -90,7 +101,6 @@ def fail(folder, events, statement, *, keyword="def", options="", settings=""):
     assert len(events) == 1, [each["logentry"] for each in events]
     event = events[0]
     assert event["level"] == "error"
-    assert event["extra"]["event"] == "dead"
     assert event["extra"]["embedq"]["handler"] == "send"
     return handle.id, event["exception"]["values"][-1], stored
 
@@ -114,15 +124,16 @@ def slow(*values):
     ],
 )
 def test_each_attempt_is_logged_once_and_the_last_is_reported(
-    tmp_path, caplog, events, *, keyword, options, statement, expected
+    tmp_path, caplog, events, printed, *, keyword, options, statement, expected
 ):
     caplog.set_level(logging.INFO)
     id_, error, _ = fail(tmp_path, events, statement, keyword=keyword, options=options)
     assert error["type"] == expected
     if statement in (RAISE, SEGFAULT):
         assert "send" in [frame["function"] for frame in error["stacktrace"]["frames"]]
-    lines = [r for r in caplog.records if id_ in r.getMessage() and r.event != "stuck_slot"]
+    lines = [r for r in printed if id_ in r.getMessage() and r.event != "stuck_slot"]
     assert [each.levelname for each in lines] == ["WARNING", "ERROR"]
+    assert {each.levelname for each in printed if each.event == "stuck_slot"} <= {"ERROR"}
     assert "attempt 1 of 2" in lines[0].getMessage()
     for line in lines:
         assert " send " in line.getMessage()

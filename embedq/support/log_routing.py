@@ -1,0 +1,50 @@
+"""Write records that describe the same failure, so that each log handler receives only one.
+
+A failed attempt has one record with its traceback, and emits several events. A handler that only
+prints text would show the failure repeatedly, but any other handler may read `record.event`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+
+class TextHandler(logging.Handler):
+    """The base class of embedq's handlers that print records for people."""
+
+
+def prints_text(handler: logging.Handler) -> bool:
+    """Return whether a handler is known not to read the name or the fields of an event."""
+    if isinstance(handler, TextHandler):
+        return True
+    formatter = handler.formatter or logging.Formatter()
+    template = formatter._fmt or ""  # noqa: SLF001
+    return (
+        isinstance(handler, logging.StreamHandler)
+        and type(handler).__module__ in {"logging", "logging.handlers"}
+        and not handler.filters
+        and type(formatter) is logging.Formatter
+        and not any(
+            f"{start}{name}" in template for start in "({$" for name in ("event", "embedq")
+        )
+    )
+
+
+def write_selectively(
+    logger: logging.Logger, record: logging.LogRecord, accepts: Callable[[logging.Handler], bool]
+) -> None:
+    """Like `Logger.handle`, but call only some handlers, and not the hooks of an error tracker."""
+    result: object = not logger.disabled and logger.filter(record)
+    if not result:
+        return
+    if isinstance(result, logging.LogRecord):
+        record = result
+    handlers: list[logging.Handler] = []
+    current: logging.Logger | None = logger
+    while current is not None:
+        handlers += current.handlers
+        current = current.parent if current.propagate else None
+    for handler in handlers or filter(None, [logging.lastResort]):
+        if record.levelno >= handler.level and accepts(handler):
+            handler.handle(record)
