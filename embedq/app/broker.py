@@ -393,40 +393,49 @@ class Broker:
 
         return decorate
 
-    def on_worker_start(self, hook: HookT) -> HookT:
+    def on_worker_start(self, hook: HookT, *, import_in_workers: bool = False) -> HookT:
         """Decorate a function that each process calls before it runs handlers.
 
         Args:
             hook: A plain function without parameters. It runs in the application when the
                 consumers start, and once in each worker process.
+            import_in_workers: Make each worker process import the module, or call the application
+                factory, that registers the hook. The module of the handlers is always imported.
 
         Raises:
             InvalidOption: The hook takes arguments, is async or yields.
         """
-        return self.consumers.hooks.on_worker_start(hook)
+        check_flag(import_in_workers, "import_in_workers")
+        return self.consumers.hooks.on_worker_start(hook, import_in_workers=import_in_workers)
 
-    def on_worker_stop(self, hook: HookT) -> HookT:
+    def on_worker_stop(self, hook: HookT, *, import_in_workers: bool = False) -> HookT:
         """Decorate a function that each process calls after its last handler.
 
         Args:
             hook: A plain function without parameters. Its exceptions are logged.
+            import_in_workers: Make each worker process import the module, or call the application
+                factory, that registers the hook. The module of the handlers is always imported.
 
         Raises:
             InvalidOption: The hook takes arguments, is async or yields.
         """
-        return self.consumers.hooks.on_worker_stop(hook)
+        check_flag(import_in_workers, "import_in_workers")
+        return self.consumers.hooks.on_worker_stop(hook, import_in_workers=import_in_workers)
 
-    def around_handler(self, hook: HookT) -> HookT:
+    def around_handler(self, hook: HookT, *, import_in_workers: bool = False) -> HookT:
         """Decorate a function that wraps every handler call, on the handler's thread.
 
         Args:
             hook: A function without parameters that yields once or returns a context manager.
                 An async generator or async context manager wraps only `async def` handlers.
+            import_in_workers: Make each worker process import the module, or call the application
+                factory, that registers the hook. The module of the handlers is always imported.
 
         Raises:
             InvalidOption: The hook takes arguments or is a coroutine function.
         """
-        return self.consumers.hooks.around_handler(hook)
+        check_flag(import_in_workers, "import_in_workers")
+        return self.consumers.hooks.around_handler(hook, import_in_workers=import_in_workers)
 
     # Jobs and schedules
 

@@ -1,7 +1,8 @@
 """Register the application's hooks in a worker process.
 
-Hooks cannot be sent to another process. The worker instead repeats the import or factory call that
-registered them, if importing the handlers was not enough.
+Hooks cannot be sent to another process. If importing the handlers was not enough, the worker
+repeats the import or factory call that registered them. That code can have other side effects, so
+the application must allow it, with `init_app` or `import_in_workers`.
 """
 
 from __future__ import annotations
@@ -34,7 +35,15 @@ def load_hooks(hooks: Hooks, expected: Sequence[HookReference]) -> dict[str, str
     reasons: dict[str, str] = {}
     for reference in expected:
         origin = reference.origin
-        if origin and origin not in attempted and _needs_origin(reference, hooks, expected):
+        if origin is None or origin in attempted:
+            continue
+        if not reference.may_load:
+            reasons[str(origin)] = (
+                f"{origin} registers it, and workers do not run that code. Register the hook "
+                "with import_in_workers=True, or in the module of the handlers. For a Flask "
+                "application context, use embedq.contrib.flask.init_app"
+            )
+        elif _needs_origin(reference, hooks, expected):
             attempted.append(origin)
             reasons[str(origin)] = _load(origin, hooks, may_block=reference.is_importing)
     _sort(hooks, expected)

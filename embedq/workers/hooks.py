@@ -36,6 +36,8 @@ class HookReference(NamedTuple):
     origin: Origin | None
     #: Whether the application was still importing the origin when it described the hook.
     is_importing: bool = False
+    #: Whether a worker may run the origin, which can have other side effects, to get the hook.
+    may_load: bool = False
 
     @property
     def label(self) -> str:
@@ -64,22 +66,22 @@ class Hooks:
         #: The functions that return the context managers around a handler, outermost first.
         self.around: tuple[Hook, ...] = ()
 
-    def on_worker_start(self, hook: _HookT) -> _HookT:
+    def on_worker_start(self, hook: _HookT, *, import_in_workers: bool = False) -> _HookT:
         """Register a function that each process calls before its first handler."""
         _check_hook("on_worker_start", hook)
-        self._register("on_worker_start", hook)
+        self._register("on_worker_start", hook, may_load=import_in_workers)
         return hook
 
-    def on_worker_stop(self, hook: _HookT) -> _HookT:
+    def on_worker_stop(self, hook: _HookT, *, import_in_workers: bool = False) -> _HookT:
         """Register a function that each process calls after its last handler."""
         _check_hook("on_worker_stop", hook)
-        self._register("on_worker_stop", hook)
+        self._register("on_worker_stop", hook, may_load=import_in_workers)
         return hook
 
-    def around_handler(self, hook: _HookT) -> _HookT:
+    def around_handler(self, hook: _HookT, *, import_in_workers: bool = False) -> _HookT:
         """Register a context manager factory, or a generator function that yields once."""
         _check_hook("around_handler", hook, may_yield=True)
-        self._register("around_handler", hook)
+        self._register("around_handler", hook, may_load=import_in_workers)
         return hook
 
     def init_app(self, context: Hook) -> None:
@@ -93,16 +95,18 @@ class Hooks:
                 for each in self.registrations
                 if (other := each.factory_call or call) is call or other.f_code is not call.f_code
             )
-        self._register(_APPLICATION, context)
+        self._register(_APPLICATION, context, may_load=True)
 
-    def _register(self, kind: str, hook: Hook) -> None:
-        reference = HookReference(kind, _name_of(hook), current_origin())
+    def _register(self, kind: str, hook: Hook, *, may_load: bool) -> None:
+        reference = HookReference(kind, _name_of(hook), current_origin(), may_load=may_load)
         new = Registration(hook, reference, current_factory_call())
         for known in self.registrations:
             if known.reference.kind != kind:
                 continue
             if known.hook == hook:
                 known.factory_call = known.factory_call and new.factory_call
+                if may_load:
+                    known.reference = reference
                 return
             # Only the innermost application context has an effect.
             if kind == _APPLICATION or (_is_app_context(hook) and _is_app_context(known.hook)):

@@ -159,9 +159,18 @@ INVALID: dict[str, tuple[Call, dict[str, list[Any]]]] = {
             "transport": [5, "lines"],
         },
     ),
-    "Broker.on_worker_start": (lambda sample, hook: sample.broker.on_worker_start(hook), _HOOKS),
-    "Broker.on_worker_stop": (lambda sample, hook: sample.broker.on_worker_stop(hook), _HOOKS),
-    "Broker.around_handler": (lambda sample, hook: sample.broker.around_handler(hook), _HOOKS),
+    "Broker.on_worker_start": (
+        lambda sample, hook=list, **options: sample.broker.on_worker_start(hook, **options),
+        _HOOKS | {"import_in_workers": ["yes"]},
+    ),
+    "Broker.on_worker_stop": (
+        lambda sample, hook=list, **options: sample.broker.on_worker_stop(hook, **options),
+        _HOOKS | {"import_in_workers": ["yes"]},
+    ),
+    "Broker.around_handler": (
+        lambda sample, hook=list, **options: sample.broker.around_handler(hook, **options),
+        _HOOKS | {"import_in_workers": ["yes"]},
+    ),
     "Broker.stop": (
         lambda sample, **kwargs: sample.broker.stop(**kwargs),
         {"grace": _DURATIONS},

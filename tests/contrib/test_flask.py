@@ -96,7 +96,8 @@ def test_every_pool_has_the_application_context(project, command, application, m
 
 @pytest.mark.slow
 def test_app_context_hook_in_another_module_reaches_worker_processes(project):
-    source = SHOP.replace("init_app(app, broker)", "broker.around_handler(app.app_context)")
+    hook = "broker.around_handler(app.app_context, import_in_workers=True)"
+    source = SHOP.replace("init_app(app, broker)", hook)
     (project / "shop.py").write_text(source + "app = create_app()")
     python(project, "-c", "import jobs; jobs.enqueue_all()")
     python(project, "-m", "embedq", "run", "shop", "--burst")

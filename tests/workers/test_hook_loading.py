@@ -33,7 +33,7 @@ def work():
     broker.queue("results").put(calls)
 """
 HEAD = "from handlers import broker, make_hook\nfrom embedq.workers.worker_context import *\n"
-HOOK = "broker.around_handler(make_hook('app'))\n"
+HOOK = "broker.around_handler(make_hook('app'), import_in_workers=True)\n"
 
 
 @pytest.fixture
@@ -55,10 +55,18 @@ def run_application(tmp_path):
 
 
 def test_hooks_of_other_modules_run_in_the_order_of_the_application(run_application, tmp_path):
-    (tmp_path / "late.py").write_text(HEAD + "broker.around_handler(make_hook('late'))")
+    (tmp_path / "late.py").write_text(HEAD + HOOK.replace("'app'", "'late'"))
     source = "broker.on_worker_start(lambda: calls.append('start'))\n" + HOOK + "import late"
     calls, errors = run_application("from handlers import calls\n" + source)
     assert (calls, errors) == (["start", "own", "app", "late"], "")
+
+
+def test_worker_does_not_import_the_module_of_a_hook_unless_allowed(run_application, tmp_path):
+    source = "print('imported', file=open('imports', 'a'), flush=True)\n"
+    calls, errors = run_application(source + "broker.around_handler(make_hook('app'))")
+    assert calls == ["own"]
+    assert (tmp_path / "imports").read_text() == "imported\n"
+    assert errors.count("import_in_workers=True") == 1
 
 
 def test_order_does_not_depend_on_which_module_the_worker_imports_first(tmp_path):
