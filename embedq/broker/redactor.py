@@ -47,10 +47,17 @@ class Redactor:
         rules: The stored rules.
         redact: The `redact` setting of this process.
         names: The `redact_args` setting of this process.
+        strict: Hide all data if the application's redact function is not available. Having
+            `redact_args` implies this.
     """
 
     def __init__(
-        self, rules: Iterable[Rule] = (), redact: Redact | None = None, names: Iterable[str] = ()
+        self,
+        rules: Iterable[Rule] = (),
+        redact: Redact | None = None,
+        names: Iterable[str] = (),
+        *,
+        strict: bool = False,
     ) -> None:
         found: dict[str, list[str]] = {}
         for kind, text in rules:
@@ -68,15 +75,11 @@ class Redactor:
         self._positions: dict[str, list[range]] = {}
         for job, positions in map(parse_position, found.get("position", ())):
             self._positions.setdefault(job, []).append(positions)
+        self.strict = strict or bool(self._names)
+        #: Whether the application has a redact function that this process cannot call.
+        self.lacks_function = "function" in found and isinstance(redact, Patterns | None)
         #: Whether all application data is hidden. Errors were redacted before they were stored.
-        self.hides_all = "function" in found and isinstance(redact, Patterns | None)
-
-    @classmethod
-    def load(
-        cls, source: RuleSource, redact: Redact | None = None, names: Iterable[str] = ()
-    ) -> Redactor:
-        """Return a redactor for the current rules of a database and the given settings."""
-        return cls(source.redaction_rules(), redact, names)
+        self.hides_all = self.strict and self.lacks_function
 
     def __bool__(self) -> bool:
         return bool(self._filters or self._names or self.hides_all)
@@ -324,6 +327,32 @@ def _is_call(value: object) -> bool:
         and isinstance(value.get("args", []), list)
         and isinstance(value.get("kwargs", {}), dict)
     )
+
+
+class ErrorRedactor(Redactor):
+    """Redacts errors but no data, for output that a program may store or put again.
+
+    Only the `redact` setting of this process applies to the headers of dead letters.
+    """
+
+    def __init__(self, rules: Iterable[Rule], redact: Redact | None) -> None:
+        super().__init__(rules, redact)
+        self._redact = safe_redactor(redact)
+
+    def text(self, text: str) -> str:
+        """Return the text unchanged."""
+        return text
+
+    def body(self, body: bytes) -> bytes:
+        """Return the body unchanged."""
+        return body
+
+    def headers(self, headers: Mapping[str, str]) -> dict[str, str]:
+        """Redact the header values of a dead letter."""
+        return {name: self._redact(value) for name, value in headers.items()}
+
+    def _stored_headers(self, data: bytes | None) -> bytes | None:
+        return data
 
 
 class _Values:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, TypeGuard
 import click
 
 from embedq.cli.options import GlobalOptions
-from embedq.cli.output import Progress
+from embedq.cli.output import Progress, note
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError, InvalidOption, QueueNotFound, StoreInUse
 from embedq.ipc.address import is_address
@@ -64,7 +64,38 @@ def redactor(common: GlobalOptions, source: RuleSource) -> Redactor:
     settings = load_settings(common)
     if common.no_redact:
         return Redactor()
-    return Redactor.load(source, redact_setting(settings), settings.redact_args)
+    rules, redact = source.redaction_rules(), redact_setting(settings)
+    return Redactor(rules, redact, settings.redact_args, strict=common.redact_data)
+
+
+def output_redactor(
+    common: GlobalOptions, source: RuleSource, *, export: bool = False
+) -> Redactor:
+    """Return the redactor for a command's output.
+
+    Programs read JSON and exports, so their data is redacted only on request: with --redact-data
+    or the `redact_args` setting.
+    """
+    from embedq.broker.redactor import ErrorRedactor  # noqa: PLC0415
+
+    found = redactor(common, source)
+    if found.strict or common.no_redact:
+        return found
+    if common.json or export:
+        return ErrorRedactor(source.redaction_rules(), redact_setting(load_settings(common)))
+    warn_of_missing_function(found)
+    return found
+
+
+def warn_of_missing_function(found: Redactor) -> None:
+    """Print a warning if data will be shown without the application's redact function."""
+    if found.lacks_function and not found.hides_all:
+        note(
+            "warning: the application's redact function is not available here, so bodies, "
+            "arguments and results are shown without it; name it in "
+            f"{_REDACT_FUNCTION}, such as shop.logs:scrub",
+            as_json=False,
+        )
 
 
 def redact_setting(settings: Settings) -> Redact | None:

@@ -14,11 +14,12 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 @dataclass(slots=True)
 class GlobalOptions:
-    """The values of --db, --json and --no-redact."""
+    """The values of --db, --json, --no-redact and --redact-data."""
 
     db: str | None = None
     json: bool = False
     no_redact: bool = False
+    redact_data: bool = False
     #: The broker arguments of a Django project. They take precedence over the environment.
     settings: Mapping[str, object] = field(default_factory=dict)
 
@@ -60,6 +61,17 @@ def no_redact_option(command: F) -> F:
         callback=_store_value,
         help="Show the data as it is stored, including secrets.",
     )(command)
+
+
+def redaction_options(command: F) -> F:
+    """Add --no-redact and --redact-data, which `database.output_redactor` observes."""
+    return click.option(
+        "--redact-data",
+        is_flag=True,
+        expose_value=False,
+        callback=_store_value,
+        help="Also redact bodies, arguments and results with --json. Implied by redact_args.",
+    )(no_redact_option(command))
 
 
 def log_level_option(default: str) -> Callable[[F], F]:

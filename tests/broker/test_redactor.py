@@ -65,10 +65,11 @@ def test_plain_text_pattern_is_not_stored():
     assert stored([pattern])("ssk.live|1 sk other secret") == f"s{HIDDEN} sk {HIDDEN}"
 
 
-def test_function_of_another_process_hides_all_data():
+def test_function_of_another_process_hides_all_data_on_request():
     rules = list(setting_rules(str.strip, ()))
     call = {"job": "j", "args": [1], "kwargs": {"a": 2}}
     hidden = {"job": "j", "args": [UNAVAILABLE], "kwargs": {"a": UNAVAILABLE}}
-    assert shown(Redactor(rules), call) == hidden
-    assert shown(Redactor(rules, Patterns(["x"])), call) == hidden
-    assert shown(Redactor(rules, str.strip), call) == call
+    assert shown(Redactor(rules), call) == call
+    assert shown(Redactor(rules, strict=True), call) == hidden
+    assert shown(Redactor(rules, Patterns(["x"]), ["card"]), call) == hidden
+    assert shown(Redactor(rules, str.strip, strict=True), call) == call

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from embedq import Broker, InvalidOption, Reject, current_job
-from embedq.cli.database import open_backend
+from embedq.cli.database import open_backend, open_reader, output_redactor
 from embedq.cli.options import GlobalOptions
 from embedq.storage.salvage import salvage
 from embedq.web.application import Dashboard
@@ -99,8 +99,33 @@ def test_export_and_raw_bodies_are_unchanged(embedq, ids):
     assert "4111-1111" in embedq.ok("dead", "show", "pay", ids[1], "--raw")
 
 
-def test_function_hides_all_data_unless_it_is_named(embedq, monkeypatch):
+@pytest.mark.parametrize("redact", [["4111-1111"], scrub])
+def test_json_keeps_the_data_unless_redaction_is_requested(embedq, redact):
+    _, failed, _ = run_application(embedq.db, redact=redact)
+    commands = [("peek", "pay"), ("dead", "show", "pay", failed), ("schedules", "list")]
+    for command in commands:
+        assert embedq.json(*command) == embedq.json(*command, "--no-redact"), command
+        assert "4111-1111" in embedq.ok(*command, "--json"), command
+        assert "4111-1111" not in embedq.ok(*command, "--json", "--redact-data"), command
+
+
+def test_export_of_dead_letters_keeps_headers_without_redact_args(embedq):
+    with Broker(embedq.db, redact=["s3cret"]) as broker:
+        broker.queue("q").put(1, headers={"key": "s3cret"})
+        broker.queue("q").get(0).reject("no")
+    assert json.loads(embedq.ok("export", "q", "--dead"))["headers"] == {"key": "s3cret"}
+
+
+def test_unavailable_function_gives_a_warning_and_hides_nothing(embedq, capsys):
     paid, *_ = run_application(embedq.db, redact=scrub)
+    assert "order-7" in embedq.ok("jobs", "show", paid)
+    common = GlobalOptions(db=str(embedq.db))
+    output_redactor(common, open_reader(common))
+    assert "EMBEDQ_REDACT_FUNCTION" in capsys.readouterr().err
+
+
+def test_function_with_redact_args_hides_all_data_unless_it_is_named(embedq, monkeypatch):
+    paid, *_ = run_application(embedq.db, redact=scrub, redact_args=["note"])
     text = embedq.ok("jobs", "show", paid)
     assert_hidden(text)
     assert "order-7" not in text

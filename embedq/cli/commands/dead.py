@@ -22,7 +22,12 @@ from embedq.cli.formatting import (
     timestamp,
     truncate,
 )
-from embedq.cli.options import GlobalOptions, global_options, no_redact_option, pass_global_options
+from embedq.cli.options import (
+    GlobalOptions,
+    global_options,
+    pass_global_options,
+    redaction_options,
+)
 from embedq.cli.output import confirm
 from embedq.cli.values import parse_identifier, parse_past_time
 from embedq.errors import InvalidOption, UnknownMessage
@@ -83,7 +88,7 @@ def _reader(view: ReadOnlyStore | RemoteReader, queue: str) -> DeadLetterReader:
     help="Maximum number of dead letters.",
 )
 @click.option("--after", metavar="ID|NO", default="0", help="Start after this dead letter.")
-@no_redact_option
+@redaction_options
 @global_options
 @pass_global_options
 def list_letters(
@@ -100,7 +105,7 @@ def list_letters(
         # Numbers are shared by all queues, so --after needs the lowest ones across them.
         found += letters.list(limit=limit, after=start, **criteria)
         found = sorted(found, key=lambda letter: letter.number)[:limit]
-    found = list(map(database.redactor(common, view).dead_letter, found))
+    found = list(map(database.output_redactor(common, view).dead_letter, found))
     if common.json:
         data = [_json_letter(letter, detailed=False) for letter in found]
         output.print_json({"letters": data})
@@ -153,21 +158,22 @@ def _last_error(letter: DeadLetter) -> str:
 @click.argument("id", metavar="ID|NO")
 @click.option("--group", help="Select the dead letter of this consumer group.")
 @click.option("--raw", is_flag=True, help="Write only the body, unchanged.")
-@no_redact_option
+@redaction_options
 @global_options
 @pass_global_options
 def show(common: GlobalOptions, queue: str, id: str, group: str | None, *, raw: bool) -> None:
     """Show the reason, headers, attempts and body of a dead letter in QUEUE.
 
     Identify it by message ID or by its number, the NO column of `embedq dead list`. Secrets are
-    hidden, except with --raw or --no-redact.
+    hidden, except with --raw or --no-redact. With --json, hiding those in the body needs
+    --redact-data.
     """
     view = database.open_reader(common)
     letter = _find(_reader(view, queue), queue, id, group)
     if raw:
         output.write_bytes(letter.body)
         return
-    letter = database.redactor(common, view).dead_letter(letter)
+    letter = database.output_redactor(common, view).dead_letter(letter)
     if common.json:
         output.print_json(_json_letter(letter, detailed=True))
     else:

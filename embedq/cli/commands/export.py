@@ -126,7 +126,7 @@ def export(
             f"note: retain is not set for {', '.join(names)}, so settled messages have no history",
             as_json=common.json,
         )
-    redact = database.redactor(common, view)
+    redact = database.output_redactor(common, view, export=True)
     on_terminal = path is None and sys.stdout is not None and sys.stdout.isatty()
     count = 0
 

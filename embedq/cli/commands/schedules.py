@@ -11,7 +11,12 @@ import msgspec
 from embedq.cli import database, output
 from embedq.cli.commands.enqueue import QUEUE_HELP, find_job_queue
 from embedq.cli.formatting import ABSENT, table, timestamp
-from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.options import (
+    GlobalOptions,
+    global_options,
+    pass_global_options,
+    redaction_options,
+)
 from embedq.errors import InvalidOption, short_repr
 from embedq.jobs.schedule_definition import make_definition
 from embedq.jobs.status import ScheduleStatus, schedule_status
@@ -20,6 +25,7 @@ from embedq.support.printable import escape_controls
 
 
 @click.command("list")
+@redaction_options
 @global_options
 @pass_global_options
 def list_schedules(common: GlobalOptions) -> None:
@@ -29,7 +35,7 @@ def list_schedules(common: GlobalOptions) -> None:
     when no process runs jobs.
     """
     view = database.open_reader(common)
-    records = list(map(database.redactor(common, view).schedule, view.schedule_list()))
+    records = list(map(database.output_redactor(common, view).schedule, view.schedule_list()))
     statuses = [schedule_status(record, view.ids, view.now_ms()) for record in records]
     if common.json:
         output.print_json({"schedules": [status.to_dict() for status in statuses]})

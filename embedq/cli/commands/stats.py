@@ -21,7 +21,12 @@ from embedq.cli.formatting import (
     timestamp,
     truncate,
 )
-from embedq.cli.options import GlobalOptions, global_options, no_redact_option, pass_global_options
+from embedq.cli.options import (
+    GlobalOptions,
+    global_options,
+    pass_global_options,
+    redaction_options,
+)
 from embedq.cli.remote_reader import RemoteReader
 from embedq.cli.values import parse_identifier
 from embedq.message import ErrorInfo
@@ -48,7 +53,7 @@ _DeadCounts = dict[tuple[str, str], int]
 )
 @click.option("--after", metavar="ID|NO", help="Show only messages put after this one.")
 @click.option("--full", is_flag=True, help="Do not truncate bodies and errors.")
-@no_redact_option
+@redaction_options
 @global_options
 @pass_global_options
 def peek(common: GlobalOptions, queue: str, count: int, after: str | None, *, full: bool) -> None:
@@ -66,7 +71,7 @@ def peek(common: GlobalOptions, queue: str, count: int, after: str | None, *, fu
     deliveries: dict[int, list[DeliveryRow]] = {message.seq: [] for message in messages}
     for delivery in view.deliveries(list(deliveries)):
         deliveries[delivery.seq].append(delivery)
-    redact = database.redactor(common, view)
+    redact = database.output_redactor(common, view)
     found = [
         (redact.message(each), *_attempts(deliveries[each.seq], redact.for_body(each.body)))
         for each in messages
