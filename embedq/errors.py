@@ -279,7 +279,10 @@ class OutboxNotAttached(OutboxError):
 
     code = "outbox_not_attached"
     retryable = False
-    hint = "check the path of the broker; if its database replaces that one, call outbox.attach()"
+    hint = (
+        "if this broker replaces that one, or uses a copy of the application's database, call "
+        "outbox.attach(); otherwise correct the broker's path or the outbox's connection settings"
+    )
 
 
 class SparkFailed(EmbedqError):

@@ -19,6 +19,7 @@ _TAG_BYTES: Final = 10
 _SEQ_DIGITS: Final = 12
 _ID_CHARS: Final = _SEQ_DIGITS + 2 * _TAG_BYTES
 _HEX: Final = frozenset("0123456789abcdef")
+_OUTBOX_HINT: Final = "a relayed message has a new id, which queue.peek() and `embedq peek` show"
 #: The header in which a job call that came from an outbox keeps the id of its handle.
 OUTBOX_ID_HEADER: Final = "outbox-id"
 
@@ -73,6 +74,9 @@ class MessageIds:
             raise _unknown(message_id, "has characters other than 0-9 and a-f", _ID_HINT)
         seq = int(message_id[:_SEQ_DIGITS], 16)
         if not hmac.compare_digest(self._tag(seq), message_id[_SEQ_DIGITS:]):
+            if is_outbox_id(message_id):
+                problem = "was not issued by this store; it has the form of an outbox row's id"
+                raise _unknown(message_id, problem, _OUTBOX_HINT)
             raise _unknown(message_id, "was not issued by this store")
         return seq
 

@@ -105,7 +105,9 @@ class CallCodec:
             bound = self.signature.bind(*range(-offset, count), **{key: key for key in keywords})
         except TypeError as error:
             text = f"invalid arguments for job {self._name!r}: {error}"
-            if hasattr(self._function, "__wrapped__"):
+            if "unexpected keyword argument 'transaction'" in text:
+                text += "; to enqueue in a transaction, call job.using(transaction=...).enqueue()"
+            elif hasattr(self._function, "__wrapped__"):
                 text += (
                     "; if a decorator changes the arguments, declare the job on a plain function "
                     "that calls the decorated one"

@@ -44,10 +44,11 @@ def double(number):
 """,
     "shop/tests.py": """
 from contextlib import suppress
+from asgiref.sync import sync_to_async
 from django.db import transaction
 from django.test import TestCase, TransactionTestCase
-from embedq.testing import Sandbox
-from shop.tasks import double, events
+from embedq.testing import Sandbox, temporary_databases
+from shop.tasks import broker, confirm, double, events
 
 class Checks:
     def test_atomic(self):
@@ -63,7 +64,23 @@ class Checks:
         self.assertEqual(sandbox.bodies(events), ["direct", "committed"])
         self.assertEqual(handle.result(), 42)
 
-class InTransaction(Checks, TestCase): pass
+class InTransaction(Checks, TestCase):
+    async def test_async(self):
+        with Sandbox() as sandbox:
+            handle = await sync_to_async(transaction.atomic(double.enqueue))(21)
+            self.assertEqual(len(await sandbox.arun_until_idle()), 1)
+            self.assertEqual(await handle.aresult(), 42)
+
+    def test_without_a_sandbox(self):
+        self.enterContext(temporary_databases())
+        result = transaction.atomic(confirm.enqueue)(1)
+        result.refresh()
+        self.assertEqual(result.status, "READY")
+        handle = transaction.atomic(double.enqueue)(21)
+        with broker:
+            broker.join(60)
+            self.assertEqual(handle.result(0), 42)
+
 class Committing(Checks, TransactionTestCase): pass
 """,
     "scenario.py": f"""
@@ -147,7 +164,7 @@ def python(*arguments):
 
 def test_calls_inside_atomic_are_transactional(project):
     project("embedq.contrib.django.outbox")
-    assert "Ran 2 tests" in python("scenario.py")
+    assert "Ran 4 tests" in python("scenario.py")
 
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)

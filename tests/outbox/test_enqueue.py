@@ -328,3 +328,46 @@ broker.outbox(print)
 assert not loaded(*drivers)
 """
     subprocess.run([sys.executable, "-c", code], check=True, timeout=TIMEOUT_S)
+
+
+def test_function_that_returns_the_connection_of_the_application_is_refused(brokers, database):
+    broker = brokers()
+    with closing(database.connect()) as connection:
+        outbox = broker.outbox(lambda: connection)
+        broker.queue("q").put(b"rolled back", transaction=connection)
+        for _ in range(2):
+            with pytest.raises(InvalidOption, match="same connection"):
+                outbox.status()
+        connection.rollback()
+    assert database.rows() == 0
+
+
+@only_sqlite
+@pytest.mark.slow
+def test_session_of_another_database_logs_a_warning(sqlalchemy, database, path, tmp_path, caplog):
+    from sqlalchemy.orm import Session
+
+    def put(url):
+        engine = sqlalchemy.create_engine(url)
+        with Session(engine) as session, session.begin():
+            broker.queue("q").put(b"x", transaction=session)
+        engine.dispose()
+        return caplog.text.count("no outbox is declared for that database")
+
+    broker, other = Broker(path), Database(f"sqlite:///{tmp_path / 'other.db'}")
+    broker.outbox(sqlalchemy.create_engine(database.url)).create_table()
+    for statement in Outbox.ddl("sqlite"):
+        other.execute(statement)
+    assert put(f"sqlite+pysqlite:///{tmp_path}/./shop.db") == 0
+    assert [put(other.url), put(other.url)] == [1, 1]
+
+
+@only_sqlite
+def test_misplaced_transaction_argument_and_id_of_a_row_are_explained(brokers, database):
+    broker = brokers()
+    with database.transaction() as connection:
+        with pytest.raises(TypeError, match=r"using\(transaction="):
+            broker.job(lambda: None, name="job").enqueue(transaction=connection)
+        receipt = broker.queue("q").put(b"x", transaction=connection)
+    with pytest.raises(embedq.UnknownMessage, match="outbox row"):
+        broker.queue("q").cancel(receipt.id)

@@ -449,3 +449,20 @@ def test_older_host_gives_a_clear_error_and_the_rows_remain(
         finally:
             kill(host)
     assert broker.queue("q").get(TIMEOUT_S).body == b"x"  # this process has taken over
+
+
+@only_sqlite
+def test_replaced_queue_file_is_reported_with_the_pending_rows(brokers, database, path):
+    with brokers() as old:
+        wait_until(lambda: report(old))
+    for suffix in ("", "-wal", "-shm"):
+        path.with_name(path.name + suffix).unlink(missing_ok=True)
+    new = brokers()
+    commit(database, new.queue("q"), b"x")
+    with new:
+        assert "has been replaced" in wait_until(lambda: report(new) and report(new).error)
+        assert report(new).pending == 1
+    assert "has been replaced" in outbox_of(new).status().error
+    new = brokers()
+    outbox_of(new).attach()
+    assert outbox_of(new).status().error is None

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import Final, TypeVar
 
 from embedq.app.options import invalid_value
 from embedq.app.outbox.context import Context
 from embedq.app.outbox.drivers import CREATE_HINT, is_missing_table
 from embedq.app.outbox.sources import Connection, source_of
-from embedq.app.outbox.table import DIALECTS, Dialect, Table, ddl
-from embedq.app.outbox.transfer import Transfer, new_owner
+from embedq.app.outbox.table import DIALECTS, Dialect, Owner, Table, ddl
+from embedq.app.outbox.transfer import Transfer, check_owner, new_owner
 from embedq.broker.async_variant import async_variant
 from embedq.clock import parse_duration, to_ms
 from embedq.errors import EmbedqError, OutboxError, UsageError
@@ -42,7 +43,7 @@ class Outbox:
         self.remember_ms = to_ms(seconds)
         self._context = context
         self._holder = context.holder
-        self._source = source_of(database)
+        self.source = source_of(database)
 
     @staticmethod
     def ddl(dialect: Dialect) -> list[str]:
@@ -61,8 +62,21 @@ class Outbox:
 
     def status(self) -> OutboxStatus:
         """Count the committed rows that have not been relayed. This needs no host."""
-        queues = self.connect(Table.counts) or ()
-        return OutboxStatus(self.name, self._context.now_ms(), tuple(queues))
+        queues, owner = self.connect(lambda table: (table.counts(), table.owner())) or ((), None)
+        error = self._owner_error(owner)
+        return OutboxStatus(self.name, self._context.now_ms(), tuple(queues), error)
+
+    def _owner_error(self, owner: Owner | None) -> str | None:
+        """Return why the broker cannot receive the rows. This does not create its database."""
+        holder = self._holder
+        if owner is None or self._context.scope:
+            return None
+        if holder.current is not None or Path(holder.path).exists():
+            try:
+                check_owner(owner, holder.reader.ids, str(holder.path))
+            except EmbedqError as error:
+                return str(error).replace("\nhint: ", "; ")
+        return None
 
     def attach(self) -> None:
         """Make this broker's database the one that receives the rows of the outbox.
@@ -86,15 +100,16 @@ class Outbox:
     astatus = async_variant(status)
     aattach = async_variant(attach)
 
-    def connect(self, work: Callable[[Table], T]) -> T | None:
+    def connect(self, work: Callable[[Table], T], *, is_relay: bool = False) -> T | None:
         """Call `work` with the table on a new connection. For internal use; see `Source.run`."""
         scope = self._context.scope
+        shares = self._context.in_sandbox or (self.source.in_test_case and not is_relay)
 
         def run(connection: Connection) -> T:
             return work(Table(connection.execute, connection.dialect, scope))
 
         try:
-            return self._source.run(run, in_sandbox=self._context.in_sandbox)
+            return self.source.run(run, in_sandbox=shares)
         except EmbedqError:
             raise
         except Exception as error:

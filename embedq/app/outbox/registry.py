@@ -15,6 +15,7 @@ from embedq.app.outbox.interface import CurrentTransaction, Drafts
 from embedq.app.outbox.outbox import Outbox
 from embedq.app.outbox.relay import Relay
 from embedq.app.outbox.rows import NewRow, decode_message, new_rows
+from embedq.app.outbox.sources import database_name
 from embedq.app.outbox.table import Table
 from embedq.app.outbox.transfer import Transfer, check_owner
 from embedq.broker.encoding import body_too_large, row_from_draft
@@ -38,6 +39,8 @@ class Outboxes:
         self._relays: dict[str, Relay] | None = None
         self._context = Context(holder)
         self._written_scope: str | None = None
+        #: The names of the databases that transactions have used.
+        self._checked: set[str | None] = {None}
         on_fork(self)
 
     def add(self, database: object, name: str, remember: Duration) -> Outbox:
@@ -101,6 +104,7 @@ class Outboxes:
         with self._rows(drafts, is_job=is_job) as (rows, receipts):
             if rows:
                 transactions.insert(transaction, rows)
+                self._inserted(transaction)
         return receipts
 
     async def ainsert(self, transaction: object, drafts: Drafts, *, is_job: bool) -> list[Receipt]:
@@ -108,7 +112,32 @@ class Outboxes:
         with self._rows(drafts, is_job=is_job) as (rows, receipts):
             if rows:
                 await transactions.ainsert(transaction, rows)
+                self._inserted(transaction)
         return receipts
+
+    def _inserted(self, transaction: object) -> None:
+        """Record the transaction of a test, and warn once of a database that has no relay."""
+        if self._written_scope:
+            for outbox in self._outboxes.values():
+                outbox.source.record_test_transaction(transaction)
+        if (name := database_name(transaction)) in self._checked:
+            return
+        self._checked.add(name)
+        declared = [database_name(outbox.database) for outbox in self._outboxes.values()]
+        if name not in declared and None not in declared:
+            _log.warning(
+                "a message was inserted in database %r, but no outbox is declared for that "
+                "database, so this process will not relay it; use a session of %s, or "
+                "declare another outbox with broker.outbox(engine, name=...)",
+                name,
+                " or ".join(map(repr, declared)),
+            )
+
+    def _relay_test_case(self) -> None:
+        """Relay the rows of a Django TestCase, which the relay's connection cannot see."""
+        for outbox in self._outboxes.values():
+            if outbox.source.in_test_case and not self._context.in_sandbox:
+                outbox.transfer(Transfer.move_all)
 
     @contextmanager
     def _rows(
@@ -137,17 +166,20 @@ class Outboxes:
         """Return the queues that have committed, readable rows."""
         if self._context.in_sandbox and self._written_scope != self._context.scope:
             return set()  # a sandbox must not need a database that the test does not use
+        self._relay_test_case()
 
         def queues(table: Table) -> list[str]:
             found = list(table.queues())
             if found and not table.scope:
-                check_owner(table.owner(), self.holder.backend.ids)
+                backend = self.holder.backend
+                check_owner(table.owner(), backend.ids, backend.path)
             return found
 
         return {name for each in self._outboxes.values() for name in each.connect(queues) or ()}
 
     def pending_job(self, key: str) -> JobRecord | None:
         """Describe a call whose row is committed. The record's seq is 0."""
+        self._relay_test_case()
         for outbox in self._outboxes.values():
             if (found := outbox.connect(lambda table: table.find(key))) is None:
                 continue

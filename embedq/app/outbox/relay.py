@@ -17,7 +17,7 @@ from embedq.app.outbox.transfer import Transfer
 from embedq.broker.backend import Backend
 from embedq.broker.encoding import truncate_text
 from embedq.clock import SystemClock
-from embedq.errors import EmbedqError
+from embedq.errors import EmbedqError, OutboxNotAttached
 from embedq.storage.read.outbox import HEARTBEAT_S, OutboxQueue, OutboxStatus
 from embedq.workers.supervision import supervised_thread
 
@@ -74,7 +74,7 @@ class Relay:
             try:
                 with self._connected:
                     if not _forking:
-                        self._outbox.connect(self._poll)
+                        self._outbox.connect(self._poll, is_relay=True)
             except EmbedqError as error:
                 if self._is_active:
                     self._failed(error)
@@ -88,7 +88,12 @@ class Relay:
     def _poll(self, table: Table) -> None:
         """Relay rows until the relay stops or has to close its connection."""
         transfer = Transfer(self._holder, self._backend, table, self._outbox.name)
-        transfer.outbox_id()
+        try:
+            transfer.outbox_id()
+        except OutboxNotAttached:
+            if self._report.error is None or _monotonic() >= self._heartbeat_at:
+                self._report = replace(self._report, queues=tuple(table.counts()))
+            raise
         if not self._has_retried:
             table.retry_unreadable()
             self._has_retried = True

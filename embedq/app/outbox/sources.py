@@ -87,6 +87,14 @@ def _check_dialect(name: str) -> Dialect:
 class Source:
     """Opens connections to one database."""
 
+    @property
+    def in_test_case(self) -> bool:
+        """Whether rows were inserted in a Django TestCase, where they are never committed."""
+        return False
+
+    def record_test_transaction(self, transaction: object) -> None:
+        """Record a transaction in which a temporary broker has inserted rows."""
+
     def run(self, work: Callable[[Connection], T], *, in_sandbox: bool = False) -> T | None:
         """Call `work` with a new connection.
 
@@ -103,15 +111,16 @@ class Source:
 class _FunctionSource(Source):
     def __init__(self, function: Callable[[], Any]) -> None:
         self._function = function
+        self._is_checked = False
 
     @contextmanager
     def _connect(self, *, in_sandbox: bool) -> Iterator[Connection]:  # noqa: ARG002
         raw = self._function()
         if is_instance(raw, "sqlite3", "Connection"):
-            with closing(raw):
+            with self._closing(raw):
                 yield _dedicated(raw, "sqlite", "qmark")
         elif is_instance(raw, "psycopg", "Connection"):
-            with closing(raw):
+            with self._closing(raw):
                 yield _dedicated(raw, "postgresql", "format")
         else:
             raise InvalidOption(
@@ -120,6 +129,25 @@ class _FunctionSource(Source):
                 hint="return a new synchronous connection from each call",
                 argument="database",
             )
+
+    def _closing(self, raw: Any) -> AbstractContextManager[object]:
+        """Refuse a connection that the application uses, because embedq commits and closes it."""
+        if not self._is_checked:
+            try:
+                second = self._function()
+            except BaseException:
+                raw.close()
+                raise
+            if second is raw:
+                raise InvalidOption(
+                    "the function of an outbox must open a new connection, "
+                    "but it returned the same connection twice",
+                    hint="call sqlite3.connect() or psycopg.connect() in the function",
+                    argument="database",
+                )
+            second.close()
+            self._is_checked = True
+        return closing(raw)
 
 
 class _EngineSource(Source):
@@ -180,16 +208,32 @@ class _DjangoSource(Source):
         self._connections = connections
         self._alias = alias
         self._dialect = _check_dialect(connections[alias].vendor)
+        #: Kept because an async test runs on another thread than its connection.
+        self._test_connection: Any = None
+
+    @property
+    def in_test_case(self) -> bool:
+        return self._test_connection is not None and _in_test_case(self._test_connection)
+
+    def record_test_transaction(self, transaction: object) -> None:
+        if django_alias(transaction) != self._alias:
+            return
+        if is_instance(transaction, "django.utils.connection", "ConnectionProxy"):
+            transaction = self._connections[self._alias]
+        if _in_test_case(transaction):
+            self._test_connection = transaction
 
     def run(self, work: Callable[[Connection], T], *, in_sandbox: bool = False) -> T | None:
-        run, shares = super().run, in_sandbox and running_loop() is None
+        run, shares = super().run, in_sandbox and (running_loop() is None or self.in_test_case)
         return _outside_loop(lambda: run(work, in_sandbox=shares))
 
     @contextmanager
     def _connect(self, *, in_sandbox: bool) -> Iterator[Connection | None]:
         paramstyle = "qmark" if self._dialect == "sqlite" else "format"
         if in_sandbox:  # the rows of a TestCase are never committed
-            wrapper = self._connections[self._alias]
+            wrapper = (
+                self._test_connection if self.in_test_case else self._connections[self._alias]
+            )
             wrapper.ensure_connection()
             shared = Connection(wrapper.connection, self._dialect, paramstyle, commits=False)
             yield None if in_django_transaction(wrapper) else shared
@@ -201,6 +245,10 @@ class _DjangoSource(Source):
         wrapper.ensure_connection()
         with closing(wrapper.connection):
             yield _dedicated(wrapper.connection, self._dialect, paramstyle)
+
+
+def _in_test_case(connection: Any) -> bool:
+    return any(getattr(each, "_from_testcase", False) for each in connection.atomic_blocks)
 
 
 def in_django_transaction(connection: Any) -> bool:
@@ -215,6 +263,18 @@ def _outside_loop(function: Callable[[], T]) -> T:
         return function()
     with ThreadPoolExecutor(1) as executor:
         return executor.submit(function).result()
+
+
+def database_name(value: Any) -> str | None:
+    """Return the file or database name of a SQLAlchemy engine, connection or session, if known.
+
+    The host and the directory are omitted, because one database can have several addresses.
+    """
+    engine = getattr(getattr(value, "bind", value), "engine", None)
+    url = getattr(engine, "url", None)
+    if url is None or not url.database or "uri" in url.query:
+        return None
+    return str(url.database).rpartition("/")[2]
 
 
 def source_of(database: Any) -> Source:

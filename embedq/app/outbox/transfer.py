@@ -41,13 +41,14 @@ def _fingerprint(ids: MessageIds) -> str:
     return ids.encode(0)  # depends on the database's secret key, but does not reveal it
 
 
-def check_owner(owner: Owner | None, ids: MessageIds) -> None:
-    """Raise OutboxNotAttached if an outbox belongs to another broker's database."""
-    if owner is not None and owner.broker != _fingerprint(ids):
-        raise OutboxNotAttached(
-            f"the outbox belongs to another embedq database, which was at {owner.path!r}",
-            path=owner.path,
-        )
+def check_owner(owner: Owner | None, ids: MessageIds, path: str) -> None:
+    """Raise OutboxNotAttached if an outbox belongs to another database than the one at `path`."""
+    if owner is None or owner.broker == _fingerprint(ids):
+        return
+    message = f"the outbox belongs to another embedq database, which was at {owner.path!r}"
+    if owner.path == path:
+        message += "; that file has been replaced, or it is on another machine"
+    raise OutboxNotAttached(message, path=owner.path)
 
 
 class Transfer:
@@ -72,7 +73,7 @@ class Transfer:
             return f"{table.scope}/{self._name}"
         while (owner := table.owner()) is None:
             table.set_owner(new_owner(self._backend), replace=False)
-        check_owner(owner, self._backend.ids)
+        check_owner(owner, self._backend.ids, self._backend.path)
         return owner.outbox
 
     def move_batches(self) -> bool:
