@@ -276,6 +276,11 @@ class JobHandle(Serializable, Generic[R]):
 
     def _remaining(self, record: JobRecord, deadline: float) -> float:
         seconds = deadline - _monotonic()
+        if seconds <= 0 and not record.seq:
+            raise TimeoutError(
+                f"job {record.name!r} ({self.id}) is still in the outbox; start a broker that "
+                "declares the outbox, or run `embedq doctor` to see why its relay has not moved it"
+            )
         if seconds <= 0:
             hint = f"; check that a worker is running for queue {record.queue!r}"
             raise TimeoutError(
@@ -327,7 +332,8 @@ def job_seq(
         raise JobNotFound(
             f"job {id} does not exist: its transaction is still open or was rolled back, its "
             "result has expired, or it waits in an outbox that this process does not declare",
-            hint="commit the transaction before you use the handle",
+            hint="commit the transaction before you use the id; if it has been committed, "
+            "start a broker that declares the outbox",
             id=id,
         )
     try:

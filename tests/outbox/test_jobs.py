@@ -53,8 +53,10 @@ def test_handle_from_the_enqueue_to_the_result(brokers, database, path):
         4,
     )
     assert enqueue(database, double, 1, delay="1h").status().state == "delayed"
-    with pytest.raises(TimeoutError):
+    with pytest.raises(TimeoutError, match="still in the outbox"):
         handle.result(0.02)
+    with pytest.raises(JobNotFound, match="start a broker that declares the outbox"):
+        Broker(path).get_job(handle.id).status()
     with pytest.raises(TimeoutError):
         asyncio.run(handle.aresult(0.02))
     with broker:
