@@ -20,7 +20,8 @@ from embedq.broker.state import Lease
 from embedq.decisions import DeliveryOutcome
 from embedq.message import ErrorInfo
 from embedq.payload import decode
-from embedq.workers.runner import Invocation, Runner, Settlements
+from embedq.workers.invocation import Invocation, Settlements
+from embedq.workers.runner import Runner
 from embedq.workers.spec import ConsumerSpec
 
 T = TypeVar("T")

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from embedq.broker.backend import Backend
 from embedq.broker.dispositions import Ack, Disposition, Nack, Rejected, Released, Suspended
@@ -17,11 +17,9 @@ from embedq.broker.state import Lease
 from embedq.decisions import DeliveryOutcome
 from embedq.lifecycle import Outcome, Reason
 from embedq.support.log_entries import LogEntry, format_error
+from embedq.workers.invocation import Invocation
 from embedq.workers.outcomes import describe_error
 from embedq.workers.spec import ConsumerSpec
-
-if TYPE_CHECKING:
-    from embedq.workers.runner import Invocation
 
 _failures = logging.getLogger("embedq.attempts")
 _jobs = logging.getLogger("embedq.jobs")

@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any, Final
 from embedq.broker.dispositions import RELEASED
 from embedq.broker.state import Lease, Waiter
 from embedq.errors import NoHost
+from embedq.workers.invocation import Settlements
 from embedq.workers.prefetch import PrefetchBuffer, split_releases
-from embedq.workers.runner import Runner, Settlements
+from embedq.workers.runner import Runner
 from embedq.workers.supervision import MAX_BACKOFF_S, MIN_BACKOFF_S
 
 if TYPE_CHECKING:

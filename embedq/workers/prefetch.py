@@ -27,7 +27,8 @@ from embedq.broker.ready import PRIORITY_LEVELS
 from embedq.broker.recalls import SUSPENDED, Recalls
 from embedq.broker.state import Lease
 from embedq.ipc.progress.tracker import make_tracker
-from embedq.workers.runner import Runner, Settlements
+from embedq.workers.invocation import Settlements
+from embedq.workers.runner import Runner
 from embedq.workers.spec import PREFETCH_MAX
 from embedq.workers.supervision import MAX_BACKOFF_S, MIN_BACKOFF_S, supervised_thread
 

@@ -20,8 +20,9 @@ from embedq.broker.backend import Backend
 from embedq.broker.dispositions import RELEASED, UNSTARTED, Ack
 from embedq.broker.state import Lease
 from embedq.workers.claims import Backoff
+from embedq.workers.invocation import CancelReason, Invocation, Settlements
 from embedq.workers.prefetch import PrefetchBuffer, Prefetcher, split_releases
-from embedq.workers.runner import CancelReason, Invocation, Runner, Settlements, count_released
+from embedq.workers.runner import Runner, count_released
 from embedq.workers.supervision import (
     run_with_restart,
 )

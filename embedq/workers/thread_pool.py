@@ -15,8 +15,9 @@ from embedq.broker.backend import Backend
 from embedq.broker.dispositions import RELEASED, UNSTARTED, Ack
 from embedq.broker.state import Lease, Waiter
 from embedq.workers.claims import Claimer
+from embedq.workers.invocation import CancelReason, Invocation, Settlements
 from embedq.workers.prefetch import PrefetchBuffer, Prefetcher
-from embedq.workers.runner import CancelReason, Invocation, Runner, Settlements, count_released
+from embedq.workers.runner import Runner, count_released
 from embedq.workers.supervision import (
     MIN_BACKOFF_S,
     run_with_restart,

@@ -33,12 +33,13 @@ from embedq.workers.claims import Claimer
 from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
 from embedq.workers.hook_loading import load_hooks
 from embedq.workers.hooks import HookReference
+from embedq.workers.invocation import Invocation, Settlements
 from embedq.workers.metrics_reporter import MetricsReporter
 from embedq.workers.origin import Origin
 from embedq.workers.prefetch import PrefetchBuffer, Prefetcher
 from embedq.workers.process_tree import SubprocessCleanup, descendants, resident_bytes, send_signal
 from embedq.workers.registry import Consumers
-from embedq.workers.runner import Invocation, Runner, Settlements, count_released
+from embedq.workers.runner import Runner, count_released
 from embedq.workers.shutdown import install_handler
 from embedq.workers.spec import ConsumerSpec, HandlerReference
 from embedq.workers.supervision import (

@@ -29,8 +29,9 @@ from embedq.spark.sessions import (
     is_connect,
     set_active,
 )
+from embedq.workers.invocation import Invocation, Settlements
 from embedq.workers.outcomes import describe_error
-from embedq.workers.runner import Invocation, Runner, Settlements
+from embedq.workers.runner import Runner
 from embedq.workers.signature import inspect_signature
 
 if TYPE_CHECKING:

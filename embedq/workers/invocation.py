@@ -1,0 +1,77 @@
+"""The state of one handler call, which its pool, the runner and the attempt log share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Literal
+
+from embedq.broker.delivery import Delivery
+from embedq.broker.dispositions import Disposition
+from embedq.broker.state import Lease
+from embedq.workers.batches import Batch
+from embedq.workers.spec import Route
+
+CancelReason = Literal["timeout", "drain"]
+Settlements = list[tuple[Lease, Disposition]]
+
+
+class Invocation:
+    """One handler call and its messages.
+
+    A returning handler can race with a timeout or drain. The first caller of `take` settles.
+    """
+
+    __slots__ = (
+        "_once",
+        "batch",
+        "cancel_grace_s",
+        "cancel_reason",
+        "deadline",
+        "deliveries",
+        "error",
+        "leases",
+        "on_cancel",
+        "route",
+        "task",
+        "undecoded",
+    )
+
+    def __init__(self, leases: Sequence[Lease], route: Route) -> None:
+        self.leases = leases
+        self.route = route
+        #: The asyncio task of a handler that another thread or a signal handler can cancel.
+        self.task: object = None
+        #: The monotonic time at which the handler times out.
+        self.deadline: float | None = None
+        self.cancel_reason: CancelReason | None = None
+        #: The handler's exception, until it is logged.
+        self.error: BaseException | None = None
+        #: Settlements of the messages that could not be decoded.
+        self.undecoded: Settlements = []
+        self.batch: Batch[Any] | None = None
+        self.deliveries: Sequence[Delivery[Any]] = ()
+        #: Cancels a coroutine or Spark job. A plain thread has only `delivery.cancelled`.
+        self.on_cancel: Callable[[], object] | None = None
+        #: Seconds allowed after cancellation, or None for the pool's default.
+        self.cancel_grace_s: float | None = None
+        self._once = [True]  # `pop` is atomic, and a list is cheaper to create than a lock.
+
+    def take(self) -> bool:
+        """Acquire the right to settle. Only the first caller gets True."""
+        try:
+            return self._once.pop()
+        except IndexError:
+            return False
+
+    @property
+    def taken(self) -> bool:
+        """Whether `take` has been called."""
+        return not self._once
+
+    def cancel(self, cancel_reason: CancelReason) -> None:
+        """Ask the handler to stop. The reason determines how a later exception is settled."""
+        self.cancel_reason = cancel_reason
+        for delivery in self.deliveries:
+            delivery.cancelled.set(cancel_reason)
+        if self.on_cancel is not None:
+            self.on_cancel()
