@@ -7,9 +7,11 @@ import a module that a message names.
 from __future__ import annotations
 
 import builtins
+import sys
 import threading
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from datetime import datetime
 from importlib import import_module
 from typing import Any, Final
@@ -79,6 +81,23 @@ def map_priority(priority: int) -> int:
     return int(4 + priority // 25 if priority < 0 else 4 + (priority + 19) // 20)
 
 
+@contextmanager
+def _without_django_sentry_event() -> Iterator[None]:
+    """Keep Django's log record of a failed attempt out of Sentry. Log handlers still receive it.
+
+    That record is not redacted, and is an error even if the attempt is retried. embedq reports
+    the final failure itself.
+    """
+    new_scope = getattr(sys.modules.get("sentry_sdk"), "new_scope", None)
+    if new_scope is None:
+        yield
+        return
+    with new_scope() as scope:
+        # Error processors run before Sentry's deduplication, which would drop embedq's event.
+        scope.add_error_processor(lambda e, _: None if e.get("logger") == _PACKAGE else e)
+        yield
+
+
 class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
     """Runs Django tasks as embedq jobs. OPTIONS holds keyword options of `Broker.job`."""
 
@@ -143,7 +162,8 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
                 path = f"{type(error).__module__}.{type(error).__qualname__}"
                 text = traceback.format_exc()
                 result.errors.append(_base.TaskError(exception_class_path=path, traceback=text))
-                self._finish(result, "FAILED", None)
+                with _without_django_sentry_event():
+                    self._finish(result, "FAILED", None)
                 raise
             self._finish(result, "SUCCESSFUL", value)
             return stored

@@ -240,3 +240,43 @@ with broker:
 
 def test_commands_use_the_queue_that_a_task_declares(tmp_path):
     run_project(tmp_path, DEFAULT_QUEUE, {})
+
+
+SENTRY = """
+import logging, django, sentry_sdk
+from sentry_sdk.integrations.logging import LoggingIntegration
+from sentry_sdk.transport import Transport
+
+events, records = [], []
+
+class Memory(Transport):
+    def capture_envelope(self, envelope):
+        events.extend(filter(None, [envelope.get_event()]))
+
+class Handler(logging.Handler):
+    emit = staticmethod(records.append)
+
+sentry_sdk.init(
+    transport=Memory(), auto_enabling_integrations=False, release="test",
+    integrations=[LoggingIntegration(event_level=logging.ERROR)],
+)
+django.setup()
+from django.tasks import signals
+from embedq.contrib.django import broker
+from shop.tasks import fail
+
+def receive(**_):
+    logging.getLogger("shop").error("from a receiver")
+
+signals.task_finished.connect(receive)
+logging.getLogger("django.tasks").addHandler(Handler(logging.ERROR))
+with broker:
+    fail.enqueue()
+    broker.queue("default").join(120)
+assert [event["logger"] for event in events] == ["shop", "embedq.attempts"], events
+assert len(records) == 1
+"""
+
+
+def test_sentry_receives_a_failure_only_from_embedq(tmp_path):
+    run_project(tmp_path, SENTRY, {})
