@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from itertools import accumulate
@@ -36,6 +37,8 @@ except ImportError as error:
     ) from error
 
 if TYPE_CHECKING:
+    from types import FrameType
+
     from embedq.app.broker import Broker
     from embedq.broker.backend import Backend
     from embedq.broker.monitoring.stats import BrokerStats, QueueStats
@@ -76,7 +79,8 @@ class Collector:
         broker: The application's broker. The collector never makes it the host: if it is not
             open, each scrape connects to the running host, or reads the file if there is none.
             A mapping of names to brokers gives each series the label `broker`.
-        prefix: Replaces "embedq" in the metric names. Each collector in a registry needs its own.
+        prefix: Replaces "embedq" in the metric names. Collectors with the same prefix in one
+            registry also get the label `broker`, which defaults to the name of the database file.
     """
 
     def __init__(self, broker: Broker | Mapping[str, Broker], *, prefix: str = "embedq") -> None:
@@ -87,19 +91,56 @@ class Collector:
                 argument="prefix",
             )
         self._prefix = prefix
-        self._brokers = (
-            [({"broker": str(name)}, each) for name, each in broker.items()]
+        self._brokers: list[tuple[str | None, Broker]] = (
+            [(str(name), each) for name, each in broker.items()]
             if isinstance(broker, Mapping)
-            else [({}, broker)]
+            else [(None, broker)]
         )
 
     def describe(self) -> list[Metric]:
         """Return one metric name, so that the registry does not call `collect` to find them."""
-        return self._merge([({}, [_up(healthy=False)])])
+        up, peers = self._name("embedq_up"), self._peers(sys._getframe(1))  # noqa: SLF001
+        names = [f"{up}_{id(self)}" if [up] in peers.values() else up]
+        for peer, registered in peers.items():
+            if self._overlaps(peer):
+                names = registered  # the registry refuses the duplicate
+        return [GaugeMetricFamily(name, "") for name in names]
 
     def collect(self) -> list[Metric]:
         """Return the current metrics, or only `embedq_up 0` if the database is unavailable."""
-        return self._merge([(labels, self._scrape(broker)) for labels, broker in self._brokers])
+        peers = self._peers(sys._getframe(1))  # noqa: SLF001
+        brokers = self._brokers
+        if self in peers:
+            # An exposition may name a family only once, so one collector reports for all of them.
+            up = [self._name("embedq_up")]
+            if self is not min(peers, key=lambda peer: peers[peer] != up):
+                return []
+            brokers = [each for peer in peers for each in peer._brokers]  # noqa: SLF001
+        return self._merge([(labels, self._scrape(each)) for labels, each in _labelled(brokers)])
+
+    def _peers(self, caller: FrameType) -> dict[Collector, list[str]]:
+        """Return the collectors with this prefix in the calling registry, and their names.
+
+        prometheus-client neither passes the registry to a collector nor lists its collectors. If
+        its internals change, there are no peers, and the registry refuses a second collector.
+        """
+        registry = caller.f_locals.get("self")
+        registry = getattr(registry, "_registry", registry)  # of a RestrictedRegistry
+        return {
+            each: names
+            for each, names in dict(getattr(registry, "_collector_to_names", {})).items()
+            if isinstance(each, Collector) and each._prefix == self._prefix  # noqa: SLF001
+        }
+
+    def _overlaps(self, other: Collector) -> bool:
+        """Return whether two collectors have a database or a label in common."""
+        return any(
+            a is b
+            or a.holder.path == b.holder.path != ":memory:"
+            or name == other_name is not None
+            for name, a in self._brokers
+            for other_name, b in other._brokers
+        )
 
     def _merge(self, scrapes: Sequence[tuple[dict[str, str], list[Metric]]]) -> list[Metric]:
         """Combine the samples by family, because an exposition may name a family only once."""
@@ -138,6 +179,18 @@ class Collector:
         with closing(RemoteEngine(holder.path, name=f"metrics-{os.getpid()}")) as client:
             client.open(_HOST_TIMEOUT_S)
             yield client
+
+
+def _labelled(brokers: Sequence[tuple[str | None, Broker]]) -> list[tuple[dict[str, str], Broker]]:
+    """Give each broker a distinct label. A single broker without a name needs none."""
+    if len(brokers) == 1 and brokers[0][0] is None:
+        return [({}, brokers[0][1])]
+    stems = [Path(each.holder.path).stem if name is None else name for name, each in brokers]
+    labelled: dict[str, Broker] = {}
+    for stem, (name, each) in zip(stems, brokers, strict=True):
+        label = each.holder.path if name is None and stems.count(stem) > 1 else stem
+        labelled[f"{label}{len(labelled)}" if label in labelled else label] = each  # ":memory:"
+    return [({"broker": label}, each) for label, each in labelled.items()]
 
 
 def render(

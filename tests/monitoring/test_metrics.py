@@ -109,6 +109,34 @@ def test_brokers_share_a_registry_by_label_or_by_prefix(broker, path):
         Collector(broker, prefix="a-b")
 
 
+def test_plain_collectors_share_a_registry(tmp_path):
+    shop, mail, other = (Broker(tmp_path / name) for name in ("shop.db", "mail.db", "x/mail.db"))
+    first, second = Collector(shop), Collector(mail)
+    registry, alone = CollectorRegistry(auto_describe=True), CollectorRegistry()
+
+    def labels(source):
+        (family,) = (each for each in source.collect() if each.name == "embedq_up")
+        return [sample.labels for sample in family.samples]
+
+    alone.register(first)
+    registry.register(first)
+    registry.register(second)
+    with shop:
+        shop.queue("q").put(1)
+        put = {"broker": "shop", "queue": "q"}
+        assert registry.get_sample_value("embedq_messages_put_total", put) == 1
+    both = [{"broker": "shop"}, {"broker": "mail"}]
+    assert labels(registry) == labels(registry.restricted_registry(["embedq_up"])) == both
+    assert labels(alone) == [{}]
+    for duplicate in (first, second, Collector(mail), Collector(Broker(tmp_path / "shop.db"))):
+        with pytest.raises(ValueError, match="Duplicated"):
+            registry.register(duplicate)
+    registry.unregister(first)
+    assert labels(registry) == [{}]
+    registry.register(Collector(other))
+    assert labels(registry) == [{"broker": each.holder.path} for each in (mail, other)]
+
+
 def divide(body: int):
     1 / body
 
