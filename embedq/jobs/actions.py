@@ -21,12 +21,18 @@ from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, PAGE_MAX
 def checked_ids(job_ids: Iterable[str]) -> list[str]:
     """Return the argument as a list, or raise InvalidOption."""
     if isinstance(job_ids, str | bytes) or not isinstance(job_ids, Iterable):
-        raise InvalidOption(
-            f"ids must be a list of job ids, got {short_repr(job_ids)}",
-            hint="for example, [job.id for job in broker.jobs.list(state='retrying')]",
-            argument="ids",
-        )
-    return list(job_ids)
+        found = short_repr(job_ids)
+    else:
+        ids = list(job_ids)
+        objects = [each for each in ids if hasattr(each, "id")]  # statuses or handles
+        if not objects:
+            return ids
+        found = f"a list that contains {short_repr(objects[0])}"
+    raise InvalidOption(
+        f"ids must be a list of job ids, got {found}",
+        hint="for example, [job.id for job in broker.jobs.list(state='retrying')]",
+        argument="ids",
+    )
 
 
 def selected_jobs(backend: Backend, job_ids: Iterable[str]) -> dict[int, str]:

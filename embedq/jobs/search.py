@@ -38,6 +38,7 @@ ERRORS: Final = "errors"
 _CANDIDATES: Final = 100
 _MARKERS: Final = (UNAVAILABLE, HIDDEN, "(hidden: the redact= function failed)")
 _NAMED_NUMBER: Final = re.compile(r".+=-?\d+(\.\d+)?")
+_TIME_HINT: Final = 'pass an aware datetime, such as datetime.now(UTC), or an age, such as "2h"'
 _monotonic = SystemClock.monotonic
 
 
@@ -111,9 +112,10 @@ def _words(search: object) -> tuple[str, ...]:
             # Pages put an ellipsis before a short id and after truncated text.
             words = (word.strip("…") for word in search.lower().split())
             return tuple(dict.fromkeys(filter(None, words)))
+    hint = "search for a few words, such as an order number"
     raise InvalidOption(
         f"search must be text of at most {SEARCH_CHARS} characters, got {short_repr(search)}",
-        hint="search for a few words, such as an order number",
+        hint=f"pass the number as text: '{short_repr(search)}'" if type(search) is int else hint,
         argument="search",
     )
 
@@ -122,11 +124,18 @@ def _time_ms(time: PastTime | None, name: str, now_ms: int) -> int | None:
     if time is None:
         return None
     if not isinstance(time, datetime):
-        return max(0, now_ms - round(parse_duration(time, name) * 1000))
+        try:
+            return max(0, now_ms - round(parse_duration(time, name) * 1000))
+        except InvalidOption:
+            raise InvalidOption(
+                f"{name} must be an age of zero or more or a datetime, got {short_repr(time)}",
+                hint=_TIME_HINT,
+                argument=name,
+            ) from None
     if time.utcoffset() is None:
         raise InvalidOption(
             f"{name}={time.isoformat()} has no time zone",
-            hint='pass an aware datetime, such as datetime.now(UTC), or an age, such as "2h"',
+            hint=_TIME_HINT,
             argument=name,
         )
     return round(time.timestamp() * 1000)

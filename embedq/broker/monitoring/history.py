@@ -61,7 +61,7 @@ def check_period(period: object) -> None:
     if not isinstance(period, str) or period not in PERIODS:
         raise InvalidOption(
             f"period must be 'hour', 'day' or 'week', got {short_repr(period)}",
-            hint="history is kept for one week",
+            hint="pass one of these words instead of a duration; history is kept for one week",
             argument="period",
         )
 
