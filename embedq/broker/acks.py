@@ -7,7 +7,7 @@ from zlib import crc32
 
 from embedq.broker.core import Core
 from embedq.broker.dead_letters import record_dead_letter
-from embedq.broker.dispositions import AckWithResult, JobResult
+from embedq.broker.dispositions import AckWithResult
 from embedq.broker.encoding import truncate_text
 from embedq.broker.redaction import safe_redactor
 from embedq.broker.refill import advance_key
@@ -98,9 +98,7 @@ class AckWithResultsTask(AckTask):
 
     def ops(self) -> Sequence[Op]:
         """Return the results, followed by the ack that deletes their messages."""
-        results = [
-            (lease.seq, lease.attempt, self._results[lease].result) for lease in self._valid
-        ]
+        results = [(lease.seq, lease.attempt, self._results[lease]) for lease in self._valid]
         return (save_results_op(results, self._engine.now_ms()), *super().ops())
 
     def apply(self) -> None:
@@ -112,14 +110,18 @@ class AckWithResultsTask(AckTask):
         self._engine.job_waiters.wake(lease.seq for lease in self._valid)
 
 
-def save_results_op(results: Sequence[tuple[int, int, JobResult]], now: int) -> SaveResults:
-    """Return the operation that stores (seq, attempt, result) triples. It must precede the ack."""
+def save_results_op(results: Sequence[tuple[int, int, AckWithResult]], now: int) -> SaveResults:
+    """Return the operation that stores (seq, attempt, ack) triples. It must precede the ack."""
     values: list[object] = []
     size = 144 * len(results)
-    for seq, attempt, (name, value, started, ttl_ms) in results:
-        values += (seq, name, started, now + ttl_ms, attempt, crc32(value), value)
+    for seq, attempt, ack in results:
+        name, value, started, ttl_ms = ack.result
+        # The commit can be much later than the job's end, after prefetching or a crash.
+        finished = now if ack.run_us is None else started + (ack.run_us + 500) // 1000
+        finished = finished if finished < now else now  # noqa: FURB136  # faster than min()
+        values += (finished, seq, name, started, now + ttl_ms, attempt, crc32(value), value)
         size += len(value)
-    return SaveResults(now, values, pages=2 + (size >> 12))
+    return SaveResults(values, pages=2 + (size >> 12))
 
 
 class RejectTask(SettleTask):

@@ -62,10 +62,11 @@ class JobStoresAgree(StoresAgree):
         self.flush()
         values: list[object] = []
         for seq in seqs:
-            values += (seq, "job", self.now, self.now + 100, 1, crc32(b"%d" % seq), b"%d" % seq)
+            result = b"%d" % seq
+            values += (self.now, seq, "job", self.now, self.now + 100, 1, crc32(result), result)
         if seqs:
             self.capacity += 1
-            self.submit(lambda _: ops.SaveResults(self.now, values, 1), seqs=[])
+            self.submit(lambda _: ops.SaveResults(values, 1), seqs=[])
             self.submit(
                 lambda side: ops.Ack(side.groups[number], self.now, seqs),
                 lambda _, op: op.removed,

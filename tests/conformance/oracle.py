@@ -871,8 +871,8 @@ def _finish_job(state: State, seq: int, *values: object) -> None:
 
 @apply.register
 def _(op: ops.SaveResults, state: State) -> None:
-    for start in range(0, len(op.values), 7):
-        seq, _, _, expires, attempt, _, result = op.values[start : start + 7]
+    for start in range(0, len(op.values), 8):
+        _, seq, _, _, expires, attempt, _, result = op.values[start : start + 8]
         _finish_job(state, seq, "succeeded", attempt, expires, None, result)
 
 

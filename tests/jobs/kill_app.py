@@ -72,7 +72,7 @@ def plant_faults():
     from embedq.storage.ops import SaveResults, SaveSchedule, SaveStep
 
     save_results, save_schedule = SaveResults.execute, SaveSchedule.execute
-    SaveResults.execute = lambda op, db: op.values[1] == "square" or save_results(op, db)
+    SaveResults.execute = lambda op, db: op.values[2] == "square" or save_results(op, db)
     SaveSchedule.execute = lambda op, db: op.enqueued or save_schedule(op, db)
     SaveStep.execute = lambda op, db: None
 

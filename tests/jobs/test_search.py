@@ -12,6 +12,7 @@ import pytest
 import embedq
 from embedq import Broker, ErrorInfo, InvalidOption, JobNotFound, RetryPolicy
 from embedq.broker.core import StoreOnlyTask
+from embedq.broker.dispositions import AckWithResult
 from embedq.broker.jobs.cleanup import JobCleanup
 from embedq.storage.inspect import check
 from embedq.storage.ops import job_failures
@@ -283,6 +284,38 @@ def test_duration_is_that_of_the_last_attempt(idle, clock):
     assert handle.status().duration_s is None
     delivery.nack()
     assert handle.status().duration_s == 2.5
+
+
+def test_duration_excludes_the_wait_for_the_commit(idle, clock):
+    job = declare(idle)
+    handle = job.enqueue(1)
+    delivery = idle.queue(job.queue).get(timeout=0)
+    ack = AckWithResult((job.name, b"null", idle.backend.now_ms(), 60_000), run_us=250_000)
+    clock.advance(2.5)
+    delivery._settle(ack)
+    assert handle.status().duration_s == idle.jobs.stats()[0].total_s == 0.25
+
+
+@pytest.mark.parametrize(
+    ("filters", "advice"),
+    [
+        ({"search": 4711}, "'4711'"),
+        ({"since": "2027-01-31T22:00Z"}, "datetime"),
+        ({"until": datetime(2027, 1, 31, tzinfo=UTC).date()}, "datetime"),
+    ],
+)
+def test_the_hint_for_a_filter_names_an_accepted_value(app, filters, advice):
+    with pytest.raises(InvalidOption) as raised:
+        app.jobs.list(**filters)
+    assert advice in raised.value.hint
+
+
+@pytest.mark.parametrize("action", ["run_now", "redrive", "cancel"])
+def test_an_action_on_statuses_explains_how_to_pass_their_ids(app, action):
+    declare(app).enqueue(1)
+    with pytest.raises(InvalidOption) as raised:
+        getattr(app.jobs, action)(app.jobs.list())
+    assert "job.id for job in" in raised.value.hint
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from embedq.broker.acks import save_results_op
-from embedq.broker.dispositions import AckWithResult, JobResult
+from embedq.broker.dispositions import AckWithResult
 from embedq.broker.engine import Engine
 from embedq.broker.leases import is_unique_counter
 from embedq.broker.redaction import encode_error
@@ -100,14 +100,14 @@ class _RecoverProgress(Task):
         self._acks: dict[GroupState, Ack] = {}
         self._released: Counter[int] = Counter()
         ops: list[Op] = []
-        results: list[tuple[int, int, JobResult]] = []
+        results: list[tuple[int, int, AckWithResult]] = []
         for row in self._store.read(lambda db: open_deliveries_of(db, self._progress)):
             group, session = groups.get(row.group), row.session or 0
             if group is None or not is_unique_counter(row.counter):
                 continue
             progress = self._progress[session].get(row.counter)
             if (ack := self._results.get(row.counter)) is not None:
-                results.append((row.seq, row.attempt, ack.result))
+                results.append((row.seq, row.attempt, ack))
                 progress = Progress.DONE
             if progress is None:
                 ops.append(Release(group.id, [(row.seq, row.attempt)]))

@@ -26,7 +26,7 @@ _INSERT: Final = (
     "successor,queue,enqueued,priority,headers,body) SELECT"
 )
 _MESSAGE_COLUMNS: Final = "q.name,m.put_at,m.priority,m.headers,m.body"
-_RESULT_VALUES: Final = 7
+_RESULT_VALUES: Final = 8
 _DELETE_CHILDREN: Final = "DELETE FROM job_child WHERE wait IN (SELECT id FROM job_wait WHERE {})"
 
 
@@ -41,21 +41,20 @@ class MarkJobQueue(Op, msgspec.Struct):
 
 @cache
 def _insert_results(rows: int) -> str:
-    values = ",".join(["(?,?,?,?,?,?,?)"] * rows)
+    values = ",".join(["(?,?,?,?,?,?,?,?)"] * rows)
     return (
-        f"{_INSERT} 'succeeded',?,v.*,NULL,{_MESSAGE_COLUMNS} FROM (VALUES {values}) v "
-        "CROSS JOIN msg m ON m.seq=v.column1 CROSS JOIN queue q ON q.id=m.queue"
+        f"{_INSERT} 'succeeded',v.*,NULL,{_MESSAGE_COLUMNS} FROM (VALUES {values}) v "
+        "CROSS JOIN msg m ON m.seq=v.column2 CROSS JOIN queue q ON q.id=m.queue"
     )
 
 
 class SaveResults(Op, msgspec.Struct):
     """Store the results of jobs that are acknowledged later in the same commit.
 
-    `values` repeats seq, name, start time, expiry time, attempt, CRC-32 and result. `pages`
-    estimates the number of pages written.
+    `values` repeats end time, seq, name, start time, expiry time, attempt, CRC-32 and result.
+    `pages` estimates the number of pages written.
     """
 
-    finished: int
     values: list[object]
     pages: int
 
@@ -63,7 +62,7 @@ class SaveResults(Op, msgspec.Struct):
         """Copy each call from its message and add the result."""
         for start, size in sql.split_rows(len(self.values) // _RESULT_VALUES):
             values = self.values[_RESULT_VALUES * start : _RESULT_VALUES * (start + size)]
-            tx.execute(_insert_results(size), (self.finished, *values))
+            tx.execute(_insert_results(size), values)
 
 
 class SaveCancellation(Op, msgspec.Struct):
