@@ -101,12 +101,14 @@ def test_export_and_raw_bodies_are_unchanged(embedq, ids):
 
 @pytest.mark.parametrize("redact", [["4111-1111"], scrub])
 def test_json_keeps_the_data_unless_redaction_is_requested(embedq, redact):
-    _, failed, _ = run_application(embedq.db, redact=redact)
+    paid, failed, _ = run_application(embedq.db, redact=redact)
     commands = [("peek", "pay"), ("dead", "show", "pay", failed), ("schedules", "list")]
-    for command in commands:
+    for command in [*commands, ("jobs", "show", paid), ("jobs", "list", "--state", "delayed")]:
         assert embedq.json(*command) == embedq.json(*command, "--no-redact"), command
         assert "4111-1111" in embedq.ok(*command, "--json"), command
         assert "4111-1111" not in embedq.ok(*command, "--json", "--redact-data"), command
+    flags = ["--redact-data"] if callable(redact) else []
+    assert embedq.json("jobs", "list", "--search", "4111-1111", *flags)["jobs"] == []
 
 
 def test_export_of_dead_letters_keeps_headers_without_redact_args(embedq):

@@ -25,6 +25,7 @@ from embedq.cli.options import (
     no_redact_option,
     parse_seconds,
     pass_global_options,
+    redaction_options,
 )
 from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.search import JobSearch, as_listed, find_job
@@ -51,7 +52,7 @@ from embedq.support.printable import escape_controls
     metavar="DURATION",
     help="Stop searching after this time, and print where to continue. Default: no limit.",
 )
-@no_redact_option
+@redaction_options
 @global_options
 @pass_global_options
 def list_jobs(
@@ -73,7 +74,8 @@ def list_jobs(
     seconds = None if timeout is None else parse_seconds(timeout, "--timeout")
     search = JobSearch(view.job_scan, view.ids, redactor, job_filter(view, filters))
     found = search.page_or_list(view.job_list, seq, limit, seconds)
-    records = [as_listed(redactor.job(record)) for record in found.records]
+    shown = database.output_redactor(common, view)
+    records = [as_listed(shown.job(record)) for record in found.records]
     statuses = [job_status(record, view.ids) for record in records]
     position = None if found.before is None else view.ids.encode(found.before)
     if common.json:
@@ -117,14 +119,14 @@ def count(common: GlobalOptions, /, **filters: Any) -> None:  # noqa: ANN401
 
 @click.command()
 @click.argument("job_id", metavar="ID")
-@no_redact_option
+@redaction_options
 @global_options
 @pass_global_options
 def show(common: GlobalOptions, job_id: str) -> None:
     """Show a job's arguments, progress, steps, children, signals, and result or errors."""
     view = database.open_reader(common)
     seq = job_seq(view.ids, job_id, view.outbox_job)
-    record = database.redactor(common, view).job(existing(find_job(view, seq), job_id))
+    record = database.output_redactor(common, view).job(existing(find_job(view, seq), job_id))
     status = job_status(record, view.ids)
     if common.json:
         output.print_json(status.to_dict())
