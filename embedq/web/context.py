@@ -146,7 +146,9 @@ class Context:
         try:
             rules = self.reader.redaction_rules()
         except EmbedqError:  # An error page is still shown, without application data.
-            rules = [("function", "unknown")]
+            return Redactor([("function", "unknown")], strict=True).adding(
+                self.source.redactor([])
+            )
         return self.source.redactor(rules)
 
     def hide_values_of(self, *shown: bytes) -> None:

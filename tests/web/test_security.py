@@ -6,7 +6,8 @@ from starlette.responses import PlainTextResponse
 
 import embedq.web
 from embedq import Broker
-from embedq.errors import InvalidOption, MissingExtra
+from embedq.errors import InvalidOption, MissingExtra, StoreClosed
+from embedq.storage.read.reader import DatabaseReader
 from embedq.web.application import ACTIONS, PAGES
 from tests.web.harness import TOKEN, Client, crawl, dead_letter, fill_every_field
 
@@ -170,3 +171,15 @@ def test_redaction_covers_data_that_was_stored_without_it(path):
         assert [url for url, page in pages.items() if "sk_hu" in page] == []
         assert "[hidden]" in pages["/dead"]
         assert client.get("/dead/edit", queue="orders", number=1).status_code == 409
+
+
+def test_data_is_hidden_if_the_redaction_rules_cannot_be_read(path, monkeypatch):
+    def fail(_reader):
+        raise StoreClosed("closed")
+
+    with Broker(path) as broker:
+        receipt = broker.queue("orders").put("sk_hunter2")
+        client = Client(embedq.web.app(broker, token=TOKEN))
+        assert "sk_hunter2" in client.page(f"/message?id={receipt.id}")
+        monkeypatch.setattr(DatabaseReader, "redaction_rules", fail)
+        assert "sk_hunter2" not in client.page(f"/message?id={receipt.id}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import nullcontext, suppress
 from typing import Final
 
 from starlette.responses import Response
@@ -12,7 +13,7 @@ from embedq.app.queue import message_from_row
 from embedq.broker.features import Feature
 from embedq.broker.monitoring.outbox_problems import outbox_problems
 from embedq.broker.monitoring.stats import QueueStats
-from embedq.errors import UnknownMessage
+from embedq.errors import EmbedqError, UnknownMessage
 from embedq.ids import SEQ_MAX
 from embedq.storage.read import browse
 from embedq.storage.read.jobs import job_queues
@@ -39,7 +40,12 @@ def overview(context: Context) -> Response:
     rows.sort(key=lambda row: (_SEVERITY[row[1][0].level], row[0].name))
     offset = context.integer("offset", 0)
     end = offset + PAGE_SIZE
-    outboxes, now = context.reader.outbox_reports(), context.reader.now_ms()
+    outboxes, now, intervals, trends = [], 0, [], {}
+    # A failed store refuses queries, and this page must still show the failure and the queues.
+    with suppress(EmbedqError) if snapshot.failure else nullcontext():
+        outboxes, now = context.reader.outbox_reports(), context.reader.now_ms()
+        intervals = queue_intervals(context)
+        trends = backlog_trends(context, [queue for queue, _ in rows[offset:end]])
     return context.render(
         "overview.html",
         outboxes=outboxes,
@@ -47,8 +53,8 @@ def overview(context: Context) -> Response:
         now_ms=now,
         rows=rows[offset:end],
         period=period_of(context),
-        intervals=queue_intervals(context),
-        trends=backlog_trends(context, [queue for queue, _ in rows[offset:end]]),
+        intervals=intervals,
+        trends=trends,
         next_url=end < len(rows) and context.current_url(offset=end),
     )
 
