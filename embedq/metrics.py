@@ -135,9 +135,7 @@ class Collector:
     def _overlaps(self, other: Collector) -> bool:
         """Return whether two collectors have a database or a label in common."""
         return any(
-            a is b
-            or a.holder.path == b.holder.path != ":memory:"
-            or name == other_name is not None
+            _database(a) == _database(b) or (name is not None and name == other_name)
             for name, a in self._brokers
             for other_name, b in other._brokers
         )
@@ -179,6 +177,12 @@ class Collector:
         with closing(RemoteEngine(holder.path, name=f"metrics-{os.getpid()}")) as client:
             client.open(_HOST_TIMEOUT_S)
             yield client
+
+
+def _database(broker: Broker) -> object:
+    """Return a value that is equal for the brokers of one database."""
+    path = broker.holder.path
+    return broker if path == ":memory:" else os.path.realpath(path)
 
 
 def _labelled(brokers: Sequence[tuple[str | None, Broker]]) -> list[tuple[dict[str, str], Broker]]:

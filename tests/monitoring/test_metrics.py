@@ -1,5 +1,6 @@
 """Prometheus metrics."""
 
+import os
 import shutil
 import subprocess
 import sys
@@ -128,7 +129,8 @@ def test_plain_collectors_share_a_registry(tmp_path):
     both = [{"broker": "shop"}, {"broker": "mail"}]
     assert labels(registry) == labels(registry.restricted_registry(["embedq_up"])) == both
     assert labels(alone) == [{}]
-    for duplicate in (first, second, Collector(mail), Collector(Broker(tmp_path / "shop.db"))):
+    relative = Broker(os.path.relpath(tmp_path / "shop.db"))
+    for duplicate in (first, second, Collector(mail), Collector(relative)):
         with pytest.raises(ValueError, match="Duplicated"):
             registry.register(duplicate)
     registry.unregister(first)
