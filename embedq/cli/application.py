@@ -5,10 +5,11 @@ from __future__ import annotations
 import importlib
 import importlib.util
 import inspect
+import logging
 import os
 import sys
 import traceback
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Final
 
 from embedq.app.broker import Broker, all_brokers
@@ -44,7 +45,28 @@ def load(reference: str) -> Broker:
     module = _import(module_name)
     if "(" in name:
         return _call_factory(module, name)
-    return _named_broker(module, name) if name else _only_broker(module)
+    broker = _named_broker(module, name) if name else _only_broker(module)
+    if not broker.consumers.hooks.has_application and (factory := _flask_factory(module)):
+        logging.getLogger("embedq").warning(
+            "handlers run without a Flask application context, because %s() was not called; "
+            "pass '%s:%s()' instead of %r",
+            *(factory, module_name, factory, reference),
+        )
+    return broker
+
+
+def _flask_factory(module: ModuleType) -> str | None:
+    """Return the name of a function in the module that calls embedq's `init_app`."""
+    flask = sys.modules.get("embedq.contrib.flask")
+    if flask is None:
+        return None
+    for name, each in vars(module).items():
+        # Not `isfunction`, which would evaluate proxies such as `flask.request`.
+        if type(each) is not FunctionType or each is flask.init_app:
+            continue
+        if any(each.__globals__.get(used) is flask.init_app for used in each.__code__.co_names):
+            return name
+    return None
 
 
 def _check_module_name(reference: str, module: str) -> None:

@@ -84,6 +84,11 @@ class Hooks:
         self._register("around_handler", hook, may_load=import_in_workers)
         return hook
 
+    @property
+    def has_application(self) -> bool:
+        """Whether `init_app` was called."""
+        return any(each.reference.kind == _APPLICATION for each in self.registrations)
+
     def init_app(self, context: Hook) -> None:
         """Set the context manager factory that encloses all handlers and other hooks.
 

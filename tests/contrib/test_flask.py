@@ -95,6 +95,16 @@ def test_every_pool_has_the_application_context(project, command, application, m
 
 
 @pytest.mark.slow
+def test_run_warns_if_the_application_factory_was_not_called(project):
+    command = [sys.executable, "-m", "embedq", "run", "shop:broker", "--burst"]
+    result = run(command, cwd=project, capture_output=True, text=True)
+    assert result.returncode == 0
+    assert "'shop:create_app()'" in result.stderr
+    (project / "shop.py").write_text(SHOP + "app = create_app()")
+    python(project, *command[1:])
+
+
+@pytest.mark.slow
 def test_app_context_hook_in_another_module_reaches_worker_processes(project):
     hook = "broker.around_handler(app.app_context, import_in_workers=True)"
     source = SHOP.replace("init_app(app, broker)", hook)
