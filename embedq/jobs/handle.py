@@ -340,7 +340,11 @@ def job_seq(
         return ids.decode(id)
     except UnknownMessage as error:
         message = error.message.replace("message id", "job id")
-        raise JobNotFound(message, hint="use a handle's `id` with the same database") from None
+        hint = (
+            "pass the whole id of a job in this database; to find it by its short id or an "
+            "argument, use `embedq jobs list --search TEXT` or broker.jobs.list(search=...)"
+        )
+        raise JobNotFound(message, hint=hint) from None
 
 
 def existing(record: JobRecord | None, id: str) -> JobRecord:

@@ -106,3 +106,25 @@ def test_schedule_commands(path):
         assert run.json("schedules", "list")["schedules"][0]["paused"] is paused
     run.ok("schedules", "remove", "s")
     assert run.error("schedules", "run", "s")[0] == Exit.NOT_FOUND
+
+
+def test_hints_name_the_command_that_helps(path):
+    run = Command(path)
+    assert "application" in run.error("jobs", "list")[1]["hint"]
+    failed, *_ = shop(path)
+    for command in ("show", "run-now", "redrive", "cancel"):
+        assert "jobs list --search" in run.error("jobs", command, failed[-8:])[1]["hint"]
+    assert "jobs redrive" in run.error("jobs", "run-now", failed)[1]["hint"]
+    assert "'confirm'" in run.ok("jobs", "stats", "conf")
+
+
+def test_an_action_refuses_a_state_to_which_it_never_applies(path):
+    shop(path)
+    for command, state, advice in (
+        ("run-now", "failed", "jobs redrive"),
+        ("redrive", "retrying", "jobs run-now"),
+        ("cancel", "running", "--force"),
+    ):
+        code, error = Command(path).error("jobs", command, "--state", state)
+        assert code == Exit.USAGE
+        assert advice in error["hint"]

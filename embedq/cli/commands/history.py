@@ -89,6 +89,10 @@ def job_stats(common: GlobalOptions, name: str | None, period: str) -> None:
     ]
     head = ("JOB" if name is None else "START", "COUNT", "FAILURES", "P50", "P95", "TOTAL")
     empty = f"no attempts in the last {period}"
+    if name is not None and not rows:
+        similar = [repr(each.name) for each in admin.job_stats(period) if name in each.name]
+        if similar:
+            empty += f"; NAME must be a whole job name, such as {similar[0]}"
     output.echo(table(head, rows, right=" ".join(head[1:])) if rows else empty)
 
 

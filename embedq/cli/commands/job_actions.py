@@ -15,7 +15,7 @@ from embedq.cli import database, output
 from embedq.cli.formatting import pluralize
 from embedq.cli.job_filters import filter_options, job_filter, state_option
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
-from embedq.errors import JobError, LimitExceeded
+from embedq.errors import InvalidOption, JobError, LimitExceeded
 from embedq.jobs import actions
 from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.search import JobSearch
@@ -37,8 +37,10 @@ def run_now(common: GlobalOptions, /, job_ids: tuple[str, ...], **filters: Any) 
 
     The jobs still wait for a worker, for their limits and for their ordering keys.
     """
-    selected = _select(common, job_ids, filters, ("delayed", "retrying"))
-    expected = "only delayed and retrying jobs can be run now"
+    expected = (
+        "only delayed and retrying jobs can be run now; use `embedq jobs redrive` for failed ones"
+    )
+    selected = _select(common, job_ids, filters, ("delayed", "retrying"), expected)
     _apply(common, selected, actions.run_now, "due now", expected if job_ids else None)
 
 
@@ -50,9 +52,12 @@ def run_now(common: GlobalOptions, /, job_ids: tuple[str, ...], **filters: Any) 
 @pass_global_options
 def redrive(common: GlobalOptions, /, job_ids: tuple[str, ...], **filters: Any) -> None:  # noqa: ANN401
     """Enqueue failed jobs again, given by id or by filter. Their finished steps are kept."""
-    selected = _select(common, job_ids, filters, ("failed",))
+    expected = (
+        "a job can be redriven if it has failed and no other call holds its unique key; "
+        "use `embedq jobs run-now` for delayed and retrying ones"
+    )
+    selected = _select(common, job_ids, filters, ("failed",), expected)
     action = partial(actions.redrive, by="command line")
-    expected = "a job can be redriven if it has failed and no other call holds its unique key"
     _apply(common, selected, action, "redriven", expected if job_ids else None)
 
 
@@ -75,13 +80,13 @@ def cancel(
 ) -> None:
     """Cancel jobs that have not finished, given by id or by filter."""
     states = [each for each in STATES if each not in FINAL_STATES and (force or each != "running")]
-    selected = _select(common, job_ids, filters, states)
+    expected = "a finished job cannot be cancelled, and a running one needs --force"
+    selected = _select(common, job_ids, filters, states, expected)
     if len(job_ids) == 1:
         _cancel_one(common, job_ids[0], force=force)
         return
     if selected and not job_ids:
         output.confirm(f"Cancel {pluralize(len(selected), 'job')}?", yes=yes)
-    expected = "a finished job cannot be cancelled, and a running one needs --force"
     action = partial(actions.cancel, force=force)
     _apply(common, selected, action, "cancelled", expected if job_ids else None)
 
@@ -147,6 +152,7 @@ def _select(
     job_ids: Sequence[str],
     filters: Mapping[str, Any],
     states: Sequence[str],
+    expected: str,
 ) -> Sequence[str]:
     """Return the given ids, or those of the jobs in `states` that match the filters."""
     has_filter = any(value not in {None, False} for value in filters.values())
@@ -154,6 +160,9 @@ def _select(
         raise click.UsageError("pass either job ids or a filter such as --state or --search")
     if job_ids:
         return job_ids
+    if filters["state"] not in {None, *states}:
+        message = f"--state must be one of {', '.join(states)}, got {filters['state']!r}"
+        raise InvalidOption(message, hint=expected, argument="state")
     view = database.open_reader(common)
     if job_filter(view, filters) == JobFilter():  # an unset shell variable must not select all
         raise click.UsageError("--search needs at least one word")
