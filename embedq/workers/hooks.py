@@ -81,7 +81,8 @@ class Hooks:
     def around_handler(self, hook: _HookT, *, import_in_workers: bool = False) -> _HookT:
         """Register a context manager factory, or a generator function that yields once."""
         _check_hook("around_handler", hook, may_yield=True)
-        self._register("around_handler", hook, may_load=import_in_workers)
+        # Like a WSGI server's workers, embedq's can import the module of a Flask application.
+        self._register("around_handler", hook, may_load=import_in_workers or _is_app_context(hook))
         return hook
 
     @property

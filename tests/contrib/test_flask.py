@@ -106,7 +106,7 @@ def test_run_warns_if_the_application_factory_was_not_called(project):
 
 @pytest.mark.slow
 def test_app_context_hook_in_another_module_reaches_worker_processes(project):
-    hook = "broker.around_handler(app.app_context, import_in_workers=True)"
+    hook = "broker.around_handler(app.app_context)"
     source = SHOP.replace("init_app(app, broker)", hook)
     (project / "shop.py").write_text(source + "app = create_app()")
     python(project, "-c", "import jobs; jobs.enqueue_all()")
