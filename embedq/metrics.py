@@ -353,7 +353,7 @@ def _jobs(backend: Backend) -> list[Metric]:
                 durations.add_sample(durations.name, {**labels, "quantile": quantile}, value)
         durations.add_sample(f"{durations.name}_count", labels, total.succeeded)
         durations.add_sample(f"{durations.name}_sum", labels, total.total_us / 1e6)
-    return [attempts, failures, durations]
+    return [attempts, failures, durations] if attempts.samples else []
 
 
 def _buckets(histogram: Histogram) -> list[tuple[str, int]]:

@@ -187,13 +187,16 @@ def test_host_includes_the_worker_processes_of_a_client(path):
 
 
 @pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is not installed")
-def test_promtool_accepts_the_metrics(path):
+@pytest.mark.parametrize("as_job", [False, True])
+def test_promtool_accepts_the_metrics(path, as_job):
     name = 'a"} 1 \\n é'
     with Broker(path) as broker:
-        queue = broker.queue(name)
-        queue.consumer(divide)
-        queue.put(1)
-        queue.join(60)
+        if as_job:
+            broker.job(divide, queue=name).enqueue(1)
+        else:
+            broker.queue(name).consumer(divide)
+            broker.queue(name).put(1)
+        broker.join(60)
         body, _ = render(broker.backend, str(path))
     checked = processes.run(["promtool", "check", "metrics"], input=body, capture_output=True)
     assert (checked.returncode, checked.stderr) == (0, b"")
