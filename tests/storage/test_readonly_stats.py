@@ -99,9 +99,9 @@ def test_stats_are_inexact_if_the_host_writes_between_steps(tmp_path, monkeypatc
         view = ReadOnlyStore(path)
         read = view.read
 
-        def busy(query):
+        def busy(query, *args, **kwargs):
             engine.put(queue, b"meanwhile")
-            return read(query)
+            return read(query, *args, **kwargs)
 
         monkeypatch.setattr(view, "read", busy)
         counted = view.counts(alive=True)
