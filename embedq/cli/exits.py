@@ -70,6 +70,7 @@ ROWS: Final[tuple[tuple[type[errors.EmbedqError], Exit], ...]] = (
     (errors.QueueError, Exit.STORE),
     (errors.DeliveryError, Exit.STORE),
     (errors.JobError, Exit.STORE),
+    (errors.OutboxError, Exit.STORE),
     (errors.SparkFailed, Exit.STORE),
 )
 

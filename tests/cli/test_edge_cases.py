@@ -30,6 +30,10 @@ ARGUMENTS = {
     "purge": (["q", "--yes"], ["q"]),
     "delete": (["q", "--yes"], ["q"]),
     "export": (["q", "--dead", "-o", "out.csv"], ["nobody"]),
+    "import": (["out.csv", "--queue", "copy"], ["out.csv", "--queue", ""]),
+    "history": (["q"], ["q", "--period", "year"]),
+    "redaction list": ([], ["--what"]),
+    "redaction clear": ([], ["--what"]),
     "help": (["put"], ["nothing"]),
     "doctor": ([], ["--what"]),
     "check": ([], ["--what"]),
@@ -66,6 +70,8 @@ def test_with_json_all_output_is_json_and_so_is_every_error(embedq, command):
     letter = embedq.json("dead", "list", "q")["letters"][0]["id"]
     if command == "users remove":
         auth.change_user(embedq.db.parent / "users", "anna", b"x")
+    if command == "import":
+        embedq.ok("export", *ARGUMENTS["export"][0])
     good, bad = ARGUMENTS[command]
     report = embedq(
         *command.split(), *[letter if word == "ID" else word for word in good], "--json"

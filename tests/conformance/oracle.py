@@ -934,6 +934,8 @@ def _(op: ops.PruneUsage, state: State) -> None:
 class OracleStore:
     """Applies each commit to a copy of all tables, which makes it atomic but slow."""
 
+    workflows = None  # not modelled; see tests/workflows
+
     def __init__(self, clock: Clock | None = None, *, key: bytes | None = None) -> None:
         key = new_store_key() if key is None else key
         if len(key) != KEY_BYTES:
