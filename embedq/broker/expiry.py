@@ -81,14 +81,14 @@ class ExpireMessagesTask(Task):
 
     def _emit(self, name: str, group: GroupState, seqs: list[int], **fields: str) -> None:
         events = self._engine.events
+        more, summary = len(seqs) - 1 if len(seqs) > _LOGGED_MAX else 0, dict(fields)
         if name == "dead":
-            more = len(seqs) - 1 if len(seqs) > _LOGGED_MAX else 0
-            detail = fields["detail"] + (f"; {more} more messages also expired" if more else "")
+            summary["detail"] += f"; {more} more messages also expired" if more else ""
             for seq in seqs[: len(seqs) - more]:
-                log_expiry(self._engine, group, seq, detail)
-        if len(seqs) > _LOGGED_MAX and not events.has_listeners(name):
-            events.add(name, group.queue.name, len(seqs) - 1)
-            seqs = seqs[:1]
+                log_expiry(self._engine, group, seq, summary["detail"])
+        if more and not events.has_listeners(name):
+            events.add(name, group.queue.name, more)
+            seqs, fields = seqs[:1], summary
         for seq in seqs:
             emit_message_event(self._engine, name, group, seq, **fields)
 
