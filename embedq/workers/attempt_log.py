@@ -16,6 +16,7 @@ from embedq.broker.redaction import safe_redactor
 from embedq.broker.state import Lease
 from embedq.decisions import DeliveryOutcome
 from embedq.lifecycle import Outcome, Reason
+from embedq.limits import LIMITS
 from embedq.support.log_entries import LogEntry, format_error
 from embedq.workers.invocation import Invocation
 from embedq.workers.outcomes import describe_error
@@ -127,12 +128,15 @@ class AttemptLog:
         self._write(LogEntry("embedq", level, text, event, attempt.fields | fields), None)
 
     def _original(self, raised: BaseException | None, outcome: Rejected) -> BaseException | None:
-        """Return the exception of an outcome, unless its text or variables may hold secrets."""
+        """Return the exception of an outcome, unless it may hold secrets or its text is huge."""
         if raised is None or self._backend.redact is not None or self._spec.hides_arguments():
             return None
         if isinstance(raised, DeliveryOutcome):
             raised = raised.__cause__ or raised.__context__ or raised
-        return raised if describe_error(raised) == outcome.error else None
+        info = describe_error(raised)
+        # A log handler may keep the record, and with it an exception of any size.
+        is_small = len(info.message.encode()) < LIMITS.error_bytes // 4
+        return raised if is_small and info == outcome.error else None
 
     def flush(self) -> None:
         """Log how many warnings the rate limit has suppressed, if any."""
