@@ -73,7 +73,7 @@ def test_settled_message_is_freed_before_its_deadline(
     engine.put(queue, b"large")
     engine.ack(*engine.claim(group, 1, lease_s=3600))
     gc.collect()
-    kept = [lease for lease in gc.get_objects() if isinstance(lease, Lease)]
+    kept = [lease for lease in gc.get_objects() if type(lease) is Lease]
     assert [lease for lease in kept if lease.group is group] == []
 
 

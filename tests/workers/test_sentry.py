@@ -70,6 +70,7 @@ def events():
         release="test",
         integrations=[LoggingIntegration(event_level=logging.ERROR), DedupeIntegration()],
     )
+    sentry_sdk.get_isolation_scope().clear_breadcrumbs()  # of earlier tests
     sentry_sdk.get_global_scope().set_client(client)
     yield transport.events
     sentry_sdk.get_global_scope().set_client(None)
