@@ -294,9 +294,12 @@ def _(op: ops.PutRows, state: State) -> None:
 def _unique_holder(state: State, queue: int, key: tuple[str, str]) -> int | None:
     """Return the newest job with a key, unless the default group has settled it."""
     seq = max((seq for (seq,), other in state.jobs.keys.items() if other == key), default=0)
+    return seq if _is_pending(state, queue, seq) else None
+
+
+def _is_pending(state: State, queue: int, seq: int) -> bool:
     groups = [group for group in state.groups_of(queue) if group.name == "default"]
-    is_settled = any(state.is_settled(group, seq) for group in groups)
-    return seq if seq in state.messages and not is_settled else None
+    return seq in state.messages and not any(state.is_settled(group, seq) for group in groups)
 
 
 @apply.register
@@ -525,6 +528,8 @@ def _(op: ops.Redrive, state: State) -> None:
 def _redirect_job(state: State, letter: DeadRow, new: int, now: int) -> None:
     """Point the id of a failed job at its new message, which keeps the job's details."""
     jobs, queue = state.jobs, state.queues[letter.queue].name
+    if _is_pending(state, letter.queue, letter.seq):  # the dead letter is another group's
+        return
     if (queue,) in jobs.job_queues and (letter.seq,) not in jobs.finished:
         jobs.finished[letter.seq,] = (queue, "redriven", 0, now + RECORD_TTL_MS, new, b"")
         for table in jobs.details:
