@@ -10,15 +10,18 @@ from __future__ import annotations
 
 import dis
 import gc
+import logging
 import signal
 import sys
 from _thread import interrupt_main
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from functools import lru_cache
-from itertools import pairwise
+from itertools import pairwise, product
 from types import CodeType, FrameType
 from typing import Any
+
+from embedq.support.log_records import LOGGERS
 
 
 @lru_cache(None)
@@ -76,6 +79,10 @@ class Interruption:
 
         An exception raised while a generator is finalized is only printed, and the call continues.
         """
+        # Before Python 3.13, an interrupt while a logger fills its level cache leaves logging's
+        # own lock held, so fill the caches first.
+        for name, level in product(LOGGERS, logging.getLevelNamesMapping().values()):
+            logging.getLogger(name).isEnabledFor(level)
         before = sys.gettrace()
         handler = signal.signal(signal.SIGINT, self._raise)
         gc.disable()  # finalizers of unrelated objects would add interruption points

@@ -25,7 +25,6 @@ from embedq.errors import EmbedqError, StaleLease, StoreBusy, StoreFailed
 from embedq.limits import LIMITS
 from embedq.message import draft
 from embedq.storage.writer import Writer
-from embedq.support.log_records import LOGGERS
 from tests.reliability.interrupt_injection import Interruption, interruptions
 
 pytestmark = [
@@ -250,10 +249,6 @@ def interrupt_everywhere(
 def silence():
     """Keep pytest from capturing thousands of lease expiry warnings."""
     logging.disable()
-    # Before Python 3.13, an interrupt while a logger fills its level cache leaves logging's own
-    # lock held, so fill the caches first.
-    for name, level in itertools.product(LOGGERS, logging.getLevelNamesMapping().values()):
-        logging.getLogger(name).isEnabledFor(level)
     yield
     logging.disable(logging.NOTSET)
 
