@@ -264,13 +264,6 @@ def _children(waits: Waits, name: str, calls: list[JobCall[Any]]) -> Children:
     indexes: dict[tuple[int, int], int] = {}
     by_queue: dict[tuple[Producer, str], list[JobCall[Any]]] = {}
     for call in {(id(call.job), id(call.options)): call for call in calls}.values():
-        if call.job.transaction is not None:
-            raise InvalidOption(
-                f"the calls of gather {name!r} cannot have a transaction, because they are "
-                "stored together with the suspension",
-                hint="remove transaction= from using()",
-                argument="calls",
-            )
         by_queue.setdefault((call.job.producer, call.job.queue), []).append(call)
     children = Children(bodies=[call.body for call in calls])
     for (producer, queue), examples in by_queue.items():

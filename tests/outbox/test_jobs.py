@@ -261,7 +261,9 @@ def test_workflow_from_the_outbox(brokers, database):
     def parent():
         with database.transaction() as connection, pytest.raises(InvalidOption):
             embedq.gather("refused", [double.using(transaction=connection).call(1)])
-        return embedq.gather("children", [double.call(embedq.wait_for("number", int))])
+        number = embedq.wait_for("number", int)
+        embedq.gather("direct", [double.using(transaction=False).call(1)], timeout=TIMEOUT_S)
+        return embedq.gather("children", [double.call(number)])
 
     handle = enqueue(database, parent)
     assert handle.signal("number", 21)  # before any relay runs
