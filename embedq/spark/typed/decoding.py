@@ -23,10 +23,8 @@ from embedq.spark.typed.shapes import Field, Shape
 _VARIANT: Final = t.VariantType()
 _OPTIONS: Final = {"timeZone": "UTC", "allowSingleQuotes": "false"}
 _CORRUPT: Final = "_embedq_corrupt_record"
-#: How `from_json` renders numbers and constants in a string column.
-_NUMBER_CHARACTERS: Final = "0123456789.-eE+"
-_NON_FINITE: Final = ("NaN", "Infinity", "-Infinity")
-_CONSTANTS: Final = ("true", "false", *_NON_FINITE, *(f'"{name}"' for name in _NON_FINITE))
+#: How `from_json` renders a number in a string column.
+_JSON_NUMBER: Final = r'\A(?:-?\d[\d.eE+-]*+|"?(?:NaN|-?Infinity)"?)\z'
 #: Keys that JSON encoders write without escapes.
 _PLAIN_KEY: Final = re.compile(r"[\w -]+", re.ASCII)
 
@@ -138,9 +136,10 @@ def _and_then(condition: Column, expensive: Column) -> Column:
 
 def _resembles_json(value: Column) -> Column:
     """Return whether a string could be the text of a number, constant, array or object."""
-    # Trimming is cheaper than a regular expression. Digits and "-" sort from "-" to ":".
-    is_number = (value < ":") & (value > "-") & (f.ltrim(value, f.lit(_NUMBER_CHARACTERS)) == "")
-    return is_number | value.isin(*_CONSTANTS) | value.startswith("{") | value.startswith("[")
+    # Comparisons rule out most strings, and allocate nothing. Digits, "-" and '"' precede ":".
+    is_constant = value.isin("true", "false", "NaN", "Infinity")
+    is_container = value.startswith("{") | value.startswith("[")
+    return is_constant | is_container | ((value < ":") & value.rlike(_JSON_NUMBER))
 
 
 def _is_absent(text: Column, field: Field) -> Column:
