@@ -133,7 +133,7 @@ class Table:
             if error is not None:
                 raise InvalidPayload(
                     f"the outbox row with the key {key} cannot be relayed: {error}",
-                    hint="upgrade embedq in the relay's process, or delete the row",
+                    hint="upgrade embedq in the relay's process; deleting the row loses the call",
                 )
             return queue, enqueued_at, message
         return None

@@ -48,7 +48,7 @@ def outbox_problems(status: OutboxStatus, now_ms: int) -> Iterator[tuple[str, st
                 f"{name} has {_rows(each.unreadable, 'unreadable')} {where}",
                 (
                     "the error column of the table embedq_outbox has the reason; upgrade embedq "
-                    "in the relay's process, or delete the rows"
+                    "in the relay's process. Deleting a row discards its message"
                 ),
             )
 
