@@ -15,6 +15,7 @@ pytestmark = pytest.mark.slow
 UNUSED = """
 asyncio click cronsim difflib multiprocessing socket sqlite_utils ssl subprocess
 tempfile tomllib watchdog zmq zoneinfo
+concurrent.futures.process
 embedq.cli embedq.ipc.client embedq.ipc.host.server embedq.ipc.keys embedq.ipc.protocol
 embedq.jobs embedq.net embedq.spark embedq.web embedq.broker.admin embedq.broker.redactor
 embedq.storage.backup embedq.storage.verify

@@ -88,6 +88,7 @@ def test_event_text_escapes_control_characters(events, caplog):
     shown = r"(bell \x07, red \x1b[31m, turned \u202e, half \ud800" "\nnext)"
     assert notice.text.endswith(shown)
     assert notice.fields["detail"] == detail
+    assert caplog.messages[-1] == notice.text
     events.emit("not_served", path="p", detail=detail)
     events.log(LogEntry("embedq", logging.WARNING, detail))
     assert events.flush()

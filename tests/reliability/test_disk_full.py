@@ -216,16 +216,16 @@ def test_host_starts_on_a_full_disk(disk):
 
 
 def test_open_without_any_space_fails_and_changes_nothing(disk):
-    disk.engine.put_many(disk.queue, [BODY] * 600)
+    disk.engine.put_many(disk.queue, [BODY] * 1500)  # more than the WAL has room for
     disk.fill()
-    disk.engine.close()  # uses the space of the ballast unless the WAL has room
-    disk.path.with_name("q.db.ballast").unlink(missing_ok=True)
+    disk.engine.close()  # uses the space of the ballast
+    assert not disk.path.with_name("q.db.ballast").exists()
     disk.fill()
     with pytest.raises(StoreFull):
         disk.open()
     disk.other.unlink()
     disk.open()
-    assert disk.settle_everything() == 600
+    assert disk.settle_everything() == 1500
     disk.close()
 
 
