@@ -20,7 +20,7 @@ from embedq.broker.state import GroupState, Lease
 from embedq.errors import StorageError
 from embedq.limits import LIMITS
 from embedq.storage.ops import AddHistory, Op
-from embedq.storage.read import history
+from embedq.storage.read import history, queries
 from embedq.storage.read.history import (
     ALL_QUEUES,
     JOB_NAMES_MAX,
@@ -75,8 +75,7 @@ class HistoryRecorder:
     def record_failures(self, leases: Iterable[Lease]) -> None:
         """Count failed attempts."""
         for lease in leases:
-            message = getattr(lease, "message", None)  # a recovered lease has none
-            self.record_failure(lease.group, lease.seq, b"" if message is None else message.body)
+            self.record_failure(lease.group, lease.seq)
 
     def record_interrupted(self, group: GroupState, seq: int, attempt: int) -> None:
         """Count an attempt that ended with the previous host. Repeated calls have no effect."""
@@ -84,17 +83,14 @@ class HistoryRecorder:
             self._interrupted.add((group.id, seq, attempt))
             self.record_failure(group, seq)
 
-    def record_failure(self, group: GroupState, seq: int, body: bytes = b"") -> None:
-        """Count one failed attempt. `body` is empty if the caller does not have it."""
+    def record_failure(self, group: GroupState, seq: int) -> None:
+        """Count one failed attempt."""
         queue, store = group.queue.id, self._engine.store
         self._failed[queue] = self._failed.get(queue, 0) + 1
         if group.name != JOB_GROUP:
             return
         with suppress(StorageError):  # the settlement is already committed
-            name = job_name(body or store.query(lambda db: history.body_of(db, seq)))
-            if name and (
-                group.job_attempts or store.query(lambda db: history.is_job_queue(db, queue))
-            ):
+            if name := job_name(store.query(lambda db: queries.call_body(db, queue, seq))):
                 _activity_of(self._minute(self._engine.now_ms()).jobs, queue, name).failed += 1
 
     def _minute(self, now: int) -> AddHistory:

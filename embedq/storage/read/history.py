@@ -122,16 +122,3 @@ def job_totals(db: Connection, starts: range) -> dict[str, JobActivity]:
     for _, name, activity in job_rows(db, starts):
         totals[name].add(activity)
     return totals
-
-
-def is_job_queue(db: Connection, queue: int) -> bool:
-    """Return whether the messages of a queue are job calls."""
-    row = db.execute("SELECT is_job FROM queue WHERE id=?", (queue,)).fetchone()
-    return bool(row and row[0])
-
-
-def body_of(db: Connection, seq: int) -> bytes:
-    """Return the body of a message or dead letter, or b"" if there is none."""
-    query = "SELECT body FROM msg WHERE seq=:seq UNION ALL SELECT body FROM dead WHERE seq=:seq"
-    row = db.execute(f"{query} LIMIT 1", {"seq": seq}).fetchone()
-    return row[0] if row else b""
