@@ -17,8 +17,16 @@ def short_repr(value: object, most: int = 40) -> str:
         except ValueError:  # The int exceeds sys.get_int_max_str_digits().
             text = f"a huge {type(value).__name__}"
     else:
-        text = f"a {type(value).__name__}"
+        return _describe_type(type(value), most)
     return text if len(text) <= most + 2 else f"{text[:most]}…"
+
+
+def _describe_type(cls: type, most: int = 40) -> str:
+    """Describe a value by its class: "a list", "an object" or "an instance of Engine"."""
+    name = cls.__name__ if len(cls.__name__) <= most else f"{cls.__name__[:most]}…"
+    if cls.__module__ == "builtins" and name.islower():
+        return f"{'an' if name[0] in 'aeiou' else 'a'} {name}"
+    return f"an instance of {name}"  # The spelling does not determine the article: UUID, SSLError.
 
 
 class EmbedqError(Exception):

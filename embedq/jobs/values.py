@@ -201,7 +201,9 @@ class _UnusableCodec(ValueCodec):
         # Failing a job that has finished its work would be worse, and its result may be unused.
         if not self._warned and (name := _turned_into_text(value, self.decode(data, what))):
             self._warned = True
-            _log.warning("%s: a %s is stored as a string. %s", what, name, self._remedy)
+            _log.warning(
+                "%s: a value of type %s is stored as a string. %s", what, name, self._remedy
+            )
         return data
 
     def encode_step_result(self, value: object, what: str) -> bytes:

@@ -75,6 +75,12 @@ class Unprintable(int):
         pytest.param(10**10_000, "a huge int", id="10000 digits"),
         pytest.param(Unprintable(), "a huge Unprintable", id="unprintable"),
         (["anything"], "a list"),
+        pytest.param(object(), "an object", id="object"),
+        *[
+            pytest.param(type(name, (), {})(), f"an instance of {name}", id=name)
+            for name in ("Engine", "UUID", "SSLContext", "ndarray")
+        ],
+        pytest.param(type("X" * 999, (), {})(), f"an instance of {'X' * 40}…", id="long name"),
     ],
 )
 def test_short_repr_truncates_any_value(value, text):

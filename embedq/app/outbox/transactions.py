@@ -80,7 +80,7 @@ def _invalid_transaction(value: object) -> InvalidOption:
         value, _SQLALCHEMY_ASYNC, "AsyncSession", "AsyncConnection", "async_scoped_session"
     ):
         return InvalidOption(
-            f"transaction is an {type(value).__name__}, which a blocking method cannot use",
+            f"transaction is {short_repr(value)}, which a blocking method cannot use",
             hint="use the async method, such as `await job.aenqueue()` or `await queue.aput()`",
             argument="transaction",
         )
