@@ -18,7 +18,7 @@ from embedq.broker.jobs.schedules import schedule_not_found
 from embedq.broker.monitoring.history import JobStats, check_period
 from embedq.broker.redactor import Redactor
 from embedq.clock import parse_duration
-from embedq.errors import EmbedqError, InvalidOption, short_repr
+from embedq.errors import EmbedqError, InvalidOption, UnsupportedOption, short_repr
 from embedq.ids import is_outbox_id
 from embedq.jobs import actions
 from embedq.jobs.aliases import ScriptAliases
@@ -201,7 +201,9 @@ class Jobs:
         holder = self._broker.holder
         backend, redactor = holder.reader, Redactor()
         if selection.words:
-            rules = {*backend.admin.redaction_rules(), *holder.redaction_rules()}
+            rules = {*holder.redaction_rules()}
+            with suppress(UnsupportedOption):  # such a host also refuses the search
+                rules.update(backend.admin.redaction_rules())
             redactor = Redactor(sorted(rules), holder.settings.redact)
         return JobSearch(backend.admin.job_scan, backend.ids, redactor, selection)
 

@@ -91,3 +91,12 @@ def test_worker_applies_a_lower_attempt_limit_beside_a_released_host(released, p
         assert broker.backend.host_pid != os.getpid()
         wait_until(lambda: broker.jobs.list(state="failed"))
         assert broker.jobs.list()[0].attempts == 1
+
+
+def test_search_on_a_released_host_names_the_search_as_unsupported(released, path):
+    with released("send.enqueue('a')"), Broker(path) as broker:
+        for method in (broker.jobs.list, broker.jobs.counts):
+            with pytest.raises(UnsupportedOption, match="searching"):
+                method(search="a")
+        with pytest.raises(UnsupportedOption, match="searching"):
+            broker.jobs.search("a")
