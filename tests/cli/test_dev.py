@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import socket
@@ -14,7 +15,7 @@ import pytest
 
 from embedq import Broker
 from embedq.broker.engine import Engine
-from embedq.cli.commands.dev import Child, Supervisor
+from embedq.cli.commands.dev import Child, Log, Supervisor
 from embedq.errors import StoreFailed
 from embedq.storage.disk.lockfile import owner_of
 from embedq.storage.sqlite import SqliteStore
@@ -144,7 +145,7 @@ def test_edit_reloads_consumers_and_keeps_the_host(project):
 def test_import_error_keeps_the_old_code_and_is_shown_once(project):
     project.start()
     project.write("v1", extra="def half(\n")
-    assert "old code" in project.wait("refused")
+    assert "old code" in project.wait("error")
     project.put("one")
     project.wait_for_record("v1", "one")
     text = project.log.read_text()
@@ -152,7 +153,7 @@ def test_import_error_keeps_the_old_code_and_is_shown_once(project):
     assert "def half(" in text
     assert "application.py" not in text
     project.save("")  # imports, but has no broker
-    project.wait("refused", 2)
+    project.wait("error", 2)
     project.write("v2")
     project.wait("running", 2)
     project.put("two")
@@ -161,8 +162,8 @@ def test_import_error_keeps_the_old_code_and_is_shown_once(project):
 
 def test_import_error_at_startup_waits_for_a_fix(project):
     (project.folder / "shop.py").write_text("1 / 0\n")
-    project.start("refused")
-    assert "waiting for a change" in project.wait("refused")
+    project.start("error")
+    assert "waiting for a change" in project.wait("error")
     assert not (project.folder / "q.db").exists()
     project.write("v2")
     project.wait("running")
@@ -261,3 +262,8 @@ def test_child_is_restarted_when_an_internal_thread_fails(project):
         broker.queue("orders").pause()
     project.wait("died")
     project.wait("running", 2)
+
+
+def test_json_output_keeps_the_released_event_name_for_a_load_error(capsys):
+    Log(as_json=True)("refused", "cannot import shop")
+    assert json.loads(capsys.readouterr().out)["event"] == "refused"

@@ -43,6 +43,8 @@ _RESTART_DELAY_S: Final = 1.0
 #: How long after the grace period a stopping child is killed.
 _KILL_DELAY_S: Final = 2.0
 _MAX_LISTED_FILES: Final = 5
+#: Labels in the text output that differ from the event names in the JSON output.
+_LABELS: Final = {"refused": "error"}
 
 
 @click.command()
@@ -104,7 +106,8 @@ class Log:
             data = {"event": event, "at": now.isoformat(timespec="milliseconds"), "text": text}
             output.print_json_line(data | ({"detail": detail} if detail else {}))
         else:
-            output.echo(f"{now:%H:%M:%S}  {event:8}  {escape_controls(text)}")
+            label = _LABELS.get(event, event)
+            output.echo(f"{now:%H:%M:%S}  {label:8}  {escape_controls(text)}")
             if detail:
                 output.echo(escape_controls(detail.rstrip(), keep="\n"))
         output.flush()
