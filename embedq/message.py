@@ -380,6 +380,8 @@ class AttemptRecord(Serializable, msgspec.Struct, frozen=True, array_like=True, 
     """The history record of one delivery attempt.
 
     Times are Unix milliseconds. `ended_ms` and `outcome` are None while the attempt is running.
+    An export lacks the times of attempts, so an imported one has an `outcome` but no `ended_ms`,
+    and its `started_ms` is the time of dead-lettering.
     """
 
     attempt: int

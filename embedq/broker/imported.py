@@ -62,5 +62,4 @@ def _attempts(letter: ImportedLetter) -> list[AttemptRecord]:
     if not letter.attempts:
         return []
     outcome = Outcome.CRASHED if letter.reason is Reason.CRASHED else Outcome.FAILED
-    at = letter.died_at
-    return [AttemptRecord(letter.attempts, at, at, "", outcome, letter.error)]
+    return [AttemptRecord(letter.attempts, letter.died_at, None, "", outcome, letter.error)]

@@ -31,8 +31,10 @@ def age(seconds: float | None) -> str:
 
 
 def elapsed(seconds: float | None) -> str:
-    """Like `age`, but with milliseconds below one second: "12ms"."""
-    return age(seconds) if seconds is None or seconds >= 1 else f"{max(0, seconds) * 1000:.0f}ms"
+    """Like `age`, but with milliseconds below one second: "12ms", "<1ms"."""
+    if seconds is None or seconds >= 1:
+        return age(seconds)
+    return "<1ms" if seconds * 1000 < 1 else f"{seconds * 1000:.0f}ms"
 
 
 def iso(ms: int | None) -> str | None:

@@ -18,6 +18,7 @@ from embedq.cli.formatting import (
     truncate,
     width,
 )
+from embedq.support.humanize import elapsed
 from embedq.support.printable import escape_controls
 
 HARMFUL = {"Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp"}
@@ -116,3 +117,11 @@ def test_sizes_and_counts_have_units():
     ]
     assert [pluralize(n, "line") for n in (0, 1, 2000)] == ["0 lines", "1 line", "2,000 lines"]
     assert truncate("abcdef", 4) == "abc…"
+
+
+@pytest.mark.parametrize(
+    ("seconds", "text"),
+    [(0, "<1ms"), (0.0009, "<1ms"), (0.001, "1ms"), (0.25, "250ms"), (1.5, "1.5s"), (None, "–")],
+)
+def test_elapsed(seconds, text):
+    assert elapsed(seconds) == text

@@ -9,13 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from embedq import Broker, JobFailed
+from embedq import Broker, JobFailed, RetryPolicy, web
 from embedq.broker.host import open_engine
 from embedq.limits import LIMITS
 from embedq.message import Draft, ErrorInfo
 from embedq.policy import QueuePolicy
 from tests.cli.harness import EMBEDQ
 from tests.polling import wait_until
+from tests.web.harness import TOKEN, Client, text_of
 
 FORMATS = ["jsonl", "csv", "sqlite"]
 BODIES = [
@@ -81,6 +82,26 @@ def test_dead_letters_remain_dead_and_can_be_redriven(embedq, copy, file_format)
     copy.ok("check")
     copy.ok("dead", "redrive", "q", "--all")
     assert copy.bodies() == ["/w==", "=x"]
+
+
+def test_imported_dead_letter_has_no_duration(embedq, copy):
+    with Broker(embedq.db) as broker:
+        handle = broker.job(lambda: 1 / 0, name="div", queue="q", retry=RetryPolicy(1)).enqueue()
+        wait_until(lambda: handle.status().finished)
+    assert "failed after " in embedq.ok("dead", "show", "q", handle.id)
+    copy.ok("import", export(embedq, "jsonl", "--dead"))
+    [job] = copy.json("jobs", "list")["jobs"]
+    assert (job["attempts"], job["started_at"], job["duration_s"]) == (1, None, None)
+    assert "attempt 1: failed, " in copy.ok("dead", "show", "q", job["id"])
+    with Broker(copy.db) as broker:
+        client = Client(web.app(broker, token=TOKEN))
+        detail = client.page("/job", id=job["id"])
+        assert "ZeroDivisionError" in text_of(detail)
+        assert not {"took", "Duration"} & set(text_of(detail).split())
+        broker.jobs.redrive([job["id"]])
+        [failure] = broker.jobs.status(job["id"]).failures
+    assert (failure.attempt, failure.started_at) == (1, None)
+    assert failure.error.type == "ZeroDivisionError"
 
 
 def test_dead_letter_of_a_removed_group(embedq, copy):

@@ -33,6 +33,7 @@ from embedq.cli.values import parse_identifier, parse_past_time
 from embedq.errors import InvalidOption, UnknownMessage
 from embedq.lifecycle import Reason
 from embedq.payload import content_type
+from embedq.support.humanize import elapsed
 from embedq.support.printable import escape_controls
 
 if TYPE_CHECKING:
@@ -221,8 +222,9 @@ def _letter_text(letter: DeadLetter) -> str:
 
 def _attempt_text(record: AttemptRecord) -> str:
     outcome = "open" if record.outcome is None else record.outcome.name.lower()
-    took = None if record.ended_ms is None else (record.ended_ms - record.started_ms) / 1000
-    head = f"attempt {record.attempt}: {outcome} after {age(took)}, {timestamp(record.started_ms)}"
+    if record.ended_ms is not None:
+        outcome += f" after {elapsed((record.ended_ms - record.started_ms) / 1000)}"
+    head = f"attempt {record.attempt}: {outcome}, {timestamp(record.started_ms)}"
     if record.worker:
         head += f", {escape_controls(record.worker)}"
     error = record.error

@@ -74,6 +74,8 @@ def move_failures(tx: Transaction, letter: DeadRow, new: int) -> None:
         last = msgspec.msgpack.decode(letter.attempts or b"", type=list[AttemptRecord])[-1]
         if last.ended_ms == letter.died:
             attempt, started, error = last.attempt, last.started_ms, last.error or error
+        elif last.ended_ms is None and last.outcome is not None:  # imported without its times
+            attempt, error = last.attempt, last.error or error
     values = (new, letter.seq, attempt, started, letter.died, error.encode())
     _trim(tx, new, tx.execute(f"{_INSERT} VALUES (?,?,?,?,?,?)", values).lastrowid or 0)
 

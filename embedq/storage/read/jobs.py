@@ -411,6 +411,8 @@ def to_record(db: sqlite3.Connection, row: tuple[Any, ...]) -> JobRecord:
             for attempt in msgspec.msgpack.decode(errors, type=list[AttemptRecord]):
                 record.attempts, record.started = attempt.attempt, attempt.started_ms
                 record.ended = attempt.ended_ms
+                if attempt.ended_ms is None and attempt.outcome is not None:
+                    record.started = None  # imported without its times
                 record.errors += [attempt.error] if attempt.error else []
         if progress is not None:
             record.progress = msgspec.json.decode(progress[0], type=JobProgress)
