@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from embedq.cli.values import parse_time_or_age
+from embedq.cli.values import parse_period
 from embedq.jobs.search import make_filter
 from embedq.storage.read.job_scan import JobFilter
 from embedq.storage.read.jobs import STATES
@@ -32,7 +32,7 @@ _OPTIONS = (
         "--since",
         metavar="TIME",
         help="Only jobs that were enqueued, finished or failed an attempt since then: "
-        "an age such as 12h, or a time such as 2027-01-31T22:00.",
+        "an age such as 12h, or a local time such as 2027-01-31T22:00 or 22:00 (the most recent).",
     ),
     click.option("--until", metavar="TIME", help="Like --since, but before then."),
     click.option(
@@ -52,5 +52,5 @@ def filter_options(command: F) -> F:
 
 def job_filter(view: ReadOnlyStore | RemoteReader, options: Mapping[str, Any]) -> JobFilter:
     """Convert the values of the filter options."""
-    times = {name: parse_time_or_age(options[name], f"--{name}") for name in ("since", "until")}
+    times = parse_period(options["since"], options["until"])
     return make_filter(view.ids, view.now_ms(), view.outbox_job, **{**options, **times})

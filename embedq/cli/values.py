@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, time, timedelta
 from typing import Any, Final
 
 import click
@@ -20,6 +20,7 @@ _NUMBER: Final = re.compile(r"[0-9]+(\.[0-9]+)?")
 _COMPACT_DATE: Final = re.compile(r"20[0-9]{6}")
 #: September 2001 onwards. A smaller number, such as 0300, was not meant as a timestamp.
 _TIMESTAMP: Final = re.compile(r"[1-9][0-9]{9}(\.[0-9]+)?")
+_TIME_OF_DAY: Final = re.compile(r"([0-9]{1,2})((?::[0-9]{2}){1,2}(?:Z|[+-][0-9:]{2,5})?)")
 _MESSAGE_NUMBER: Final = re.compile("[1-9][0-9]{0,17}")
 _MAX_AGE: Final = timedelta(days=365_000)
 _TIME_FORMS: Final = (
@@ -44,7 +45,7 @@ class UserPath(click.Path):
 
 def parse_time(text: str, name: str) -> datetime:
     """Parse an ISO 8601 date or time, or a Unix timestamp. The default time zone is local."""
-    value = re.sub(r" ?(UTC|GMT)$", "Z", text.strip().upper())
+    value = _normalized(text)
     with suppress(ValueError, OverflowError):
         if _TIMESTAMP.fullmatch(value):
             return datetime.fromtimestamp(float(value), UTC)
@@ -57,18 +58,59 @@ def parse_time(text: str, name: str) -> datetime:
     )
 
 
+def _normalized(text: str) -> str:
+    return re.sub(r" ?(UTC|GMT)$", "Z", text.strip().upper())
+
+
+def _now() -> datetime:
+    return datetime.fromtimestamp(SystemClock().time(), UTC)
+
+
+def _time_of_day(text: str | None) -> time | None:
+    """Parse a time without a date, such as 6:00 or 22:00Z, or return None."""
+    if match := _TIME_OF_DAY.fullmatch(_normalized(text or "")):
+        with suppress(ValueError):
+            return time.fromisoformat(f"{match[1]:0>2}{match[2]}")
+    return None
+
+
+def _occurrences(of_day: time, near: datetime) -> list[datetime]:
+    """Return the moments at which clocks show a time of day, in the days around `near`."""
+    moments = []
+    for days in range(-2, 3):
+        wall = datetime.combine(near.date() + timedelta(days), of_day)
+        first, second = wall.astimezone(), wall.replace(fold=1).astimezone()
+        # They differ if daylight saving time repeats the time or, in reverse order, skips it.
+        moments += [first, second] if first < second else [max(first, second)]
+    return moments
+
+
+def parse_period(since: str | None, until: str | None) -> dict[str, datetime | timedelta | None]:
+    """Parse --since and --until. Two times of day are the latest such period that has begun."""
+    start, end = parse_time_or_age(since, "--since"), parse_time_or_age(until, "--until")
+    if isinstance(start, datetime) and _time_of_day(since) and (of_day := _time_of_day(until)):
+        end = min(each for each in _occurrences(of_day, start) if each > start)
+    return {"since": start, "until": end}
+
+
 def parse_past_time(text: str | None, name: str) -> datetime | None:
     """Like `parse_time_or_age`, but convert an age to a time."""
     value = parse_time_or_age(text, name)
     if isinstance(value, timedelta):
-        return datetime.fromtimestamp(SystemClock().time(), UTC) - value
+        return _now() - value
     return value
 
 
 def parse_time_or_age(text: str | None, name: str) -> datetime | timedelta | None:
-    """Parse a time as `parse_time` does, or a duration before now. None is returned unchanged."""
+    """Parse a time as `parse_time` does, or a duration before now. None is returned unchanged.
+
+    A time of day, such as 22:00, means its most recent occurrence.
+    """
     if text is None:
         return None
+    if of_day := _time_of_day(text):
+        now = _now()
+        return max(each for each in _occurrences(of_day, now) if each <= now)
     with suppress(InvalidOption):
         return parse_time(text, name)
     # A mistyped date or a timestamp in milliseconds must not select everything.
@@ -79,7 +121,7 @@ def parse_time_or_age(text: str | None, name: str) -> datetime | timedelta | Non
                 return age
     raise InvalidOption(
         f"{name} must be a time or a duration, got {short_repr(text)}",
-        hint=f"use 1h for an hour ago, or {_TIME_FORMS}",
+        hint=f"use 1h for an hour ago, 22:00 for the most recent 22:00, or {_TIME_FORMS}",
         argument=name,
     )
 

@@ -1,14 +1,16 @@
 """Files and values in the forms that people save and type."""
 
 import json
+import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 
 from embedq import Broker
+from embedq.cli import values
 from embedq.cli.commands.serve_config import read_config
-from embedq.cli.values import parse_time, parse_time_or_age
+from embedq.cli.values import parse_period, parse_time, parse_time_or_age
 from embedq.errors import InvalidOption
 from embedq.net.auth import Credentials, TokenFile, UsersFile
 from embedq.support.textfile import iter_utf8
@@ -189,8 +191,56 @@ def test_since_accepts_durations_and_dates(embedq):
         assert embedq.json("dead", "list", "--since", since)["letters"]
     for since in ("2099-12-24", "20991224", "4000000000"):
         assert not embedq.json("dead", "list", "--since", since)["letters"]
-    for since in ("20261324", "1800000000000", "soon"):
+    for since in ("20261324", "1800000000000", "soon", "25:00", "22:60", "22:0"):
         assert embedq("dead", "list", "--since", since).exit_code == 2
+
+
+@pytest.fixture
+def central_european_time():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+        time.tzset()
+        yield
+    time.tzset()
+
+
+@pytest.mark.usefixtures("central_european_time")
+@pytest.mark.parametrize(
+    ("now", "text", "expected"),
+    [
+        ("01-31T09:00+01", "22:00", "01-30T22:00+01"),
+        ("01-31T22:00+01", "22:00", "01-31T22:00+01"),
+        ("01-31T00:30+01", "0:00", "01-31T00:00+01"),
+        ("01-31T09:00+01", "6:00:30", "01-31T06:00:30+01"),
+        ("01-31T22:30+01", "22:00 utc", "01-30T22:00Z"),
+        ("01-31T09:00+01", "22:00-08:00", "01-31T06:00Z"),
+        ("03-28T09:00+02", "22:00", "03-27T22:00+01"),
+        ("03-28T09:00+02", "02:30", "03-28T03:30+02"),  # skipped by daylight saving time
+        ("10-31T02:15+01", "02:30", "10-31T02:30+02"),  # repeated
+        ("10-31T09:00+01", "02:30", "10-31T02:30+01"),
+    ],
+)
+def test_time_of_day_is_its_most_recent_occurrence(monkeypatch, now, text, expected):
+    monkeypatch.setattr(values, "_now", lambda: datetime.fromisoformat(f"2027-{now}"))
+    assert parse_time_or_age(text, "--since") == datetime.fromisoformat(f"2027-{expected}")
+
+
+@pytest.mark.parametrize(("hour", "first_day"), [(3, 30), (9, 30), (23, 31)])
+def test_two_times_of_day_are_the_latest_period_that_has_begun(monkeypatch, hour, first_day):
+    monkeypatch.setattr(values, "_now", lambda: datetime(2027, 1, 31, hour, tzinfo=UTC))
+    start = datetime(2027, 1, first_day, 22, tzinfo=UTC)
+    assert parse_period("22:00Z", "06:00Z") == {
+        "since": start,
+        "until": start + timedelta(hours=8),
+    }
+
+
+def test_commands_accept_a_time_of_day(embedq):
+    embedq.dead_letter("q", b"x")
+    since = f"{datetime.now(UTC) - timedelta(hours=2):%H:%M}Z"
+    assert embedq.json("dead", "list", "--since", since)["letters"]
+    assert embedq.lines("export", "--dead", "--since", since)
+    assert embedq.json("jobs", "list", "--since", since, "--until", "6:00")["jobs"] == []
 
 
 def test_an_age_stays_relative():

@@ -55,7 +55,7 @@ def _filter_options(command: F) -> F:
         click.option(
             "--since",
             metavar="TIME",
-            help="Filter by earliest time of dead-lettering: 2027-01-31, or 2h for two hours ago.",
+            help="Filter by earliest time of dead-lettering: 2027-01-31, 22:00, or 2h (an age).",
         ),
         click.option(
             "--reason",

@@ -82,7 +82,7 @@ _APPLICATION_ID: Final = slice(68, 72)
 @click.option(
     "--since",
     metavar="TIME",
-    help="Only rows put, dead-lettered or finished since: 2027-01-31, or 2h for two hours ago.",
+    help="Only rows put, dead-lettered or finished since: 2027-01-31, 22:00, or 2h (an age).",
 )
 @click.option("--overwrite", is_flag=True, help="Replace the output file if it exists.")
 @no_redact_option

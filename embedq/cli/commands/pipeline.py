@@ -22,7 +22,7 @@ from embedq.cli.exits import stop_at_sigterm
 from embedq.cli.formatting import ABSENT, iso, number, pluralize, table, timestamp, truncate
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
 from embedq.cli.output import Steps
-from embedq.cli.values import UserPath, parse_time_or_age
+from embedq.cli.values import UserPath, parse_period
 from embedq.errors import InvalidOption
 from embedq.ipc.address import is_address
 from embedq.lifecycle import Outcome, Reason
@@ -479,8 +479,7 @@ def replay(
 
     check_queue_name(target)
     # Ages stay relative, so that repeating the command has the same deduplication identity.
-    for name in ("since", "until"):
-        selection[name] = parse_time_or_age(selection[name], f"--{name}")
+    selection.update(parse_period(selection["since"], selection["until"]))
     if target in queues and not selection["same_queue"]:
         raise InvalidOption(
             f"queue {target!r} is both a source and the destination",
