@@ -1,4 +1,4 @@
-"""The options with which the `embedq jobs` commands select jobs."""
+"""The ids and options with which the `embedq jobs` commands select jobs."""
 
 from __future__ import annotations
 
@@ -7,12 +7,15 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from embedq.cli import database
 from embedq.cli.values import parse_period
-from embedq.jobs.search import make_filter
-from embedq.storage.read.job_scan import JobFilter
+from embedq.errors import InvalidOption, JobNotFound
+from embedq.jobs.search import jobs_with_short_id, make_filter
+from embedq.storage.read.job_scan import JobFilter, is_short_id
 from embedq.storage.read.jobs import STATES
 
 if TYPE_CHECKING:
+    from embedq.cli.options import GlobalOptions
     from embedq.cli.remote_reader import RemoteReader
     from embedq.storage.read.readonly import ReadOnlyStore
 
@@ -54,3 +57,33 @@ def job_filter(view: ReadOnlyStore | RemoteReader, options: Mapping[str, Any]) -
     """Convert the values of the filter options."""
     times = parse_period(options["since"], options["until"])
     return make_filter(view.ids, view.now_ms(), view.outbox_job, **{**options, **times})
+
+
+def full_id(common: GlobalOptions, text: str) -> str:
+    """Return the id of the only job that has a short id. Other text is returned unchanged."""
+    short_id = text.strip().lstrip("….").lower()
+    if not is_short_id(short_id):
+        return text
+    view = database.open_reader(common)
+    records = jobs_with_short_id(view.job_scan, view.ids, short_id)
+    found = {view.ids.encode(record.seq): record for record in records}
+    if not found:
+        raise JobNotFound(
+            f"no job has the short id {short_id}",
+            hint="check the id and --db; the job's result may have expired, or the job was purged",
+            id=short_id,
+        )
+    if len(found) > 1:
+        listed = ", ".join(f"{id_} ({job.name!r}, {job.state})" for id_, job in found.items())
+        raise InvalidOption(
+            f"the short id {short_id} matches {len(found)} jobs instead of one: {listed}",
+            hint="pass the whole id",
+            argument="id",
+            candidates=[*found],
+        )
+    return next(iter(found))
+
+
+def with_full_parent(common: GlobalOptions, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values of the filter options, with the whole id in --parent."""
+    return {**options, "parent": options["parent"] and full_id(common, options["parent"])}

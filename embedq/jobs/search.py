@@ -150,6 +150,12 @@ def find_job(source: JobSource, seq: int) -> JobRecord | None:
     return record
 
 
+def jobs_with_short_id(scan: Scan, ids: MessageIds, short_id: str) -> list[JobRecord]:
+    """Return all jobs whose id ends with a short id, or did so before a redrive."""
+    search = JobSearch(scan, ids, Redactor(), JobFilter(words=(short_id,)))
+    return [record for record in search if _has_short_id(record, ids, short_id)]
+
+
 class JobSearch:
     """The jobs that match a filter, newest first."""
 
@@ -213,10 +219,8 @@ class JobSearch:
         if not self._selection.words:
             return True
         text = _searchable_text(self._redactor.job(record))
-        seqs = {record.seq, *(failure.origin for failure in record.failures)}
         return all(
-            _contains(text, word)
-            or (is_short_id(word) and any(self._ids.encode(seq).endswith(word) for seq in seqs))
+            _contains(text, word) or _has_short_id(record, self._ids, word)
             for word in self._selection.words
         )
 
@@ -255,6 +259,11 @@ class JobSearch:
 def as_listed(record: JobRecord) -> JobRecord:
     """Omit large arguments, which a scan includes so that they can be searched and redacted."""
     return replace(record, body=None) if len(record.body or b"") > LISTED_BYTES else record
+
+
+def _has_short_id(record: JobRecord, ids: MessageIds, word: str) -> bool:
+    seqs = (record.seq, *(failure.origin for failure in record.failures))
+    return is_short_id(word) and any(ids.encode(seq).endswith(word) for seq in seqs)
 
 
 def _contains(text: str, word: str) -> bool:

@@ -46,6 +46,7 @@ def test_output_equals_that_of_the_local_command(embedq, tmp_path, monkeypatch):
             "jobs list --search abs --since 1h",
             "jobs count",
             f"jobs show {handle.id}",
+            f"jobs show {handle.id[-8:]}",
             "schedules list",
         ):
             words = command.split()

@@ -2,6 +2,7 @@
 
 from embedq import Broker, RetryPolicy, current_job, step
 from embedq.cli.exits import Exit
+from embedq.storage.read import job_scan
 from tests.cli.conftest import Command
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
@@ -113,7 +114,7 @@ def test_hints_name_the_command_that_helps(path):
     assert "application" in run.error("jobs", "list")[1]["hint"]
     failed, *_ = shop(path)
     for command in ("show", "run-now", "redrive", "cancel"):
-        assert "jobs list --search" in run.error("jobs", command, failed[-8:])[1]["hint"]
+        assert "jobs list --search" in run.error("jobs", command, "4710")[1]["hint"]
     assert "jobs redrive" in run.error("jobs", "run-now", failed)[1]["hint"]
     assert "'confirm'" in run.ok("jobs", "stats", "conf")
 
@@ -128,3 +129,42 @@ def test_an_action_refuses_a_state_to_which_it_never_applies(path):
         code, error = Command(path).error("jobs", command, "--state", state)
         assert code == Exit.USAGE
         assert advice in error["hint"]
+
+
+def test_commands_accept_a_short_id(path):
+    failed, flaky, first, second, third = shop(path)
+    run = Command(path)
+    with Broker(path) as broker:  # an argument that equals a short id is not an id
+        broker.job(lambda text: None, name="note", queue="notes").using(delay="1d").enqueue(
+            flaky[-8:]
+        )
+    for text in (flaky[-8:], f"…{flaky[-8:].upper()}"):
+        assert run.json("jobs", "show", text)["id"] == flaky
+    older = run.json("jobs", "list", "--before", flaky[-8:])["jobs"]
+    assert [job["id"] for job in older] == [failed]
+    assert run.json("jobs", "list", "--parent", flaky[-8:])["jobs"] == []
+    assert not any(run.json("jobs", "count", "--parent", flaky[-8:]).values())
+    assert run.json("jobs", "run-now", "--parent", flaky[-8:])["changed"] == []
+    assert run.json("jobs", "signal", first[-8:], "go")["id"] == first
+    assert run.json("jobs", "run-now", first[-8:], second)["changed"] == [first, second]
+    assert run.json("jobs", "cancel", third[-8:]) == {"id": third, "state": "cancelled"}
+    assert run.json("jobs", "redrive", failed[-8:])["changed"] == [failed]
+    assert run.json("jobs", "show", failed[-8:])["state"] == "queued"
+    code, error = run.error("jobs", "show", "0" * 8)
+    assert (code, error["message"]) == (Exit.NOT_FOUND, "no job has the short id 00000000")
+
+
+def test_ambiguous_short_id_is_refused_with_the_candidates(path, monkeypatch):
+    monkeypatch.setattr(job_scan, "SHORT_ID_DIGITS", 2)  # 257 jobs then have a collision
+    with Broker(path) as broker:
+        job = broker.job(lambda: None, name="note").using(delay="1d")
+        ids = [each.id for each in broker.jobs.enqueue_many([job.call()] * 257)]
+    endings = [each[-2:] for each in ids]
+    short_id = max(endings, key=endings.count)
+    run = Command(path)
+    for command in ("show", "cancel"):
+        code, error = run.error("jobs", command, short_id)
+        assert code == Exit.USAGE
+        listed = [each for each in ids if each in error["message"]]
+        assert listed == [each for each in ids if each.endswith(short_id)]
+    assert run.json("jobs", "count")["cancelled"] == 0

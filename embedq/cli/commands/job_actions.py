@@ -13,7 +13,13 @@ import click
 from embedq.broker.backend import Backend
 from embedq.cli import database, output
 from embedq.cli.formatting import pluralize
-from embedq.cli.job_filters import filter_options, job_filter, state_option
+from embedq.cli.job_filters import (
+    filter_options,
+    full_id,
+    job_filter,
+    state_option,
+    with_full_parent,
+)
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
 from embedq.errors import InvalidOption, JobError, LimitExceeded
 from embedq.jobs import actions
@@ -83,7 +89,7 @@ def cancel(
     expected = "a finished job cannot be cancelled, and a running one needs --force"
     selected = _select(common, job_ids, filters, states, expected)
     if len(job_ids) == 1:
-        _cancel_one(common, job_ids[0], force=force)
+        _cancel_one(common, selected[0], force=force)
         return
     if selected and not job_ids:
         output.confirm(f"Cancel {pluralize(len(selected), 'job')}?", yes=yes)
@@ -106,6 +112,7 @@ def signal(common: GlobalOptions, job_id: str, name: str, value: str) -> None:
     if name.startswith("--") or value.startswith("--"):
         raise click.NoSuchOption(name if name.startswith("--") else value)
     text = _read_signal() if value == "-" else os.fsencode(value)
+    job_id = full_id(common, job_id)
     with database.open_backend(common) as backend:
         before = backend.admin.job_get(job_seq(backend.ids, job_id, backend.admin.outbox_job))
         actions.signal(backend, job_id, name, text)
@@ -159,11 +166,11 @@ def _select(
     if bool(job_ids) == has_filter:
         raise click.UsageError("pass either job ids or a filter such as --state or --search")
     if job_ids:
-        return job_ids
+        return [full_id(common, each) for each in job_ids]
     if filters["state"] not in {None, *states}:
         message = f"--state must be one of {', '.join(states)}, got {filters['state']!r}"
         raise InvalidOption(message, hint=expected, argument="state")
-    view = database.open_reader(common)
+    view, filters = database.open_reader(common), with_full_parent(common, filters)
     if job_filter(view, filters) == JobFilter():  # an unset shell variable must not select all
         raise click.UsageError("--search needs at least one word")
     redactor = database.redactor(common, view)

@@ -18,7 +18,13 @@ from embedq.cli.formatting import (
     timestamp,
     truncate,
 )
-from embedq.cli.job_filters import filter_options, job_filter, state_option
+from embedq.cli.job_filters import (
+    filter_options,
+    full_id,
+    job_filter,
+    state_option,
+    with_full_parent,
+)
 from embedq.cli.options import (
     GlobalOptions,
     global_options,
@@ -69,10 +75,14 @@ def list_jobs(
     result has expired. Redacted text never matches.
     """
     view = database.open_reader(common)
-    now, seq = view.now_ms(), None if before is None else job_seq(view.ids, before)
+    now, seq = (
+        view.now_ms(),
+        None if before is None else job_seq(view.ids, full_id(common, before)),
+    )
     redactor = database.redactor(common, view)
     seconds = None if timeout is None else parse_seconds(timeout, "--timeout")
-    search = JobSearch(view.job_scan, view.ids, redactor, job_filter(view, filters))
+    selection = job_filter(view, with_full_parent(common, filters))
+    search = JobSearch(view.job_scan, view.ids, redactor, selection)
     found = search.page_or_list(view.job_list, seq, limit, seconds)
     shown = database.output_redactor(common, view)
     records = [as_listed(shown.job(record)) for record in found.records]
@@ -109,7 +119,8 @@ def count(common: GlobalOptions, /, **filters: Any) -> None:  # noqa: ANN401
     """Count the jobs in each state, and under "errors" those with a failed attempt."""
     view = database.open_reader(common)
     redactor = database.redactor(common, view)
-    search = JobSearch(view.job_scan, view.ids, redactor, job_filter(view, filters))
+    selection = job_filter(view, with_full_parent(common, filters))
+    search = JobSearch(view.job_scan, view.ids, redactor, selection)
     counts = {key: each.jobs for key, each in search.counts().items()}
     if common.json:
         output.print_json(counts)
@@ -123,8 +134,11 @@ def count(common: GlobalOptions, /, **filters: Any) -> None:  # noqa: ANN401
 @global_options
 @pass_global_options
 def show(common: GlobalOptions, job_id: str) -> None:
-    """Show a job's arguments, progress, steps, children, signals, and result or errors."""
-    view = database.open_reader(common)
+    """Show a job's arguments, progress, steps, children, signals, and result or errors.
+
+    In all job commands, ID can also be the short id that the dashboard displays.
+    """
+    view, job_id = database.open_reader(common), full_id(common, job_id)
     seq = job_seq(view.ids, job_id, view.outbox_job)
     record = database.output_redactor(common, view).job(existing(find_job(view, seq), job_id))
     status = job_status(record, view.ids)
