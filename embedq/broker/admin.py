@@ -63,7 +63,7 @@ from embedq.broker.state import GroupState, QueueState, Waiter
 from embedq.broker.successors import KeyHead, claim_successors, settle_successors
 from embedq.errors import InvalidOption
 from embedq.policy import QueuePolicy
-from embedq.storage.ops import EndStep, MarkJobQueue, SaveProgress, SaveStep
+from embedq.storage.ops import EndStep, MarkJobQueue, SaveJobSignatures, SaveProgress, SaveStep
 from embedq.storage.ops.redaction import AddRedactionRules, ClearRedactionRules
 from embedq.storage.read import (
     browse,
@@ -452,6 +452,18 @@ class Admin:
             return self._engine.reader.job_list(
                 state, name, queue, before, limit, live_spans=self._spans
             )
+
+    @requires(Feature.JOB_SEARCH)
+    def job_signatures(self) -> dict[str, list[str]]:
+        """Return the names of the positional parameters of each job that has been declared."""
+        return self._engine.reader.job_signatures()
+
+    @requires(Feature.JOB_SEARCH)
+    def job_save_signatures(self, parameters: dict[str, list[str]]) -> None:
+        """Store the names of the positional parameters of some jobs, if they have changed."""
+        stored = self.job_signatures()
+        if changed := {job: new for job, new in parameters.items() if stored.get(job) != new}:
+            self._engine.writer.run(StoreOnlyTask(SaveJobSignatures(changed)))
 
     @requires(Feature.JOB_SEARCH)
     def job_scan(self, selection: JobFilter, before: int | None, limit: int) -> ScanResult:

@@ -18,7 +18,7 @@ from embedq.broker.jobs.schedules import schedule_not_found
 from embedq.broker.monitoring.history import JobStats, check_period
 from embedq.broker.redactor import Redactor
 from embedq.clock import parse_duration
-from embedq.errors import EmbedqError, InvalidOption, UnsupportedOption, short_repr
+from embedq.errors import EmbedqError, InvalidOption, StorageError, UnsupportedOption, short_repr
 from embedq.ids import is_outbox_id
 from embedq.jobs import actions
 from embedq.jobs.aliases import ScriptAliases
@@ -404,6 +404,7 @@ class Jobs:
             with suppress(EmbedqError):  # the scheduler retries and logs it
                 self._register(job.queue)
                 self._broker.holder.store_redaction(self._broker.backend)
+                self._store_signatures([job])
 
     def compute_keys(self, queue: str) -> bool:
         """Compute missing limit keys on this thread. Return whether there were any."""
@@ -601,7 +602,14 @@ class Jobs:
             self._broker.holder.job_queues.add(queue)
             self._broker.backend.admin.job_register(queue)
             self._broker.holder.store_redaction(self._broker.backend)
+            self._store_signatures(self._members.get(queue, {}).values())
             self._registered[queue] = host
+
+    def _store_signatures(self, jobs: Iterable[AnyJob]) -> None:
+        """Store parameter names, so that a search for `name=value` finds positional arguments."""
+        parameters = {job.name: job.positional_names() for job in jobs}
+        with suppress(UnsupportedOption, StorageError):  # jobs also run without them
+            self._broker.backend.admin.job_save_signatures(parameters)
 
     async def _aregister(self, queue: str) -> None:
         if self._broker.holder.current is None or not self._is_registered(queue):

@@ -218,9 +218,12 @@ class JobSearch:
     def _matches(self, record: JobRecord) -> bool:
         if not self._selection.words:
             return True
-        text = _searchable_text(self._redactor.job(record))
+        shown = self._redactor.job(record)
+        text, named = _searchable_text(shown), _named_positions(shown)
         return all(
-            _contains(text, word) or _has_short_id(record, self._ids, word)
+            _contains(text, word)
+            or ("=" in word and _contains(named, word))
+            or _has_short_id(record, self._ids, word)
             for word in self._selection.words
         )
 
@@ -289,6 +292,7 @@ def _has_failed(record: JobRecord, selection: JobFilter) -> bool:
 class _Arguments(msgspec.Struct):
     args: list[object] = []
     kwargs: dict[str, object] = {}
+    offset: object = 0
 
 
 def _searchable_text(record: JobRecord) -> str:
@@ -308,8 +312,30 @@ def _searchable_text(record: JobRecord) -> str:
             elif isinstance(value, dict):
                 pending += value.values()
                 for key, each in value.items():
-                    if isinstance(each, str | int | float):
-                        parts += (f"{key}={each}", f'{key}="{each}"')
+                    parts += _named_forms(key, each)
+    return _joined(parts)
+
+
+def _named_positions(record: JobRecord) -> str:
+    """Return the positional arguments of a redacted job as `name=value`, in lowercase."""
+    if not (names := record.parameters):
+        return ""
+    parts: list[str] = []
+    with suppress(ValueError, RecursionError):
+        call = msgspec.json.decode(record.body or b"{}", type=_Arguments)
+        offset = max(0, call.offset) if isinstance(call.offset, int) else 0
+        for position, value in enumerate(call.args, offset):
+            if position < len(names) or names[-1].startswith("*"):
+                parts += _named_forms(names[min(position, len(names) - 1)].lstrip("*"), value)
+    return _joined(parts)
+
+
+def _named_forms(name: str, value: object) -> tuple[str, ...]:
+    is_scalar = isinstance(value, str | int | float)
+    return (f"{name}={value}", f'{name}="{value}"') if is_scalar else ()
+
+
+def _joined(parts: list[str]) -> str:
     text = "\n".join(parts)
     for marker in _MARKERS:  # a match in a marker would show that the hidden text has the word
         text = text.replace(marker, "\n")

@@ -394,6 +394,12 @@ CREATE TABLE outbox_report (
   reported INTEGER NOT NULL,               -- ms
   report   BLOB NOT NULL                   -- JSON
 ) WITHOUT ROWID;
+
+-- The latest declaration of each job, for processes that search jobs without the application.
+CREATE TABLE job_signature (
+  name       TEXT PRIMARY KEY,
+  parameters TEXT NOT NULL                 -- the positional ones, such as "order *items"
+) WITHOUT ROWID;
 """
 
 

@@ -192,6 +192,7 @@ def test_no_table_keeps_a_row_of_the_queue(engine, clock):
         "outbox_key",
         "outbox_report",
         "job_cancellation",
+        "job_signature",
         "redaction",
         "session",
         "sqlite_sequence",

@@ -56,8 +56,9 @@ def test_search_filters_and_counts(path):
     def listed(*options):
         return [job["id"] for job in run.json("jobs", "list", *options)["jobs"]]
 
-    for text in ("4711", "SMTP down", flaky[-8:]):
+    for text in ("4711", "order=4711", "SMTP down", flaky[-8:]):
         assert listed("--search", text) == [flaky]
+    assert listed("--search", "password=hunter2") == []
     assert listed("--search", "hunter2") == listed("--until", "1h") == []
     assert listed("--search", "hunter2", "--no-redact") == [flaky]
     assert listed("--errors", "--since", "1h") == [flaky, failed]

@@ -1,5 +1,6 @@
 """Searching, filtering and counting jobs, and their stored failures."""
 
+import functools
 import sqlite3
 import subprocess
 import sys
@@ -111,6 +112,56 @@ def test_number_after_an_argument_name_matches_only_that_number(app):
     assert found(app, "order=1") == [ids["1"], ids[1]]
     assert found(app, "order=1.5") == [ids[1.5]]
     assert found(app, "order=-1") == [ids[-1]]
+
+
+def test_name_and_value_find_a_positional_argument_in_every_state(app, box):
+    job = declare(app, [ValueError()], retry=ONCE)
+    handles = [job.enqueue(4711), job.enqueue("4711")]
+    box.run_until_idle()
+    handles += [job.enqueue(4711), job.enqueue(order=4711)]
+    job.enqueue(47110), job.enqueue(1, other=4711)
+    expected = [each.id for each in reversed(handles)]
+    assert found(app, "order=4711") == found(app, 'ORDER="4711"') == expected
+    assert sum(app.jobs.counts(search="order=4711").values()) == len(handles) + 1  # one error
+    assert found(app, "order=47") == found(app, "password=4711") == []
+
+
+def test_positional_names_follow_the_declaration(app):
+    def with_session(function):
+        @functools.wraps(function)
+        def wrapper(*args, **kwargs):
+            return function("session", *args, **kwargs)
+
+        return wrapper
+
+    declare(app).enqueue(0)  # the next job joins a queue that is already registered
+
+    @app.job(name="ship", queue="confirm_order")
+    @with_session
+    def ship(session, größe, *items): ...  # noqa: PLC2401
+
+    handle = ship.enqueue("XL", 7, 8)
+    for search in ("GRÖßE=xl", "items=7 items=8"):
+        assert found(app, search) == [handle.id]
+    assert found(app, "session=xl") == found(app, "items=xl") == found(app, "items") == []
+
+
+def test_name_and_value_never_match_a_redacted_positional_argument(app):
+    job = declare(app)
+    handle, _ = job.enqueue("for tok_abc", "hunter2"), job.enqueue("tok_abc")
+    assert found(app, "order=for") == [handle.id]
+    for search in ("password=hunter2", "password=h", "password=[hidden]", 'password="[', "tok_a"):
+        assert found(app, search) == [], search
+    assert found(app, "order=tok") == []
+
+
+def test_parameter_names_are_replaced_and_survive_a_salvage(path, tmp_path):
+    for function in (lambda number: None, lambda order: None):
+        with Broker(path) as broker:
+            broker.job(function, name="confirm").using(delay="1d").enqueue(4711)
+    salvage(path, tmp_path / "copy.db")
+    with Broker(tmp_path / "copy.db") as broker:
+        assert (len(found(broker, "order=4711")), found(broker, "number=4711")) == (2, [])
 
 
 def test_search_finds_escaped_json_of_other_producers(app):

@@ -17,6 +17,8 @@ KINDS = [
 #: The oracle has no step history, failures, redaction rules, awaited sessions or `run_now`.
 NOT_MODELLED = {ops.StartStep, ops.EndStep, ops.StopAwaiting, ops.DeleteFailures, ops.MakeDue}
 NOT_MODELLED |= {ops.AddRedactionRules, ops.ClearRedactionRules}
+#: It has no job signatures, which only searches read.
+NOT_MODELLED |= {ops.SaveJobSignatures}
 #: Workflows are tested in tests/workflows.
 NOT_MODELLED |= {kind for kind in KINDS if kind.__module__ == ops.workflows.__name__}
 #: It has no history of queues and jobs, and no imported dead letters.

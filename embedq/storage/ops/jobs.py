@@ -39,6 +39,16 @@ class MarkJobQueue(Op, msgspec.Struct):
         tx.execute("UPDATE queue SET is_job=1 WHERE name=? AND NOT is_job", (self.queue,))
 
 
+class SaveJobSignatures(Op, msgspec.Struct):
+    """Replace the stored names of the positional parameters of some jobs."""
+
+    parameters: dict[str, list[str]]
+
+    def execute(self, tx: Transaction) -> None:
+        for job, names in self.parameters.items():
+            tx.execute("INSERT OR REPLACE INTO job_signature VALUES (?,?)", (job, " ".join(names)))
+
+
 @cache
 def _insert_results(rows: int) -> str:
     values = ",".join(["(?,?,?,?,?,?,?,?)"] * rows)

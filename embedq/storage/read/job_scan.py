@@ -154,6 +154,8 @@ class _Scanner:
         self._db, self._ids, self._now, self._selection = db, ids, now, selection
         self._values: dict[str, Any] = {"now": now, "size": jobs.LISTED_BYTES}
         self._short_id = next(filter(is_short_id, selection.words), None)
+        has_name = any("=" in word for word in selection.words)
+        self._signatures = jobs.signatures(db) if has_name else {}
         words = sorted(selection.words, key=len, reverse=True)[:_SQL_WORDS]
         self._where = " AND ".join([*self._conditions(), *map(self._may_contain, words)]) or "1"
         self._narrowed = f"{jobs.PENDING} AND {self._message_test(words[0]) if words else 1}"
@@ -253,6 +255,10 @@ class _Scanner:
 
     def _in_body(self, word: str, body: str) -> str:
         """Test for the longest part of a word that JSON stores without escapes."""
+        name, equals, value = word.partition("=")
+        parameters = (each for names in self._signatures.values() for each in names)
+        if equals and any(each.lower().endswith(name) for each in parameters):
+            word = value  # a positional argument is stored without its name
         part = max(re.findall(r"[^\W_]+", word), key=len, default="")
         text = f"CAST({body} AS TEXT)"
         if part.isascii():
@@ -358,6 +364,7 @@ class _Scanner:
         db, query = self._db, row[-1]
         record = jobs.to_record(db, row[:-1])
         record.failures = failures_of(db, record.seq)
+        record.parameters = self._signatures.get(record.name, [])
         if record.body is None and (self._selection.words or record.errors or record.failures):
             values = {"now": self._now, "size": _UNLIMITED, "seq": record.seq}
             query = jobs.PENDING if query == self._narrowed else query

@@ -144,6 +144,8 @@ class JobRecord(msgspec.Struct):
     #: How many children the job has, and how many have succeeded and failed.
     children: tuple[int, int, int] | None = None
     signals: list[workflows.SignalRecord] = []
+    #: The names of the job's positional parameters. Only a search for `name=value` reads them.
+    parameters: list[str] = []
 
     def __post_init__(self) -> None:
         if self.wait is not None:  # see `ipc.rpc`, which sends this state as "delayed"
@@ -393,6 +395,12 @@ def few_failed_jobs(db: sqlite3.Connection) -> list[int] | None:
 def job_queues(db: sqlite3.Connection) -> list[str]:
     """Return the names of the queues whose messages are jobs."""
     return [name for (name,) in db.execute("SELECT name FROM queue q WHERE q.is_job")]
+
+
+def signatures(db: sqlite3.Connection) -> dict[str, list[str]]:
+    """Return the names of the positional parameters of each job that has been declared."""
+    rows = db.execute("SELECT name,parameters FROM job_signature")
+    return {name: str(parameters).split() for name, parameters in rows}
 
 
 def to_record(db: sqlite3.Connection, row: tuple[Any, ...]) -> JobRecord:

@@ -122,6 +122,10 @@ class DatabaseReader:
             live_spans=live_spans,
         )
 
+    def job_signatures(self) -> dict[str, list[str]]:
+        """Return the names of the positional parameters of each job that has been declared."""
+        return self.read(jobs.signatures)
+
     def job_scan(
         self,
         selection: job_scan.JobFilter,
