@@ -38,6 +38,7 @@ class OfflineAdmin:
         self.job_get = store.job_get
         self.job_list = store.job_list
         self.job_scan = store.job_scan
+        self.job_signatures = store.job_signatures
         self.outbox_job = store.outbox_job
         self.outbox_reports = store.outbox_reports
         self.schedule_list = store.schedule_list

@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from embedq.cli import database
+from embedq.cli import database, output
 from embedq.cli.values import parse_period
 from embedq.errors import InvalidOption, JobNotFound
 from embedq.jobs.search import jobs_with_short_id, make_filter
+from embedq.jobs.suggestions import name_hint, values_alone
 from embedq.storage.read.job_scan import JobFilter, is_short_id
 from embedq.storage.read.jobs import STATES
 
@@ -57,6 +58,20 @@ def job_filter(view: ReadOnlyStore | RemoteReader, options: Mapping[str, Any]) -
     """Convert the values of the filter options."""
     times = parse_period(options["since"], options["until"])
     return make_filter(view.ids, view.now_ms(), view.outbox_job, **{**options, **times})
+
+
+def explain_no_match(
+    common: GlobalOptions, view: ReadOnlyStore | RemoteReader, selection: JobFilter
+) -> None:
+    """Print hints for a filter that has matched no jobs."""
+    if hint := name_hint(view, selection.name):
+        output.note(f"hint: {hint}", as_json=common.json)
+    elif values := values_alone(selection):
+        output.note(
+            "hint: the argument may have another name, or its name may not be stored; "
+            f"search for the value alone: {values!r}",
+            as_json=common.json,
+        )
 
 
 def full_id(common: GlobalOptions, text: str) -> str:

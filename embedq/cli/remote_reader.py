@@ -29,6 +29,7 @@ class RemoteReader:
         self.job_get = admin.job_get
         self.job_list = admin.job_list
         self.job_scan = admin.job_scan
+        self.job_signatures = admin.job_signatures
         self.outbox_job = admin.outbox_job
         self.schedule_list = admin.schedule_list
         self.stored_counts = admin.stored_counts

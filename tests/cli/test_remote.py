@@ -44,6 +44,7 @@ def test_output_equals_that_of_the_local_command(embedq, tmp_path, monkeypatch):
             "dead show orders 2",
             "jobs list",
             "jobs list --search abs --since 1h",
+            "jobs list --name ab",
             "jobs count",
             f"jobs show {handle.id}",
             f"jobs show {handle.id[-8:]}",

@@ -169,3 +169,36 @@ def test_ambiguous_short_id_is_refused_with_the_candidates(path, monkeypatch):
         listed = [each for each in ids if each in error["message"]]
         assert listed == [each for each in ids if each.endswith(short_id)]
     assert run.json("jobs", "count")["cancelled"] == 0
+
+
+def test_unknown_job_name_gets_suggestions(path):
+    with Broker(path) as broker:
+        for name in ("shop.tasks.pay", "shop.payouts.send", "shop.tasks.confirm", "tidy"):
+            broker.job(lambda: None, name=name, queue="q")
+        broker.queue("q").put({"job": "old.refund"}, delay="1d")  # no process declares it
+        wait_until(lambda: len(broker.backend.admin.job_signatures()) == 4)
+    run = Command(path)
+    expected = "no job is named 'pay'; did you mean 'shop.tasks.pay' or 'shop.payouts.send'?"
+    for command in ("list", "count", "run-now", "redrive", "cancel"):
+        result = run("jobs", command, "--name", "pay")
+        assert (result.exit_code, result.stderr) == (0, f"hint: {expected}\n"), command
+    assert expected in run.ok("jobs", "stats", "pay")
+    for name, meant in {
+        "CONFIRM": "shop.tasks.confirm",
+        "shop.tasks.confrim": "shop.tasks.confirm",
+        "other.tidy": "tidy",
+        "refund": "old.refund",
+    }.items():
+        assert run("jobs", "list", "--name", name).stderr.endswith(f"mean {meant!r}?\n")
+    for options in (["tidy"], ["shop.tasks.unrelated"], ["pay", "--json"]):
+        assert run("jobs", "list", "--name", *options).stderr == ""
+
+
+def test_empty_search_by_argument_name_suggests_the_value(path):
+    shop(path)
+    run = Command(path)
+    for command in ("list", "count"):
+        hint = run("jobs", command, "--search", "smtp number=4711").stderr
+        assert hint.endswith("search for the value alone: 'smtp 4711'\n")
+    for text in ("order=4711", "nothing", "order="):
+        assert run("jobs", "list", "--search", text).stderr == ""

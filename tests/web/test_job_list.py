@@ -82,6 +82,21 @@ def test_invalid_filter_is_a_bad_request(client, params):
     assert client.get("/jobs", **params).status_code == 400
 
 
+@pytest.mark.parametrize(
+    ("params", "advice", "link"),
+    [
+        ({"name": "conf"}, "Did you mean confirm", "name=confirm"),
+        ({"search": "number=4711"}, "Search for the value alone: 4711", "search=4711"),
+    ],
+)
+def test_empty_result_links_to_a_filter_that_matches(client, confirm, params, advice, link):
+    handle = confirm.enqueue(4711)
+    page = client.page("/jobs", **params)
+    assert advice in text_of(page)
+    assert f'href="/jobs?{link}"' in page
+    assert client.all_rows(f"/jobs?{link}") == [handle.id]
+
+
 def test_search_box_finds_an_argument_that_looks_like_an_id(client, confirm):
     handle = confirm.enqueue("c0ffee00" * 4)
     assert rows(client.page("/search", q="c0ffee00" * 4)) == [handle.id]

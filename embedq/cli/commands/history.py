@@ -12,6 +12,7 @@ from embedq.cli.formatting import number, table
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
 from embedq.ipc.address import is_address
 from embedq.ipc.runtime_dir import find_host
+from embedq.jobs.suggestions import name_hint
 from embedq.names import check_key, check_queue_name
 from embedq.storage.read.history import PERIODS
 from embedq.support.humanize import elapsed
@@ -89,10 +90,8 @@ def job_stats(common: GlobalOptions, name: str | None, period: str) -> None:
     ]
     head = ("JOB" if name is None else "START", "COUNT", "FAILURES", "P50", "P95", "TOTAL")
     empty = f"no attempts in the last {period}"
-    if name is not None and not rows:
-        similar = [repr(each.name) for each in admin.job_stats(period) if name in each.name]
-        if similar:
-            empty += f"; NAME must be a whole job name, such as {similar[0]}"
+    if not rows and (hint := name_hint(admin, name)):
+        empty += f": {hint}"
     output.echo(table(head, rows, right=" ".join(head[1:])) if rows else empty)
 
 

@@ -14,6 +14,7 @@ from embedq.broker.backend import Backend
 from embedq.cli import database, output
 from embedq.cli.formatting import pluralize
 from embedq.cli.job_filters import (
+    explain_no_match,
     filter_options,
     full_id,
     job_filter,
@@ -171,10 +172,11 @@ def _select(
         message = f"--state must be one of {', '.join(states)}, got {filters['state']!r}"
         raise InvalidOption(message, hint=expected, argument="state")
     view, filters = database.open_reader(common), with_full_parent(common, filters)
-    if job_filter(view, filters) == JobFilter():  # an unset shell variable must not select all
+    selection = job_filter(view, filters)
+    if selection == JobFilter():  # an unset shell variable must not select all
         raise click.UsageError("--search needs at least one word")
     redactor = database.redactor(common, view)
-    return [
+    found = [
         view.ids.encode(record.seq)
         for state in states
         if filters["state"] in {None, state}
@@ -182,6 +184,9 @@ def _select(
             view.job_scan, view.ids, redactor, job_filter(view, {**filters, "state": state})
         )
     ]
+    if not found:  # a wider search is not suggested, because it could change other jobs
+        explain_no_match(common, view, JobFilter(name=selection.name))
+    return found
 
 
 def _apply(

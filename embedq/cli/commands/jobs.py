@@ -19,6 +19,7 @@ from embedq.cli.formatting import (
     truncate,
 )
 from embedq.cli.job_filters import (
+    explain_no_match,
     filter_options,
     full_id,
     job_filter,
@@ -108,6 +109,8 @@ def list_jobs(
     output.echo(table(head, rows, right="ATTEMPTS AGE DURATION") if rows else "no jobs")
     if position is not None and len(rows) < limit:
         click.echo(f"the search timed out; continue it with --before {position}", err=True)
+    elif not rows and before is None:
+        explain_no_match(common, view, selection)
 
 
 @click.command()
@@ -126,6 +129,8 @@ def count(common: GlobalOptions, /, **filters: Any) -> None:  # noqa: ANN401
         output.print_json(counts)
     else:
         output.echo(table(("STATE", "JOBS"), [(k, number(v)) for k, v in counts.items()], "JOBS"))
+    if not any(counts.values()):
+        explain_no_match(common, view, selection)
 
 
 @click.command()

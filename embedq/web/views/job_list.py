@@ -18,6 +18,7 @@ from embedq.jobs import actions
 from embedq.jobs.handle import job_seq
 from embedq.jobs.search import ERRORS, Count, JobSearch, Scan, as_listed, make_filter
 from embedq.jobs.status import job_status
+from embedq.jobs.suggestions import similar_names, values_alone
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.job_scan import JobFilter
 from embedq.storage.read.jobs import FINAL_STATES, PAGE_MAX, STATES
@@ -99,6 +100,8 @@ def job_list(context: Context) -> Response:
         periods=_PERIODS,
         period=_period(context),
         selection=selection,
+        similar_names=[] if total.jobs else similar_names(reader, selection.name),
+        values_alone=None if total.jobs else values_alone(selection),
         parent=None if selection.parent is None else job_link(context, selection.parent),
         is_unfinished=before is not None and not is_full,
         next_url=before is not None and context.current_url(before=before),
