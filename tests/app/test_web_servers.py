@@ -25,7 +25,8 @@ pytestmark = [
 
 UVICORN = ["uvicorn", "--workers", "2", "--port", "PORT", "--app-dir", "src"]
 #: On a busy machine, worker startup can exceed uvicorn's default health check timeout.
-SLOW_STARTUP = ["--timeout-worker-healthcheck", str(int(TIMEOUT_S))]
+HEALTH_CHECK_S = int(TIMEOUT_S)
+SLOW_STARTUP = ["--timeout-worker-healthcheck", str(HEALTH_CHECK_S)]
 GUNICORN = ["gunicorn", "--workers", "2", "--bind", "127.0.0.1:PORT", "--chdir", "src"]
 #: gunicorn reads its configuration before it applies --chdir.
 SYNC = [*GUNICORN, "--config", "hooks.py", "shop.web:wsgi"]
@@ -55,7 +56,8 @@ def test_server_survives_host_kill_and_reload_then_stops_cleanly(
         assert not threads & processes
         _kill_the_host(server)
         if name == "uvicorn":
-            wait_until(lambda: _has_replaced(server))
+            # If a worker is killed during a health check, uvicorn waits until the check times out.
+            wait_until(lambda: _has_replaced(server), HEALTH_CHECK_S + TIMEOUT_S)
             server.process.send_signal(signal.SIGQUIT)  # uvicorn's master ignores SIGQUIT
         _reload(server, tmp_path, keeps_the_old_code="preload" in name)
         _shut_down(server)
