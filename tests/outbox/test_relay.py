@@ -466,3 +466,14 @@ def test_replaced_queue_file_is_reported_with_the_pending_rows(brokers, database
     new = brokers()
     outbox_of(new).attach()
     assert outbox_of(new).status().error is None
+
+
+def test_insert_in_the_same_process_wakes_the_relay(database, brokers, monkeypatch):
+    monkeypatch.setattr("embedq.app.outbox.relay._POLL_S", 3600)
+    broker = brokers()
+    queue = broker.queue("events")
+    with broker:
+        wait_until(lambda: report(broker))
+        for count in (1, 2, 3):
+            commit(database, queue, count)
+            wait_until(lambda count=count: len(bodies(queue)) == count)

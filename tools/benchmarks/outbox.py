@@ -1,6 +1,5 @@
 """The outbox relay: its rate on a backlog, its memory, its latency and its idle CPU time."""
 
-import random
 import sqlite3
 import sys
 import tracemalloc
@@ -15,6 +14,7 @@ from typing import Any
 
 from benchmarks.measure import BODY, TIMEOUT_S, Case, Run, rate, wait_until
 from embedq import Broker
+from embedq.app.outbox.relay import _POLL_S
 
 Connect = Callable[[], Any]
 Database = Callable[[Run], AbstractContextManager[Connect]]
@@ -90,16 +90,23 @@ def memory(size: int, run: Run) -> float:
         return tracemalloc.get_traced_memory()[1] / 1e6
 
 
-def latency(database: Database, run: Run) -> float:
-    """Return the median milliseconds from the start of a commit to the start of its handler."""
+def latency(database: Database, run: Run, *, is_local: bool = False) -> float:
+    """Return the median milliseconds from the start of a commit to the start of its handler.
+
+    Unless `is_local`, the producer has its own broker, so the relay finds the rows by polling.
+    """
     broker, samples = Broker(run.path), []
     handled: SimpleQueue[float] = SimpleQueue()
     job = broker.job(lambda: handled.put(perf_counter()), name="bench")
     with database(run) as connect, closing(connect()) as connection:
         broker.outbox(connect).create_table()
+        if not is_local:
+            producer = Broker(run.path)
+            producer.outbox(connect)
+            job = producer.job(lambda: None, name="bench")
         with broker:
-            for _ in range(run.count(100)):
-                sleep(random.uniform(0, 0.1))  # a commit is equally likely at any time in a poll
+            for number in range(count := run.count(100)):
+                sleep((1 + number / count) * _POLL_S)  # evenly spaced between two polls
                 job.using(transaction=connection).enqueue()
                 started = perf_counter()
                 connection.commit()
@@ -128,6 +135,8 @@ CASES: dict[str, Case] = {
     "peak MB, 200,000 rows in SQLite": partial(memory, 200_000),
     "commit to handler ms, SQLite": partial(latency, sqlite),
     "commit to handler ms, PostgreSQL": partial(latency, postgresql),
+    "commit to handler ms, SQLite, one broker": partial(latency, sqlite, is_local=True),
+    "commit to handler ms, PostgreSQL, one broker": partial(latency, postgresql, is_local=True),
     "idle CPU %, SQLite": partial(idle, sqlite),
     "idle CPU %, PostgreSQL": partial(idle, postgresql),
 }

@@ -116,7 +116,9 @@ class Outboxes:
         return receipts
 
     def _inserted(self, transaction: object) -> None:
-        """Record the transaction of a test, and warn once of a database that has no relay."""
+        """Notify the relays, record a test's transaction, and warn once if there is no relay."""
+        for relay in list((self._relays or {}).values()):
+            relay.expect_commit()
         if self._written_scope:
             for outbox in self._outboxes.values():
                 outbox.source.record_test_transaction(transaction)

@@ -24,8 +24,10 @@ from embedq.workers.supervision import supervised_thread
 _log = logging.getLogger("embedq.outbox")
 _monotonic = SystemClock.monotonic
 
-#: Half of this is the median delay of a commit, and its inverse determines the idle CPU time.
-_POLL_S: Final = 0.07
+#: Half of this is the median delay of another process's commit. It determines the idle CPU time.
+_POLL_S: Final = 0.075
+#: After an insert in this process, the interval starts at this value and doubles with each poll.
+_POLL_MIN_S: Final = 0.004
 _RETRY_MAX_S: Final = 2.0
 _REPORT_S: Final = 2.0
 #: Counting a large backlog may take at most one part in this many of the relay's time.
@@ -50,6 +52,7 @@ class Relay:
         self._delay_s = _POLL_S
         self._report = OutboxStatus(outbox.name, 0)
         self._heartbeat_at = 0.0
+        self._inserted_at = 0.0
         self._thread = supervised_thread(self._run, "embedq-outbox")
 
     def start(self) -> None:
@@ -63,6 +66,12 @@ class Relay:
         self._wakeup.set()
         if self._thread.is_alive():
             self._thread.join(_STOP_TIMEOUT_S)
+
+    def expect_commit(self) -> None:
+        """Poll more often for a short time, because this process has inserted a row."""
+        previous, self._inserted_at = self._inserted_at, _monotonic()
+        if self._inserted_at - previous > _POLL_MIN_S and self._report.error is None:
+            self._wakeup.set()
 
     @property
     def _is_active(self) -> bool:
@@ -107,7 +116,7 @@ class Relay:
             if now >= release_at and not transfer.release_keys(self._outbox.remember_ms):
                 release_at = now + _RELEASE_S
             if not again and now < release_at:
-                self._sleep(_POLL_S)
+                self._sleep(min(max(_POLL_MIN_S, _monotonic() - self._inserted_at), _POLL_S))
 
     def _failed(self, error: EmbedqError) -> None:
         self._delay_s = min(2 * self._delay_s, _RETRY_MAX_S)

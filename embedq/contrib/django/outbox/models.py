@@ -23,9 +23,14 @@ class Row(models.Model):  # type: ignore[misc]
         constraints = (models.UniqueConstraint(fields=["key"], name="embedq_outbox_key_key"),)
         indexes = (
             models.Index(
-                fields=["scope", "queue", "id"],
+                fields=["scope", "queue", "id", "enqueued_at"],
                 condition=models.Q(error__isnull=True),
                 name="embedq_outbox_pending",
+            ),
+            models.Index(
+                fields=["scope", "queue"],
+                condition=models.Q(error__isnull=False),
+                name="embedq_outbox_unreadable",
             ),
         )
 

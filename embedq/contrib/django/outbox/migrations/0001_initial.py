@@ -28,10 +28,15 @@ class Migration(migrations.Migration):  # type: ignore[misc]
                 ],
                 "indexes": [
                     models.Index(
-                        fields=["scope", "queue", "id"],
+                        fields=["scope", "queue", "id", "enqueued_at"],
                         condition=models.Q(error__isnull=True),
                         name="embedq_outbox_pending",
-                    )
+                    ),
+                    models.Index(
+                        fields=["scope", "queue"],
+                        condition=models.Q(error__isnull=False),
+                        name="embedq_outbox_unreadable",
+                    ),
                 ],
             },
         ),
