@@ -187,12 +187,14 @@ class CallCodec:
         offset = call.offset if call.offset and call.offset in self._offsets else 0
         codecs = self._plan(offset, len(call.args), *call.kwargs).codecs
         typed = codecs if call.typed is True else call.typed or ()
-
-        def value(key: int | str, data: msgspec.Raw) -> object:
+        args: list[Any] = []
+        kwargs: dict[str, Any] = {}
+        for key, data in (*enumerate(call.args), *call.kwargs.items()):
             codec, what = codecs[key]
             if type(codec) is DeferredCodec and key not in typed:
                 codec = UNTYPED
-            return codec.decode(data, what)
-
-        args = [value(index, data) for index, data in enumerate(call.args)]
-        return args, {key: value(key, data) for key, data in call.kwargs.items()}
+            if isinstance(key, str):
+                kwargs[key] = codec.decode(data, what)
+            else:
+                args.append(codec.decode(data, what))
+        return args, kwargs

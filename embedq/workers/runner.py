@@ -241,7 +241,7 @@ class Runner:
         return decode(message.kind, message.body, self._type)
 
     def _delivery(self, lease: Lease) -> Delivery[Any]:
-        delivery = Delivery[Any](self.backend, lease, self._type)
+        delivery: Delivery[Any] = Delivery(self.backend, lease, self._type)
         delivery.retry = self.outcomes.policy
         return delivery
 

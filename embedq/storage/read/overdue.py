@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Sequence
-from contextlib import closing
 from sqlite3 import Connection
 from typing import Final, NamedTuple
 
@@ -20,7 +19,8 @@ _COMMIT_LAG_MS: Final = 5_000
 _FLOOR: Final = "SELECT floor FROM consumer_group WHERE id=?"
 #: Unsettled messages without a scheduled retry: the sort key, the due time, and whether leased.
 _CANDIDATES: Final = f"""
-SELECT {{key}}, coalesce(d.ended,d.started,m.due,m.put_at), d.ended IS NULL AND d.epoch=:epoch
+SELECT {{key}}, coalesce(d.ended,d.started,m.due,m.put_at),
+  d.ended IS NULL AND d.epoch=:epoch AS leased
 FROM msg m {{index}} LEFT JOIN delivery d ON d.seq=m.seq AND d.grp=:grp
   AND d.attempt=(SELECT max(attempt) FROM delivery WHERE seq=m.seq AND grp=:grp)
 WHERE m.queue=:queue AND {{condition}} AND d.due IS NULL AND NOT EXISTS
@@ -100,10 +100,8 @@ def _first_waiting(
     db: Connection, query: str, values: dict[str, int | None]
 ) -> tuple[int | None, int | None]:
     """Return the sort key of the first candidate, and the due time of the first unleased one."""
-    first = None
-    with closing(db.execute(query, values)) as rows:
-        for key, due, leased in rows:
-            first = first or key
-            if not leased:
-                return first, due
-    return first, None
+    first, due, leased = db.execute(f"{query} LIMIT 1", values).fetchone() or (None, None, False)
+    if leased:  # SQLite skips the leases, because sqlite3 releases the GIL for each row
+        query = f"SELECT * FROM ({query}) WHERE leased IS NOT 1 ORDER BY 1 LIMIT 1"
+        _, due, _ = db.execute(query, values).fetchone() or (None, None, False)
+    return first, due
