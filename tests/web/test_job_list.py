@@ -205,3 +205,35 @@ def test_error_for_an_unknown_period_lists_the_named_periods(client):
     response = client.get("/jobs?period=day")
     assert response.status_code == 400
     assert "one of: 1h, 12h" in response.text
+
+
+#: The elements whose text is cut off.
+CLIPPED = """() => [...document.querySelectorAll("main .line")]
+    .filter(e => e.scrollWidth > e.clientWidth || e.scrollHeight > e.clientHeight)
+    .map(e => e.textContent)"""
+
+
+@pytest.mark.slow
+def test_names_and_errors_are_readable_on_a_phone_in_the_dark_scheme(broker, box, dashboard):
+    @broker.schedule("0 3 * * *", tz="Europe/Berlin")
+    @broker.job(name="shop.notifications.send_order_confirmation", retry=RetryPolicy(2, base=0))
+    def send():
+        raise ConnectionError("the mail server did not respond within 30 seconds")
+
+    handle = send.enqueue()
+    box.run_until_idle()
+    broker.jobs.stats()  # saves the history
+    with open_page(dashboard, color_scheme="dark", viewport={"width": 375, "height": 700}) as page:
+        for url in (f"job?id={handle.id}", "jobs/stats", "jobs"):
+            page.goto(url)
+            assert page.locator("main .line").count() > 0, url
+            assert page.evaluate(CLIPPED) == [], url
+        color = "([css, part]) => getComputedStyle(document.querySelector(css), part).color"
+        muted = page.evaluate(color, [".muted", None])
+        assert page.evaluate(color, ["#filters [name=search]", "::placeholder"]) == muted
+        page.set_viewport_size({"width": 1280, "height": 700})
+        page.goto("schedules")
+        height = "css => document.querySelector(css).offsetHeight"
+        assert page.evaluate(height, "td[data-label=Runs] small") < 25  # one line
+        overflow = "css => (e => e.scrollWidth - e.clientWidth)(document.querySelector(css))"
+        assert page.evaluate(overflow, ".card") == 0
