@@ -189,7 +189,8 @@ class CallCodec:
         typed = codecs if call.typed is True else call.typed or ()
         args: list[Any] = []
         kwargs: dict[str, Any] = {}
-        for key, data in (*enumerate(call.args), *call.kwargs.items()):
+        items: list[tuple[int | str, msgspec.Raw]] = [*enumerate(call.args), *call.kwargs.items()]
+        for key, data in items:
             codec, what = codecs[key]
             if type(codec) is DeferredCodec and key not in typed:
                 codec = UNTYPED
