@@ -16,9 +16,8 @@ try:
     from pyspark.sql import Column, DataFrame, SparkSession, functions as f, types as t
 
     from embedq.spark.datasource.columns import schema_of
-    from embedq.spark.datasource.documents import IS_DOCUMENT
     from embedq.spark.typed import scalars, shapes
-    from embedq.spark.typed.decoding import decode_bodies
+    from embedq.spark.typed.decoding import check_columns, decode_bodies
     from embedq.spark.typed.encoding import encode_body
 except ImportError:
     require_data_source()  # names the missing packages
@@ -221,8 +220,8 @@ def _load(
         raise invalid_option("metadata", metadata, f"must be a list of {', '.join(source.names)}")
     if malformed in {METADATA, *(field.name for field in shape.fields)}:
         raise invalid_option("malformed", malformed, "must differ from the other column names")
-    needed = t.StructType([field for field in source if field.name in {"seq", "body", *names}])
-    needed.add(IS_DOCUMENT, t.BooleanType(), nullable=False)
+    stored = [field for field in source if field.name in {"seq", "body", *names}]
+    needed = t.StructType([*stored, *check_columns(shape)])
     messages: DataFrame = reader.format("embedq").schema(needed).options(**options).load()
     return _parse(messages, shape, names, malformed)
 

@@ -311,3 +311,19 @@ def test_trailing_text_and_invalid_utf8_are_detected(good, bad):
     from embedq.spark.datasource.documents import is_document
 
     assert is_document(pa.array([good, bad, good])).to_pylist() == [True, False, True]
+
+
+@pytest.mark.spark
+@pytest.mark.parametrize("key", ["a", "note", "customer", "a_rather_long_key"])
+@pytest.mark.parametrize("colon", [":", ": ", " :", ":  ", "\n:\t"])
+def test_source_never_misses_another_value_in_place_of_a_string(key, colon):
+    import pyarrow as pa
+
+    from embedq.spark.datasource.documents import has_only_strings
+
+    strings, others = ['"5"', "null", '""'], ["5", "-1e9", "true", "NaN", "[]", '{"b":"c"}']
+    bodies = [f'{{"{key}"{colon}{value},"id":1}}'.encode() for value in others + strings + others]
+    found = has_only_strings(pa.array(bodies), ["other", key]).to_pylist()
+    assert found == [False] * 6 + [colon in (":", ": ")] * 3 + [False] * 6
+    assert has_only_strings(pa.array(bodies)[6:], [key]).to_pylist() == found[6:]
+    assert has_only_strings(pa.array([b"", b"{}"]), [key]).to_pylist() == [False, False]

@@ -6,7 +6,7 @@ headers, errors, steps and attempt counts are decoded row by row.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -35,7 +35,12 @@ from embedq.ids import MessageIds
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.payload import content_type
-from embedq.spark.datasource.documents import IS_DOCUMENT, is_document
+from embedq.spark.datasource.documents import (
+    HAS_ONLY_STRINGS,
+    IS_DOCUMENT,
+    has_only_strings,
+    is_document,
+)
 from embedq.spark.datasource.job_columns import read_steps, read_tick
 from embedq.storage.read import scan
 from embedq.storage.read.scan import ScanResult, ScanSource
@@ -60,10 +65,16 @@ class RawColumns:
     """The stored columns of one scan result, converted to Arrow arrays on demand."""
 
     def __init__(
-        self, kind: ScanSource, columns: tuple[str, ...], part: ScanResult, names: Names
+        self,
+        kind: ScanSource,
+        columns: tuple[str, ...],
+        part: ScanResult,
+        names: Names,
+        text_keys: Sequence[str] = (),
     ) -> None:
         listed = scan.list_names(kind, columns, part.written)
         self.names = names
+        self.text_keys = text_keys
         self.rows = part.rows
         # A host of an earlier release omits the columns that it does not know.
         omitted = dict.fromkeys(name for name in listed if name not in part.numbers)
@@ -288,6 +299,9 @@ _MESSAGE: Final = {
     "priority": Column(_INT, ("priority",), _int32("priority")),
     "put_at": _PUT_AT,
     IS_DOCUMENT: Column(BooleanType(), ("body",), lambda raw: is_document(raw.binary("body"))),
+    HAS_ONLY_STRINGS: Column(
+        BooleanType(), ("body",), lambda raw: has_only_strings(raw.binary("body"), raw.text_keys)
+    ),
 }
 _STEP_TYPE: Final = (
     StructType().add("name", _STRING).add("outcome", _STRING).add("duration_s", DoubleType())
@@ -349,7 +363,8 @@ COLUMNS: Final[dict[ScanSource, dict[str, Column]]] = {
 
 def schema_of(kind: ScanSource, *, job_columns: bool = False) -> StructType:
     """Return the default schema for values of the options `include` and `jobColumns`."""
-    hidden = JOB_COLUMNS if kind == "history" and not job_columns else (IS_DOCUMENT,)
+    internal = (IS_DOCUMENT, HAS_ONLY_STRINGS)
+    hidden = JOB_COLUMNS if kind == "history" and not job_columns else internal
     fields = [(name, column) for name, column in COLUMNS[kind].items() if name not in hidden]
     return StructType([StructField(name, column.type, column.nullable) for name, column in fields])
 
@@ -421,12 +436,14 @@ class BatchBuilder:
         self._raw = raw_columns(kind, schema)
         self._builders = [COLUMNS[kind][field.name].build for field in schema.fields]
         self._names = names
+        has_keys = HAS_ONLY_STRINGS in schema.names
+        self._text_keys = schema[HAS_ONLY_STRINGS].metadata.get("keys", ()) if has_keys else ()
         # Spark rejects a batch unless types and nullability match exactly.
         self._schema = pa.schema([_arrow_field(field) for field in schema.fields])
 
     def batch(self, part: ScanResult) -> pa.RecordBatch:
         """Convert a non-empty scan result."""
-        raw = RawColumns(self._kind, self._raw, part, self._names)
+        raw = RawColumns(self._kind, self._raw, part, self._names, self._text_keys)
         arrays = [
             _cast(build(raw), field)
             for build, field in zip(self._builders, self._schema, strict=True)

@@ -15,7 +15,7 @@ from msgspec import NODEFAULT
 from pyspark.sql import Column, DataFrame, functions as f, types as t
 
 from embedq.payload import encode
-from embedq.spark.datasource.documents import IS_DOCUMENT
+from embedq.spark.datasource.documents import HAS_ONLY_STRINGS, IS_DOCUMENT
 from embedq.spark.typed import scalars
 from embedq.spark.typed.scalars import any_of
 from embedq.spark.typed.shapes import Field, Shape
@@ -92,6 +92,16 @@ class _Json(NamedTuple):
         return _Json(value, item_type, cast("Shape", self.shape.item))
 
 
+def check_columns(shape: Shape) -> list[t.StructField]:
+    """Return the internal source columns that `decode_bodies` needs."""
+    keys = [key for field in shape.json_fields if _is_checked_text(field) for key in field.keys]
+    metadata = {"keys": keys} if keys and all(map(_PLAIN_KEY.fullmatch, keys)) else {}
+    return [
+        t.StructField(IS_DOCUMENT, t.BooleanType(), nullable=False),
+        t.StructField(HAS_ONLY_STRINGS, t.BooleanType(), nullable=False, metadata=metadata),
+    ]
+
+
 def decode_bodies(messages: DataFrame, shape: Shape) -> Decoded:
     """Parse the `body` column. Each projection computes values that the next one uses twice."""
     text = f.col("body").cast("string")
@@ -115,8 +125,9 @@ def decode_bodies(messages: DataFrame, shape: Shape) -> Decoded:
         value = f.col(f"_{number}")
         checks.append(_is_invalid(json, required=field.required, converted=value))
         columns.append(_with_default(value, json, field))
-    if strings := [(s, j) for s, j in fields if _is_text(s.shape) and not s.shape.unchecked]:
-        doubtful = any_of([_resembles_json(json.value) for _, json in strings])
+    if strings := [(field, json) for field, json in fields if _is_checked_text(field)]:
+        resembles_json = any_of([_resembles_json(json.value) for _, json in strings])
+        doubtful = ~f.col(HAS_ONLY_STRINGS) & resembles_json
         names = [key for field, _ in strings for key in field.keys]
         checks.append(_and_then(doubtful, _has_other_type(text, names)))
     if not any(field.required and not field.shape.nullable for field in shape.fields):
@@ -179,6 +190,10 @@ def _is_text(shape: Shape) -> bool:
     """Return whether a Python type is always a string in JSON, possibly one such as "5"."""
     is_string = isinstance(shape.type, t.StringType | t.BinaryType)
     return is_string and shape.format != "duration" and shape.decoder != "spark"
+
+
+def _is_checked_text(field: Field) -> bool:
+    return _is_text(field.shape) and not field.shape.unchecked
 
 
 def _top_level_type(shape: Shape, _: Field | None) -> t.DataType:
