@@ -18,8 +18,8 @@ import msgspec
 from msgspec.structs import replace
 
 from embedq.broker.redaction import HIDDEN, Patterns, Redact, safe_redactor
-from embedq.broker.redaction_rules import Literals, Rule, parse_position
-from embedq.errors import InvalidOption
+from embedq.broker.redaction_rules import Literals, Rule, parse_position, position_rules
+from embedq.errors import InvalidOption, UnsupportedOption
 from embedq.message import DeadLetter, ErrorInfo
 from embedq.storage.read.jobs import JobRecord, ScheduleRecord
 from embedq.storage.read.workflows import SignalRecord
@@ -38,6 +38,9 @@ class RuleSource(Protocol):
 
     def redaction_rules(self) -> list[Rule]:
         """Return the rules that applications have stored."""
+
+    def job_signatures(self) -> dict[str, list[str]]:
+        """Return the names of the positional parameters of each job that has been declared."""
 
 
 class Redactor:
@@ -94,6 +97,19 @@ class Redactor:
         """Return a redactor that also applies `redact`."""
         extended = copy.copy(self)
         extended._filters = [*self._filters, redact]  # noqa: SLF001
+        return extended
+
+    def with_signatures(self, source: RuleSource) -> Redactor:
+        """Return a redactor that also finds its names among the stored parameters of jobs.
+
+        The application stores the positions of its own names only.
+        """
+        extended = copy.copy(self)
+        positions = extended._positions = dict(self._positions)  # noqa: SLF001
+        with suppress(UnsupportedOption):  # a host of an older version stores none
+            for job, parameters in source.job_signatures().items() if self._names else ():
+                for _, text in position_rules(job, parameters, self._names):
+                    positions[job] = [*positions.get(job, ()), parse_position(text)[1]]
         return extended
 
     def for_body(self, body: bytes | None) -> Redactor:

@@ -65,7 +65,8 @@ def redactor(common: GlobalOptions, source: RuleSource) -> Redactor:
     if common.no_redact:
         return Redactor()
     rules, redact = source.redaction_rules(), redact_setting(settings)
-    return Redactor(rules, redact, settings.redact_args, strict=common.redact_data)
+    found = Redactor(rules, redact, settings.redact_args, strict=common.redact_data)
+    return found.with_signatures(source)
 
 
 def output_redactor(

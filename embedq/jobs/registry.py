@@ -205,6 +205,7 @@ class Jobs:
             with suppress(UnsupportedOption):  # such a host also refuses the search
                 rules.update(backend.admin.redaction_rules())
             redactor = Redactor(sorted(rules), holder.settings.redact)
+            redactor = redactor.with_signatures(backend.admin)
         return JobSearch(backend.admin.job_scan, backend.ids, redactor, selection)
 
     def _page(

@@ -144,12 +144,11 @@ class Context:
     def redact(self) -> Redactor:
         """Removes secrets from user-supplied text and data."""
         try:
-            rules = self.reader.redaction_rules()
+            return self.source.redactor(self.reader.redaction_rules()).with_signatures(self.reader)
         except EmbedqError:  # An error page is still shown, without application data.
             return Redactor([("function", "unknown")], strict=True).adding(
                 self.source.redactor([])
             )
-        return self.source.redactor(rules)
 
     def hide_values_of(self, *shown: bytes) -> None:
         """Hide the secret arguments of the page's bodies wherever their values appear."""

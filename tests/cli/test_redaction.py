@@ -157,3 +157,21 @@ def test_rules_of_a_client_are_listed_salvaged_and_cleared(embedq, tmp_path):
 def test_invalid_names_are_refused(value):
     with pytest.raises(InvalidOption, match="redact_args"):
         Broker(":memory:", redact_args=value)
+
+
+def test_redact_args_of_the_reader_alone_hides_positional_arguments(embedq, monkeypatch):
+    paid, _, delayed = run_application(embedq.db)
+    monkeypatch.setenv("EMBEDQ_REDACT_ARGS", "card,note")
+    for command in [("jobs", "show", paid), ("jobs", "list"), ("peek", "pay", "--full")]:
+        assert_hidden(embedq.ok(*command), command)
+    assert embedq.json("jobs", "list", "--search", "card=4111-1111")["jobs"] == []
+    path = str(embedq.db)
+    connect = partial(open_backend, GlobalOptions(db=path))
+    with closing(FileSource(path, connect, redact_args=["card", "note"])) as source:
+        client = Client(Dashboard(source, AccessPolicy(token=TOKEN)))
+        for page in ("/jobs", f"/job?id={delayed}"):
+            assert_hidden(client.get(page).text, page)
+            assert "order-8" in client.get(page).text
+    with Broker(embedq.db) as broker:
+        assert broker.jobs.search("4111-1111").jobs == []
+        assert [job.id for job in broker.jobs.search("order-8").jobs] == [delayed]
