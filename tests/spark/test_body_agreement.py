@@ -324,6 +324,6 @@ def test_source_never_misses_another_value_in_place_of_a_string(key, colon):
     strings, others = ['"5"', "null", '""'], ["5", "-1e9", "true", "NaN", "[]", '{"b":"c"}']
     bodies = [f'{{"{key}"{colon}{value},"id":1}}'.encode() for value in others + strings + others]
     found = has_only_strings(pa.array(bodies), ["other", key]).to_pylist()
-    assert found == [False] * 6 + [colon in (":", ": ")] * 3 + [False] * 6
+    assert found == [False] * 6 + [colon in (":", ": ", " :")] * 3 + [False] * 6
     assert has_only_strings(pa.array(bodies)[6:], [key]).to_pylist() == found[6:]
     assert has_only_strings(pa.array([b"", b"{}"]), [key]).to_pylist() == [False, False]
