@@ -312,7 +312,7 @@ CREATE TABLE job_child (
   wait     INTEGER NOT NULL,
   position INTEGER NOT NULL,               -- in the list of calls
   seq      INTEGER NOT NULL,               -- of the child
-  owned    INTEGER NOT NULL DEFAULT 1,     -- 0: the call was a duplicate of this job
+  owned    INTEGER NOT NULL DEFAULT 1,     -- 0: ending the parent does not cancel it
   state    TEXT,                           -- succeeded, failed or cancelled; NULL: unfinished
   crc      INTEGER NOT NULL DEFAULT 0,     -- CRC-32 of the result
   result   BLOB NOT NULL DEFAULT x'',      -- JSON: the return value, or a ChildFailure

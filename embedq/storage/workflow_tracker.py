@@ -48,6 +48,13 @@ FROM job_wait w CROSS JOIN job_child c ON c.wait=w.id WHERE w.seq=? AND c.state 
 AND NOT EXISTS (SELECT 1 FROM job_child o CROSS JOIN job_wait other ON other.id=o.wait
   WHERE o.seq=c.seq AND other.state='open')
 """
+#: The jobs that still wait for such a child become its owners, so the last of them cancels it.
+_TRANSFER_CHILDREN: Final = """
+UPDATE job_child INDEXED BY job_child_seq SET owned=1
+WHERE NOT owned AND seq IN (SELECT c.seq FROM job_wait w CROSS JOIN job_child c ON c.wait=w.id
+  WHERE w.seq=? AND c.state IS NULL AND c.owned)
+AND (SELECT state FROM job_wait WHERE id=wait)='open'
+"""
 
 
 class Resumed(NamedTuple):
@@ -167,6 +174,7 @@ class WorkflowTracker:
             )
             if self._db.execute(_CANCEL_CHILDREN, (seq,)).rowcount:
                 self.next_due = 0
+            self._db.execute(_TRANSFER_CHILDREN, (seq,))
 
     # Waits
 

@@ -184,6 +184,23 @@ def test_call_with_a_held_unique_key_waits_for_the_holder(app, box):
     assert sharer.result() == [2, 2]
 
 
+@pytest.mark.parametrize("ending", ["first to last", "last to first", "purge"])
+def test_shared_child_is_cancelled_with_its_last_parent(app, box, ending):
+    child = app.job(lambda: 1, name="child").using(unique_key="k", delay="1h")
+    parent = app.job(lambda: gather("all", [child.call()]), name="parent")
+    parents = [parent.enqueue() for _ in range(3)]
+    box.run_until_idle()
+    (shared,) = app.jobs.list(name="child")
+    if ending == "purge":
+        app.queue("parent").purge()
+    for handle in {"first to last": parents, "last to first": parents[::-1], "purge": []}[ending]:
+        box.run_until_idle()
+        assert app.get_job(shared.id).status().state == "delayed"
+        assert handle.cancel()
+    box.run_until_idle()
+    assert app.get_job(shared.id).status().state == "cancelled"
+
+
 def test_call_with_the_dedup_key_of_a_finished_job_gets_its_result(app, box):
     child = app.job(lambda n: n, name="child").using(dedup_key="k")
     child.enqueue(1).result()
