@@ -37,7 +37,7 @@ ERRORS: Final = "errors"
 #: The jobs per scan of a search by words, some of which turn out not to match.
 _CANDIDATES: Final = 100
 _MARKERS: Final = (UNAVAILABLE, HIDDEN, "(hidden: the redact= function failed)")
-_NAMED_NUMBER: Final = re.compile(r".+=-?\d+(\.\d+)?")
+_NAME_AND_VALUE: Final = re.compile(r"\w[^=]*=.+")
 _TIME_HINT: Final = 'pass an aware datetime, such as datetime.now(UTC), or an age, such as "2h"'
 _monotonic = SystemClock.monotonic
 
@@ -270,12 +270,12 @@ def _has_short_id(record: JobRecord, ids: MessageIds, word: str) -> bool:
 
 
 def _contains(text: str, word: str) -> bool:
-    """Return whether a word is part of the text. `order=1` is not part of `order=10`."""
+    """Return whether a word is part of the text. A `name=value` must be whole on both sides."""
     if word not in text:
         return False
-    if _NAMED_NUMBER.fullmatch(word) is None:
+    if _NAME_AND_VALUE.fullmatch(word) is None:
         return True
-    return re.search(rf"{re.escape(word)}(?!\.?\d)", text) is not None
+    return re.search(rf"(?<!\w){re.escape(word)}(?![-.@]?\w)", text) is not None
 
 
 def _has_failed(record: JobRecord, selection: JobFilter) -> bool:

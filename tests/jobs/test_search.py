@@ -114,6 +114,16 @@ def test_number_after_an_argument_name_matches_only_that_number(app):
     assert found(app, "order=-1") == [ids[-1]]
 
 
+def test_name_and_text_match_only_the_whole_name_and_value(app):
+    job = declare(app)
+    values = ("A-47", "A-4711", "A-47-1", "A-47.pdf", "A-47@example.org", "A-47, B-1")
+    ids = [job.enqueue(order=value).id for value in values]
+    job.enqueue(0, preorder="A-47")
+    assert found(app, "order=A-47") == [ids[5], ids[0]]
+    assert found(app, 'order="A-47"') == [ids[0]]
+    assert len(found(app, "A-47")) == len(ids) + 1
+
+
 def test_name_and_value_find_a_positional_argument_in_every_state(app, box):
     job = declare(app, [ValueError()], retry=ONCE)
     handles = [job.enqueue(4711), job.enqueue("4711")]
