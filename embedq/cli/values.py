@@ -86,10 +86,12 @@ def _occurrences(of_day: time, near: datetime) -> list[datetime]:
 
 
 def parse_period(since: str | None, until: str | None) -> dict[str, datetime | timedelta | None]:
-    """Parse --since and --until. Two times of day are the latest such period that has begun."""
+    """Parse --since and --until. A time of day in --until is never before the start."""
     start, end = parse_time_or_age(since, "--since"), parse_time_or_age(until, "--until")
-    if isinstance(start, datetime) and _time_of_day(since) and (of_day := _time_of_day(until)):
-        end = min(each for each in _occurrences(of_day, start) if each > start)
+    if start is not None and (of_day := _time_of_day(until)):
+        after = start if isinstance(start, datetime) else _now() - start
+        if isinstance(end, datetime) and end <= after:
+            end = min(each for each in _occurrences(of_day, after) if each > after)
     return {"since": start, "until": end}
 
 

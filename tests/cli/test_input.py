@@ -235,6 +235,12 @@ def test_two_times_of_day_are_the_latest_period_that_has_begun(monkeypatch, hour
     }
 
 
+@pytest.mark.parametrize("since", ["1h", "2027-01-30T22:00Z"])
+def test_end_time_of_day_follows_any_start(monkeypatch, since):
+    monkeypatch.setattr(values, "_now", lambda: datetime(2027, 1, 31, 3, tzinfo=UTC))
+    assert parse_period(since, "06:00Z")["until"] == datetime(2027, 1, 31, 6, tzinfo=UTC)
+
+
 def test_commands_accept_a_time_of_day(embedq):
     embedq.dead_letter("q", b"x")
     since = f"{datetime.now(UTC) - timedelta(hours=2):%H:%M}Z"
