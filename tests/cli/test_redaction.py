@@ -175,3 +175,15 @@ def test_redact_args_of_the_reader_alone_hides_positional_arguments(embedq, monk
     with Broker(embedq.db) as broker:
         assert broker.jobs.search("4111-1111").jobs == []
         assert [job.id for job in broker.jobs.search("order-8").jobs] == [delayed]
+
+
+def test_export_hides_the_arguments_of_the_reader_in_errors(embedq, monkeypatch):
+    with Broker(embedq.db) as broker:
+        broker.queue("pay", retain="1d")
+    run_application(embedq.db)
+    monkeypatch.setenv("EMBEDQ_REDACT_ARGS", "card,note")
+    for option in ("--dead", "--history"):
+        rows = [json.loads(line) for line in embedq.ok("export", "pay", option).splitlines()]
+        (failed,) = [row for row in rows if row["error_type"]]
+        assert failed["error_message"] == "card [hidden] with [hidden]"
+        assert_hidden(f"{failed['traceback']} {failed.get('detail')}", option)

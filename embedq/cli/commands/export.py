@@ -31,6 +31,7 @@ from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.payload import content_type
 from embedq.storage.read.jobs import job_queues
+from embedq.storage.read.queries import call_body
 from embedq.storage.read.reader import StoredQueue
 from embedq.storage.read.readonly import ReadOnlyStore
 from embedq.storage.read.settled import settled_from
@@ -206,6 +207,7 @@ def _dead_letters(
         attempts = decode_attempts(row)
         headers = stored_headers(row.headers)
         visible = headers and redact.headers(headers)
+        hide = redact.for_body(row.body)
         yield {
             "id": view.ids.encode(row.seq),
             "seq": row.seq,
@@ -213,12 +215,12 @@ def _dead_letters(
             "queue": queue.name,
             "group": groups.get(row.group),
             "reason": row.reason,
-            "detail": redact(row.detail),
+            "detail": hide(row.detail),
             "put_at": iso(row.put_at),
             "died_at": iso(row.died),
             "moved_by": row.moved_by,
             "attempts": attempts[-1].attempt if attempts else 0,
-            **_error_fields(attempts[-1].error if attempts else None, redact),
+            **_error_fields(attempts[-1].error if attempts else None, hide),
             "priority": row.priority,
             "ordering_key": row.key,
             "headers": visible,
@@ -235,6 +237,8 @@ def _history(
 ) -> Iterator[Record]:
     for row in view.iter_history(queue.id):
         if row.ended >= since_ms:
+            body = view.read(call_body, queue.id, row.seq) if row.error and redact else None
+            hide = redact.for_body(body)
             yield {
                 "id": view.ids.encode(row.seq),
                 "seq": row.seq,
@@ -247,7 +251,7 @@ def _history(
                 "ended_at": iso(row.ended),
                 "duration_ms": row.ended - row.started,
                 "worker": row.worker,
-                **_error_fields(ErrorInfo.decode(row.error) if row.error else None, redact),
+                **_error_fields(ErrorInfo.decode(row.error) if row.error else None, hide),
             }
 
 
