@@ -195,7 +195,9 @@ def test_shared_child_is_cancelled_with_its_last_parent(app, box, ending):
         app.queue("parent").purge()
     for handle in {"first to last": parents, "last to first": parents[::-1], "purge": []}[ending]:
         box.run_until_idle()
-        assert app.get_job(shared.id).status().state == "delayed"
+        status = app.get_job(shared.id).status()
+        assert status.state == "delayed"
+        assert app.get_job(status.parent_id).status().state == "suspended"
         assert handle.cancel()
     box.run_until_idle()
     assert app.get_job(shared.id).status().state == "cancelled"

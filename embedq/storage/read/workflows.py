@@ -117,10 +117,13 @@ def child_counts(db: sqlite3.Connection, seq: int) -> tuple[int, int, int] | Non
 
 
 def parent_of(db: sqlite3.Connection, seq: int) -> int | None:
-    """Return the job whose gather enqueued a job, or else the first one that waits for it."""
+    """Return the job whose gather enqueued a job, or else the first one that waits for it.
+
+    A job that was cancelled is returned only if there is no other.
+    """
     row = db.execute(
         "SELECT w.seq FROM job_child c CROSS JOIN job_wait w ON w.id=c.wait WHERE c.seq=? "
-        "ORDER BY c.owned DESC,w.id LIMIT 1",
+        "ORDER BY w.state='cancelled',c.owned DESC,w.id LIMIT 1",
         (seq,),
     ).fetchone()
     return None if row is None else int(row[0])
