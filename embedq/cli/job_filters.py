@@ -68,7 +68,8 @@ def explain_no_match(
         output.note(f"hint: {hint}", as_json=common.json)
     elif values := values_alone(selection):
         output.note(
-            "hint: the argument may have another name, or its name may not be stored; "
+            "hint: redacted and default values never match, and the argument may have another "
+            "name or none that is stored; "
             f"search for the value alone: {values!r}",
             as_json=common.json,
         )

@@ -81,7 +81,10 @@ def signal(backend: Backend, job_id: str, name: str, text: bytes) -> None:
     except (ValueError, RecursionError) as error:
         raise InvalidPayload(
             f"the value of a signal must be JSON: {error}",
-            hint="""write true, 42 or {"by": "ann"}, and put a string in double quotes""",
+            hint=(
+                """write true, 42 or {"by": "ann"}, and put a string in double quotes; """
+                """in a shell, write '"yes"'"""
+            ),
         ) from None
     check_signal(name, value, backend.limits)
     if backend.admin.job_signal(seq, name, value):

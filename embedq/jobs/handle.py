@@ -279,7 +279,7 @@ class JobHandle(Serializable, Generic[R]):
         if seconds <= 0 and not record.seq:
             raise TimeoutError(
                 f"job {record.name!r} ({self.id}) is still in the outbox; start a broker that "
-                "declares the outbox, or run `embedq doctor` to see why its relay has not moved it"
+                "declares the outbox; if one is running, `embedq doctor` shows its relay's error"
             )
         if seconds <= 0:
             hint = f"; check that a worker is running for queue {record.queue!r}"
