@@ -383,13 +383,14 @@ class Delivery(Generic[T]):
         traceback: TracebackType | None,
     ) -> bool:
         """Settle the delivery if it is open. Raises StaleLease only if the block succeeded."""
-        self._backend.stop_auto_renew(self.lease)
-        if self.disposition is None:
-            try:
+        try:
+            if self.disposition is None:
                 self._settle(self._exit_disposition(error))
-            except StaleLease:
-                if error is None:
-                    raise
+        except StaleLease:
+            if error is None:
+                raise
+        finally:  # Without renewal, the lease could expire before it is settled.
+            self._backend.stop_auto_renew(self.lease)
         return isinstance(error, DeliveryOutcome)
 
     async def __aenter__(self) -> Self:
@@ -407,13 +408,14 @@ class Delivery(Generic[T]):
         traceback: TracebackType | None,
     ) -> bool:
         """Async variant of `__exit__`."""
-        self._backend.stop_auto_renew(self.lease)
-        if self.disposition is None:
-            try:
+        try:
+            if self.disposition is None:
                 await self._asettle(self._exit_disposition(error))
-            except StaleLease:
-                if error is None:
-                    raise
+        except StaleLease:
+            if error is None:
+                raise
+        finally:  # Without renewal, the lease could expire before it is settled.
+            self._backend.stop_auto_renew(self.lease)
         return isinstance(error, DeliveryOutcome)
 
     def __repr__(self) -> str:

@@ -200,6 +200,56 @@ def test_in_a_block_the_lease_is_renewed(
         assert engine.expire_leases() == 0
 
 
+def leave_block(delivery, style):
+    async def main():
+        async with delivery:
+            pass
+
+    if style == "async with":
+        asyncio.run(main())
+    else:
+        with delivery:
+            pass
+
+
+def before_settlement(monkeypatch, action):
+    for name in ("settle", "asettle"):
+        original = getattr(Engine, name)
+
+        def settle(*args, original=original):
+            action()
+            return original(*args)
+
+        monkeypatch.setattr(Engine, name, settle)
+
+
+@pytest.mark.parametrize("style", ["with", "async with"])
+def test_lease_is_renewed_until_the_block_has_settled(engine, delivery, clock, monkeypatch, style):
+    def pass_the_deadline():
+        monkeypatch.undo()
+        clock.advance(100)
+        expired.append(engine.expire_leases())
+
+    expired = []
+    before_settlement(monkeypatch, pass_the_deadline)
+    leave_block(delivery, style)
+    assert expired == [0]
+
+
+@pytest.mark.parametrize("style", ["with", "async with"])
+def test_lease_expires_if_the_block_cannot_settle(engine, delivery, clock, monkeypatch, style):
+    def fail():
+        monkeypatch.undo()
+        raise OSError("no commit")
+
+    before_settlement(monkeypatch, fail)
+    with pytest.raises(OSError, match="no commit"):
+        leave_block(delivery, style)
+    assert delivery.lease.liveness_check is None
+    clock.advance(100)
+    assert engine.expire_leases() == 1
+
+
 def test_late_ack_raises_without_masking_another_error(
     engine: Engine, queue: QueueState, group: GroupState, delivery: Delivery[Order]
 ) -> None:
