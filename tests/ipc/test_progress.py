@@ -143,3 +143,33 @@ def test_close_in_a_forked_child_keeps_the_parent_table(tmp_path: Path) -> None:
     seen = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True, text=True)
     assert seen.stdout == "True\n"
     table.close()
+
+
+FORK_DURING_A_READ = """
+import os, signal, sys, threading
+from pathlib import Path
+from embedq.ipc.progress import table
+
+def blocking_open(*_):
+    reading.set()
+    forked.wait()
+    raise FileNotFoundError
+
+reading, forked, real_open = threading.Event(), threading.Event(), os.open
+os.open = blocking_open
+threading.Thread(target=getattr(table, sys.argv[1]), args=("other.marks",)).start()
+reading.wait()
+os.open = real_open
+if (pid := os.fork()) == 0:
+    signal.alarm(int(sys.argv[2]))
+    table.ProgressTable.create(Path(), b"child").close()
+    os._exit(0)
+forked.set()
+sys.exit(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+"""
+
+
+@pytest.mark.parametrize("function", ["read_words", "owner_pid"])
+def test_child_forked_while_the_host_reads_a_table_can_create_its_own(tmp_path, function):
+    command = [sys.executable, "-c", FORK_DURING_A_READ, function, "20"]
+    assert subprocess.run(command, cwd=tmp_path, check=False, timeout=60).returncode == 0

@@ -5,6 +5,8 @@ import fcntl
 import json
 import os
 import stat
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -609,6 +611,22 @@ assert in_child(attempt) == 0
 leave.set()
 thread.join()
 """
+
+
+_FORK_BEFORE_ANY_ACQUISITION = """
+import os, signal, sys
+from embedq.storage.disk import lockfile
+with lockfile._owned.lock:  # as in owner_of, on another thread
+    if (pid := os.fork()) == 0:
+        signal.alarm(20)
+        os._exit(lockfile.owner_of("missing.db") is not None)
+sys.exit(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+"""
+
+
+def test_a_fork_while_a_client_reads_the_owner_does_not_hang_the_child(tmp_path):
+    command = [sys.executable, "-c", _FORK_BEFORE_ANY_ACQUISITION]
+    assert subprocess.run(command, cwd=tmp_path, check=False, timeout=60).returncode == 0
 
 
 def test_a_fork_in_the_middle_of_an_acquisition_does_not_hang_the_child(db_files):

@@ -23,7 +23,7 @@ from embedq.broker.dispositions import ACK, UNSTARTED, AckWithResult, Dispositio
 from embedq.broker.state import Lease
 from embedq.ipc.progress.results import ResultFile, read_results
 from embedq.storage.disk import locks
-from embedq.storage.fork import on_fork
+from embedq.storage.fork import detect_fork, on_fork
 
 #: The file name is the session token in hexadecimal, followed by this suffix.
 SUFFIX: Final = ".marks"
@@ -69,6 +69,7 @@ class _OwnedTables:
     def __init__(self) -> None:
         self.lock = threading.Lock()
         self.held: dict[str, ProgressTable] = {}
+        on_fork(self)  # a host takes the lock without having a table of its own
 
     def forked_in_child(self) -> None:
         self.lock = threading.Lock()
@@ -114,7 +115,7 @@ class ProgressTable:
             raise
         finally:
             temporary.unlink(missing_ok=True)
-        on_fork(_owned)
+        detect_fork()
         with _owned.lock:
             _owned.held[str(path)] = table
         on_fork(table)

@@ -84,6 +84,7 @@ class _Owned:
     def __init__(self) -> None:
         self.lock = threading.Lock()
         self.identities: dict[_Identity, OwnerLock] = {}
+        fork.on_fork(self)  # `owner_of` takes the lock in processes that own nothing
 
     def forked_in_child(self) -> None:
         self.lock = threading.Lock()
@@ -135,7 +136,7 @@ class OwnerLock:
             InvalidOption: The database has more than one hard link.
             StoreFull, StoreFailed: The lock file cannot be written.
         """
-        fork.on_fork(_owned)
+        fork.detect_fork()
         with _owned.lock, self._translate_errors("take the lock"):
             self._check_not_owned()
             check_files_unchanged(self._files)
