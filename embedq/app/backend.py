@@ -27,7 +27,7 @@ from embedq.clock import Clock
 from embedq.errors import ForkedBroker, InvalidOption, NotRunning, StorageError, UsageError
 from embedq.events import Events, Listener, check_listener
 from embedq.limits import Limits
-from embedq.storage.fork import detect_fork, immortalise, on_fork
+from embedq.support.fork import detect_fork, immortalise, on_fork
 from embedq.support.locks import new_lock, new_rlock
 
 if TYPE_CHECKING:
@@ -95,7 +95,8 @@ class BackendHolder:
         exclude greenlets, so there is one lock per implementation.
         """
         detect_fork()
-        return self._locks.setdefault(threading.Lock, new_rlock())
+        kind = threading.Lock
+        return self._locks.get(kind) or self._locks.setdefault(kind, new_rlock())
 
     @property
     def label(self) -> str:
@@ -163,9 +164,8 @@ class BackendHolder:
 
     def forked_in_child(self) -> None:
         """Abandon the parent's backend and consumers, so that the next call opens the database."""
-        self._locks = {}
         self._queues = {}
-        self.subscriptions.forked_in_child()
+        self.subscriptions.detach()
         if (
             self.current is not None
             and self.current.path != MEMORY
@@ -410,11 +410,6 @@ class EventSubscriptions:
                 detach()
 
         return unsubscribe
-
-    def forked_in_child(self) -> None:
-        """Detach from the parent's backend, and keep the subscriptions for the child's."""
-        self._lock = new_lock()
-        self.detach()
 
     def attach(self, events: Events) -> None:
         """Attach all subscriptions to a newly opened backend."""

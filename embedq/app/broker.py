@@ -29,7 +29,7 @@ from embedq.limits import LIMITS, Limits
 from embedq.names import check_queue_name
 from embedq.policy import Duration, RetryPolicy
 from embedq.storage.disk.files import check_platform
-from embedq.storage.fork import detect_fork, on_fork
+from embedq.support.fork import detect_fork, on_fork
 from embedq.workers.registry import Consumers, Service
 from embedq.workers.worker_context import is_importing_handlers, is_worker
 

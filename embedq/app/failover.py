@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from embedq.errors import StoreInUse
-from embedq.storage.fork import finish_before_fork
+from embedq.support.fork import finish_before_fork
 from embedq.support.locks import new_lock
 
 _log = logging.getLogger("embedq")

@@ -13,7 +13,7 @@ from embedq.app.settings import MEMORY, Durability, Settings
 from embedq.clock import Clock
 from embedq.errors import EmbedqError, StoreClosed
 from embedq.limits import Limits
-from embedq.storage.fork import finish_before_fork
+from embedq.support.fork import finish_before_fork
 from embedq.support.lazy import paused_gc
 
 # The engine and the server are imported on demand: clients need neither, and the server loads

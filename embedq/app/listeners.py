@@ -15,7 +15,7 @@ from embedq.net.listener import GRACE_S, Listener, ListenerStats, not_listening
 from embedq.net.network import Network
 from embedq.net.server import Site, Transport
 from embedq.net.tls import TLS
-from embedq.storage.fork import immortalise, on_fork
+from embedq.support.fork import immortalise, on_fork
 
 if TYPE_CHECKING:
     from embedq.broker.backend import Backend

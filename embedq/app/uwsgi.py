@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol
 
 from embedq.app.backend import BackendHolder
 from embedq.app.settings import MEMORY
-from embedq.storage.fork import immortalise
+from embedq.support.fork import immortalise
 
 _log = logging.getLogger("embedq")
 

@@ -45,12 +45,12 @@ from embedq.lifecycle import Outcome
 from embedq.limits import LIMITS, Limits
 from embedq.message import Draft, ErrorInfo, Receipt
 from embedq.policy import QueuePolicy
-from embedq.storage.fork import on_fork
 from embedq.storage.ops import OpenSession, PutPlain
 from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.rows import Stored
 from embedq.storage.store import Store
 from embedq.storage.writer import Task, Writer
+from embedq.support.fork import on_fork
 
 if TYPE_CHECKING:
     from embedq.broker.admin import Admin

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import builtins
 import sys
-import threading
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -32,6 +31,7 @@ from embedq.jobs.status import to_datetime
 from embedq.jobs.values import UNTYPED
 from embedq.message import ErrorInfo
 from embedq.policy import RetryPolicy
+from embedq.support.locks import new_rlock
 from embedq.workers.signature import inspect_signature
 
 _USES_BACKPORT: Final = django.VERSION < (6,) or (
@@ -70,7 +70,7 @@ class _NoRetries(RetryPolicy):
 _DEFAULT_RETRY: Final = _NoRetries(give_up_on=Exception)
 
 # Django creates a backend instance per thread, so the declarations are kept in the module.
-_lock = threading.RLock()
+_lock = new_rlock()
 _tasks: dict[str, Any] = {}
 _functions: dict[str, Callable[..., object]] = {}
 _jobs: dict[tuple[str, str], AnyJob] = {}

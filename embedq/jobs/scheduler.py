@@ -18,7 +18,6 @@ from embedq.broker.backend import Backend
 from embedq.broker.features import Feature
 from embedq.errors import EmbedqError, QueueFull, ScheduleNotFound
 from embedq.jobs.host import JobBroker
-from embedq.storage.fork import on_fork
 from embedq.storage.read.jobs import ScheduleDefinition, ScheduleRecord
 from embedq.support.locks import new_lock
 from embedq.workers.supervision import supervised_thread
@@ -56,11 +55,6 @@ class Scheduler:
         self._stopped = threading.Event()
         self.schedules: dict[str, Schedule] = {}
         self._next_dynamic_tick: int | None = None
-        on_fork(self)
-
-    def forked_in_child(self) -> None:
-        """Replace the lock, which the parent's thread may have held."""
-        self._lock = new_lock()
 
     def start(self) -> None:
         """Enqueue missed ticks now, so that a burst run includes them, and start the thread."""

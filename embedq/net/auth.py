@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from embedq.errors import InsecurePermissions, InvalidOption, short_repr
+from embedq.support.locks import new_lock
 from embedq.support.textfile import expand_path, read_text
 
 _log = logging.getLogger("embedq.net")
@@ -106,7 +107,7 @@ class _SecretsFile:
     def __init__(self, path: str | os.PathLike[str], check: SecretCheck | None = None) -> None:
         self._path = expand_path(path)
         self._check = check
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._version: tuple[int, int, int] | None = None
         self._entries: dict[str, tuple[Identity, str]] = {}
         self.entries()

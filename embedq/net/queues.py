@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from threading import Lock
 from typing import Any, cast
 
 from embedq.broker.admin import Admin
@@ -12,6 +11,7 @@ from embedq.broker.backend import Backend, GroupHandle, QueueHandle
 from embedq.broker.features import Feature
 from embedq.errors import EmbedqError, LimitExceeded, QueueNotFound
 from embedq.net.errors import as_error, log_callback_error
+from embedq.support.locks import new_lock
 
 
 class QueueCreator:
@@ -21,7 +21,7 @@ class QueueCreator:
         self._backend = backend
         self._limit = limit
         self._created: set[str] = set()
-        self._lock = Lock()
+        self._lock = new_lock()
         self.admin = cast("Admin", _CountingAdmin(self))
 
     def declare(self, name: str, changes: Mapping[str, object]) -> QueueHandle:

@@ -28,7 +28,7 @@ from embedq.net.queues import QueueCreator
 from embedq.net.stream import Stream, WriteCallback
 from embedq.net.timers import Timer, cancel_all
 from embedq.net.tls import TLS
-from embedq.storage.fork import immortalise, on_fork
+from embedq.support.fork import immortalise, on_fork
 
 _log = logging.getLogger("embedq.net")
 

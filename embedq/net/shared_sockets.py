@@ -18,6 +18,7 @@ import msgspec
 
 from embedq.net import sockets
 from embedq.net.config import Endpoint
+from embedq.support.locks import new_lock
 
 _MAX_MESSAGE_BYTES: Final = 1 << 16
 _MAX_SOCKETS: Final = 64
@@ -47,7 +48,7 @@ class SocketHolder:
     """Binds listening sockets for child processes that run one after another. Thread-safe."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._bindings: list[_Binding] = []
 
     def connect(self) -> socket.socket:
@@ -108,7 +109,7 @@ def borrow_sockets(descriptor: int) -> None:
     """Make all listeners of this process use the sockets of the parent's `SocketHolder`."""
     parent = socket.socket(fileno=descriptor)
     parent.set_inheritable(False)
-    lock = threading.Lock()
+    lock = new_lock()
 
     def borrow(endpoint: Endpoint, port: int) -> list[socket.socket]:
         key: _Key = (endpoint.transport, endpoint.host, port, None)

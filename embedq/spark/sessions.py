@@ -29,6 +29,7 @@ from embedq import errors
 from embedq.errors import EmbedqError, InvalidOption, SparkFailed, short_repr
 from embedq.spark.dependencies import require, require_data_source
 from embedq.spark.java import java_home
+from embedq.support.locks import new_rlock
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -60,7 +61,7 @@ _LOCAL_SETTINGS: Final = {
 _log = logging.getLogger("embedq.spark")
 
 #: Serializes session creation, because a process has only one JVM.
-_SESSION_LOCK: Final = threading.RLock()
+_SESSION_LOCK: Final = new_rlock()
 _JVM_EXIT_TIMEOUT_S: Final = 20
 
 #: Matches an embedq error inside the message of a Spark exception.

@@ -23,8 +23,8 @@ from embedq.errors import (
     UnsupportedPlatform,
 )
 from embedq.storage.disk import descriptors
-from embedq.storage.fork import immortalise
 from embedq.storage.inherited import INHERITED
+from embedq.support.fork import immortalise
 
 Durability = Literal["full", "normal"]
 #: For annotations in packages that must not import sqlite3.

@@ -10,14 +10,14 @@ from __future__ import annotations
 
 import os
 import sqlite3
-import threading
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from embedq.errors import ForkedBroker
-from embedq.storage import fork
 from embedq.storage.disk import locks
+from embedq.support import fork
+from embedq.support.locks import new_lock
 
 #: A device and an inode.
 _FileId = tuple[int, int]
@@ -32,21 +32,16 @@ class InheritedConnections:
     """The inherited connections of this process, by database file."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._databases: dict[_FileId | None, _Database] = {}
         #: False if closing could block or modify the parent's transaction.
         self.closable = True
-
-    def forked_in_child(self) -> None:
-        """Replace the lock, which another thread may have held."""
-        self._lock = threading.Lock()
 
     def add(
         self, database: _FileId, wal_index: _FileId | None, connections: list[sqlite3.Connection]
     ) -> None:
         """Record the connections of a store that was open during the fork."""
         self._databases[database] = _Database(wal_index, connections)
-        fork.on_fork(self)
 
     def prevents_hosting(self, path: str) -> bool:
         """Return whether this process is known to be unable to write the database itself."""

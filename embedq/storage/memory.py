@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, TypeVar
 from embedq.errors import InvalidOption, StoreClosed
 from embedq.storage import schema
 from embedq.storage.connection import open_memory
-from embedq.storage.fork import on_fork
 from embedq.storage.ops import Op, PutPlain
 from embedq.storage.read import queries
 from embedq.storage.rows import Tally
 from embedq.storage.sqlite import SqlStore
+from embedq.support.fork import on_fork
 from embedq.support.locks import new_rlock
 
 if TYPE_CHECKING:
@@ -101,9 +101,8 @@ class MemoryStore(SqlStore):
         )
 
     def forked_in_child(self) -> None:
-        """Disable the store in a forked child, where the mutex may be held by a lost thread."""
+        """Disable the store in a forked child."""
         super().forked_in_child()
-        self._mutex = new_rlock()
         self._close_connection.detach()
 
     def close(self, *, clean: bool) -> None:

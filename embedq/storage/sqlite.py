@@ -55,7 +55,6 @@ from embedq.storage.disk.files import (
 from embedq.storage.disk.lockfile import OwnerLock, PreviousOwner
 from embedq.storage.disk.space import DiskSpace, free_space_for_open
 from embedq.storage.disk.wal import WalHealth, WriteAheadLog, checkpoint_pages, readers_of
-from embedq.storage.fork import immortalise, on_fork
 from embedq.storage.inherited import INHERITED
 from embedq.storage.ops import (
     PUT_OPS,
@@ -83,6 +82,7 @@ from embedq.storage.rows import (
     Waiting,
 )
 from embedq.storage.staged import SinkRow, StageRow
+from embedq.support.fork import immortalise, on_fork
 
 if TYPE_CHECKING:
     from embedq.storage.backup import BackupReport, Lock

@@ -22,10 +22,10 @@ from typing import ClassVar, Protocol, TypeVar
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError, StoreClosed, StoreFailed
 from embedq.storage import reentry
-from embedq.storage.fork import detect_fork
 from embedq.storage.inherited import INHERITED
 from embedq.storage.ops import Op, PutPlain
 from embedq.storage.store import Store
+from embedq.support.fork import detect_fork, was_held_at_fork
 from embedq.support.locks import new_lock
 
 
@@ -126,7 +126,7 @@ class Writer:
         self._inflight: object = None
         self._refusal: EmbedqError | None = None
         #: Held while the writer thread runs.
-        self._serving = threading.Lock()
+        self._serving = new_lock()
         self._ended = False
         self.groups = 0
         #: Called after the tasks of each commit have been applied.
@@ -433,13 +433,10 @@ class Writer:
         self._refusal = reason
 
     def forked(self, reason: EmbedqError) -> None:
-        """Reject all tasks in a forked child, and replace the inherited locks."""
+        """Reject all tasks in a forked child."""
         self.refuse(reason)
-        if self.lock.locked():
+        if was_held_at_fork(self.lock):
             INHERITED.closable = False
-        self.lock = new_lock()
-        self._reentry_guard = reentry.new_guard()
-        self._serving = threading.Lock()
         self._ended = True
 
     def close(self, last: Iterable[Task] = ()) -> None:

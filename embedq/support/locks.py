@@ -1,11 +1,19 @@
-"""Locks for code that an exception from a signal handler can interrupt."""
+"""Locks that are safe across a fork and when an exception from a signal handler interrupts them.
+
+Every mutex of embedq is created here. A plain `threading.Lock` serves only as a one-shot signal
+between two threads.
+"""
 
 from __future__ import annotations
 
 import sys
 import threading
 from itertools import repeat, starmap
-from typing import cast
+from typing import TypeVar, cast
+
+from embedq.support.fork import release_on_fork
+
+LockT = TypeVar("LockT", bound="threading.Lock | threading.RLock")
 
 
 class _SignalSafeLock:
@@ -17,8 +25,8 @@ class _SignalSafeLock:
     handlers also run on entry to a Python function.
     """
 
-    _DELEGATED = ("__exit__", "_is_owned", "acquire", "locked", "release")
-    __slots__ = (*_DELEGATED, "_acquisitions")
+    _DELEGATED = ("__exit__", "_at_fork_reinit", "_is_owned", "acquire", "locked", "release")
+    __slots__ = (*_DELEGATED, "__weakref__", "_acquisitions")
 
     def __init__(self, lock: threading.Lock | threading.RLock) -> None:
         self._acquisitions = starmap(lock.acquire, repeat(()))
@@ -35,12 +43,17 @@ _NEEDS_WRAPPER = sys.version_info[:2] == (3, 14)
 
 
 def new_lock() -> threading.Lock:
-    """Create a lock that an interrupted `with` statement always releases."""
-    lock = threading.Lock()
-    return cast("threading.Lock", _SignalSafeLock(lock)) if _NEEDS_WRAPPER else lock
+    """Create a lock that an interrupted `with` statement and a forked child always release."""
+    return _make_safe(threading.Lock())
 
 
 def new_rlock() -> threading.RLock:
-    """Create a reentrant lock that an interrupted `with` statement always releases."""
-    lock = threading.RLock()
-    return cast("threading.RLock", _SignalSafeLock(lock)) if _NEEDS_WRAPPER else lock
+    """Create a reentrant lock. A forked child releases it unless the forking thread holds it."""
+    return _make_safe(threading.RLock())
+
+
+def _make_safe(lock: LockT) -> LockT:
+    if _NEEDS_WRAPPER:
+        lock = cast("LockT", _SignalSafeLock(lock))
+    release_on_fork(lock)
+    return lock

@@ -5,7 +5,6 @@ Dead letters are immutable and their numbers only increase, so each one is read 
 
 from __future__ import annotations
 
-import threading
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
@@ -19,6 +18,7 @@ from embedq.storage.read import browse
 from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.rows import DeadRow
 from embedq.support.fingerprints import error_location, fingerprint
+from embedq.support.locks import new_lock
 
 #: The number of new dead letters that one page request may index.
 INDEX_BUDGET: Final = 5000
@@ -58,7 +58,7 @@ class ErrorIndex:
 
     def __init__(self, queue: int) -> None:
         self._queue = queue
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._numbers: dict[str, array[int]] = {}
         self._ranked: list[ErrorGroup] | None = None
         self._last = 0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from bisect import bisect_left, bisect_right
 from operator import itemgetter
 from typing import Final, NamedTuple
@@ -13,6 +12,7 @@ from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage.read import browse
 from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.rows import SUSPENDED, DeliveryRow, GroupRow
+from embedq.support.locks import new_lock
 
 _MIN_GAP: Final = 64
 _MAX_GAPS: Final = 2000
@@ -30,7 +30,7 @@ class MessageScanner:
     def __init__(self, queue: int, *, unsettled: bool) -> None:
         self._queue = queue
         self._unsettled = unsettled
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         #: Sorted, disjoint (after, upto] ranges.
         self._gaps: list[tuple[int, int]] = []
         self._expires_ms = 0

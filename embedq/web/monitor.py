@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -19,6 +18,7 @@ from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
 from embedq.errors import HostGone, NoHost, StoreClosed, UnsupportedOption
 from embedq.ipc.runtime_dir import find_host
 from embedq.storage.read.readonly import ReadOnlyStore
+from embedq.support.locks import new_lock
 from embedq.web.source import Source
 
 StatsT = TypeVar("StatsT", QueueStats, GroupStats)
@@ -93,7 +93,7 @@ class Monitor:
     def __init__(self, source: Source, monotonic: Callable[[], float]) -> None:
         self._source = source
         self._monotonic = monotonic
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._latest: Snapshot | None = None
         self._recorded: Snapshot | None = None
         #: Samples by queue name. The key None has the totals.

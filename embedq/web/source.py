@@ -7,7 +7,6 @@ Statistics and actions go through the host.
 from __future__ import annotations
 
 import os
-import threading
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
@@ -24,9 +23,10 @@ from embedq.errors import InvalidOption, short_repr
 from embedq.ipc.address import is_address
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.runtime_dir import HostInfo, find_host
-from embedq.storage.fork import detect_fork, immortalise, on_fork
 from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.read.readonly import ReadOnlyStore
+from embedq.support.fork import detect_fork, immortalise, on_fork
+from embedq.support.locks import new_lock
 
 _HOST_TIMEOUT_S: Final = 2.0
 
@@ -169,14 +169,14 @@ class _ObserverConnection:
     """A connection to the current host that takes no part in failover. Thread-safe."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._host: HostInfo | None = None
         self._client: RemoteEngine | None = None
         on_fork(self)
 
     def forked_in_child(self) -> None:
         immortalise(self._client)
-        self._lock, self._host, self._client = threading.Lock(), None, None
+        self._host = self._client = None
 
     def connect(self, path: str) -> RemoteEngine | None:
         detect_fork()

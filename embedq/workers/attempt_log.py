@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -17,6 +16,7 @@ from embedq.broker.state import Lease
 from embedq.decisions import DeliveryOutcome
 from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS
+from embedq.support.locks import new_lock
 from embedq.support.log_entries import LogEntry, format_error
 from embedq.workers.invocation import Invocation
 from embedq.workers.outcomes import describe_error
@@ -48,7 +48,7 @@ class AttemptLog:
         )
         self._backend = backend
         self._spec = spec
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._window_end = -math.inf
         self._records = 0
         self._suppressed = 0

@@ -13,6 +13,7 @@ from embedq.broker.host import MEMORY
 from embedq.broker.limits.options import apply_limits
 from embedq.errors import StorageError, UsageError
 from embedq.policy import Rng
+from embedq.support.locks import new_lock
 from embedq.workers.hooks import Hooks
 from embedq.workers.metrics_reporter import MetricsReporter
 from embedq.workers.prefetch import Prefetcher
@@ -66,7 +67,7 @@ class ConsumerManager:
         self._prefetcher = Prefetcher(backend)
         self.monitor = TimeoutMonitor(self._notifier, backend.monotonic)
         self.pools: list[ThreadPool | TaskPool | ProcessPool] = []
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._started = False
         self._drain: Drain | None = None
         self._ended = threading.Event()

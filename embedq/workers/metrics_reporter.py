@@ -11,6 +11,7 @@ from embedq.broker.features import Feature
 from embedq.broker.monitoring.consumer_metrics import ConsumerMetrics
 from embedq.broker.monitoring.processes import REPORT_INTERVAL_S
 from embedq.errors import EmbedqError
+from embedq.support.locks import new_lock
 from embedq.workers.supervision import supervised_thread
 
 #: Shutdown waits this long for the final report, which blocks while there is no host.
@@ -24,7 +25,7 @@ class MetricsReporter:
         self._backend = backend
         engine = backend.local_engine
         self._registry = None if engine is None else engine.metrics_registry
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         #: Each consumer's live metrics, and the part that has been reported.
         self._consumers: list[tuple[ConsumerMetrics, ConsumerMetrics]] = []
         self._stopping = threading.Event()

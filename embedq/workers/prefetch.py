@@ -27,6 +27,7 @@ from embedq.broker.ready import PRIORITY_LEVELS
 from embedq.broker.recalls import SUSPENDED, Recalls
 from embedq.broker.state import Lease
 from embedq.ipc.progress.tracker import make_tracker
+from embedq.support.locks import new_lock
 from embedq.workers.invocation import Settlements
 from embedq.workers.runner import Runner
 from embedq.workers.spec import PREFETCH_MAX
@@ -63,7 +64,7 @@ class Prefetcher:
         self.tracker = make_tracker(backend)
         self._buffers: set[PrefetchBuffer] = set()
         self._wakeup = threading.Event()
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._thread: threading.Thread | None = None
         self._closed = False
 
@@ -149,9 +150,9 @@ class PrefetchBuffer:
         self._maximum = 1 if disabled else spec.prefetch or PREFETCH_MAX
         #: By default, a consumer does not prefetch where that could change what is stored.
         self._strict = spec.prefetch is None
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         #: Held during a flush, so that the next claim cannot overtake the released messages.
-        self._flush_lock = threading.Lock()
+        self._flush_lock = new_lock()
         self._flush_backoff_s = 0.0
         self._plan = PrefetchPlan(0, (), ())
         #: A claim that is in flight while the waiting messages are handled.

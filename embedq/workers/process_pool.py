@@ -30,7 +30,8 @@ from embedq.ipc.liveness import has_ended, watch_process
 from embedq.ipc.protocol import KILLED_FOR_DRAIN, KILLED_FOR_TIMEOUT, WorkerExit
 from embedq.ipc.runtime_dir import find_host
 from embedq.storage.disk.crashlog import parse_fatal_error
-from embedq.storage.fork import on_fork
+from embedq.support.fork import on_fork
+from embedq.support.locks import new_lock
 from embedq.support.log_entries import LogEntry
 from embedq.support.processes import process_exists, python_executable
 from embedq.workers import worker_process
@@ -58,7 +59,7 @@ _CRASH_LOG_BYTES: Final = 64 << 10
 _decode = msgspec.msgpack.Decoder(Notification).decode
 
 
-_spawn_lock = threading.Lock()
+_spawn_lock = new_lock()
 
 #: The longest interval between checks of the workers.
 _POLL_S: Final = 5.0
@@ -419,8 +420,6 @@ class ProcessPool:
 
     def forked_in_child(self) -> None:
         """Leave the workers to the parent."""
-        global _spawn_lock  # noqa: PLW0603 - the inherited lock may be held
-        _spawn_lock = threading.Lock()
         self.ended = True
         for worker in self._workers:
             worker.forked_in_child()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import logging
-import threading
 import weakref
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, ClassVar, Protocol
 
 from embedq.broker.redaction import Redact
 from embedq.errors import DuplicateConsumer, InvalidOption
+from embedq.support.locks import new_lock
 from embedq.workers.hooks import Hooks
 from embedq.workers.signature import describe_handler
 
@@ -64,7 +64,7 @@ class Consumers:
         #: In a worker process under `Broker.run`, asks the application to stop.
         self.stop_application: Callable[[], None] | None = None
         self._all.add(self)
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._by_group: dict[tuple[str, str], list[ConsumerSpec]] = {}
 
     def add(self, spec: ConsumerSpec) -> list[ConsumerSpec]:

@@ -14,6 +14,7 @@ from typing import Final
 from embedq.broker.backend import Backend
 from embedq.broker.dispositions import RELEASED, UNSTARTED, Ack
 from embedq.broker.state import Lease, Waiter
+from embedq.support.locks import new_lock
 from embedq.workers.claims import Claimer
 from embedq.workers.invocation import CancelReason, Invocation, Settlements
 from embedq.workers.prefetch import PrefetchBuffer, Prefetcher
@@ -77,7 +78,7 @@ class ThreadPool:
         self._prefetcher = prefetcher
         self._needs_monitoring = runner.needs_monitoring
         self._slots: list[Slot] = []
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._closing = threading.Event()
         self._halted = False
         self._number = 0

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import queue
-import threading
 from collections.abc import Callable, Mapping, MutableSequence
 from enum import IntEnum
 from multiprocessing.connection import Connection
@@ -16,6 +15,7 @@ from embedq.catalogue import CATALOGUE, COUNTED
 from embedq.clock import SystemClock
 from embedq.events import Listener, Notice, check_listener
 from embedq.ipc.client.engine import RemoteEvents
+from embedq.support.locks import new_lock
 from embedq.support.log_entries import LogEntry
 from embedq.workers.supervision import (
     supervised_thread,
@@ -136,7 +136,7 @@ class NotificationSender:
         self._pipe = pipe
         self._pending: queue.SimpleQueue[Notification | None] = queue.SimpleQueue()
         self.dropped = 0
-        self._pipe_lock = threading.Lock()
+        self._pipe_lock = new_lock()
         self._thread = supervised_thread(self._send_all, "embedq-reports")
         self._thread.start()
 

@@ -6,13 +6,13 @@ from contextlib import closing
 
 import pytest
 
-from embedq.storage import fork
+from embedq.support import fork
 from tests.storage import lock_contenders
 from tests.storage.lock_contenders import OWNER, program, read_json, try_lock_in_subprocess
 
 _AWARE = """
 import gc, sqlite3, threading, warnings, weakref
-from embedq.storage import fork
+from embedq.support import fork
 
 class Aware:
     def __init__(self, does=lambda: None):

@@ -22,8 +22,8 @@ from embedq.broker.encoding import body_too_large, row_from_draft
 from embedq.broker.jobs.calls import job_name
 from embedq.message import Receipt
 from embedq.policy import Duration
-from embedq.storage.fork import on_fork
 from embedq.storage.read.jobs import JobRecord
+from embedq.support.fork import on_fork
 
 _log = logging.getLogger("embedq.outbox")
 

@@ -19,6 +19,7 @@ from embedq.broker.encoding import truncate_text
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, OutboxNotAttached
 from embedq.storage.read.outbox import HEARTBEAT_S, OutboxQueue, OutboxStatus
+from embedq.support.locks import new_lock
 from embedq.workers.supervision import supervised_thread
 
 _log = logging.getLogger("embedq.outbox")
@@ -47,7 +48,7 @@ class Relay:
         self._stopped = False
         self._wakeup = threading.Event()
         #: Held while the relay has a connection.
-        self._connected = threading.Lock()
+        self._connected = new_lock()
         self._has_retried = False
         self._delay_s = _POLL_S
         self._report = OutboxStatus(outbox.name, 0)

@@ -20,6 +20,7 @@ from embedq.cli.application import NoApplication, load
 from embedq.cli.commands.run import consumer_lines
 from embedq.errors import EmbedqError
 from embedq.net.shared_sockets import borrow_sockets
+from embedq.support.locks import new_lock
 from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
 
 #: How long handlers may take to finish before a reload.
@@ -39,7 +40,7 @@ class Parent:
     def __init__(self, commands: TextIO, messages: TextIO) -> None:
         self._commands = commands
         self._messages = messages
-        self._lock = threading.Lock()
+        self._lock = new_lock()
 
     def send(self, kind: str, **fields: object) -> None:
         """Send a message. A closed pipe is ignored, because `receive` detects the exit."""

@@ -38,7 +38,7 @@ from embedq.ipc.protocol import (
 from embedq.ipc.rpc import OnProgress
 from embedq.ipc.runtime_dir import HostInfo
 from embedq.storage import reentry
-from embedq.storage.fork import detect_fork, on_fork
+from embedq.support.fork import detect_fork, on_fork
 
 if TYPE_CHECKING:
     from embedq.ipc.client.dealer import Borrowing, DealerSocket
@@ -837,6 +837,5 @@ class Connection:
 
     def forked_in_child(self) -> None:
         """Make every call in a forked child raise ForkedBroker."""
-        self._lock = reentry.new_guard()
         self._closing = True
         self._fatal_error = ForkedBroker("this connection belongs to the parent process")

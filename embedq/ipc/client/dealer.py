@@ -6,7 +6,6 @@ import secrets
 import select
 import socket
 import struct
-import threading
 from typing import Final, Self
 
 import zmq
@@ -14,6 +13,7 @@ import zmq
 from embedq.errors import KeyRefused
 from embedq.ipc.client.wakeup import WakeupSocket
 from embedq.ipc.keys import ClientKeys
+from embedq.support.locks import new_lock
 
 #: Messages of at least this size are sent without copying.
 _ZERO_COPY_BYTES: Final = 64 << 10
@@ -47,7 +47,7 @@ class _PrivateContext(zmq.Context[zmq.Socket[bytes]]):
     """A per-process context, separate from the global one that the application may terminate."""
 
     _instance = None
-    _instance_lock = threading.Lock()
+    _instance_lock = new_lock()
 
 
 class Borrowing:

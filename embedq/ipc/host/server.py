@@ -25,7 +25,7 @@ from embedq.ipc.liveness import is_bound_to
 from embedq.ipc.protocol import REQUIRED_DESCRIPTORS, ProtocolError, WorkerExit, error_to_wire
 from embedq.ipc.rpc import Handler, rpc_handlers
 from embedq.storage.disk import descriptors
-from embedq.storage.fork import on_fork
+from embedq.support.fork import on_fork
 
 if TYPE_CHECKING:
     from embedq.broker.state import Lease

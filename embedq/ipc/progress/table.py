@@ -13,7 +13,6 @@ import mmap
 import os
 import struct
 import sys
-import threading
 from collections.abc import Iterable, Mapping, Sequence
 from enum import IntEnum
 from pathlib import Path
@@ -23,7 +22,8 @@ from embedq.broker.dispositions import ACK, UNSTARTED, AckWithResult, Dispositio
 from embedq.broker.state import Lease
 from embedq.ipc.progress.results import ResultFile, read_results
 from embedq.storage.disk import locks
-from embedq.storage.fork import detect_fork, on_fork
+from embedq.support.fork import detect_fork, on_fork
+from embedq.support.locks import new_lock
 
 #: The file name is the session token in hexadecimal, followed by this suffix.
 SUFFIX: Final = ".marks"
@@ -67,12 +67,11 @@ class _OwnedTables:
     """The tables of this process. Reopening and closing one would drop its POSIX record lock."""
 
     def __init__(self) -> None:
-        self.lock = threading.Lock()
+        self.lock = new_lock()
         self.held: dict[str, ProgressTable] = {}
         on_fork(self)  # a host takes the lock without having a table of its own
 
     def forked_in_child(self) -> None:
-        self.lock = threading.Lock()
         self.held = {}
 
 

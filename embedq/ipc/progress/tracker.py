@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -21,6 +20,7 @@ from embedq.ipc import runtime_dir
 from embedq.ipc.progress.shared_recalls import open_recalls
 from embedq.ipc.progress.table import SLOTS, ProgressTable
 from embedq.storage.ops import CloseSession, OpenSession
+from embedq.support.locks import new_lock
 
 if TYPE_CHECKING:
     from embedq.broker.engine import Engine
@@ -48,7 +48,7 @@ class HostTracker:
         #: The ack of each tracked delivery that has started, or None unless it has succeeded.
         self._started: dict[Lease, Ack | None] = {}
         self._free: list[int] = []
-        self._lock = threading.Lock()
+        self._lock = new_lock()
 
     def open(self) -> None:
         """Create the table and session. Blocks for a commit. After a failure, no slot is free."""

@@ -8,17 +8,17 @@ import faulthandler
 import os
 import re
 import stat
-import threading
 import weakref
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from embedq.limits import LIMITS
-from embedq.storage import fork
 from embedq.storage.disk.files import PRIVATE_MODE, DatabaseFiles
 from embedq.storage.disk.lockfile import PreviousOwner
 from embedq.storage.rows import CrashReport
+from embedq.support import fork
+from embedq.support.locks import new_lock
 
 #: Results of `CrashLog.listen`. These values are stored in the lock file.
 RECORDING: Final = "kept"
@@ -74,12 +74,11 @@ class _Process:
     """Tracks which crash log of this process is attached to faulthandler."""
 
     def __init__(self) -> None:
-        self.lock = threading.Lock()
+        self.lock = new_lock()
         self.output: weakref.ref[_Output] | None = None
 
     def forked_in_child(self) -> None:
         """Detach faulthandler, so that a child's crash is not attributed to the host."""
-        self.lock = threading.Lock()
         output, self.output = None if self.output is None else self.output(), None
         if output is not None:
             faulthandler.disable()

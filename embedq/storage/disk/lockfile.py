@@ -10,7 +10,6 @@ from __future__ import annotations
 import errno
 import json
 import os
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -21,7 +20,6 @@ import msgspec
 
 from embedq.clock import Clock, to_ms
 from embedq.errors import ForkedBroker, InvalidOption, StoreClosed, StoreFailed, StoreInUse
-from embedq.storage import fork
 from embedq.storage.disk import locks
 from embedq.storage.disk.files import (
     PRIVATE_MODE,
@@ -32,6 +30,8 @@ from embedq.storage.disk.files import (
     sync_descriptor,
     translate_os_error,
 )
+from embedq.support import fork
+from embedq.support.locks import new_lock
 from embedq.support.processes import inner_pid, is_suspended
 from embedq.version import __version__
 
@@ -82,12 +82,11 @@ class _Owned:
     """The locks held by this process, by (device, inode) of the database and the lock file."""
 
     def __init__(self) -> None:
-        self.lock = threading.Lock()
+        self.lock = new_lock()
         self.identities: dict[_Identity, OwnerLock] = {}
         fork.on_fork(self)  # `owner_of` takes the lock in processes that own nothing
 
     def forked_in_child(self) -> None:
-        self.lock = threading.Lock()
         self.identities = {}
 
 

@@ -24,7 +24,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from embedq.storage import fork
+from embedq.support import fork
 from embedq.support.processes import has_exited
 
 with suppress(ImportError):  # check_platform() raises before any lock is used

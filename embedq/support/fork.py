@@ -1,4 +1,4 @@
-"""Notify objects when they are inherited by a forked child.
+"""Release the locks and notify the objects that a forked child inherits.
 
 embedq spawns its workers. These hooks are for applications that fork after starting a broker, such
 as daemons, `multiprocessing` and preloading web servers. A program that forks from C may skip
@@ -8,10 +8,13 @@ Python's fork hooks, so entry points also call `detect_fork`.
 from __future__ import annotations
 
 import ctypes
+import functools
 import os
 import threading
 import weakref
-from typing import Protocol
+from typing import Any, Protocol, TypeVar
+
+T = TypeVar("T")
 
 
 class ForkAware(Protocol):
@@ -20,7 +23,7 @@ class ForkAware(Protocol):
     def forked_in_child(self) -> None:
         """Disable or reset the object. Runs in the child, in `os.fork` or `detect_fork`.
 
-        It must not wait for an inherited lock, because the thread that held it no longer exists.
+        The locks of `embedq.support.locks` have been released by then.
         """
         ...
 
@@ -28,8 +31,8 @@ class ForkAware(Protocol):
 # Keyed by id, because objects may define their own equality. Unlike iterating over a WeakSet,
 # copying a dict's values is atomic.
 _registered: dict[int, weakref.ref[ForkAware]] = {}
-_installing = threading.Lock()
-_installed = False
+_locks: dict[int, weakref.ref[Any]] = {}
+_held_at_fork: set[int] = set()
 #: The process that owns the registered objects.
 _pid = _notifying_pid = os.getpid()
 #: By pid, because an inherited lock may be held.
@@ -43,16 +46,28 @@ def on_fork(obj: ForkAware) -> None:
 
     Only a weak reference is kept. Registering an object twice has no effect.
     """
-    global _installed  # noqa: PLW0603 - fork hooks are process-wide and permanent
+    _register(_registered, obj)
+
+
+def release_on_fork(lock: threading.Lock | threading.RLock) -> None:
+    """Release `lock` in every forked child, where the thread that held it no longer exists."""
+    _register(_locks, lock)
+
+
+def was_held_at_fork(lock: object) -> bool:
+    """Return whether another thread held `lock` when this process was forked."""
+    return id(lock) in _held_at_fork
+
+
+def _register(registry: dict[int, weakref.ref[T]], obj: T) -> None:
     detect_fork()
     key = id(obj)
-    # The callback compares references, because the id may have been reused.
-    reference = weakref.ref(obj, lambda dead: _unregister(key, dead))
-    _registered[key] = reference
-    with _installing:
-        if not _installed and hasattr(os, "register_at_fork"):  # Windows has no fork
-            os.register_at_fork(before=_wait_for_imports, after_in_child=detect_fork)
-            _installed = True
+
+    def unregister(dead: weakref.ref[T]) -> None:
+        if registry.get(key) is dead:  # the id may have been reused
+            del registry[key]
+
+    registry[key] = weakref.ref(obj, unregister)
 
 
 def detect_fork() -> None:
@@ -70,7 +85,16 @@ def finish_before_fork(thread: threading.Thread) -> None:
 
     A child deadlocks if it imports a module that another thread was importing during the fork.
     """
+    _install_import_hook()
     _importing[:] = [*filter(threading.Thread.is_alive, _importing), thread]
+
+
+@functools.cache
+def _install_import_hook() -> None:
+    # Hooks that were registered later run first. This one must run before that of `logging`,
+    # which takes a lock that the importing thread needs.
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(before=_wait_for_imports)
 
 
 def _wait_for_imports() -> None:
@@ -90,14 +114,23 @@ def immortalise(obj: object) -> None:
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(obj))
 
 
-def _unregister(key: int, dead: weakref.ref[ForkAware]) -> None:
-    if _registered.get(key) is dead:
-        del _registered[key]
+def _release_locks() -> None:
+    _held_at_fork.clear()
+    for key, reference in list(_locks.items()):
+        lock = reference()
+        if lock is None:
+            continue
+        # This also succeeds for an RLock of the forking thread, which will release it itself.
+        if lock.acquire(blocking=False):
+            lock.release()
+        else:
+            _held_at_fork.add(key)
+            lock._at_fork_reinit()  # noqa: SLF001 - as `logging` and `threading` do
 
 
 def _in_child() -> None:
-    global _installing, _pid  # noqa: PLW0603 - the inherited lock may be held
-    _installing = threading.Lock()
+    global _pid  # noqa: PLW0603
+    _release_locks()
     _importing.clear()
     failures: list[Exception] = []
     for reference in list(_registered.values()):
@@ -113,3 +146,7 @@ def _in_child() -> None:
         # The interpreter prints only the group's message and then continues.
         details = "; ".join(map(repr, failures))
         raise ExceptionGroup(f"fork hooks failed in the child process: {details}", failures)
+
+
+if hasattr(os, "register_at_fork"):  # Windows has no fork
+    os.register_at_fork(before=detect_fork, after_in_child=detect_fork)
