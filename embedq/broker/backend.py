@@ -12,7 +12,7 @@ from embedq.broker.claim import ClaimResult
 from embedq.broker.core import Core
 from embedq.broker.features import Feature
 from embedq.broker.settle import SettlePairs
-from embedq.broker.state import Lease, Waiter
+from embedq.broker.state import Lease, LivenessCheck, Waiter
 from embedq.events import Events
 from embedq.ids import MessageIds
 from embedq.limits import Limits
@@ -186,7 +186,7 @@ class Backend(Protocol):
         *,
         timeout: float | None = ...,
         waiter: Waiter | None = ...,
-        auto_renew: bool = ...,
+        auto_renew: LivenessCheck | bool = ...,
     ) -> ClaimResult:
         """Settle deliveries and claim the next messages in one commit."""
 
@@ -198,7 +198,7 @@ class Backend(Protocol):
         *,
         timeout: float | None = ...,
         session: int | None = ...,
-        auto_renew: bool = ...,
+        auto_renew: LivenessCheck | bool = ...,
     ) -> ClaimResult:
         """Async variant of `settle_and_claim`."""
 

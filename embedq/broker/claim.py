@@ -15,7 +15,15 @@ from embedq.broker.expiry import EXPIRED_DETAIL, expire_ahead
 from embedq.broker.ready import Entry, LimiterHooks, Timeline
 from embedq.broker.refill import rebuild_index, refill_index
 from embedq.broker.settle import Settlement, SettlePairs
-from embedq.broker.state import ClaimOptions, GroupState, Lease, ProgressSource, Waiter, Waiters
+from embedq.broker.state import (
+    ClaimOptions,
+    GroupState,
+    Lease,
+    LivenessCheck,
+    ProgressSource,
+    Waiter,
+    Waiters,
+)
 from embedq.errors import GroupNotFound
 from embedq.lifecycle import Outcome, Reason
 from embedq.storage.ops import MoveToDead, Op, Redelivery, Start
@@ -46,6 +54,7 @@ class ClaimTask(Task):
         "_index_was_empty",
         "_lease_s",
         "_limit",
+        "_liveness_check",
         "_order",
         "_others",
         "_prefetch",
@@ -71,8 +80,10 @@ class ClaimTask(Task):
         *,
         waiter: Waiter | None = None,
         prefetch: ProgressSource | None = None,
+        liveness_check: LivenessCheck | None = None,
     ) -> None:
         super().__init__(limit * 64)
+        self._liveness_check = liveness_check
         self._prefetch = prefetch
         self._engine = engine
         self._group = group
@@ -132,6 +143,7 @@ class ClaimTask(Task):
         start.reads = not group.queue.has_large_bodies
         lease = Lease(group, seq, 1, counter, engine.monotonic() + self._lease_s)
         lease.prefetched_by = self._prefetch
+        lease.liveness_check = self._liveness_check
         self.leases = [lease]  # set first, so that an interrupted caller can release it
         group.leases[seq] = lease
         return (start,)
@@ -220,6 +232,7 @@ class ClaimTask(Task):
         table = group.leases
         for lease in leases:
             lease.prefetched_by = self._prefetch
+            lease.liveness_check = self._liveness_check
             table[lease.seq] = lease
 
     def apply(self) -> None:
@@ -248,7 +261,9 @@ class ClaimTask(Task):
             return
         # A direct handoff would bypass the limits.
         limit = self._limit if group.index.limiter is None else 0
-        waiter.claim_options = ClaimOptions(group, limit, self._lease_s, self._session)
+        waiter.claim_options = ClaimOptions(
+            group, limit, self._lease_s, self._session, self._liveness_check
+        )
         self.enqueued = group.waiters.enqueue(waiter)
         group.queue.has_waiters = True
         if self.enqueued:
@@ -296,6 +311,7 @@ class ClaimRequest:
         "group",
         "lease_s",
         "limit",
+        "liveness_check",
         "prefetch",
         "session",
         "settlement",
@@ -324,6 +340,8 @@ class ClaimRequest:
         self.deadline: float | None = None
         #: Set if the claim prefetches. Such a claim must not wait.
         self.prefetch: ProgressSource | None = None
+        #: Set if the new leases are renewed automatically.
+        self.liveness_check: LivenessCheck | None = None
 
     def allow_wait(self, waiter: Waiter, timeout: float | None) -> None:
         """Let the call wait up to `timeout` seconds for a message."""
@@ -343,6 +361,7 @@ class ClaimRequest:
             self.session,
             waiter=self.waiter,
             prefetch=self.prefetch,
+            liveness_check=self.liveness_check,
         )
         self.claim = claim
         return claim if self.settlement is None else CompositeTask([*self.settlement.tasks, claim])
@@ -432,6 +451,7 @@ def abandon_wait(engine: Core, waiters: Waiters, waiter: Waiter) -> None:
                 waiters.wake()
         held, waiter.handoff = waiter.handed_leases(), ()
     if held:
+        _stop_renewal(held)
         # Release in the background: the caller may be a coroutine or handling an interrupt.
         engine.pending_releases.send(ReleaseTask(engine, held[0].group, held))
 
@@ -440,6 +460,12 @@ def abandon_claim(engine: Core, group: GroupState, claim: ClaimTask) -> None:
     """Release the messages of a claim whose caller was interrupted."""
     claim.waiter = None  # the claim may not have been committed yet
     engine.pending_releases.send(ReleaseAbandonedTask(engine, group, claim))
+
+
+def _stop_renewal(leases: Sequence[Lease]) -> None:
+    """Let abandoned leases expire if their release fails, although their claimant is alive."""
+    for lease in leases:
+        lease.liveness_check = None
 
 
 class ReleaseAbandonedTask(ReleaseTask):
@@ -454,6 +480,7 @@ class ReleaseAbandonedTask(ReleaseTask):
     def prepare(self) -> Sequence[Op]:
         """Read the claim's leases only now, when the claim itself has been prepared."""
         self._leases: Sequence[Lease] = self._claim.leases
+        _stop_renewal(self._leases)
         return super().prepare()
 
     def _report(self, count: int) -> None:

@@ -36,7 +36,14 @@ from embedq.broker.redaction import Redact, safe_redactor
 from embedq.broker.refill import advance_key, rebuild_index
 from embedq.broker.retries import expire_leases
 from embedq.broker.settle import Settlement, SettlePairs, settle_by_seq
-from embedq.broker.state import GroupState, Lease, ProgressSource, QueueState, Waiter
+from embedq.broker.state import (
+    GroupState,
+    Lease,
+    LivenessCheck,
+    ProgressSource,
+    QueueState,
+    Waiter,
+)
 from embedq.clock import Clock, SystemClock, parse_duration
 from embedq.errors import ForkedBroker, GroupNotFound, StaleLease, StoreClosed
 from embedq.events import Counts, Events
@@ -389,7 +396,7 @@ class Engine:
         timeout: float | None = 0.0,
         waiter: Waiter | None = None,
         session: int | None = None,
-        auto_renew: bool = False,  # noqa: ARG002  # part of the Backend protocol
+        auto_renew: LivenessCheck | bool = False,
         prefetch: ProgressSource | None = None,
     ) -> ClaimResult:
         """Settle deliveries and claim the next messages in one commit.
@@ -403,8 +410,9 @@ class Engine:
             waiter: Lets `cancel_wait` end the wait. If it is already cancelled, the call only
                 settles. If it is cancelled during the call, messages may still be returned.
             session: The session that owns the new leases; defaults to the host's.
-            auto_renew: Announces that the caller will call `auto_renew` on the new leases. It
-                saves a remote backend one request and has no effect here.
+            auto_renew: A liveness check, which renews the new leases from their creation as the
+                method `auto_renew` does. True only announces a call of that method, which saves a
+                remote backend one request.
             prefetch: The progress record of a consumer that starts the messages later. The claim
                 then never waits, and is empty if the queue does not allow prefetching now.
 
@@ -416,6 +424,7 @@ class Engine:
         """
         request = ClaimRequest(self, group, pairs, limit, lease_s, session)
         request.prefetch = prefetch
+        request.liveness_check = auto_renew if callable(auto_renew) else None
         if prefetch is None and (timeout is None or timeout > 0):
             waiter = waiter or Waiter()
             request.allow_wait(waiter, timeout)
@@ -431,7 +440,7 @@ class Engine:
         timeout: float | None = 0.0,
         waiter: LoopWaiter | None = None,
         session: int | None = None,
-        auto_renew: bool = False,  # noqa: ARG002  # part of the Backend protocol
+        auto_renew: LivenessCheck | bool = False,
         prefetch: ProgressSource | None = None,
     ) -> ClaimResult:
         """Async variant of `settle_and_claim`. Cancellation releases any claimed messages."""
@@ -439,6 +448,7 @@ class Engine:
 
         request = ClaimRequest(self, group, pairs, limit, lease_s, session)
         request.prefetch = prefetch
+        request.liveness_check = auto_renew if callable(auto_renew) else None
         if prefetch is None and (timeout is None or timeout > 0):
             waiter = waiter or aio.LoopWaiter()
             request.allow_wait(waiter, timeout)

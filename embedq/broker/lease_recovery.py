@@ -12,7 +12,7 @@ from typing import NamedTuple
 from embedq.broker.core import Core
 from embedq.broker.leases import RecoveredLease, RecoveredLeases, is_unique_counter
 from embedq.broker.ready import Entry
-from embedq.broker.state import GroupState, Lease
+from embedq.broker.state import GroupState, Lease, LivenessCheck
 from embedq.lifecycle import Outcome
 from embedq.storage.ops import Op, Reissue
 from embedq.storage.read.sessions import awaited_sessions
@@ -26,6 +26,7 @@ class PresentedLease(NamedTuple):
     group: int
     seq: int
     counter: int
+    liveness_check: LivenessCheck | None = None
 
 
 def expect_sessions(engine: Core, tokens: Collection[bytes]) -> None:
@@ -148,6 +149,7 @@ class ReissueTask(Task):
                 entry = Entry(message.priority, key=message.key)
                 entry.max_attempts = message.max_attempts
                 lease = _restore_lease(self._engine, self._recovered, group, row, entry, counter)
+            lease.liveness_check = self._presented[position].liveness_check
             self.leases[position] = lease
 
 

@@ -15,7 +15,7 @@ from embedq.broker.core import Core
 from embedq.broker.encoding import row_from_draft
 from embedq.broker.purge import CancelTask
 from embedq.broker.ready import Entry
-from embedq.broker.state import GroupState, Lease, QueueState, Waiter
+from embedq.broker.state import ClaimOptions, GroupState, Lease, QueueState, Waiter
 from embedq.errors import QueueFull
 from embedq.message import Draft, Receipt
 from embedq.storage.ops import DeleteQueue, Op, PutPlain, PutRows, Start
@@ -58,7 +58,7 @@ class Handoff:
             waiter = waiters.first()
             if waiter is None or waiter.claim_options is None or waiter.claim_options.limit < 1:
                 break
-            _, limit, _, session = waiter.claim_options
+            limit, session = waiter.claim_options.limit, waiter.claim_options.session
             assigned = positions[done : done + limit]
             self._assignments.append((waiter, assigned))  # before removal, for `undo`
             waiters.remove(waiter)
@@ -82,12 +82,13 @@ class Handoff:
         """Register the leases and wake the waiters."""
         group, counter = self.group, self._counter
         for waiter, positions in self._assignments:
-            assert waiter.claim_options is not None  # noqa: S101  # checked by `assign`
-            deadline = self._engine.monotonic() + waiter.claim_options.lease_s
+            options = waiter.claim_options
+            assert options is not None  # noqa: S101  # checked by `assign`
+            deadline = self._engine.monotonic() + options.lease_s
             leases = []
             for message in map(message_at, positions):
                 if message is not None:
-                    leases.append(_new_lease(group, message, counter, deadline))
+                    leases.append(_new_lease(options, message, counter, deadline))
                     counter += 1
             if not leases:  # the message was a duplicate
                 group.waiters.restore(waiter)
@@ -105,8 +106,9 @@ class Handoff:
             waiter.signal()
 
 
-def _new_lease(group: GroupState, message: Stored, counter: int, deadline: float) -> Lease:
-    lease = Lease(group, message.seq, 1, counter, deadline)
+def _new_lease(options: ClaimOptions, message: Stored, counter: int, deadline: float) -> Lease:
+    lease = Lease(options.group, message.seq, 1, counter, deadline)
+    lease.liveness_check = options.liveness_check
     lease.message = message
     if message.priority or message.key is not None:
         lease.entry = Entry(message.priority, key=message.key, max_attempts=message.max_attempts)

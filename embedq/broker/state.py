@@ -38,6 +38,9 @@ class ProgressSource(Protocol):
         """
 
 
+#: Returns whether the holder of a lease is still running. It must not block or call the engine.
+LivenessCheck = Callable[[], bool]
+
 #: Shorter gaps are not recorded, because scanning them takes only microseconds.
 GAP_MIN = 512
 #: A queue keeps at least this many of its longest gaps, and at most twice as many.
@@ -77,7 +80,7 @@ class Lease:
         #: The index entry, unless the message was plain and fresh.
         self.entry: Entry | None = None
         #: The lease is renewed at each deadline while this returns true.
-        self.liveness_check: Callable[[], bool] | None = None
+        self.liveness_check: LivenessCheck | None = None
         #: Set in the host if the message was prefetched.
         self.prefetched_by: ProgressSource | None = None
 
@@ -131,6 +134,7 @@ class ClaimOptions(NamedTuple):
     limit: int
     lease_s: float
     session: int | None
+    liveness_check: LivenessCheck | None = None
 
 
 class Waiter:

@@ -601,7 +601,7 @@ class Dispatcher:
                         limit,
                         timeout=timeout,
                         session=self.backend.listener_session,
-                        auto_renew=True,
+                        auto_renew=self._network.is_alive,
                     )
                     leases, stale = result.leases, result.stale
                 else:
@@ -651,12 +651,7 @@ class Dispatcher:
 
     def _distribute(self, leases: deque[Lease], takes: deque[TakeRequest]) -> None:
         """Remove each lease and take request from its deque once it has been served."""
-        alive = self._network.is_alive
-        size = 0
-        for lease in leases:
-            self.backend.auto_renew(lease, alive)
-            size += len(lease.message.body)
-        self._adjust_claim_limit(len(leases), size)
+        self._adjust_claim_limit(len(leases), sum([len(lease.message.body) for lease in leases]))
         while takes:
             take = takes[0]
             result = [

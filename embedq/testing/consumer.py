@@ -18,6 +18,7 @@ from embedq.broker.limits.options import apply_limits
 from embedq.broker.retries import CrashTask
 from embedq.broker.state import Lease
 from embedq.decisions import DeliveryOutcome
+from embedq.errors import GroupNotFound
 from embedq.message import ErrorInfo
 from embedq.payload import decode
 from embedq.workers.invocation import Invocation, Settlements
@@ -94,15 +95,13 @@ class InlineConsumer(Runner):
     ) -> Steps[list[Attempt]]:
         """Handle one message or batch, if any is ready. `prepare` runs before the handler."""
         engine = self._engine
-        leases = engine.claim(self._group, self.spec.batch or 1)
+        leases = self._claim()
         while not leases and self.spec.limits and self.broker.jobs.compute_keys(self.spec.queue):
-            leases = engine.claim(self._group, self.spec.batch or 1)
+            leases = self._claim()
         if not leases:
             return []
         invocation = self.new_invocation(leases)
         invocation.deadline, started = None, engine.monotonic()
-        for lease in leases:
-            engine.auto_renew(lease, lambda: True)
         try:
             prepare(self.broker)
             settlements = yield from self._call_handler(invocation)
@@ -122,6 +121,14 @@ class InlineConsumer(Runner):
         if error is not None and _ends_test(error):
             raise error
         return [self._attempt(lease, dispositions.get(lease), error) for lease in leases]
+
+    def _claim(self) -> list[Lease]:
+        try:
+            return self._engine.settle_and_claim(
+                self._group, (), self.spec.batch or 1, auto_renew=lambda: True
+            ).leases
+        except GroupNotFound:
+            return []
 
     def _call_handler(self, invocation: Invocation) -> Steps[Settlements]:
         if not invocation.route.is_async:

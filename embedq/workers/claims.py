@@ -85,7 +85,7 @@ class Claimer:
         self._close = close
         self._wait = wait
         self._fetch = fetch
-        self._options: dict[str, Any] = {"waiter": waiter, "auto_renew": True, **options}
+        self._options: dict[str, Any] = {"waiter": waiter, **options}
 
     def settle_and_claim(
         self,
@@ -94,7 +94,10 @@ class Claimer:
         timeout: float | None = None,
         **options: Any,  # noqa: ANN401
     ) -> Sequence[Lease]:
-        """Settle and claim up to `limit` messages, retrying transient errors."""
+        """Settle and claim up to `limit` messages, retrying transient errors.
+
+        The new leases are renewed while the calling thread is alive.
+        """
         backend, backoff = self._runner.backend, None
         while True:
             try:
@@ -104,6 +107,7 @@ class Claimer:
                         settlements,
                         limit,
                         timeout=timeout,
+                        auto_renew=threading.current_thread().is_alive,
                         **self._options | options,
                     ).leases
                 if settlements:
@@ -200,8 +204,6 @@ class Claimer:
             remaining = deadline - backend.monotonic()
             if len(leases) >= size or remaining <= 0 or self._is_closed():
                 break
-            for lease in claimed:
-                backend.auto_renew(lease, threading.current_thread().is_alive)
             claimed = self.settle_and_claim([], size - len(leases), remaining)
             leases += claimed
         return leases

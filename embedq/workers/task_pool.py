@@ -178,7 +178,7 @@ class TaskPool:
             self._launch(await self._commit(settlements, free))
         else:
             leases = await self._commit(settlements, plan.limit, **buffer.tracker.claim_options)
-            buffer.fill(plan, leases, self._probe.thread.is_alive)
+            buffer.fill(plan, leases, self._is_alive)
 
     async def _commit(
         self,
@@ -225,7 +225,12 @@ class TaskPool:
                 if limit and not self.closed:
                     group = self.runner.group
                     result = await self.backend.asettle_and_claim(
-                        group, settlements, limit, timeout=timeout, auto_renew=True, **options
+                        group,
+                        settlements,
+                        limit,
+                        timeout=timeout,
+                        auto_renew=self._is_alive,
+                        **options,
                     )
                     return result.leases
                 await self.backend.asettle(settlements)
@@ -237,6 +242,12 @@ class TaskPool:
                 self.closed = True
                 return ()
             await asyncio.sleep(delay)
+
+    def _is_alive(self) -> bool:
+        """The liveness check of this pool's leases. It is called on any thread."""
+        # A claim that is still waiting when its loop closes can never release what it received.
+        is_orphaned = self._claiming is not None and self._loop.is_closed()
+        return self._probe.thread.is_alive() and not is_orphaned
 
     def _launch_prefetched(self) -> bool:
         """Start prefetched messages, and return whether that has filled every slot."""
@@ -256,10 +267,8 @@ class TaskPool:
             self.released += len(leases)
             self._wake()
             return
-        alive = self._probe.thread.is_alive
         for index, lease in enumerate(leases):
             try:
-                self.backend.auto_renew(lease, alive)
                 invocation = self.runner.new_invocation((lease,))
                 # Custom task factories may not accept a `context` argument.
                 self._tasks[invocation] = self._context.run(

@@ -187,8 +187,6 @@ class ThreadPool:
         """Run the handler. Return False if the call was abandoned meanwhile."""
         began = slot.began = perf_counter()
         invocation = self.runner.new_invocation(leases)
-        for lease in leases:
-            self.backend.auto_renew(lease, slot.thread.is_alive)
         slot.invocation = invocation
         if self._needs_monitoring:
             self.notifier.wake_monitor()

@@ -36,8 +36,14 @@ def test_crash_suspect_claimed_during_linger_runs_alone(runner, engine, monkeypa
     queue = runner.group.queue
     engine.put(queue, b"healthy")
     monkeypatch.setattr(Lease, "is_suspect", property(lambda x: x.message.body == b"suspect"))
-    # auto_renew is called when the linger period begins.
-    monkeypatch.setattr(engine, "auto_renew", lambda *_: engine.put(queue, b"suspect"))
+    settle_and_claim = engine.settle_and_claim
+
+    def put_during_linger(*args, timeout, **options):
+        if timeout is not None:
+            engine.put(queue, b"suspect")
+        return settle_and_claim(*args, timeout=timeout, **options)
+
+    monkeypatch.setattr(engine, "settle_and_claim", put_during_linger)
     claimer = Claimer(
         runner, Waiter(), is_closed=lambda: False, close=pytest.fail, wait=pytest.fail
     )

@@ -20,7 +20,7 @@ from embedq.broker.dispositions import ACK, AckWithResult, Disposition, Released
 from embedq.broker.encoding import body_too_large, check_batch, row_from_draft
 from embedq.broker.features import Feature, unsupported
 from embedq.broker.settle import SettlePairs
-from embedq.broker.state import Lease, Waiter
+from embedq.broker.state import Lease, LivenessCheck, Waiter
 from embedq.catalogue import CATALOGUE
 from embedq.clock import Clock, SystemClock
 from embedq.errors import GroupNotFound, StaleLease, StoreBusy, StoreFailed, UnsupportedOption
@@ -682,24 +682,26 @@ class RemoteEngine:
         lease_s: float | None = None,
         timeout: float | None = 0.0,
         waiter: Waiter | None = None,
-        auto_renew: bool = False,
+        auto_renew: LivenessCheck | bool = False,
         ahead: bool = False,
         prefetch: bool = False,
     ) -> ClaimResult:
         """Settle deliveries and claim messages in one request; see `Engine.settle_and_claim`.
 
-        With `auto_renew`, the host renews the leases while this process is connected. With
-        `ahead`, they do not count as started until `started` is called. With `prefetch`, the host
-        may recall them until then.
+        With `auto_renew`, the host renews the leases while this process is connected and the
+        liveness check, if any, passes. With `ahead`, they do not count as started until `started`
+        is called. With `prefetch`, the host may recall them until then.
         """
         pairs, excess = self._split(pairs)
         stale = self.settle(excess) if excess else []
         if waiter is not None and waiter.cancelled:
             limit = 0
         build = self._build_claim(
-            group, pairs, limit, lease_s, timeout, auto_renew=auto_renew, prefetch=prefetch
+            group, pairs, limit, lease_s, timeout, auto_renew=bool(auto_renew), prefetch=prefetch
         )
-        finish = partial(self._finish_claim, group, pairs, ahead=ahead, stale=stale)
+        finish = partial(
+            self._finish_claim, group, pairs, ahead=ahead, stale=stale, auto_renew=auto_renew
+        )
         return self._request(build, finish, pairs, waiter)
 
     def fetch(self, group: RemoteGroup, pairs: SettlePairs, limit: int) -> Fetch:
@@ -714,7 +716,7 @@ class RemoteEngine:
         fetch = Fetch(
             pairs + excess,
             limit,
-            lambda: self._finish_claim(group, pairs, submitted[0], ahead=True),
+            lambda: self._finish_claim(group, pairs, submitted[0], ahead=True, auto_renew=True),
         )
         build = self._build_claim(group, pairs, limit, None, 0.0, auto_renew=True, prefetch=True)
         self._connection.wait_until_sent(
@@ -731,7 +733,7 @@ class RemoteEngine:
         lease_s: float | None = None,
         timeout: float | None = 0.0,
         session: int | None = None,
-        auto_renew: bool = False,
+        auto_renew: LivenessCheck | bool = False,
         ahead: bool = False,
         prefetch: bool = False,
     ) -> ClaimResult:
@@ -745,11 +747,13 @@ class RemoteEngine:
             limit,
             lease_s,
             timeout,
-            auto_renew=auto_renew,
+            auto_renew=bool(auto_renew),
             prefetch=prefetch,
             for_listener=for_listener,
         )
-        finish = partial(self._finish_claim, group, pairs, ahead=ahead, stale=stale)
+        finish = partial(
+            self._finish_claim, group, pairs, ahead=ahead, stale=stale, auto_renew=auto_renew
+        )
         return await self._arequest(build, finish, pairs)
 
     def wait_claim(
@@ -852,6 +856,7 @@ class RemoteEngine:
         pairs: SettlePairs,
         pending: PendingRequest,
         *,
+        auto_renew: LivenessCheck | bool,
         ahead: bool = False,
         stale: Sequence[Lease] = (),
     ) -> ClaimResult:
@@ -862,8 +867,10 @@ class RemoteEngine:
         stale = [*self._finish_settle(pairs, pending), *stale]
         now, for_listener = self.monotonic(), request.outside
         leases = self.held_leases.add(group, response.leases, now, for_listener=for_listener)
-        if request.keep:
-            self.held_leases.mark_auto_renewed(leases)
+        if auto_renew:
+            self.held_leases.mark_auto_renewed(
+                leases, auto_renew if callable(auto_renew) else None
+            )
         if not ahead:
             self.started(*leases)
         return ClaimResult(list(leases), stale)

@@ -183,10 +183,12 @@ class HeldLeases:
                 if lease.progress is not None
             ]
 
-    def mark_auto_renewed(self, leases: Iterable[Lease]) -> None:
-        """Record that the host already renews these leases."""
+    def mark_auto_renewed(
+        self, leases: Iterable[Lease], alive: Callable[[], bool] | None = None
+    ) -> None:
+        """Record that the host already renews these leases, and must while `alive()` is true."""
         with self._lock:
-            self._renewed.update(dict.fromkeys(leases, _always))
+            self._renewed.update(dict.fromkeys(leases, alive or _always))
 
     def auto_renew(self, lease: Lease, alive: Callable[[], bool]) -> bool:
         """Set a lease's liveness check, and return whether the host must start renewing it."""

@@ -403,12 +403,14 @@ class RecoveredSessions:
             if engine.recovered_leases is None:
                 engine.recovered_leases = RecoveredLeases({})
                 self.subscribe()
-            presented = [PresentedLease(each.group, each.seq, each.counter) for each in hello.held]
+            presented = [
+                PresentedLease(
+                    each.group, each.seq, each.counter, session.is_alive if each.keep else None
+                )
+                for each in hello.held
+            ]
             task = ReissueTask(engine, engine.recovered_leases, session.id, hello.epoch, presented)
             await engine.arun(task)
             for position, lease in task.leases.items():
-                entry = hello.held[position]
-                session.add_reissued(lease, entry)
-                if entry.keep:
-                    engine.auto_renew(lease, session.is_alive)
+                session.add_reissued(lease, hello.held[position])
         session.recovering = False

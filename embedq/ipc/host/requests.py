@@ -485,6 +485,7 @@ class RequestHandler:
             lease_s=None if request.lease_ms is None else request.lease_ms / 1000,
             timeout=None if request.wait_ms is None else request.wait_ms / 1000,
             session=session.id,
+            auto_renew=session.is_alive if request.keep else False,
             prefetch=session if request.prefetch and session.slots else None,
             waiter=session.waiters.get(request.n),
         )
@@ -499,7 +500,7 @@ class RequestHandler:
         wire_leases: list[protocol.WireLease] = []
         size = 64
         undelivered: list[Lease] = []
-        engine, alive = self._engine, session.is_alive
+        engine = self._engine
         now, limit = engine.monotonic(), engine.limits.batch_bytes
         can_receive = session.is_connected and not session.is_backpressured
         deadline, remaining_ms = 0.0, 0
@@ -508,10 +509,9 @@ class RequestHandler:
             message = lease.message
             size += len(message.body) + len(message.headers or b"") + _ENVELOPE
             if not can_receive or (wire_leases and size > limit):
+                engine.stop_auto_renew(lease)  # so that it expires if the release fails
                 undelivered.append(lease)
                 continue
-            if request.keep:
-                engine.auto_renew(lease, alive)
             if lease.deadline != deadline:  # the leases of one claim share a deadline
                 deadline = lease.deadline
                 remaining_ms = max(0, round((deadline - now) * 1000))

@@ -20,6 +20,7 @@ from embedq import Broker, Queue, RetryPolicy
 from embedq.app.options import QueueOptions
 from embedq.broker.acks import AckTask
 from embedq.broker.engine import Engine
+from embedq.broker.state import Lease
 from embedq.storage.ops import Ack, Op
 from embedq.workers import prefetch
 from tests.reliability.harness.broker_workload import (
@@ -232,7 +233,7 @@ def plant(job: Job, handlers: Handlers) -> None:
         case "uncounted":
             uncount(job.path)
         case "short leases":
-            Engine.auto_renew = lambda *_: None
+            Lease.liveness_check = property(lambda _: None, lambda *_: None)
             handlers.delays_s = (0.0, 0.0, 0.4)
         case _:
             pass

@@ -11,7 +11,7 @@ import logging
 import sys
 
 from embedq import Broker, Delivery
-from embedq.broker.engine import Engine
+from embedq.broker.state import Lease
 
 LEASE_S = 0.3
 #: Several lease periods, but less than the heartbeat timeout.
@@ -48,5 +48,5 @@ def client(path: str) -> None:
 if __name__ == "__main__":
     logging.getLogger("embedq").setLevel(logging.CRITICAL)
     if "no-renewal" in sys.argv:
-        Engine.auto_renew = lambda *_: None
+        Lease.liveness_check = property(lambda _: None, lambda *_: None)
     {"host": host, "client": client}[sys.argv[2]](sys.argv[1])

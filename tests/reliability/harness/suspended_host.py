@@ -18,7 +18,7 @@ from contextlib import suppress
 from typing import Any
 
 from embedq import Broker, Delivery, Queue, StaleLease
-from embedq.broker.engine import Engine
+from embedq.broker.state import Lease
 
 LEASE_S = 0.3
 #: The number of messages held without renewal.
@@ -157,5 +157,5 @@ class SuspendedHost:
 if __name__ == "__main__":
     logging.getLogger("embedq").setLevel(logging.CRITICAL)
     if "no-renewal" in sys.argv:
-        Engine.auto_renew = lambda *_: None
+        Lease.liveness_check = property(lambda _: None, lambda *_: None)
     SuspendedHost(sys.argv[1]).run()
