@@ -19,6 +19,7 @@ from embedq.ipc.address import is_address
 from embedq.limits import Limits
 from embedq.storage.disk.files import check_platform, translate_os_error
 from embedq.support.processes import is_suspended
+from embedq.support.standard_descriptors import reserve_standard_descriptors
 from embedq.workers.worker_context import CURRENT_WORKER, exit_if_importing, is_worker
 
 #: How long a client waits for a host.
@@ -44,6 +45,7 @@ def open_node(settings: Settings, clock: Clock | None, limits: Limits) -> Node:
         StoreInUse: Another process holds the database and does not accept connections.
         NoHost: This process can only be a client, and there is no host.
     """
+    reserve_standard_descriptors()
     if settings.path == MEMORY:
         return Host(settings, clock, limits)
     check_platform()  # before any import that needs fcntl

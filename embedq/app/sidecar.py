@@ -23,6 +23,7 @@ from embedq.clock import SystemClock
 from embedq.errors import EmbedqError
 from embedq.ipc.protocol import error_to_wire
 from embedq.limits import Limits
+from embedq.support.standard_descriptors import reserve_standard_descriptors
 
 #: Exit codes.
 CANNOT_START: Final = 70
@@ -59,6 +60,7 @@ def main() -> int:
 
     Writes one JSON line to standard output: `null` once it is serving, or the startup error.
     """
+    reserve_standard_descriptors()
     for number in (signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     wakeups: SimpleQueue[Wakeup] = SimpleQueue()

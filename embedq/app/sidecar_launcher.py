@@ -30,6 +30,7 @@ from embedq.limits import Limits
 from embedq.storage.disk import locks
 from embedq.storage.disk.lockfile import owner_of
 from embedq.support.processes import python_executable
+from embedq.support.standard_descriptors import open_descriptor
 
 #: How long the last client waits for the sidecar to close the database.
 _EXIT_TIMEOUT_S: Final = 10.0
@@ -97,7 +98,9 @@ def _launch_lock(path: str) -> Iterator[None]:
     """Hold the launch lock, or raise StoreInUse if another process holds it."""
     lock_path = create_runtime_dir(resolve_runtime_dir(path)) / _LOCK_NAME
     try:
-        fd = os.open(lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+        fd = open_descriptor(
+            lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600
+        )
     except OSError as error:
         raise StoreFailed(f"cannot open {lock_path}: {error.strerror}") from error
     try:
@@ -118,7 +121,6 @@ def _spawn(config: SidecarConfig) -> subprocess.Popen[bytes]:
             [python_executable(), "-P", "-m", _MODULE, config.path],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            stderr=None if _is_open(2) else subprocess.DEVNULL,
             env=_environment(os.environ),
             cwd="/",
             start_new_session=True,
@@ -160,14 +162,6 @@ def _environment(environment: Mapping[str, str]) -> dict[str, str]:
             folders.append(os.path.abspath(entry))  # noqa: PTH100
     found = [each for each in folders if os.pathsep not in each]
     return {**environment, "PYTHONPATH": os.pathsep.join(found)}
-
-
-def _is_open(descriptor: int) -> bool:
-    try:
-        os.fstat(descriptor)
-    except OSError:
-        return False
-    return True
 
 
 class SidecarClient(Client):

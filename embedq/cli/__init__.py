@@ -9,6 +9,8 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
+from embedq.support.standard_descriptors import reserve_standard_descriptors
+
 
 def main() -> None:
     """Run the command in sys.argv and exit with its exit code."""
@@ -21,6 +23,7 @@ def run(arguments: Sequence[str], name: str, **context: Any) -> None:  # noqa: A
     from embedq.cli.output import show_warnings  # noqa: PLC0415
     from embedq.cli.program import program, wants_json  # noqa: PLC0415
 
+    reserve_standard_descriptors()
     show_warnings(as_json=wants_json(arguments))
     with stop_at_sigterm():
         program(arguments, name, **context)

@@ -29,6 +29,7 @@ from typing import Final, Protocol
 
 from embedq.errors import InsecurePermissions, InvalidOption, short_repr
 from embedq.support.locks import new_lock
+from embedq.support.standard_descriptors import open_descriptor
 from embedq.support.textfile import expand_path, read_text
 
 _log = logging.getLogger("embedq.net")
@@ -292,7 +293,7 @@ def change_user(
     elif not found:
         return False
     temporary = location.with_name(f"{location.name}.{os.getpid()}")
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    descriptor = open_descriptor(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         with os.fdopen(descriptor, "w", encoding="utf-8") as file:
             file.write("".join(f"{line}\n" for line in kept))

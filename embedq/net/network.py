@@ -21,6 +21,7 @@ from embedq.net.puts import PutBatcher
 from embedq.net.queues import QueueCreator, QueueResolver
 from embedq.net.stream import MAX_READ_BYTES
 from embedq.net.timers import Timers
+from embedq.support.standard_descriptors import reserve_standard_descriptors
 
 _log = logging.getLogger("embedq.net")
 #: Minimum interval between accept warnings for one listener.
@@ -103,6 +104,7 @@ class Network:
         self._ready = threading.Event()
         self._failure: BaseException | None = None
         self._thread = threading.Thread(target=self._run, name="embedq-net", daemon=True)
+        reserve_standard_descriptors()
         self._thread.start()
         self._ready.wait()
         if self._failure is not None:

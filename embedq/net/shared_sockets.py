@@ -124,6 +124,6 @@ def borrow_sockets(descriptor: int) -> None:
             raise OSError(*msgspec.json.decode(reply))
         for each in descriptors:
             os.set_inheritable(each, False)
-        return [socket.socket(fileno=each) for each in descriptors]
+        return [sockets.ListeningSocket(fileno=each) for each in descriptors]
 
     sockets.provider = borrow

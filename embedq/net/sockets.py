@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from embedq.net.config import Endpoint
+from embedq.support.standard_descriptors import reserve_standard_descriptors
 
 BACKLOG: Final = 512
 #: The limit of 107 bytes, minus the temporary suffix used while binding.
@@ -33,12 +34,22 @@ _KEEPALIVE_OPTIONS: Final = (
 provider: Callable[[Endpoint, int], list[socket.socket]] | None = None
 
 
+class ListeningSocket(socket.socket):
+    """A socket that does not accept connections on descriptors 0 to 2."""
+
+    def accept(self) -> tuple[socket.socket, Any]:
+        """Accept a connection."""
+        reserve_standard_descriptors()
+        return super().accept()
+
+
 def bind(endpoint: Endpoint, port: int, *, resets: bool = False) -> list[socket.socket]:
     """Return a listening socket for each address of the host. Raises OSError.
 
     Unavailable addresses are skipped if another one works. `resets` enables `reset_at_close` for
     TCP connections.
     """
+    reserve_standard_descriptors()
     if provider is not None:
         borrowed = provider(endpoint, port)
         if endpoint.path is None:
@@ -96,7 +107,7 @@ def _bind_all(
 def _bind_one(
     family: int, kind: int, protocol: int, address: tuple[Any, ...], *, resets: bool
 ) -> socket.socket:
-    sock = socket.socket(family, kind, protocol)
+    sock = ListeningSocket(family, kind, protocol)
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
@@ -130,7 +141,7 @@ def _bind_path(path: str) -> socket.socket:
     if len(os.fsencode(path)) > _MAX_PATH_BYTES:
         raise OSError(errno.ENAMETOOLONG, f"socket path is longer than {_MAX_PATH_BYTES} bytes")
     _remove_stale_socket(path)
-    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    sock = ListeningSocket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         # Bind under a temporary name and rename, so that the socket is already private and
         # listening when it appears at `path`.

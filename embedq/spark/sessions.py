@@ -30,6 +30,7 @@ from embedq.errors import EmbedqError, InvalidOption, SparkFailed, short_repr
 from embedq.spark.dependencies import require, require_data_source
 from embedq.spark.java import java_home
 from embedq.support.locks import new_rlock
+from embedq.support.standard_descriptors import reserve_standard_descriptors
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -101,6 +102,7 @@ def session(
                 hint='write **{"spark.driver.memory": "2g"}',
                 argument=key,
             )
+    reserve_standard_descriptors()
     require("pyspark", "pyarrow")
     from pyspark.sql import SparkSession  # noqa: PLC0415
 

@@ -38,6 +38,7 @@ from embedq.storage.disk.files import (
     sync_folder,
 )
 from embedq.storage.reentry import unguarded_holders
+from embedq.support.standard_descriptors import open_descriptor
 
 with suppress(ImportError):  # check_platform() raises before it is used
     import fcntl
@@ -236,7 +237,7 @@ def _inspect(part: Path, source: str) -> tuple[int, int]:
 @contextmanager
 def _part_file(part: Path) -> Iterator[int]:
     """Lock and empty the partial file, which a killed backup may have left. Remove it on exit."""
-    fd = os.open(part, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, PRIVATE_MODE)
+    fd = open_descriptor(part, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, PRIVATE_MODE)
     try:
         _claim(part, fd)
         try:

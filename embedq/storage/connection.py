@@ -25,6 +25,7 @@ from embedq.errors import (
 from embedq.storage.disk import descriptors
 from embedq.storage.inherited import INHERITED
 from embedq.support.fork import immortalise
+from embedq.support.standard_descriptors import reserve_standard_descriptors
 
 Durability = Literal["full", "normal"]
 #: For annotations in packages that must not import sqlite3.
@@ -64,6 +65,7 @@ def open_writer(
         raise UnsupportedPlatform(
             f"embedq requires SQLite 3.34 or later; this Python uses {sqlite3.sqlite_version}"
         )
+    reserve_standard_descriptors()
     INHERITED.close(path, to_write=True)
     try:
         connection = sqlite3.connect(
@@ -135,6 +137,7 @@ def open_memory() -> sqlite3.Connection:
 
 def open_reader(path: str, *, busy_timeout_s: float = 1.0) -> sqlite3.Connection:
     """Open a read-only connection, for use by one thread at a time."""
+    reserve_standard_descriptors()
     INHERITED.close(path, to_write=False)
     connection = sqlite3.connect(
         f"file:{quote(os.fsencode(path))}?mode=ro",
@@ -223,6 +226,7 @@ def is_not_a_database(error: Exception) -> bool:
 
 def open_immutable(path: Path) -> sqlite3.Connection:
     """Open a file that no process is writing, without taking locks or creating WAL files."""
+    reserve_standard_descriptors()
     return sqlite3.connect(
         f"file:{quote(os.fsencode(path))}?mode=ro&immutable=1", uri=True, isolation_level=None
     )

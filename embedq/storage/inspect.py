@@ -25,6 +25,7 @@ from embedq.storage.connection import open_immutable
 from embedq.storage.fileformat import read_wal
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.verify import CHECKSUM_COLUMNS, is_intact
+from embedq.support.standard_descriptors import reserve_standard_descriptors
 
 _MAX_INTEGRITY_ERRORS: Final = 100
 _MAX_LISTED: Final = 5
@@ -105,6 +106,7 @@ def check(
     path = Path(file).absolute()
     if not path.is_file():
         raise InvalidOption(f"cannot check {path}: no such file", argument="path")
+    reserve_standard_descriptors()
     log = path.with_name(f"{path.name}-wal")
     live = log.exists() and log.stat().st_size > 0
     with closing(_open_with_wal(path) if live else open_immutable(path)) as connection:

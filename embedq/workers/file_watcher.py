@@ -16,6 +16,8 @@ from watchdog.observers import Observer
 from watchdog.observers.api import BaseObserver
 from watchdog.version import VERSION_MAJOR
 
+from embedq.support.standard_descriptors import reserve_standard_descriptors
+
 _log = logging.getLogger("embedq")
 
 #: Read events are excluded: reading a changed file would otherwise trigger another notification.
@@ -53,6 +55,7 @@ class FileWatcher(FileSystemEventHandler):
 
     def open(self) -> str | None:
         """Start watching. On failure, return the reason so that the caller can poll instead."""
+        reserve_standard_descriptors()
         try:
             for folder in self._folders:
                 folder.stat()

@@ -14,6 +14,7 @@ from embedq.errors import KeyRefused
 from embedq.ipc.client.wakeup import WakeupSocket
 from embedq.ipc.keys import ClientKeys
 from embedq.support.locks import new_lock
+from embedq.support.standard_descriptors import reserve_standard_descriptors
 
 #: Messages of at least this size are sent without copying.
 _ZERO_COPY_BYTES: Final = 64 << 10
@@ -119,6 +120,7 @@ class DealerSocket:
         self.refusal: KeyRefused | None = None
         self._address = address
         self._keys = keys
+        reserve_standard_descriptors()
         self._socket: zmq.Socket[bytes] = _PrivateContext.instance().socket(zmq.DEALER)
         dealer: zmq.Socket[bytes] = self._socket
         dealer.setsockopt(zmq.LINGER, _LINGER_MS)

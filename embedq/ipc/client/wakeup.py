@@ -4,12 +4,15 @@ import select
 import socket
 from contextlib import suppress
 
+from embedq.support.standard_descriptors import reserve_standard_descriptors
+
 
 class WakeupSocket:
     """A socket pair that wakes a thread polling `reader`. Concurrent wakeups are coalesced."""
 
     def __init__(self) -> None:
         self.signalled = False
+        reserve_standard_descriptors()
         self._writer, self.reader = socket.socketpair()
         for each in (self._writer, self.reader):
             each.setblocking(False)

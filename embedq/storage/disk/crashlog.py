@@ -19,6 +19,7 @@ from embedq.storage.disk.lockfile import PreviousOwner
 from embedq.storage.rows import CrashReport
 from embedq.support import fork
 from embedq.support.locks import new_lock
+from embedq.support.standard_descriptors import open_descriptor
 
 #: Results of `CrashLog.listen`. These values are stored in the lock file.
 RECORDING: Final = "kept"
@@ -152,7 +153,7 @@ class CrashLog:
 
     def _create(self) -> int:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_APPEND | os.O_CLOEXEC
-        fd = os.open(self._path, flags, PRIVATE_MODE)
+        fd = open_descriptor(self._path, flags, PRIVATE_MODE)
         try:
             os.fchmod(fd, PRIVATE_MODE)  # the umask may have cleared owner bits
             header = _HEADER.format(epoch=self._epoch, pid=os.getpid()).encode("ascii")
@@ -198,7 +199,7 @@ def read(path: Path) -> CrashRecord | None:
     """Read a crash log. Return None if the file is missing, unreadable or not a crash log."""
     try:
         # O_NONBLOCK: do not block if the path is a FIFO.
-        fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+        fd = open_descriptor(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError:
         return None
     try:

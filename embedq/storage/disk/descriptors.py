@@ -9,12 +9,15 @@ import errno
 import os
 from typing import Final
 
+from embedq.support.standard_descriptors import reserve_standard_descriptors
+
 _NONE_LEFT: Final = (errno.EMFILE, errno.ENFILE)
 HINT: Final = "close files and connections, or raise the limit (ulimit -n, LimitNOFILE=)"
 
 
 def are_free(count: int) -> bool:
     """Return whether this process can open `count` more files."""
+    reserve_standard_descriptors()
     taken: list[int] = []
     try:
         while len(taken) < count:

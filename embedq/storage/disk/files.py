@@ -26,6 +26,7 @@ from embedq.errors import (
     StoreFull,
     UnsupportedPlatform,
 )
+from embedq.support.standard_descriptors import open_descriptor
 
 with suppress(ImportError):  # check_platform() raises before it is used
     import fcntl
@@ -342,7 +343,7 @@ def _find_or_create(path: Path) -> tuple[os.stat_result, bool]:
     try:
         # O_EXCL refuses symbolic links and existing files. SQLite copies this file's mode to the
         # -wal and -shm files.
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, PRIVATE_MODE)
+        fd = open_descriptor(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, PRIVATE_MODE)
     except FileExistsError:
         # Another process created it first.
         found = path.stat(follow_symlinks=False)
@@ -412,7 +413,7 @@ def sync_descriptor(fd: int) -> None:
 
 def sync_file(path: Path) -> None:
     """Flush a file's content to stable storage. Use `sync_folder` for its directory entry."""
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    fd = open_descriptor(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         sync_descriptor(fd)
     finally:
@@ -421,7 +422,7 @@ def sync_file(path: Path) -> None:
 
 def sync_folder(folder: Path) -> None:
     """Flush a directory's entries to stable storage, if the file system supports that."""
-    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    fd = open_descriptor(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         sync_descriptor(fd)
     except OSError as error:

@@ -33,6 +33,7 @@ from embedq.storage.disk.files import (
 from embedq.support import fork
 from embedq.support.locks import new_lock
 from embedq.support.processes import inner_pid, is_suspended
+from embedq.support.standard_descriptors import open_descriptor
 from embedq.version import __version__
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
@@ -291,7 +292,7 @@ class OwnerLock:
         path = self._files.lock_path
         flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
         for _ in range(_TRIES):
-            fd = os.open(path, flags, PRIVATE_MODE)
+            fd = open_descriptor(path, flags, PRIVATE_MODE)
             try:
                 if self._try_acquire(fd):
                     os.fchmod(fd, PRIVATE_MODE)  # the umask may have cleared owner bits
@@ -436,7 +437,7 @@ def owner_of(path: str | os.PathLike[str]) -> Owner | None:
             own = _owned.identities.get(_identity(lock.stat()))
             if own is not None:
                 return _describe_owner(own._record, os.getpid())  # noqa: SLF001
-            fd = os.open(lock, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
+            fd = open_descriptor(lock, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
             try:
                 return _describe_owner(_read(fd), locks.holder(fd))
             finally:
@@ -460,7 +461,7 @@ def exclude_owners(path: str | os.PathLike[str]) -> Iterator[None]:
     if found.alive:
         raise _in_use(path, found)
     try:
-        fd = os.open(_lock_path(path), os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
+        fd = open_descriptor(_lock_path(path), os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
     except OSError as error:
         raise translate_os_error(Path(path), "take the lock", error) from error
     try:

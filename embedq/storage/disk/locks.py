@@ -26,6 +26,7 @@ from typing import Final, NamedTuple
 
 from embedq.support import fork
 from embedq.support.processes import has_exited
+from embedq.support.standard_descriptors import open_descriptor
 
 with suppress(ImportError):  # check_platform() raises before any lock is used
     import fcntl
@@ -179,7 +180,7 @@ class DatabaseGuard:
             os.close(self._fds.pop())
 
     def _open(self, path: Path) -> int:
-        self._fds.append(os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC))
+        self._fds.append(open_descriptor(path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC))
         return self._fds[-1]
 
 

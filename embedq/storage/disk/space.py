@@ -13,6 +13,7 @@ from typing import Final
 from embedq.errors import InvalidOption, StoreFull
 from embedq.storage.disk.files import PRIVATE_MODE, DatabaseFiles, translate_os_error
 from embedq.support.locks import new_lock
+from embedq.support.standard_descriptors import open_descriptor
 
 _MIB: Final = 1024 * 1024
 _CHUNK: Final = 64 * 1024
@@ -140,7 +141,7 @@ class DiskSpace:
 
     def _make_ballast(self) -> None:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-        fd = os.open(self._ballast_path, flags, PRIVATE_MODE)
+        fd = open_descriptor(self._ballast_path, flags, PRIVATE_MODE)
         try:
             os.fchmod(fd, PRIVATE_MODE)
             _allocate(fd, self._ballast)

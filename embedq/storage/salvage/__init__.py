@@ -40,6 +40,7 @@ from embedq.storage.salvage.scanner import (
     roots_of,
     shapes_of,
 )
+from embedq.support.standard_descriptors import open_descriptor
 
 Progress = Callable[[str, int], object]
 
@@ -190,7 +191,9 @@ def _temporary_file(new: Path, suffix: str) -> Iterator[Path]:
     """Create a private temporary file next to the target; remove it unless it was renamed."""
     path = new.with_name(new.name + suffix)
     try:
-        os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, PRIVATE_MODE))
+        os.close(
+            open_descriptor(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, PRIVATE_MODE)
+        )
     except FileExistsError as error:
         raise InvalidOption(
             f"{path} exists: another salvage is running or was killed",
