@@ -1,4 +1,4 @@
-"""The writer lock needs the re-entry guard, or a signal handler could deadlock on it."""
+"""Rules for locks, which a signal handler or a forked child could otherwise deadlock on."""
 
 from __future__ import annotations
 
@@ -19,3 +19,16 @@ def test_writer_lock_is_always_taken_with_the_reentry_guard() -> None:
     }
     assert taken
     assert {each for each in taken if not GUARDED.search(each)} == set()
+
+
+#: A lock from `threading`, unless it is a one-shot signal, which is acquired on the next line.
+PLAIN = re.compile(
+    r"^ *(\S+)(: .*)? = (threading\.)?(R?Lock|Condition)\(\)\n(?! *\1\.acquire\(\))", re.MULTILINE
+)
+
+
+def test_every_mutex_is_one_that_a_forked_child_releases() -> None:
+    assert PLAIN.search("    self._lock = threading.Lock()\n    self._items = []\n")
+    sources = [*PACKAGE.rglob("*.py"), *PACKAGE.with_name("transports").rglob("*.py")]
+    found = [f"{path}: {each[0]}" for path in sources for each in PLAIN.finditer(path.read_text())]
+    assert found == [], "use new_lock() or new_rlock() from embedq.support.locks"

@@ -84,20 +84,29 @@ def test_stale_reference_does_not_unregister_a_reused_id():
     fork.on_fork(obj)
     stale = fork._registered[id(obj)]
     fork.on_fork(obj)
-    fork._unregister(id(obj), stale)
+    stale.__callback__(stale)
     assert fork._registered[id(obj)]() is obj
     key = id(obj)
     del obj
     assert key not in fork._registered
 
 
-def test_a_fork_while_another_thread_registers_does_not_hang_the_child():
+def test_child_releases_the_locks_of_other_threads_and_keeps_its_own():
     output, _ = run("""
+from embedq.support.locks import new_lock, new_rlock
 warnings.simplefilter("ignore")  # Python 3.12 warns about forking with threads
-fork.on_fork(Aware())
-fork._installing.acquire()
-code = in_child(lambda: fork.on_fork(Aware()))
-print(json.dumps(code))
+plain, other, own = new_lock(), new_rlock(), new_rlock()
+thread = threading.Thread(target=lambda: (plain.acquire(), other.acquire()))
+thread.start()
+thread.join()
+
+def child():
+    own.release()
+    assert plain.acquire(blocking=False) and other.acquire(blocking=False)
+    assert fork.was_held_at_fork(plain) and not fork.was_held_at_fork(own)
+
+with own:
+    print(json.dumps(in_child(child)))
 """)
     assert output == 0
 

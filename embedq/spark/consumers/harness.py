@@ -29,6 +29,7 @@ from embedq.spark.sessions import (
     is_connect,
     set_active,
 )
+from embedq.support.locks import new_rlock
 from embedq.workers.invocation import Invocation, Settlements
 from embedq.workers.outcomes import describe_error
 from embedq.workers.runner import Runner
@@ -63,7 +64,7 @@ class ConcurrencyLimiter:
     """Limits the number of handlers that use Spark concurrently in this process."""
 
     def __init__(self) -> None:
-        self._condition = threading.Condition()
+        self._condition = threading.Condition(new_rlock())
         self._running = 0
 
     def enter(self, limit: int, abandoned: Callable[[], bool]) -> bool:

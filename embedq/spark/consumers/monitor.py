@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final
 from embedq.clock import Clock, SystemClock
 from embedq.errors import InvalidOption, short_repr
 from embedq.spark.sessions import is_alive, record_queries
+from embedq.support.locks import new_rlock
 
 if TYPE_CHECKING:
     from pyspark import SparkContext
@@ -210,7 +211,7 @@ class JobMonitor:
     def __init__(self, clock: Clock | None = None) -> None:
         self._clock = clock or SystemClock()
         self._jobs: list[Job] = []
-        self._changed = threading.Condition()
+        self._changed = threading.Condition(new_rlock())
         self._thread: threading.Thread | None = None
 
     @property
