@@ -28,7 +28,7 @@ from embedq.errors import ForkedBroker, InvalidOption, NotRunning, StorageError,
 from embedq.events import Events, Listener, check_listener
 from embedq.limits import Limits
 from embedq.support.fork import detect_fork, immortalise, on_fork
-from embedq.support.locks import new_lock, new_rlock
+from embedq.support.locks import LazyRLock, new_lock
 
 if TYPE_CHECKING:
     from embedq.app.offline import OfflineBackend
@@ -46,7 +46,7 @@ OpenQueue: TypeAlias = "tuple[Backend, QueueHandle]"
 class BackendHolder:
     """Owns a broker's settings and its backend, which it opens on first use.
 
-    Queues and services refer to the holder and never store the backend. Queue declarations and
+    Queues refer to the holder and never store the backend. Queue declarations and
     event subscriptions are applied again on every open. A broker can therefore be closed, pointed
     at another database and reopened without invalidating the application's module-level objects.
     """
@@ -61,7 +61,7 @@ class BackendHolder:
         check_clock_and_limits(clock, limits)
         self.clock = clock
         self.limits = limits
-        self._locks: dict[object, threading.RLock] = {}
+        self._lock = LazyRLock()
         self.subscriptions = EventSubscriptions()
         #: The open host or client, or None while the database is closed.
         self.current: Node | None = None
@@ -73,9 +73,9 @@ class BackendHolder:
         self._pinned: Settings | None = None
         self._declarations: dict[str, dict[str, object]] = {}
         self._queues: dict[str, OpenQueue] = {}
-        #: Declared queues that this broker has deleted and not used since.
         #: The queues that this broker marks as job queues again if it recreates them.
         self.job_queues: set[str] = set()
+        #: Declared queues that this broker has deleted and not used since.
         self._deleted: set[str] = set()
         #: By job name: returns the names of the job's positional parameters.
         self.job_parameters: dict[str, Callable[[], Sequence[str]]] = {}
@@ -89,14 +89,9 @@ class BackendHolder:
 
     @property
     def lock(self) -> threading.RLock:
-        """The lock for opening, closing and declarations.
-
-        gevent may patch `threading` after the broker was created, and a native RLock does not
-        exclude greenlets, so there is one lock per implementation.
-        """
+        """The lock for opening, closing and declarations."""
         detect_fork()
-        kind = threading.Lock
-        return self._locks.get(kind) or self._locks.setdefault(kind, new_rlock())
+        return self._lock.get()
 
     @property
     def label(self) -> str:
@@ -371,6 +366,13 @@ class BackendHolder:
                     found = self._queues[name] = backend, handle
                     self._deleted.discard(name)
         return found
+
+    def queue_on(self, backend: Backend, name: str) -> QueueHandle:
+        """Like `open_queue`, but raise NotRunning once `backend` is closed. For services."""
+        with self.lock:
+            if self.current is None or self.current.backend is not backend:
+                raise NotRunning(f"{self.label} was stopped")
+            return self.open_queue(name)[1]
 
     async def aopen_queue(self, name: str) -> OpenQueue:
         """Async version of `open_queue`."""

@@ -6,17 +6,17 @@ import atexit
 import os
 import weakref
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Self, TypeVar, Unpack, overload
 
 from embedq.app import uwsgi
 from embedq.app.backend import BackendHolder, OpenQueue
-from embedq.app.backlog import log_backlog
 from embedq.app.body_sampler import BodySamplers
-from embedq.app.join import Join, stop_after
+from embedq.app.join import Join
+from embedq.app.lifecycle import Lifecycle
 from embedq.app.options import Encoder, QueueOptions, check_flag, policy_changes, timeout_seconds
 from embedq.app.queue import Queue
-from embedq.app.redefinition import Predecessors, warn_about_old_handlers
+from embedq.app.redefinition import Predecessors
 from embedq.app.roles import Node
 from embedq.app.settings import Durability, Role, Settings
 from embedq.broker.async_variant import async_variant
@@ -29,8 +29,8 @@ from embedq.limits import LIMITS, Limits
 from embedq.names import check_queue_name
 from embedq.policy import Duration, RetryPolicy
 from embedq.storage.disk.files import check_platform
-from embedq.support.fork import detect_fork, on_fork
-from embedq.workers.registry import Consumers, Service
+from embedq.workers.registry import Consumers
+from embedq.workers.services import Service, ServiceFactory
 from embedq.workers.worker_context import is_importing_handlers, is_worker
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from embedq.net.tls import TLS
     from embedq.storage.backup import BackupReport
     from embedq.workers.manager import ConsumerManager
-    from embedq.workers.shutdown import Drainable, Report, Signals
+    from embedq.workers.shutdown import Report
     from embedq.workers.spec import ConsumerSpec
 
 
@@ -129,16 +129,12 @@ class Broker:
         )
         self.consumers.redact_line = self._redact_line
         self._jobs: Jobs | None = None
-        self._signals: Signals | None = None
-        self._listeners: ListenerService | None = None
-        #: The event loop of `async with broker:` or the ASGI lifespan, while it is active.
-        self.loop: asyncio.AbstractEventLoop | None = None
+        self._lifecycle = Lifecycle(self)
         self._samplers = BodySamplers(self.consumers.redact)
         self._predecessors = Predecessors(Broker)
         _brokers[self] = None
         for configure in _configurers:
             configure(self)
-        on_fork(self)
         uwsgi.install_hooks(all_brokers)
 
     def _redact_line(self, text: str) -> str:
@@ -149,10 +145,10 @@ class Broker:
             text = redactor.for_body(current_body())(text)
         return safe_redactor(self.settings.redact)(text)
 
-    def forked_in_child(self) -> None:
-        """Mark the broker as not running in a forked child. embedq calls this after a fork."""
-        self._signals = self.loop = self.consumers.stop_application = None
-        _running.discard(self)
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop | None:
+        """The event loop of `async with broker:` or the ASGI lifespan, while it is active."""
+        return self._lifecycle.loop
 
     @property
     def settings(self) -> Settings:
@@ -293,7 +289,7 @@ class Broker:
         if runner is not None:
             runner.add(spec, replaced)
 
-    def add_service(self, service: Service) -> None:
+    def add_service(self, service: Service | ServiceFactory) -> None:
         """Register a background service that starts and stops with the consumers.
 
         Args:
@@ -354,11 +350,11 @@ class Broker:
             options=options,
         )
         with self.holder.lock:
-            if self._listeners is None:
-                self._listeners = listeners.ListenerService(lambda: self.backend)
-                self.add_service(self._listeners)
+            if (service := self._lifecycle.listeners) is None:
+                service = self._lifecycle.listeners = listeners.ListenerService()
+                self.add_service(service)
         listener = listeners.BrokerListener(config)
-        self._listeners.add(listener)
+        service.add(listener)
         return listener
 
     @overload
@@ -562,8 +558,11 @@ class Broker:
 
     @property
     def _runner(self) -> ConsumerManager | None:
-        detect_fork()
-        return self.holder.runner
+        return self._lifecycle.manager
+
+    @property
+    def _listeners(self) -> ListenerService | None:
+        return self._lifecycle.listeners
 
     @property
     def running(self) -> bool:
@@ -582,52 +581,24 @@ class Broker:
             ListenFailed: A listener cannot bind its address.
         """
         if not is_importing_handlers():
-            self._start(None)
+            self._start()
 
-    def _start(
-        self, loop: asyncio.AbstractEventLoop | None, signals: Signals | None = None
-    ) -> ConsumerManager:
-        from embedq.app.process_reporter import ProcessReporter  # noqa: PLC0415
+    def _start(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        self._prepare_start()
+        self._lifecycle.start(loop)
 
+    def _prepare_start(self) -> None:
         self.holder.check_fork()
         self._predecessors.stop_replaced_by(self)
-        with self.holder.lock:
-            if self._runner is not None:
-                raise UsageError(f"{self!r} is already running", hint="start the broker only once")
-            node = self.holder.open(reopen=True)
-            node.serve_now()
-            runner = self.holder.runtime.consumer_manager(node, self.consumers, loop)
-            if signals is not None:  # before the first handler, which may call `stop`
-                self._signals, runner.request_stop = signals, self._request_stop
-            self._set_runner(runner, loop)
-        try:
-            warn_about_old_handlers(self, list(_running))
-            runner.start()
-            runner.add_service(ProcessReporter(node.backend, runner, self._listener_stats))
-        except BaseException:
-            self._signals = None
-            self._set_runner(None)
-            runner.stop()
-            raise
-        return runner
-
-    def _listener_stats(self) -> list[Any]:
-        return [] if self._listeners is None else self._listeners.stats()
-
-    def _set_runner(
-        self, runner: ConsumerManager | None, loop: asyncio.AbstractEventLoop | None = None
-    ) -> None:
-        self.holder.runner, self.loop = runner, loop
-        if runner is None:
-            _running.discard(self)
-        else:
-            _running.add(self)
 
     def stop(self, grace: Duration | None = None) -> Report | None:
         """Wait for running handlers to finish, then close the database.
 
         While `run` is active, this only asks it to shut down and returns immediately, which is
         safe from any thread, message handler or signal handler. No further handler starts.
+
+        If another thread is starting or stopping the broker, this waits for that thread. It does
+        not wait for a start hook: `start` then returns without starting the consumers.
 
         Args:
             grace: How long handlers and listener clients may take to finish. The default is the
@@ -637,37 +608,11 @@ class Broker:
             A shutdown report, or None if the broker was not started or `run` is active.
 
         Raises:
-            UsageError: The call would deadlock. It was made from a message handler, from the
-                handlers' event loop, or from a signal handler that interrupted a broker call.
+            UsageError: The call would deadlock. It was made from a message handler, the handlers'
+                event loop, a stop hook, or a signal handler that interrupted a broker call.
         """
         self.holder.check_fork()
-        node = self.holder.current  # another thread may be stopping too
-        if self._request_stop():
-            return None
-        if node is not None:
-            node.check_caller()
-        runner, seconds = self._runner, self.settings.grace_or(grace)
-        self._set_listener_grace(grace)
-        if runner is not None:
-            runner.check_caller(blocks=True)
-        try:
-            return None if runner is None else runner.drain(seconds)
-        finally:
-            self._close()
-
-    def _request_stop(self) -> bool:
-        """Ask `run` to shut down. Return False if it is not active in this process."""
-        if self.consumers.stop_application is not None:
-            self.consumers.stop_application()
-        signals = self._signals
-        if signals is not None:
-            self._halt()
-            signals.stop()
-        return signals is not None
-
-    def _halt(self) -> None:
-        if (runner := self._runner) is not None:
-            runner.halt()
+        return self._lifecycle.stop(grace)
 
     def join(self, timeout: Duration | None = None) -> None:
         """Wait until this broker's consumers have no ready, running or retrying messages.
@@ -712,7 +657,8 @@ class Broker:
         """Run the consumers until SIGTERM, SIGINT or `stop`, then shut down gracefully.
 
         A second signal ends the grace period. The application's own handlers for these signals are
-        also called. Signals are handled only if `run` is called from the main thread.
+        also called. A repeated SIGINT also interrupts a start or stop hook that blocks. Signals
+        are handled only if `run` is called from the main thread.
 
         Args:
             grace: Overrides the broker's `grace` setting.
@@ -725,60 +671,17 @@ class Broker:
             StoreFailed: The database or an internal thread failed.
             StoreCorrupt: The database is corrupt.
         """
-        from embedq.workers.shutdown import (  # noqa: PLC0415
-            Signals,
-            drain_on_signal,
-        )
-
         check_flag(burst, "burst")
-        seconds = self.settings.grace_or(grace)
-        self._set_listener_grace(grace)
-        burst = self.holder.runtime.prepare_run(self._finish_burst, burst=burst)
-        with Signals(self._halt) as signals:
-            runner = self._start(None, signals)
-            try:
-                with (
-                    self.holder.node.stop_on_failure(signals.stop),
-                    stop_after(self._finish_burst, signals.stop) if burst else nullcontext(),
-                ):
-                    return drain_on_signal(self._with_listeners(runner), signals, seconds)
-            finally:
-                self._signals = None
-                self._close()
-
-    def _set_listener_grace(self, grace: Duration | None) -> None:
-        """Apply an explicit grace period to listeners, which have a shorter default."""
-        if self._listeners is not None:
-            explicit = grace is not None or self.settings.sources["grace"] != "default"
-            self._listeners.set_grace(self.settings.grace_or(grace) if explicit else None)
-
-    def _with_listeners(self, consumers: Drainable) -> Drainable:
-        if self._listeners is None:
-            return consumers
-        from embedq.app.listeners import CombinedDrain  # noqa: PLC0415
-
-        return CombinedDrain(consumers, self._listeners)
-
-    def _close(self) -> None:
-        runner, node = self._runner, self.holder.current
-        self._halt()  # at interpreter exit, there has been no drain
-        self._set_runner(None)
-        try:
-            if self._listeners is not None:
-                self._listeners.close()
-            if runner is not None and node is not None:
-                log_backlog(node, {(pool.spec.queue, pool.spec.group) for pool in runner.pools})
-        finally:
-            self.holder.close()
+        self._prepare_start()
+        return self._lifecycle.run(grace, self._finish_burst, burst=burst)
 
     def close_at_exit(self) -> None:
         """Close the database if this process still has it open. Runs at interpreter exit."""
-        if self.holder.current is not None and not self.holder.is_forked:
-            self._close()
+        self._lifecycle.close_at_exit()
 
     def __enter__(self) -> Self:
         """Start the broker."""
-        self._start(None)
+        self._start()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -797,29 +700,14 @@ class Broker:
 
     async def __aexit__(self, *_: object) -> None:
         """Stop the broker. Cancellation ends the grace period."""
-        await self._ashutdown()
-
-    async def _ashutdown(self, before: Callable[[ConsumerManager], object] | None = None) -> None:
-        """Drain and close. `before` is called with the consumer manager before the drain."""
-        import asyncio  # noqa: PLC0415
-
-        runner = self._runner
-        if self.holder.is_forked:
-            return
-        try:
-            if runner is not None:
-                if before is not None:
-                    before(runner)
-                await runner.adrain(self.settings.grace)
-        finally:
-            await asyncio.to_thread(self._close)
+        await self._lifecycle.ashutdown()
 
     @property
     def lifespan(self) -> Callable[[Any], AbstractAsyncContextManager[Mapping[str, Any]]]:
         """An ASGI lifespan that runs the broker: `FastAPI(lifespan=broker.lifespan)`."""
         from embedq.app.lifespan import make_lifespan  # noqa: PLC0415
 
-        return make_lifespan(self, self._ashutdown)
+        return make_lifespan(self, self._lifecycle.ashutdown)
 
     @property
     def queues(self) -> tuple[Queue[Any], ...]:
@@ -885,15 +773,7 @@ class Broker:
     async def astop(self, grace: Duration | None = None) -> Report | None:
         """Async version of `stop`."""
         self.holder.check_fork()
-        if self._request_stop():
-            return None
-        if (runner := self._runner) is not None:
-            runner.check_caller(blocks=False)
-            self.settings.grace_or(grace)  # an invalid value must not halt the consumers
-            runner.halt()
-        return await self._astop(grace)
-
-    _astop = async_variant(stop)
+        return await self._lifecycle.astop(grace)
 
     def __repr__(self) -> str:
         return self.holder.label
@@ -928,8 +808,6 @@ class Broker:
 
 
 _brokers: weakref.WeakKeyDictionary[Broker, None] = weakref.WeakKeyDictionary()
-#: Keeps running brokers reachable, because their threads outlive the application's references.
-_running: set[Broker] = set()
 _configurers: list[Callable[[Broker], object]] = []
 
 

@@ -11,7 +11,6 @@ import hashlib
 import logging
 import os
 import stat
-import threading
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -25,9 +24,11 @@ from embedq.clock import SystemClock, parse_duration
 from embedq.errors import EmbedqError
 from embedq.message import Draft
 from embedq.policy import Duration
+from embedq.workers.services import ServiceFactory, ServiceThread
 
 if TYPE_CHECKING:
     from embedq.app.backend import BackendHolder
+    from embedq.broker.backend import Backend
     from embedq.workers.file_watcher import FileWatcher
 
 _log = logging.getLogger("embedq")
@@ -105,22 +106,27 @@ class _Unreadable(Exception):
     """The file cannot be turned into a message."""
 
 
+@dataclass(frozen=True)
+class WatchedFolder(ServiceFactory):
+    """A folder that `Queue.watch_folder` has registered."""
+
+    holder: BackendHolder
+    queue: str
+    options: WatchOptions
+
+    def create_service(self, backend: Backend) -> ServiceThread:
+        """Return the scanning thread. Files that it does not put are found at the next start."""
+        return FolderWatch(self, backend).thread
+
+
 class FolderWatch:
-    """A background service that scans one folder and puts messages into a queue."""
+    """Scans one folder and puts messages into a queue, during one run of the broker."""
 
-    def __init__(self, holder: BackendHolder, queue: str, options: WatchOptions) -> None:
-        self._holder = holder
-        self._queue = queue
-        self._options = options
-        self._encode = Encoder(queue, WatchedFile)
+    def __init__(self, folder: WatchedFolder, backend: Backend) -> None:
+        self._holder, self._queue, self._options = folder.holder, folder.queue, folder.options
+        self._backend = backend
+        self._encode = Encoder(self._queue, WatchedFile)
         self._monotonic = SystemClock().monotonic
-        self._changed = threading.Event()
-        self._closed = threading.Event()
-        self._thread: threading.Thread | None = None
-
-    def start(self) -> None:
-        """Start the scanning thread."""
-        self._changed, self._closed = threading.Event(), threading.Event()
         #: Files that have been put or skipped, and files that are waiting for the settle time.
         self._known: dict[str, _FileState] = {}
         self._unsettled: dict[str, tuple[_FileState, float]] = {}
@@ -131,20 +137,12 @@ class FolderWatch:
         self._inode = (0, 0)
         self._skip_existing = not self._options.existing
         name = f"embedq-folder-{self._queue}"
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
-        self._thread.start()
+        self.thread = ServiceThread(name, self._run, stop_timeout_s=_JOIN_TIMEOUT_S)
 
-    def stop(self) -> None:
-        """Stop the thread. Files that have not been put yet are found at the next start."""
-        self._closed.set()
-        self._changed.set()
-        if self._thread is not None:
-            self._thread.join(_JOIN_TIMEOUT_S)
-
-    def _run(self) -> None:
+    def _run(self, thread: ServiceThread) -> None:
         try:
-            while not self._closed.is_set():
-                self._changed.clear()
+            while not thread.stopped:
+                thread.wait(0)  # The scan covers all changes so far.
                 try:
                     self._report_error(self._scan())
                 except Exception as error:  # noqa: BLE001 - the thread must keep running
@@ -159,10 +157,10 @@ class FolderWatch:
     def _wait(self, *, failed: bool) -> None:
         settle = self._options.settle
         if self._unsettled:
-            self._closed.wait(settle)
+            self.thread.sleep(settle)
             return
-        if self._changed.wait(_RETRY_S if failed else _RESCAN_S):
-            self._closed.wait(settle)
+        if self.thread.wait(_RETRY_S if failed else _RESCAN_S):
+            self.thread.sleep(settle)
 
     def _report_error(self, detail: str) -> None:
         previous, self._last_error = self._last_error, detail
@@ -170,8 +168,7 @@ class FolderWatch:
             self._emit("folder_trouble", path=str(self._options.folder), detail=detail)
 
     def _emit(self, event: str, **fields: object) -> None:
-        backend, _ = self._holder.open_queue(self._queue)
-        backend.events.emit(event, times=1, queue=self._queue, **fields)
+        self._backend.events.emit(event, times=1, queue=self._queue, **fields)
 
     def _scan(self) -> str:
         """Put all files that are ready. Return an error description, or "" on success."""
@@ -192,7 +189,7 @@ class FolderWatch:
                 self._put(ready[n : n + _BATCH_SIZE]) for n in range(0, len(ready), _BATCH_SIZE)
             )
         except EmbedqError as error:
-            return "" if self._closed.is_set() else error.message
+            return "" if self.thread.stopped else error.message
         if self._initial_scan and not self._unsettled:
             self._initial_scan = False
             self._emit("folder_watched", path=self._root, count=put)
@@ -211,7 +208,7 @@ class FolderWatch:
             return ""
         self._close_watcher()  # the folder may have been replaced
         watcher = FileWatcher(
-            [Path(self._root)], lambda _: self._changed.set(), recursive=self._options.recursive
+            [Path(self._root)], lambda _: self.thread.wake(), recursive=self._options.recursive
         )
         watch_error = watcher.open()
         if watch_error is None:
@@ -274,11 +271,11 @@ class FolderWatch:
 
     def _put(self, batch: list[tuple[str, _FileState]]) -> int:
         """Put one message per file and return the number that were not duplicates."""
-        backend, queue = self._holder.open_queue(self._queue)
+        backend, queue = self._backend, self._holder.queue_on(self._backend, self._queue)
         done: dict[str, _FileState] = {}
         drafts: list[Draft] = []
         for path, state in batch:
-            if self._closed.is_set():
+            if self.thread.stopped:
                 return 0
             try:
                 file = self._read(path, state)
@@ -313,7 +310,7 @@ class FolderWatch:
                 raise _Unreadable("not a regular file")
             while data := file.read(_CHUNK_BYTES):
                 digest.update(data)
-                if self._closed.is_set():
+                if self.thread.stopped:
                     return None
             if _state_of(os.fstat(file.fileno())) != state:
                 self._unsettled[path] = (state, self._monotonic())

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Self
 
 from embedq.app.options import check_flag, invalid_value
 from embedq.errors import InsecureListener, InvalidOption
@@ -16,6 +16,8 @@ from embedq.net.network import Network
 from embedq.net.server import Site, Transport
 from embedq.net.tls import TLS
 from embedq.support.fork import immortalise, on_fork
+from embedq.support.locks import LazyRLock
+from embedq.workers.services import ServiceFactory
 
 if TYPE_CHECKING:
     from embedq.broker.backend import Backend
@@ -86,12 +88,13 @@ class ListenerConfig:
             )
 
 
-class ListenerService:
+class ListenerService(ServiceFactory):
     """A background service that runs all listeners of one broker."""
 
-    def __init__(self, get_backend: Callable[[], Backend]) -> None:
+    def __init__(self) -> None:
         self._grace_s = GRACE_S
-        self._get_backend = get_backend
+        #: Held while listeners are bound, so that `close` finds all of them.
+        self.lock = LazyRLock()
         self._network: Network | None = None
         self._listeners: list[BrokerListener] = []
         on_fork(self)
@@ -105,13 +108,14 @@ class ListenerService:
 
     def add(self, listener: BrokerListener) -> None:
         """Add a listener, and bind it immediately if the service is running."""
-        self._listeners.append(listener)
-        if self._network is not None:
-            try:
-                listener.begin(self._network)
-            except BaseException:
-                self._listeners.remove(listener)
-                raise
+        with self.lock.get():
+            self._listeners.append(listener)
+            if self._network is not None:
+                try:
+                    listener.begin(self._network)
+                except BaseException:
+                    self._listeners.remove(listener)
+                    raise
 
     def stats(self) -> list[ListenerStats]:
         """Return the statistics of the bound listeners."""
@@ -121,31 +125,41 @@ class ListenerService:
         """Set the shutdown grace period for clients. None selects the default."""
         self._grace_s = GRACE_S if grace_s is None else grace_s
 
+    def create_service(self, backend: Backend) -> Self:
+        """Remember the backend of the next `start`."""
+        self._backend = backend
+        return self
+
     def start(self) -> None:
         """Bind all listeners. If one fails, close the others and raise its error."""
-        self.close()
-        self._network = Network(self._get_backend())
-        try:
-            for listener in self._listeners:
-                listener.begin(self._network)
-        except BaseException:
-            self.close()
-            raise
+        with self.lock.get():
+            try:
+                self._network = Network(self._backend)
+                for listener in self._listeners:
+                    listener.begin(self._network)
+            except BaseException:
+                self.close()
+                raise
 
     def stop(self) -> None:
         """Stop accepting connections and start draining clients, without waiting."""
-        for listener in self._listeners:
-            if listener.inner is not None:
-                listener.inner.begin_drain(self._grace_s)
+        bound = [inner for each in self._listeners if (inner := each.inner) is not None]
+        for inner in bound:
+            inner.begin_drain(self._grace_s)
+        if not bound:
+            self.close()
 
     def close(self) -> None:
         """Wait until all clients have disconnected and their work is settled. Idempotent."""
-        network, self._network = self._network, None
+        with self.lock.get():
+            network, self._network = self._network, None
         if network is None:
             return
-        for listener in self._listeners:
-            listener.end(self._grace_s)
-        network.stop()
+        try:
+            for listener in self._listeners:
+                listener.end(self._grace_s)
+        finally:
+            network.stop()
 
     def end_grace_period(self) -> None:
         """End the grace period and disconnect the remaining clients."""

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import sys
-import threading
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
 from pathlib import PurePath
 from typing import TYPE_CHECKING
 
@@ -16,9 +17,11 @@ from embedq.broker.monitoring.processes import (
     ConsumerInfo,
     ListenerInfo,
     ProcessInfo,
+    ProcessRegistry,
 )
 from embedq.errors import EmbedqError
 from embedq.version import __version__
+from embedq.workers.services import Service, ServiceFactory, ServiceThread
 
 if TYPE_CHECKING:
     from embedq.broker.backend import Backend
@@ -30,52 +33,37 @@ if TYPE_CHECKING:
 _STOP_TIMEOUT_S = 0.1
 
 
-class ProcessReporter:
-    """A background service that lists this process in `Admin.processes`."""
+class ProcessReporter(ServiceFactory):
+    """Lists this process in `Admin.processes` during one run of the broker."""
 
     def __init__(
-        self,
-        backend: Backend,
-        manager: ConsumerManager,
-        listeners: Callable[[], Iterable[ListenerStats]],
+        self, manager: ConsumerManager, listeners: Callable[[], Iterable[ListenerStats]]
     ) -> None:
-        self._backend = backend
         self._manager = manager
         self._listeners = listeners
+        self._started_ms = 0
+
+    def create_service(self, backend: Backend) -> Service:
+        """Return a registration with a local engine, or a thread that reports to a remote one."""
         self._started_ms = backend.now_ms()
-        engine = backend.local_engine
-        self._registry = None if engine is None else engine.process_registry
-        self._stopping = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="embedq-report", daemon=True)
+        if (engine := backend.local_engine) is not None:
+            return _Registration(engine.process_registry, self._describe)
+        run = partial(self._run, backend)
+        return ServiceThread("embedq-report", run, stop_timeout_s=_STOP_TIMEOUT_S)
 
-    def start(self) -> None:
-        """Register with a local engine, or start sending reports to a remote one."""
-        if self._registry is None:
-            self._thread.start()
-        else:
-            self._registry.describe_host = self._describe
-
-    def stop(self) -> None:
-        """Remove this process from the list."""
-        self._stopping.set()
-        if self._registry is not None:
-            self._registry.describe_host = None
-        elif self._thread.is_alive():
-            self._thread.join(_STOP_TIMEOUT_S)
-
-    def _run(self) -> None:
+    def _run(self, backend: Backend, thread: ServiceThread) -> None:
         key = os.urandom(8).hex()
         reported = False
-        while not self._stopping.is_set():
+        while not thread.stopped:
             info = self._describe()
-            if (info.consumers or info.listeners) and self._backend.supports(Feature.MONITORING):
+            if (info.consumers or info.listeners) and backend.supports(Feature.MONITORING):
                 with suppress(EmbedqError):  # a failover is in progress
-                    self._backend.admin.report_process(key, info)
+                    backend.admin.report_process(key, info)
                     reported = True
-            self._stopping.wait(REPORT_INTERVAL_S)
+            thread.sleep(REPORT_INTERVAL_S)
         if reported:
             with suppress(EmbedqError):
-                self._backend.admin.report_process(key, None)
+                backend.admin.report_process(key, None)
 
     def _describe(self) -> ProcessInfo:
         # A redefined consumer replaces the earlier pool, which stays in the manager's list.
@@ -115,6 +103,18 @@ class ProcessReporter:
                 for stats in self._listeners()
             ),
         )
+
+
+@dataclass(frozen=True, slots=True)
+class _Registration:
+    registry: ProcessRegistry
+    describe: Callable[[], ProcessInfo]
+
+    def start(self) -> None:
+        self.registry.describe_host = self.describe
+
+    def stop(self) -> None:
+        self.registry.describe_host = None
 
 
 def _pool_kind(spec: ConsumerSpec) -> str:

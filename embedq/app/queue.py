@@ -41,7 +41,7 @@ from embedq.names import check_group_name
 from embedq.payload import BYTES
 from embedq.policy import Duration, QueuePolicy, RetryPolicy
 from embedq.storage.rows import Stored
-from embedq.workers.registry import Service
+from embedq.workers.services import ServiceFactory
 
 if TYPE_CHECKING:
     from embedq.app.offline import OfflineBackend
@@ -65,7 +65,7 @@ class QueueOwner(Protocol):
     def add_consumer(self, spec: ConsumerSpec) -> None:
         """Register a consumer."""
 
-    def add_service(self, service: Service) -> None:
+    def add_service(self, service: ServiceFactory) -> None:
         """Register a background service."""
 
 
@@ -592,7 +592,7 @@ class Queue(Generic[T]):
                 hint=f"declare it with broker.queue({self.name!r}, WatchedFile)",
                 argument="type",
             )
-        self.broker.add_service(folder_watch.FolderWatch(self._holder, self.name, options))
+        self.broker.add_service(folder_watch.WatchedFolder(self._holder, self.name, options))
 
     def spark_options(self, **overrides: object) -> dict[str, str]:
         """Return the options that Spark needs to read from or write to this queue.

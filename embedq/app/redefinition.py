@@ -24,20 +24,23 @@ _log = logging.getLogger("embedq")
 T = TypeVar("T")
 
 
-class _Broker(Protocol):
+class AnyBroker(Protocol):
+    """The part of `Broker` that the modules which it imports depend on."""
+
     holder: BackendHolder
     consumers: Consumers
 
-    def stop(self) -> object: ...
+    def stop(self) -> object:
+        """Stop the broker."""
 
 
 class Predecessors:
     """The brokers that notebook variables referred to when a new broker was created."""
 
-    def __init__(self, cls: type[_Broker]) -> None:
+    def __init__(self, cls: type[AnyBroker]) -> None:
         self._brokers = weakref.WeakValueDictionary(interactive_variables(cls))
 
-    def stop_replaced_by(self, new: _Broker) -> None:
+    def stop_replaced_by(self, new: AnyBroker) -> None:
         """Stop each broker on the same database whose variable now refers to `new`."""
         for name, old in list(self._brokers.items()):
             if interactive_variables(type(new)).get(name) is not new:
@@ -53,7 +56,7 @@ class Predecessors:
                 threading.Thread(target=old.stop, name="embedq-drain").start()
 
 
-def warn_about_old_handlers(broker: _Broker, running: Iterable[_Broker]) -> None:
+def warn_about_old_handlers(broker: AnyBroker, running: Iterable[AnyBroker]) -> None:
     """Warn if a running broker on the same database has an older definition of a handler."""
     for other in running:
         names = redefined_consumers(other.consumers, broker.consumers)
@@ -66,7 +69,7 @@ def warn_about_old_handlers(broker: _Broker, running: Iterable[_Broker]) -> None
             )
 
 
-def _shares_database(broker: _Broker, other: _Broker) -> bool:
+def _shares_database(broker: AnyBroker, other: AnyBroker) -> bool:
     if other is broker or other.holder.current is None or other.holder.is_forked:
         return False
     return os.path.realpath(other.holder.path) == os.path.realpath(broker.holder.path)

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 from embedq.broker.backend import Backend
 from embedq.message import Draft, Receipt
 from embedq.policy import Duration
-from embedq.workers.registry import Service
+from embedq.workers.services import ServiceFactory
 from embedq.workers.spec import ConsumerSpec
 
 #: By queue name: the bodies of some calls, and the options of `Queue.put` for each.
@@ -53,5 +53,5 @@ class JobBroker(Protocol):
     def add_consumer(self, spec: ConsumerSpec) -> None:
         """Register a consumer."""
 
-    def add_service(self, service: Service) -> None:
+    def add_service(self, service: ServiceFactory) -> None:
         """Register a background service."""

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Mapping
+from functools import partial
 from typing import Final
 
 from embedq.broker.backend import Backend
 from embedq.errors import EmbedqError
 from embedq.jobs.codec import parse_call
-from embedq.jobs.host import JobBroker
 from embedq.jobs.job import AnyJob
 from embedq.storage.read.jobs import JOB_GROUP
-from embedq.workers.supervision import supervised_thread
+from embedq.workers.services import ServiceFactory, ServiceThread
 
 _log = logging.getLogger("embedq.jobs")
 
@@ -21,36 +20,24 @@ _WAIT_S: Final = 5.0
 _RETRY_S: Final = 0.5
 
 
-class LimitKeyService:
+class LimitKeyService(ServiceFactory):
     """The background service that answers the host's requests for the keys of one queue."""
 
-    def __init__(self, broker: JobBroker, queue: str, jobs: Mapping[str, AnyJob]) -> None:
-        self._broker = broker
+    def __init__(self, queue: str, jobs: Mapping[str, AnyJob]) -> None:
         self._queue = queue
         self._jobs = jobs
-        self._stopped = threading.Event()
 
-    def start(self) -> None:
-        """Start the thread."""
-        stopped = self._stopped = threading.Event()
-        supervised_thread(lambda: self._run(stopped), "embedq-limit-keys").start()
+    def create_service(self, backend: Backend) -> ServiceThread:
+        """Return the thread. Its wait for requests ends when the backend is closed."""
+        return ServiceThread("embedq-limit-keys", partial(self._run, backend), stop_timeout_s=0)
 
-    def stop(self) -> None:
-        """Ask the thread to exit."""
-        self._stopped.set()
-
-    def _run(self, stopped: threading.Event) -> None:
-        while not stopped.is_set():
-            # Unlike `broker.backend`, this never reopens the database of a stopped broker.
-            node = self._broker.holder.current
-            if node is None:
-                stopped.wait(_RETRY_S)
-                continue
+    def _run(self, backend: Backend, thread: ServiceThread) -> None:
+        while not thread.stopped:
             try:
-                self.compute(node.backend)
-                node.backend.admin.limit_keys_wait(self._queue, JOB_GROUP, _WAIT_S)
+                self.compute(backend)
+                backend.admin.limit_keys_wait(self._queue, JOB_GROUP, _WAIT_S)
             except EmbedqError:  # The consumer reports failures, and an older host needs no keys.
-                stopped.wait(_RETRY_S)
+                thread.sleep(_RETRY_S)
 
     def compute(self, backend: Backend) -> bool:
         """Report all keys that the host is waiting for. Return whether there were any."""

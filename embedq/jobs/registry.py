@@ -390,11 +390,9 @@ class Jobs:
             self._queues[job.queue] = queue
             if is_first:
                 self._broker.add_service(self.scheduler)
-                self._broker.add_service(UnknownCallCheck(self._broker, self._queues, self._jobs))
+                self._broker.add_service(UnknownCallCheck(self._queues, self._jobs))
             if job.queue not in self._key_services and any(x.computed_key for x in job.limits):
-                self._key_services[job.queue] = LimitKeyService(
-                    self._broker, job.queue, self._jobs
-                )
+                self._key_services[job.queue] = LimitKeyService(job.queue, self._jobs)
                 self._broker.add_service(self._key_services[job.queue])
             # A Django task is declared once for each queue, with the same function.
             if previous is not None and (

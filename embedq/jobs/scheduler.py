@@ -8,10 +8,10 @@ is needed. Every running process also asks the host to run the schedules that we
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from embedq.broker.backend import Backend
@@ -20,7 +20,7 @@ from embedq.errors import EmbedqError, QueueFull, ScheduleNotFound
 from embedq.jobs.host import JobBroker
 from embedq.storage.read.jobs import ScheduleDefinition, ScheduleRecord
 from embedq.support.locks import new_lock
-from embedq.workers.supervision import supervised_thread
+from embedq.workers.services import ServiceFactory, ServiceThread
 
 if TYPE_CHECKING:
     from embedq.broker.jobs.timetable import Timetable
@@ -30,6 +30,7 @@ _log = logging.getLogger("embedq.jobs")
 #: The longest sleep. It bounds the delay after a clock change, a suspend or an error, and that
 #: of the first tick of a schedule that was just set.
 _SLEEP_MAX_S: Final = 1.0
+_STOP_TIMEOUT_S: Final = 0.5
 
 
 @dataclass(slots=True)
@@ -45,42 +46,37 @@ class Schedule:
     blocked: bool = False
 
 
-class Scheduler:
+class Scheduler(ServiceFactory):
     """The background service that calls `register_queues` and enqueues due ticks."""
 
     def __init__(self, broker: JobBroker, register_queues: Callable[[], object]) -> None:
         self._broker = broker
         self._register_queues = register_queues
         self._lock = new_lock()
-        self._stopped = threading.Event()
         self.schedules: dict[str, Schedule] = {}
         self._next_dynamic_tick: int | None = None
 
-    def start(self) -> None:
-        """Enqueue missed ticks now, so that a burst run includes them, and start the thread."""
+    def create_service(self, backend: Backend) -> ServiceThread:
+        """Enqueue missed ticks now, so that a burst run includes them, and return the thread."""
         with suppress(EmbedqError):  # the thread retries and logs it
-            self.run_due()
-        stopped = self._stopped = threading.Event()
-        supervised_thread(lambda: self._run(stopped), "embedq-scheduler").start()
+            self.run_due(backend)
+        run = partial(self._run, backend)
+        return ServiceThread("embedq-scheduler", run, stop_timeout_s=_STOP_TIMEOUT_S)
 
-    def stop(self) -> None:
-        """Ask the thread to exit."""
-        self._stopped.set()
-
-    def _run(self, stopped: threading.Event) -> None:
+    def _run(self, backend: Backend, thread: ServiceThread) -> None:
         reported = None
-        while not stopped.is_set():
+        while not thread.stopped:
             sleep = _SLEEP_MAX_S
             try:
-                self.run_due()
+                self.run_due(backend)
                 reported = None
                 if (due := self.next_due()) is not None:
-                    sleep = min(sleep, max(1, due - self._broker.backend.now_ms()) / 1000)
+                    sleep = min(sleep, max(1, due - backend.now_ms()) / 1000)
             except EmbedqError as error:
-                if error.code != reported and not stopped.is_set():
+                if error.code != reported and not thread.stopped:
                     _log.warning("cannot register jobs or run schedules; retrying: %s", error)
                 reported = error.code
-            stopped.wait(sleep)
+            thread.sleep(sleep)
 
     def next_due(self) -> int | None:
         """Return the time of the next tick in Unix milliseconds, as of the last `run_due`."""
@@ -106,9 +102,9 @@ class Scheduler:
             if (schedule := self.schedules.get(name)) is not None:
                 schedule.next_tick = None
 
-    def declare_all(self) -> Backend:
+    def declare_all(self, backend: Backend | None = None) -> Backend:
         """Store the job queues and schedules that are new to the backend, and return it."""
-        backend = self._broker.backend
+        backend = backend or self._broker.backend
         with self._lock:
             self._register_queues()
             for schedule in list(self.schedules.values()):
@@ -116,10 +112,10 @@ class Scheduler:
                     _declare(schedule, backend, backend.now_ms())
         return backend
 
-    def run_due(self) -> int:
+    def run_due(self, backend: Backend | None = None) -> int:
         """Store new schedules, enqueue the ticks that are due, and return their number."""
         enqueued = 0
-        backend = self.declare_all()
+        backend = self.declare_all(backend)
         with self._lock:
             now = backend.now_ms()
             for schedule in list(self.schedules.values()):

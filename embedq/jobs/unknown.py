@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Final
@@ -12,8 +11,8 @@ from embedq.broker.backend import Backend
 from embedq.broker.features import Feature
 from embedq.broker.monitoring.processes import ProcessInfo
 from embedq.errors import EmbedqError, short_repr
-from embedq.jobs.host import JobBroker
 from embedq.storage.read.jobs import JOB_GROUP, Backlog
+from embedq.workers.services import ServiceFactory, ServiceThread
 
 _log = logging.getLogger("embedq.jobs")
 
@@ -57,28 +56,18 @@ def describe_unknown(calls: Backlog) -> tuple[str, str]:
     return text, hint
 
 
-class UnknownCallCheck:
+class UnknownCallCheck(ServiceFactory):
     """A service that warns about unknown calls once, when the consumers start."""
 
-    def __init__(
-        self, broker: JobBroker, queues: Collection[str], jobs: Mapping[str, object]
-    ) -> None:
-        self._broker = broker
+    def __init__(self, queues: Collection[str], jobs: Mapping[str, object]) -> None:
         self._queues = queues
         self._jobs = jobs
-        self._thread: threading.Thread | None = None
 
-    def start(self) -> None:
-        """Start the check in the background."""
-        self._thread = threading.Thread(
-            target=self._run, args=(self._broker.backend,), name="embedq-job-check", daemon=True
+    def create_service(self, backend: Backend) -> ServiceThread:
+        """Return the thread that makes the check."""
+        return ServiceThread(
+            "embedq-job-check", lambda _: self._run(backend), stop_timeout_s=_STOP_TIMEOUT_S
         )
-        self._thread.start()
-
-    def stop(self) -> None:
-        """Wait briefly for the check to finish."""
-        if self._thread is not None:
-            self._thread.join(_STOP_TIMEOUT_S)
 
     def _run(self, backend: Backend) -> None:
         if not backend.supports(Feature.JOB_DISCOVERY):

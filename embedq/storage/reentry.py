@@ -40,9 +40,14 @@ def check(guard: Guard, lock: threading.Lock, fast_path: CodeType | None = None)
         raise _reentry_error()
 
 
-def check_guard(guard: Guard) -> None:
+def is_owned(lock: Guard | threading.RLock) -> bool:
+    """Return whether the current thread holds a reentrant lock."""
+    return cast("Guard", lock)._is_owned()  # noqa: SLF001
+
+
+def check_guard(guard: Guard | threading.RLock) -> None:
     """Raise UsageError if the current thread already holds `guard`."""
-    if guard._is_owned():  # noqa: SLF001
+    if is_owned(guard):
         raise _reentry_error()
 
 

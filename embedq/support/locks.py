@@ -52,6 +52,21 @@ def new_rlock() -> threading.RLock:
     return _make_safe(threading.RLock())
 
 
+class LazyRLock:
+    """The lock of an object that may be created before gevent patches `threading`.
+
+    A native RLock does not exclude greenlets, so there is one lock for each implementation.
+    """
+
+    def __init__(self) -> None:
+        self._locks: dict[object, threading.RLock] = {}
+
+    def get(self) -> threading.RLock:
+        """Return the lock of the current implementation."""
+        kind = threading.Lock
+        return self._locks.get(kind) or self._locks.setdefault(kind, new_rlock())
+
+
 def _make_safe(lock: LockT) -> LockT:
     if _NEEDS_WRAPPER:
         lock = cast("LockT", _SignalSafeLock(lock))

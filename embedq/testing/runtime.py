@@ -13,7 +13,8 @@ from embedq.clock import Clock
 from embedq.limits import Limits
 from embedq.testing.database import SandboxEngine, SandboxHooks, SandboxHost
 from embedq.workers.manager import ConsumerManager
-from embedq.workers.registry import Consumers, Service
+from embedq.workers.registry import Consumers
+from embedq.workers.services import Service, ServiceFactory
 from embedq.workers.spec import ConsumerSpec
 
 
@@ -64,7 +65,7 @@ class _IdleManager(ConsumerManager):
     def add(self, spec: ConsumerSpec, replaces: Sequence[ConsumerSpec] = ()) -> None:
         """Do nothing, because the sandbox calls the handlers."""
 
-    def add_service(self, service: Service) -> None:
+    def add_service(self, service: Service | ServiceFactory) -> None:
         """Start only the process reporter, which needs no thread in a host."""
         if isinstance(service, ProcessReporter):
             super().add_service(service)

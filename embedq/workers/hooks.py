@@ -15,11 +15,14 @@ from contextlib import (
 )
 from dataclasses import dataclass
 from types import FrameType
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
 from embedq.errors import InvalidOption, short_repr
 from embedq.workers.origin import Origin, current_factory_call, current_origin
 from embedq.workers.signature import inspect_signature, is_async
+
+if TYPE_CHECKING:
+    from embedq.workers.interrupts import Interrupts
 
 _log = logging.getLogger("embedq.workers")
 
@@ -65,6 +68,7 @@ class Hooks:
         self.registrations: tuple[Registration, ...] = ()
         #: The functions that return the context managers around a handler, outermost first.
         self.around: tuple[Hook, ...] = ()
+        self._interrupts: Interrupts | None = None
 
     def on_worker_start(self, hook: _HookT, *, import_in_workers: bool = False) -> _HookT:
         """Register a function that each process calls before its first handler."""
@@ -132,6 +136,18 @@ class Hooks:
             each._replace(is_importing=each.origin is not None and each.origin.is_importing)
             for each in (registration.reference for registration in self.registrations)
         )
+
+    def has(self, kind: str) -> bool:
+        """Return whether a hook of this kind is registered."""
+        return bool(self._of_kind(kind))
+
+    @property
+    def interrupts(self) -> Interrupts:
+        """Lets a repeated Ctrl-C end the wait for the start and stop hooks."""
+        from embedq.workers.interrupts import Interrupts  # noqa: PLC0415  # lazy import
+
+        self._interrupts = self._interrupts or Interrupts()
+        return self._interrupts
 
     def _of_kind(self, kind: str) -> list[Hook]:
         return [each.hook for each in self.registrations if each.reference.kind == kind]

@@ -5,20 +5,23 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
 from embedq.broker.backend import Backend
 from embedq.broker.host import MEMORY
 from embedq.broker.limits.options import apply_limits
-from embedq.errors import StorageError, UsageError
+from embedq.errors import NotRunning, StorageError, UsageError
 from embedq.policy import Rng
-from embedq.support.locks import new_lock
+from embedq.storage import reentry
+from embedq.support.locks import new_rlock
 from embedq.workers.hooks import Hooks
 from embedq.workers.metrics_reporter import MetricsReporter
 from embedq.workers.prefetch import Prefetcher
-from embedq.workers.registry import Consumers, Service
+from embedq.workers.registry import Consumers
 from embedq.workers.runner import Runner
+from embedq.workers.services import Service, ServiceFactory
 from embedq.workers.shutdown import Drain, Report
 from embedq.workers.spec import ConsumerSpec
 from embedq.workers.task_pool import LoopThread, TaskPool
@@ -32,10 +35,14 @@ if TYPE_CHECKING:
 #: The default grace period in seconds.
 GRACE_S = 30.0
 _LOOP_STOP_TIMEOUT_S = 2.0
+#: The manager whose drain is calling the current code, such as a stop hook.
+_draining: ContextVar[ConsumerManager | None] = ContextVar("embedq_draining", default=None)
 
 
 class ConsumerManager:
-    """Runs one pool per consumer.
+    """Runs one pool per consumer, and the services, for one run of a broker.
+
+    A drain is final: whatever was started before it is stopped, and nothing starts after it.
 
     `async def` handlers run on `loop`, or on a background loop if it is None. Methods other than
     `adrain` are thread-safe. `drain` waits for the loop, so it must not be called on the loop's
@@ -53,7 +60,7 @@ class ConsumerManager:
     ) -> None:
         self._backend = backend
         self._pending = list(specs)
-        self._services = list(specs.services) if isinstance(specs, Consumers) else []
+        self._pending_services = list(specs.services) if isinstance(specs, Consumers) else []
         self._hooks = specs.hooks if isinstance(specs, Consumers) else Hooks()
         self._loop = loop
         self._rng = rng
@@ -67,11 +74,17 @@ class ConsumerManager:
         self._prefetcher = Prefetcher(backend)
         self.monitor = TimeoutMonitor(self._notifier, backend.monotonic)
         self.pools: list[ThreadPool | TaskPool | ProcessPool] = []
-        self._lock = new_lock()
+        #: The started services, and whether embedq created each of them.
+        self._services: list[tuple[Service, bool]] = []
+        #: Held while a pool starts, and never while waiting for the backend or the application.
+        self._lock = new_rlock()
+        self._start_hooks_done = False
+        self._stop_hooks_due = False
         self._started = False
         self._drain: Drain | None = None
         self._ended = threading.Event()
-        self._report: Report | None = None
+        #: The result of the drain, once it has ended.
+        self.report: Report | None = None
         self._grace_ended = False
 
     @property
@@ -84,33 +97,67 @@ class ConsumerManager:
         """The number of abandoned handlers that are still running."""
         return sum(pool.stuck for pool in self.pools)
 
-    def start(self) -> None:
-        """Run the start hooks, then start all consumers. Safe to call twice."""
+    def run_start_hooks(self) -> None:
+        """Call the start hooks, unless they have been called."""
         if is_worker():
             raise UsageError(
                 "cannot start consumers inside a worker process",
                 hint="start the broker in the application; a handler can put without starting it",
             )
-        if not self._started:
-            self._hooks.run_start()
+        if not self._start_hooks_done:
+            if self._hooks.has("on_worker_start"):
+                with self._hooks.interrupts.watch(), self._hooks.interrupts.allow():
+                    self._hooks.run_start()
+            self._start_hooks_done = self._stop_hooks_due = True
+
+    def run_stop_hooks(self) -> None:
+        """Call the stop hooks once, if the start hooks have succeeded."""
+        with self._lock:
+            due, self._stop_hooks_due = self._stop_hooks_due, False
+        if due and self._hooks.has("on_worker_stop"):
+            self._hooks.interrupts.call_stop_hooks(self._hooks.run_stop)
+
+    def start(self) -> None:
+        """Run the start hooks, then start all consumers and services. Safe to call twice."""
+        self.run_start_hooks()
         with self._lock:
             self._started = True
             specs, self._pending = self._pending, []
-            services = list(self._services)
+            services, self._pending_services = self._pending_services, []
         for spec in specs:
             self._start(spec)
         for service in services:
-            service.start()
+            self._start_service(service)
 
-    def add_service(self, service: Service) -> None:
+    def add_service(self, service: Service | ServiceFactory) -> None:
         """Start and stop `service` with the consumers. If they are running, start it now."""
         with self._lock:
-            if self._drain is not None:
+            if not self._started:
+                self._pending_services.append(service)
                 return
-            self._services.append(service)
-            started = self._started
-        if started:
+        self._start_service(service)
+
+    def _start_service(self, service: Service | ServiceFactory) -> None:
+        if self._drain is not None:
+            return
+        is_own = isinstance(service, ServiceFactory)
+        if isinstance(service, ServiceFactory):
+            service = service.create_service(self._backend)
+        try:
             service.start()
+        finally:
+            with self._lock:
+                missed_drain = self._drain is not None
+                if not missed_drain:
+                    self._services.append((service, is_own))
+            if missed_drain:
+                service.stop()
+
+    def stop_own_services(self) -> None:
+        """Stop the services that need the backend, before it is closed without a drain."""
+        for service, is_own in self._services:
+            if is_own:
+                service.stop()
 
     def add(self, spec: ConsumerSpec, replaces: Sequence[ConsumerSpec] = ()) -> None:
         """Add a consumer, and start it now if the others are running.
@@ -129,6 +176,8 @@ class ConsumerManager:
         self._start(spec)
 
     def _start(self, spec: ConsumerSpec) -> None:
+        if self._drain is not None:
+            return
         self._backend.record_crashes()
         self._backend.events.consumers_started()
         group = self._backend.group(self._backend.declare(spec.queue, {}), spec.group)
@@ -141,16 +190,16 @@ class ConsumerManager:
         pool = self._make_pool(spec, runner)
         with self._lock:
             if self._drain is not None:
-                return
+                return  # type: ignore[unreachable]
             self.pools.append(pool)
-        self._metrics.add(runner.metrics)
-        if isinstance(pool, TaskPool) or (
-            isinstance(pool, ThreadPool) and runner.needs_monitoring
-        ):
-            self.monitor.add(pool, spec.timeout)
-        if self._halted:
-            pool.halt()
-        pool.start()
+            self._metrics.add(runner.metrics)
+            if isinstance(pool, TaskPool) or (
+                isinstance(pool, ThreadPool) and runner.needs_monitoring
+            ):
+                self.monitor.add(pool, spec.timeout)
+            if self._halted:
+                pool.halt()
+            pool.start()
         kind = "async" if spec.signature.is_async else "thread"
         runner.emit(
             "consumer_registered",
@@ -182,6 +231,8 @@ class ConsumerManager:
             return self._loop
         with self._lock:
             if self._loop_thread is None:
+                if self.report is not None:
+                    raise NotRunning("the consumers were stopped")
                 self._loop_thread = LoopThread()
             return self._loop_thread.loop
 
@@ -190,6 +241,12 @@ class ConsumerManager:
 
         `blocks` is true if the caller will block its thread while it waits.
         """
+        reentry.check_guard(self._lock)
+        if _draining.get() is self and self.report is None:
+            raise UsageError(
+                "cannot stop the broker from its own shutdown: it would deadlock",
+                hint="remove the call to stop() from the stop hook or service",
+            )
         for pool in self.pools:
             if pool.is_current_handler():
                 raise UsageError(
@@ -220,37 +277,33 @@ class ConsumerManager:
 
         A release does not count as an attempt. Later calls return the report of the first.
         """
-        with self._lock:
-            if self._drain is None:
-                drain = self._drain = Drain(self.pools, self._notifier, self._backend.monotonic)
-            else:
-                drain = None
-        if drain is None:
-            self._ended.wait()
-            assert self._report is not None  # noqa: S101 - set before `ended`
-            return self._report
-        self.halt()
-        if self._grace_ended:
-            drain.end_grace_period()
-        for service in self._services:
-            service.stop()
-        emit = self._backend.events.emit
-        emit("drain_started", running=self.running, grace_s=grace_s, reason=reason)
-        report = Report(0, 0, self.stuck, 0.0)  # Used if the drain raises.
+        drain = Drain(self.pools, self._notifier, self._backend.monotonic)
+        emit, report = self._backend.events.emit, Report(0, 0, self.stuck, 0.0)
+        token = _draining.set(self)
         try:
-            report = drain.run(grace_s)
-            for pool in self.pools:
-                pool.runner.attempt_log.flush()
-            if self._started:
-                self._hooks.run_stop()
+            with self._lock:
+                self._drain = self._drain or drain
+            if self._drain is not drain:
+                self._ended.wait()
+                return self.report or report
+            try:
+                self.halt()
+                if self._grace_ended:
+                    drain.end_grace_period()
+                self._stop_services()
+                emit("drain_started", running=self.running, grace_s=grace_s, reason=reason)
+                report = drain.run(grace_s)
+            except BaseException:  # Ctrl-C ends only the grace period.
+                report = drain.run(0.0)
+                raise
+            finally:
+                for pool in self.pools:
+                    pool.runner.attempt_log.flush()
+                self.run_stop_hooks()
         finally:
-            self._report = report
-            self._ended.set()
-            self._prefetcher.close()
-            self.monitor.stop()
-            self._metrics.stop()
-            if self._loop_thread is not None:
-                self._loop_thread.stop(_LOOP_STOP_TIMEOUT_S)
+            _draining.reset(token)
+            if self._drain is drain:
+                self._close(report)
         emit(
             "drain_finished",
             finished=report.finished,
@@ -259,6 +312,21 @@ class ConsumerManager:
             seconds=round(report.seconds, 3),
         )
         return report
+
+    def _stop_services(self) -> None:
+        with ExitStack() as stack:
+            for service, _ in reversed(self._services):
+                stack.callback(service.stop)
+
+    def _close(self, report: Report) -> None:
+        with self._lock:
+            self.report = report
+        self._ended.set()
+        with ExitStack() as stack:
+            if self._loop_thread is not None:
+                stack.callback(self._loop_thread.stop, _LOOP_STOP_TIMEOUT_S)
+            for close in (self._metrics.stop, self.monitor.stop, self._prefetcher.close):
+                stack.callback(close)
 
     async def adrain(self, grace_s: float = GRACE_S, *, reason: str = "stop") -> Report:
         """Drain from a coroutine, which may run on the consumers' loop.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from contextlib import suppress
 from typing import Final
 
@@ -12,7 +11,7 @@ from embedq.broker.monitoring.consumer_metrics import ConsumerMetrics
 from embedq.broker.monitoring.processes import REPORT_INTERVAL_S
 from embedq.errors import EmbedqError
 from embedq.support.locks import new_lock
-from embedq.workers.supervision import supervised_thread
+from embedq.workers.services import ServiceThread
 
 #: Shutdown waits this long for the final report, which blocks while there is no host.
 _STOP_TIMEOUT_S: Final = 0.5
@@ -28,8 +27,7 @@ class MetricsReporter:
         self._lock = new_lock()
         #: Each consumer's live metrics, and the part that has been reported.
         self._consumers: list[tuple[ConsumerMetrics, ConsumerMetrics]] = []
-        self._stopping = threading.Event()
-        self._thread = supervised_thread(self._run, "embedq-metrics")
+        self._thread = ServiceThread("embedq-metrics", self._run, stop_timeout_s=_STOP_TIMEOUT_S)
 
     def add(self, metrics: ConsumerMetrics) -> None:
         """Start reporting a consumer's metrics."""
@@ -42,15 +40,13 @@ class MetricsReporter:
 
     def stop(self) -> None:
         """Send the final report."""
-        self._stopping.set()
+        self._thread.stop()
         if self._registry is not None:
             self._report()
             self._registry.local_reporters.discard(self._report)
-        elif self._thread.is_alive():
-            self._thread.join(_STOP_TIMEOUT_S)
 
-    def _run(self) -> None:
-        while not self._stopping.wait(REPORT_INTERVAL_S):
+    def _run(self, thread: ServiceThread) -> None:
+        while thread.sleep(REPORT_INTERVAL_S):
             self._report()
         self._report()
 

@@ -7,7 +7,7 @@ import logging
 import weakref
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, ClassVar, Protocol
+from typing import TYPE_CHECKING, ClassVar
 
 from embedq.broker.redaction import Redact
 from embedq.errors import DuplicateConsumer, InvalidOption
@@ -16,24 +16,10 @@ from embedq.workers.hooks import Hooks
 from embedq.workers.signature import describe_handler
 
 if TYPE_CHECKING:
+    from embedq.workers.services import Service, ServiceFactory
     from embedq.workers.spec import ConsumerSpec
 
 _log = logging.getLogger("embedq.workers")
-
-
-class Service(Protocol):
-    """A component that starts and stops with the consumers.
-
-    Its methods must not block or raise.
-    """
-
-    def start(self) -> None:
-        """Start in the background. Called after the consumers have started."""
-        ...
-
-    def stop(self) -> None:
-        """Stop. Called before the consumers are drained."""
-        ...
 
 
 class Consumers:
@@ -59,7 +45,7 @@ class Consumers:
         #: Return and replace the broker's database path.
         self.get_path = get_path
         self.set_path = set_path
-        self.services: list[Service] = []
+        self.services: list[Service | ServiceFactory] = []
         self.hooks = Hooks()
         #: In a worker process under `Broker.run`, asks the application to stop.
         self.stop_application: Callable[[], None] | None = None

@@ -171,6 +171,17 @@ def install_handler(number: signal.Signals, handler: Handler) -> None:
     signal.signal(number, handler)
 
 
+def uninstall_handler(number: signal.Signals, handler: Handler) -> None:
+    """Restore the handler that `handler` replaced, unless the application has installed one."""
+    previous = _installed.get((number, handler))
+    if previous is not None and signal.getsignal(number) == handler:
+        signal.signal(number, previous)
+    _installed.pop((number, handler), None)
+    for key, replaced in list(_installed.items()):  # Coroutines uninstall in any order.
+        if key[0] == number and replaced == handler:
+            _installed[key] = previous
+
+
 def _block_signals() -> None:
     # Python discards signals that reach a new child before its fork hooks have run.
     if _installed:
@@ -235,10 +246,8 @@ class Signals:
 
     def __exit__(self, *_: object) -> None:
         """Restore the previous handlers, unless the application has installed new ones."""
-        for number, previous in self._previous.items():
-            if signal.getsignal(number) == self._handle:
-                signal.signal(number, previous)
-            _installed.pop((number, self._handle), None)
+        for number in self._previous:
+            uninstall_handler(number, self._handle)
         self._previous = {}
 
     def _handle(self, number: int, frame: FrameType | None) -> None:

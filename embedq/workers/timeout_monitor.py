@@ -10,24 +10,24 @@ import threading
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from embedq.workers.supervision import (
-    supervised_thread,
-)
+from embedq.support.locks import new_rlock
+from embedq.workers.services import ServiceThread
 
 _log = logging.getLogger("embedq.workers")
 
 _TICK_S: Final = (0.02, 0.5)
+_STOP_TIMEOUT_S: Final = 5.0
 
 
 class Notifier:
     """Lets pools wake a waiting drain or the timeout monitor. Thread-safe."""
 
     def __init__(self) -> None:
-        self._changed = threading.Condition()
+        self._changed = threading.Condition(new_rlock())
         self._version = 0
         self._waiting = 0
-        self._monitor_wakeup = threading.Event()
-        self.monitor_idle = False
+        #: The monitor's thread, while it waits for a handler to start.
+        self.idle_monitor: ServiceThread | None = None
 
     def notify(self) -> None:
         """Wake all callers of `wait`."""
@@ -56,18 +56,9 @@ class Notifier:
 
     def wake_monitor(self) -> None:
         """Wake the monitor if it is idle."""
-        if self.monitor_idle:
-            self.monitor_idle = False
-            self._monitor_wakeup.set()
-
-    def monitor_sleep(self, timeout: float | None) -> None:
-        """Block the monitor until it is woken or `timeout` seconds have passed."""
-        self._monitor_wakeup.wait(timeout)
-        self._monitor_wakeup.clear()
-
-    def interrupt_monitor(self) -> None:
-        """Wake the monitor even if it is not idle."""
-        self._monitor_wakeup.set()
+        if (monitor := self.idle_monitor) is not None:
+            self.idle_monitor = None
+            monitor.wake()
 
 
 class Monitored(Protocol):
@@ -91,26 +82,25 @@ class TimeoutMonitor:
         self._monotonic = monotonic
         self._pools: list[Monitored] = []
         self._tick = _TICK_S[1]
-        self._stopping = False
-        self._thread: threading.Thread | None = None
+        self._thread = ServiceThread("embedq-watch", self._run, stop_timeout_s=_STOP_TIMEOUT_S)
 
     def add(self, pool: Monitored, timeout: float | None) -> None:
         """Monitor a pool. The check interval is about a tenth of the shortest timeout."""
         self._pools.append(pool)
         if timeout is not None:
             self._tick = max(_TICK_S[0], min(self._tick, timeout / 10))
-        if self._thread is None:
-            self._thread = supervised_thread(self._run, "embedq-watch")
+        if len(self._pools) == 1:
             self._thread.start()
 
-    def _run(self) -> None:
-        while not self._stopping:
-            self._notifier.monitor_idle = True
-            # The flag is set first: a handler that starts now is either seen here or wakes us.
+    def _run(self, thread: ServiceThread) -> None:
+        while True:
+            self._notifier.idle_monitor = thread
+            # That is set first: a handler that starts now is either seen here or wakes us.
             if not any(pool.busy for pool in self._pools):
-                self._notifier.monitor_sleep(None)
-            self._notifier.monitor_idle = False
-            self._notifier.monitor_sleep(self._tick)
+                thread.wait(None)
+            self._notifier.idle_monitor = None
+            if not thread.sleep(self._tick):
+                return
             self.check_all()
 
     def check_all(self) -> None:
@@ -124,7 +114,4 @@ class TimeoutMonitor:
 
     def stop(self) -> None:
         """Stop the thread and wait for it."""
-        self._stopping = True
-        self._notifier.interrupt_monitor()
-        if self._thread is not None:
-            self._thread.join()
+        self._thread.stop()

@@ -203,7 +203,7 @@ def test_idle_consumer_does_not_poll(env, gate):
     gate.go.set()
     env.put(b"0")
     env.until(env.drained)
-    env.until(lambda: manager._notifier.monitor_idle and env.group.waiters)
+    env.until(lambda: manager._notifier.idle_monitor and env.group.waiters)
     calls = []
     manager.monitor.check_all = lambda: calls.append("check")
     groups = env.engine.writer.groups

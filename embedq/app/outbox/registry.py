@@ -13,30 +13,32 @@ from embedq.app.outbox import transactions
 from embedq.app.outbox.context import Context
 from embedq.app.outbox.interface import CurrentTransaction, Drafts
 from embedq.app.outbox.outbox import Outbox
-from embedq.app.outbox.relay import Relay
+from embedq.app.outbox.relay import Relays
 from embedq.app.outbox.rows import NewRow, decode_message, new_rows
 from embedq.app.outbox.sources import database_name
 from embedq.app.outbox.table import Table
 from embedq.app.outbox.transfer import Transfer, check_owner
+from embedq.broker.backend import Backend
 from embedq.broker.encoding import body_too_large, row_from_draft
 from embedq.broker.jobs.calls import job_name
 from embedq.message import Receipt
 from embedq.policy import Duration
 from embedq.storage.read.jobs import JobRecord
 from embedq.support.fork import on_fork
+from embedq.workers.services import ServiceFactory
 
 _log = logging.getLogger("embedq.outbox")
 
 
-class Outboxes:
-    """The declared outboxes. This is also the background service that runs their relays."""
+class Outboxes(ServiceFactory):
+    """The declared outboxes. It also creates the service that runs their relays."""
 
     def __init__(self, holder: BackendHolder) -> None:
         self.holder = holder
         self.current: CurrentTransaction | None = None
         self._outboxes: dict[str, Outbox] = {}
-        #: None unless the broker is running.
-        self._relays: dict[str, Relay] | None = None
+        #: The relays of the current or last run.
+        self._relays: Relays | None = None
         self._context = Context(holder)
         self._written_scope: str | None = None
         #: The names of the databases that transactions have used.
@@ -54,7 +56,8 @@ class Outboxes:
                 name,
             )
         self._outboxes = {**self._outboxes, name: outbox}
-        self._start_relay(outbox)
+        if self._relays is not None:
+            self._relays.start()
         return outbox
 
     def now_ms(self) -> int:
@@ -63,25 +66,10 @@ class Outboxes:
 
     # The relays
 
-    def start(self) -> None:
-        """Start a relay for each outbox."""
-        with self.holder.lock:
-            self._relays = {}
-            for outbox in self._outboxes.values():
-                self._start_relay(outbox)
-
-    def _start_relay(self, outbox: Outbox) -> None:
-        if self._relays is not None and self.holder.current is not None:
-            if (previous := self._relays.get(outbox.name)) is not None:
-                previous.stop()
-            relay = self._relays[outbox.name] = Relay(outbox, self.holder)
-            relay.start()
-
-    def stop(self) -> None:
-        """Stop the relays."""
-        relays, self._relays = self._relays or {}, None
-        for relay in list(relays.values()):
-            relay.stop()
+    def create_service(self, backend: Backend) -> Relays:
+        """Return the relays for a run of the broker."""
+        self._relays = Relays(self.holder, backend, lambda: self._outboxes.values())  # noqa: PLW0108
+        return self._relays
 
     def forked_in_child(self) -> None:
         """Forget the parent's relays."""
@@ -117,8 +105,8 @@ class Outboxes:
 
     def _inserted(self, transaction: object) -> None:
         """Notify the relays, record a test's transaction, and warn once if there is no relay."""
-        for relay in list((self._relays or {}).values()):
-            relay.expect_commit()
+        if (relays := self._relays) is not None:
+            relays.expect_commit()
         if self._written_scope:
             for outbox in self._outboxes.values():
                 outbox.source.record_test_transaction(transaction)

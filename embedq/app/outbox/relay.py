@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -20,7 +21,7 @@ from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, OutboxNotAttached
 from embedq.storage.read.outbox import HEARTBEAT_S, OutboxQueue, OutboxStatus
 from embedq.support.locks import new_lock
-from embedq.workers.supervision import supervised_thread
+from embedq.workers.services import ServiceThread
 
 _log = logging.getLogger("embedq.outbox")
 _monotonic = SystemClock.monotonic
@@ -41,12 +42,10 @@ _FORK_TIMEOUT_S: Final = 10.0
 class Relay:
     """The relay of one outbox for one run of the broker."""
 
-    def __init__(self, outbox: Outbox, holder: BackendHolder) -> None:
-        self._outbox = outbox
+    def __init__(self, outbox: Outbox, holder: BackendHolder, backend: Backend) -> None:
+        self.outbox = outbox
         self._holder = holder
-        self._backend: Backend = holder.backend
-        self._stopped = False
-        self._wakeup = threading.Event()
+        self._backend = backend
         #: Held while the relay has a connection.
         self._connected = new_lock()
         self._has_retried = False
@@ -54,50 +53,32 @@ class Relay:
         self._report = OutboxStatus(outbox.name, 0)
         self._heartbeat_at = 0.0
         self._inserted_at = 0.0
-        self._thread = supervised_thread(self._run, "embedq-outbox")
-
-    def start(self) -> None:
-        """Start the thread."""
-        _running[self] = None
-        self._thread.start()
-
-    def stop(self) -> None:
-        """Ask the thread to exit, and briefly wait for it to close its connection."""
-        self._stopped = True
-        self._wakeup.set()
-        if self._thread.is_alive():
-            self._thread.join(_STOP_TIMEOUT_S)
+        self.thread = ServiceThread("embedq-outbox", self._run, stop_timeout_s=_STOP_TIMEOUT_S)
 
     def expect_commit(self) -> None:
         """Poll more often for a short time, because this process has inserted a row."""
         previous, self._inserted_at = self._inserted_at, _monotonic()
         if self._inserted_at - previous > _POLL_MIN_S and self._report.error is None:
-            self._wakeup.set()
+            self.thread.wake()
 
-    @property
-    def _is_active(self) -> bool:
-        node = self._holder.current
-        return not self._stopped and node is not None and node.backend is self._backend
-
-    def _run(self) -> None:
-        while self._is_active:
-            try:
-                with self._connected:
-                    if not _forking:
-                        self._outbox.connect(self._poll, is_relay=True)
-            except EmbedqError as error:
-                if self._is_active:
-                    self._failed(error)
-            self._sleep(self._delay_s)
-        _running.pop(self, None)
-
-    def _sleep(self, seconds: float) -> None:
-        if self._wakeup.wait(seconds):
-            self._wakeup.clear()
+    def _run(self, thread: ServiceThread) -> None:
+        _running[self] = None
+        try:
+            while not thread.stopped:
+                try:
+                    with self._connected:
+                        if not _forking:
+                            self.outbox.connect(self._poll, is_relay=True)
+                except EmbedqError as error:
+                    if not thread.stopped:
+                        self._failed(error)
+                thread.wait(self._delay_s)
+        finally:
+            _running.pop(self, None)
 
     def _poll(self, table: Table) -> None:
         """Relay rows until the relay stops or has to close its connection."""
-        transfer = Transfer(self._holder, self._backend, table, self._outbox.name)
+        transfer = Transfer(self._holder, self._backend, table, self.outbox.name)
         try:
             transfer.outbox_id()
         except OutboxNotAttached:
@@ -108,28 +89,28 @@ class Relay:
             table.retry_unreadable()
             self._has_retried = True
         report_at = release_at = 0.0
-        while self._is_active and not _forking:
+        while not (self.thread.stopped or _forking):
             again = transfer.move_batches()
             self._delay_s = _POLL_S
             if (now := _monotonic()) >= report_at:
                 self._report_counts(table.counts(), transfer.full)
                 report_at = now + max(_REPORT_S, _REPORT_SHARE * (_monotonic() - now))
-            if now >= release_at and not transfer.release_keys(self._outbox.remember_ms):
+            if now >= release_at and not transfer.release_keys(self.outbox.remember_ms):
                 release_at = now + _RELEASE_S
             if not again and now < release_at:
-                self._sleep(min(max(_POLL_MIN_S, _monotonic() - self._inserted_at), _POLL_S))
+                self.thread.wait(min(max(_POLL_MIN_S, _monotonic() - self._inserted_at), _POLL_S))
 
     def _failed(self, error: EmbedqError) -> None:
         self._delay_s = min(2 * self._delay_s, _RETRY_MAX_S)
         redact = self._backend.redact or str
         text = truncate_text(redact(str(error).replace("\nhint: ", "; ")))
         if text != self._report.error:
-            _log.warning("outbox %r: the relay will retry: %s", self._outbox.name, text)
+            _log.warning("outbox %r: the relay will retry: %s", self.outbox.name, text)
         with suppress(EmbedqError):  # the host is what has failed
             self._send(self._report.queues, text)
 
     def _report_counts(self, counts: list[OutboxQueue], full: set[str]) -> None:
-        name = self._outbox.name
+        name = self.outbox.name
         if self._report.error is not None:
             _log.info("outbox %r: the relay has recovered", name)
         for queue in full - {each.queue for each in self._report.queues if each.full}:
@@ -147,16 +128,53 @@ class Relay:
             _monotonic() < self._heartbeat_at
         ):
             return
-        self._report = OutboxStatus(self._outbox.name, self._backend.now_ms(), queues, error)
+        self._report = OutboxStatus(self.outbox.name, self._backend.now_ms(), queues, error)
         self._heartbeat_at = 0.0
         self._backend.admin.outbox_report(self._report)
         self._heartbeat_at = _monotonic() + HEARTBEAT_S
 
     def wait_until_disconnected(self) -> None:
         """Wait until the thread has closed its connection because of a fork."""
-        self._wakeup.set()
+        self.thread.wake()
         if self._connected.acquire(timeout=_FORK_TIMEOUT_S):
             self._connected.release()
+
+
+class Relays:
+    """The service that runs one relay for each outbox during one run of the broker."""
+
+    def __init__(
+        self, holder: BackendHolder, backend: Backend, outboxes: Callable[[], Iterable[Outbox]]
+    ) -> None:
+        self._holder = holder
+        self._backend = backend
+        self._outboxes = outboxes
+        self._relays: dict[str, Relay] = {}
+        self._stopped = False
+
+    def start(self) -> None:
+        """Start the relays that are missing, and replace those of redeclared outboxes."""
+        with self._holder.lock:
+            for outbox in self._outboxes():
+                previous = self._relays.get(outbox.name)
+                if previous is not None and previous.outbox is outbox:
+                    continue
+                if previous is not None:
+                    previous.thread.stop()
+                relay = self._relays[outbox.name] = Relay(outbox, self._holder, self._backend)
+                if not self._stopped:  # otherwise `stop` has missed this relay
+                    relay.thread.start()
+
+    def stop(self) -> None:
+        """Stop the relays, and briefly wait for them to close their connections."""
+        self._stopped = True
+        for relay in list(self._relays.values()):
+            relay.thread.stop()
+
+    def expect_commit(self) -> None:
+        """See `Relay.expect_commit`."""
+        for relay in list(self._relays.values()):
+            relay.expect_commit()
 
 
 _running: dict[Relay, None] = {}

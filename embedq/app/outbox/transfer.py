@@ -160,11 +160,8 @@ class Transfer:
 
     def _declare(self, queue: str) -> None:
         """Create a queue with the options that this process declares for it."""
-        holder = self._holder
-        with holder.lock:  # must not reopen a broker that has been closed
-            if holder.current is not None and holder.backend is self._backend:
-                holder.forget_queue(queue)
-                holder.open_queue(queue)
+        self._holder.forget_queue(queue)
+        self._holder.queue_on(self._backend, queue)
 
     def release_keys(self, age_ms: int) -> bool:
         """Release keys of at least this age whose rows are gone. Return whether there are more."""

@@ -1,0 +1,313 @@
+"""The one owner of a broker's start and stop."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Any, Final
+
+from embedq.app.backlog import log_backlog
+from embedq.app.join import stop_after
+from embedq.app.redefinition import AnyBroker, warn_about_old_handlers
+from embedq.clock import SystemClock
+from embedq.errors import UsageError
+from embedq.policy import Duration
+from embedq.storage import reentry
+from embedq.support.fork import detect_fork, on_fork
+from embedq.support.locks import LazyRLock
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from embedq.app.listeners import ListenerService
+    from embedq.workers.manager import ConsumerManager
+    from embedq.workers.shutdown import Drainable, Report, Signals
+
+#: How long a stop waits for a start, which blocks while the host does not respond.
+_START_TIMEOUT_S: Final = 10.0
+_POLL_S: Final = 0.005
+
+
+class State(Enum):
+    """The states of a broker, in the order in which it passes through them."""
+
+    STOPPED = auto()
+    STARTING = auto()
+    #: The start hooks are running. They may block, so a stop does not wait for them.
+    CALLING_HOOKS = auto()
+    RUNNING = auto()
+    DRAINING = auto()
+
+
+class Lifecycle:
+    """Starts and stops the consumers, services and listeners of one broker. Thread-safe.
+
+    The state changes only under the transition lock, which a thread holds until its start or stop
+    is complete. Other threads wait for it. The thread that holds it can get here again from a
+    signal handler or a hook, and receives UsageError instead of waiting for itself.
+    """
+
+    def __init__(self, broker: AnyBroker) -> None:
+        self._broker = broker
+        self._holder = broker.holder
+        self._consumers = broker.consumers
+        self._transition = LazyRLock()
+        self._state = State.STOPPED
+        #: Set while `run` is active.
+        self._signals: Signals | None = None
+        self.listeners: ListenerService | None = None
+        #: The event loop of `async with broker:` or the ASGI lifespan, while it is active.
+        self.loop: asyncio.AbstractEventLoop | None = None
+        on_fork(self)
+
+    def forked_in_child(self) -> None:
+        """Mark the broker as stopped, even if the forking thread was starting or stopping it."""
+        self._transition, self._state = LazyRLock(), State.STOPPED
+        self._signals = self.loop = self._consumers.stop_application = None
+        _running.pop(self, None)
+
+    @property
+    def manager(self) -> ConsumerManager | None:
+        """The consumers of the current run, or None if the broker is stopped."""
+        detect_fork()
+        return self._holder.runner
+
+    def _lock(self) -> threading.RLock:
+        """Return the transition lock. Raises UsageError if waiting for it would deadlock."""
+        lock = self._transition.get()
+        if reentry.is_owned(lock):
+            raise UsageError(
+                f"{self._holder.label} is already starting or stopping on this thread, so the "
+                "call would deadlock",
+                hint="do not call start() or stop() from a service or a stop hook; in a signal "
+                "handler, only set a flag or event, or let broker.run() handle signals",
+            )
+        if self._state in (State.STARTING, State.DRAINING):  # that thread needs the holder's lock
+            reentry.check_guard(self._holder.lock)
+        if self.listeners is not None:
+            reentry.check_guard(self.listeners.lock.get())
+        return lock
+
+    # Starting
+
+    def start(
+        self, loop: asyncio.AbstractEventLoop | None = None, signals: Signals | None = None
+    ) -> ConsumerManager | None:
+        """Start a run and return its consumers, or None if it was stopped during the hooks."""
+        from embedq.app.process_reporter import ProcessReporter  # noqa: PLC0415
+
+        self._check_stopped()  # A drain may be waiting for the caller.
+        manager, is_mine, started = None, False, False
+        try:
+            with self._lock():
+                self._check_stopped()
+                is_mine = True
+                self._state, self._signals = State.STARTING, signals
+                node = self._holder.open(reopen=True)
+                node.serve_now()
+                # A consumer or service that is added now is either copied or sees the manager.
+                with self._holder.lock:
+                    manager = self._holder.runtime.consumer_manager(node, self._consumers, loop)
+                    self._holder.runner, self.loop = manager, loop
+                _running[self] = self._broker
+                if signals is not None:  # before the first handler, which may call `stop`
+                    manager.request_stop = self.request_stop
+                self._state = State.CALLING_HOOKS
+            warn_about_old_handlers(self._broker, list(_running.values()))
+            manager.run_start_hooks()
+            with self._lock():
+                if self.manager is manager:
+                    self._state = State.STARTING
+                    manager.start()
+                    manager.add_service(ProcessReporter(manager, self._listener_stats))
+                    self._state, started = State.RUNNING, True
+                    return manager
+            manager.run_stop_hooks()
+            return None
+        finally:
+            if is_mine and not started:
+                self._undo_start(manager)
+
+    def _check_stopped(self) -> None:
+        if self.manager is not None:
+            raise UsageError(
+                f"{self._holder.label} is already running", hint="start the broker only once"
+            )
+
+    def _undo_start(self, manager: ConsumerManager | None) -> None:
+        """Stop what a failed start has started. The database stays open."""
+        with self._transition.get():
+            if self.manager is manager:
+                try:
+                    self._state = State.DRAINING
+                    if manager is not None:
+                        manager.stop()
+                finally:
+                    self._end(close_database=False)
+
+    def _listener_stats(self) -> list[Any]:
+        return [] if self.listeners is None else self.listeners.stats()
+
+    def run(
+        self, grace: Duration | None, finish_burst: Callable[[], object], *, burst: bool
+    ) -> Report:
+        """Start, wait for a signal or `request_stop`, and stop. See `Broker.run`."""
+        from embedq.workers.shutdown import Signals, drain_on_signal  # noqa: PLC0415
+
+        seconds = self._grace_period(grace)
+        burst = self._holder.runtime.prepare_run(finish_burst, burst=burst)
+        interrupts = self._consumers.hooks.interrupts
+        with Signals(self._halt) as signals, interrupts.watch():
+            try:
+                with interrupts.allow():
+                    manager = self.start(None, signals)
+                assert manager is not None  # noqa: S101 - a stop only notifies `signals`
+                with (
+                    self._holder.node.stop_on_failure(signals.stop),
+                    stop_after(finish_burst, signals.stop) if burst else nullcontext(),
+                ):
+                    return drain_on_signal(self._with_listeners(manager), signals, seconds)
+            finally:
+                if self._signals is signals:
+                    self._finish(self.manager)
+
+    def _with_listeners(self, consumers: Drainable) -> Drainable:
+        if self.listeners is None:
+            return consumers
+        from embedq.app.listeners import CombinedDrain  # noqa: PLC0415
+
+        return CombinedDrain(consumers, self.listeners)
+
+    # Stopping
+
+    def request_stop(self) -> bool:
+        """Ask `run` to shut down. Return False if it is not active in this process."""
+        if self._consumers.stop_application is not None:
+            self._consumers.stop_application()
+        signals = self._signals
+        if signals is not None:
+            self._halt()
+            signals.stop()
+        return signals is not None
+
+    def _halt(self) -> None:
+        if (manager := self.manager) is not None:
+            manager.halt()
+
+    def _grace_period(self, grace: Duration | None) -> float:
+        """Return the handlers' grace period. Listeners get it only if it is set explicitly."""
+        settings = self._holder.settings
+        seconds = settings.grace_or(grace)
+        if self.listeners is not None:
+            explicit = grace is not None or settings.sources["grace"] != "default"
+            self.listeners.set_grace(seconds if explicit else None)
+        return seconds
+
+    def stop(self, grace: Duration | None) -> Report | None:
+        """Drain the consumers and close the database. See `Broker.stop`."""
+        node = self._holder.current  # another thread may be stopping too
+        if self.request_stop():
+            return None
+        if node is not None:
+            node.check_caller()
+        seconds, lock = self._grace_period(grace), self._lock()
+        if (stopping := self.manager) is not None:
+            stopping.check_caller(blocks=True)
+            stopping.halt()
+        if self._state is State.DRAINING and threading.current_thread().name.startswith("embedq"):
+            return None  # The thread that is stopping waits for this one.
+        self._wait_for_start()
+        with lock:
+            if self.request_stop():
+                return None
+            manager = self.manager
+            try:
+                self._state = State.DRAINING
+                if manager is None:
+                    return None if stopping is None else stopping.report
+                return manager.drain(seconds)
+            finally:
+                self._end()
+
+    def _wait_for_start(self) -> None:
+        deadline = SystemClock.monotonic() + _START_TIMEOUT_S
+        while self._state is State.STARTING:
+            if SystemClock.monotonic() > deadline:
+                self._holder.close()  # The blocked call fails, which ends the start.
+                return
+            time.sleep(_POLL_S)
+
+    async def astop(self, grace: Duration | None) -> Report | None:
+        """Async variant of `stop`. It completes even if the caller is cancelled."""
+        import asyncio  # noqa: PLC0415
+
+        if self.request_stop():
+            return None
+        if (manager := self.manager) is not None:
+            manager.check_caller(blocks=False)
+            self._holder.settings.grace_or(grace)  # an invalid value must not halt the consumers
+            manager.halt()
+        with self._watch_stop_hooks(is_repeated=False):
+            return await asyncio.shield(asyncio.to_thread(self.stop, grace))
+
+    async def ashutdown(self, before: Callable[[ConsumerManager], object] | None = None) -> None:
+        """Like `astop`, but cancellation ends the grace period.
+
+        A server that has received a signal passes `before`, which is called before the drain.
+        """
+        import asyncio  # noqa: PLC0415
+
+        manager = self.manager
+        if self._holder.is_forked:
+            return
+        try:
+            if manager is not None:
+                if before is not None:
+                    before(manager)
+                with self._watch_stop_hooks(is_repeated=before is not None):
+                    await manager.adrain(self._holder.settings.grace)
+        finally:
+            await asyncio.to_thread(self._finish, manager)
+
+    def _watch_stop_hooks(self, *, is_repeated: bool) -> AbstractContextManager[None]:
+        if not self._consumers.hooks.has("on_worker_stop"):
+            return nullcontext()
+        return self._consumers.hooks.interrupts.watch(is_repeated=is_repeated)
+
+    def _finish(self, manager: ConsumerManager | None) -> None:
+        """End the run of `manager`, unless another thread has ended it and started a new one."""
+        with self._transition.get():
+            if self.manager in (manager, None):
+                self._state = State.DRAINING
+                self._end()
+
+    def close_at_exit(self) -> None:
+        """Close the database without a drain, and without waiting for another thread's stop."""
+        if self._holder.current is not None and not self._holder.is_forked:
+            self._end()
+
+    def _end(self, *, close_database: bool = True) -> None:
+        manager, node = self.manager, self._holder.current
+        try:
+            if manager is not None:
+                manager.halt()
+                manager.stop_own_services()
+            if self.listeners is not None:
+                self.listeners.close()
+            if close_database and manager is not None and node is not None:
+                log_backlog(node, {(pool.spec.queue, pool.spec.group) for pool in manager.pools})
+        finally:
+            try:
+                if close_database:
+                    self._holder.close()
+            finally:
+                self._state = State.STOPPED
+                self._holder.runner = self.loop = self._signals = None
+                _running.pop(self, None)
+
+
+#: Keeps running brokers reachable, because their threads outlive the application's references.
+_running: dict[Lifecycle, AnyBroker] = {}
