@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Self
 
 from embedq.app.failover import Failover, HostHandle
+from embedq.app.host import Host
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError
 from embedq.limits import Limits
@@ -103,7 +104,15 @@ class Client:
             detail = str(error) if isinstance(error, EmbedqError) else repr(error)
             backend.events.emit("not_hosted", path=path, detail=detail)
 
-        failover = Failover(start_host, SystemClock().monotonic, report, host)
+        def start_watched_host() -> HostHandle:
+            started = start_host()
+            if isinstance(started, Host):  # a sidecar exits when its store fails
+                started.backend.events.on("store_failed", lambda _: failover.host_failed(started))
+                if started.backend.failure is not None:
+                    failover.host_failed(started)
+            return started
+
+        failover = Failover(start_watched_host, SystemClock().monotonic, report, host)
         check = _EndpointCheck(path, endpoint)
         backend = RemoteEngine(
             path, find=check.find_host, clock=clock, limits=limits, on_missing=failover.trigger

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Callable
 from typing import Final, Protocol
 
@@ -21,6 +22,8 @@ _log = logging.getLogger("embedq")
 #: The delay after a failed attempt. It also applies after a successful one, so that the client has
 #: time to find the new host. Losing the race to another process causes no delay.
 _RETRY_S: Final = 1.0
+#: How long clients get to receive the `store_failed` event before their host is closed.
+_NOTIFY_S: Final = 0.2
 
 
 class HostHandle(Protocol):
@@ -62,26 +65,47 @@ class Failover:
             busy = self._thread is not None and self._thread.is_alive()
             if self._closed or busy or self._monotonic() < self._not_before:
                 return
-            thread = threading.Thread(target=self._take_over, name="embedq-takeover", daemon=True)
-            try:
-                thread.start()
-            except (RuntimeError, MemoryError) as error:
-                self._failed(error)
-            else:
-                self._thread = thread
-                finish_before_fork(thread)
+            self._start_thread(self._take_over)
+
+    def host_failed(self, host: HostHandle) -> None:
+        """Close a host of this process whose store has failed, so that a new one can start."""
+
+        def close() -> None:
+            if previous is not None:
+                previous.join()
+            if self.host is host:
+                time.sleep(_NOTIFY_S)
+                self._close_failed_host()
+
+        with self._lock:
+            previous = self._thread
+            if not self._closed:
+                self._start_thread(close)
+
+    def _start_thread(self, target: Callable[[], None]) -> None:
+        thread = threading.Thread(target=target, name="embedq-takeover", daemon=True)
+        try:
+            thread.start()
+        except (RuntimeError, MemoryError) as error:
+            self._failed(error)
+        else:
+            self._thread = thread
+            finish_before_fork(thread)
 
     def _failed(self, error: Exception) -> None:
         self._not_before = self._monotonic() + _RETRY_S
         self._on_error(error)
 
-    def _take_over(self) -> None:
+    def _close_failed_host(self) -> None:
         previous, self.host = self.host, None
         try:
-            if previous is not None:  # it has failed, or the client would have found it
+            if previous is not None:
                 previous.close()
         except Exception:  # noqa: BLE001 - must not prevent the takeover
             _log.debug("error while closing the failed host", exc_info=True)
+
+    def _take_over(self) -> None:
+        self._close_failed_host()  # the client would have found a host that works
         try:
             host = self._start_host()
         except StoreInUse:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from embedq.broker.dispositions import RELEASED
 from embedq.broker.state import Lease, Waiter
-from embedq.errors import NoHost
+from embedq.errors import NoHost, StoreCorrupt, StoreFailed
 from embedq.workers.invocation import Settlements
 from embedq.workers.prefetch import PrefetchBuffer, split_releases
 from embedq.workers.runner import Runner
@@ -27,6 +27,11 @@ _NO_HOST_BACKOFF_S: Final = 0.25
 _FINAL_RETRIES: Final = 10
 
 
+def _awaits_host(error: Exception) -> bool:
+    """Return whether there is no host, or the host is another process whose store has stopped."""
+    return isinstance(error, NoHost | StoreFailed | StoreCorrupt) and error.retryable
+
+
 class Backoff:
     """The retry schedule of one settle or claim call, shared by all pools."""
 
@@ -39,7 +44,7 @@ class Backoff:
     def next_delay(self, error: Exception, *, closed: bool) -> float | None:
         """Report `error` and return the seconds to wait, or None if the consumer must stop."""
         limit = MAX_BACKOFF_S
-        if isinstance(error, NoHost):
+        if _awaits_host(error):
             limit = _NO_HOST_BACKOFF_S
             now = self._runner.backend.monotonic()
             if now - self._no_host_reported_at >= MAX_BACKOFF_S:

@@ -23,6 +23,12 @@ from embedq.broker.features import Feature
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError, ForkedBroker, HostGone, NoHost, StoreClosed, StoreFailed
 from embedq.ipc import protocol
+from embedq.ipc.client.host_failure import (
+    STOPPED_CODES,
+    TEMPORARY_REFUSALS,
+    retryable_error,
+    waits_for_next_host,
+)
 from embedq.ipc.client.negotiation import PROBE, feature_error, host_features
 from embedq.ipc.client.wakeup import WakeupSocket
 from embedq.ipc.diagnosis import unresponsive_host
@@ -52,6 +58,8 @@ _MESSAGE_FRAMES: Final = 1_000
 _log = logging.getLogger("embedq.ipc")
 _HANDSHAKE_TIMEOUT_S: Final = 2.0
 _RECONNECT_INTERVAL_S: Final = 0.05
+#: Seconds that a request waits for a failed host to exit if there is no `host_timeout`.
+_FAILED_HOST_TIMEOUT_S: Final = 5.0
 #: Seconds until the first `on_tick` call.
 TICK_S: Final = 1.0
 #: Duration and number of the sleeps in `wait_until_sent`.
@@ -239,6 +247,8 @@ def result_of(pending: PendingRequest) -> Response:
     response = pending.response
     assert response is not None  # noqa: S101
     if isinstance(response, protocol.ErrorResponse):
+        if response.code in STOPPED_CODES and isinstance(pending.frame, protocol.SettleAndClaim):
+            raise retryable_error(response)
         raise error_from_wire(response)
     return response
 
@@ -332,6 +342,11 @@ class Connection:
         self._fatal_error: Exception | None = None
         #: Why the last TCP connection attempt failed.
         self._diagnosis = ""
+        #: The error with which the host refused the last attempt to reconnect.
+        self._refusal: EmbedqError | None = None
+        #: The errors of a stopped store that their callers get at the given times, unless the host
+        #: exits first. Only the connection thread uses it.
+        self._deferred: dict[int, tuple[float, protocol.ErrorResponse]] = {}
         self._pid = os.getpid()
         self._wakeup = WakeupSocket()
         self.welcome: protocol.Welcome | None = None
@@ -571,6 +586,7 @@ class Connection:
         # Imported lazily and off the caller's thread, because zmq takes 30 ms to import.
         from embedq.ipc.client.dealer import DealerSocket  # noqa: PLC0415
 
+        self._refusal = None
         host = self._find_host()
         if host is None:
             self._on_missing()
@@ -632,7 +648,7 @@ class Connection:
             return
         timeout = self._host_timeout
         if timeout is not None and self._monotonic() - connected_at > timeout:
-            self._fail_all(self._no_host())
+            self._fail_all(self._refusal or self._no_host())
         self._wakeup.wait(_RECONNECT_INTERVAL_S)
 
     def _handshake(self, dealer: DealerSocket) -> bool:
@@ -674,10 +690,11 @@ class Connection:
     def _handle_refusal(self, response: protocol.Refused) -> None:
         versions = f"this process supports {list(VERSIONS)}, the host {response.versions}; "
         hint = versions + "use the same or adjacent embedq releases" if response.versions else None
-        self._fatal_error = error_from_wire(
-            protocol.ErrorResponse(0, response.code, response.message, hint)
-        )
-        self._closing = True
+        error = protocol.ErrorResponse(0, response.code, response.message, hint)
+        if self._connected.is_set() and response.code in TEMPORARY_REFUSALS:
+            self._refusal = retryable_error(error)
+        else:
+            self._fatal_error, self._closing = error_from_wire(error), True
 
     def _handle_welcome(self, welcome: protocol.Welcome) -> None:
         with self._lock:
@@ -697,7 +714,7 @@ class Connection:
         tick_at = self._monotonic() + interval
         self._flush(dealer)
         while not self._closing and not dealer.disconnected:
-            self._wait(dealer, interval)
+            self._wait(dealer, _RECONNECT_INTERVAL_S if self._deferred else interval)
             if self._monotonic() >= tick_at:
                 self._wakeup.signalled = False  # in case `notify` was interrupted midway
                 interval = self._on_tick()
@@ -711,6 +728,8 @@ class Connection:
                         raise ProtocolError(response.message)
                     else:
                         dealer.disconnected = True  # the host dropped the session; open a new one
+            if self._deferred:
+                self._complete_deferred()
             self._flush(dealer)
         if self._closing:
             self._send_bye(dealer)
@@ -763,6 +782,29 @@ class Connection:
             if group is not None and isinstance(response, protocol.SettleAndClaimResult):
                 self._on_late_claim(group, response.leases)
             return
+        if not (isinstance(response, protocol.ErrorResponse) and self._defer(response)):
+            self._complete(n, response)
+
+    def _defer(self, response: protocol.ErrorResponse) -> bool:
+        """Keep a waiting request pending if the host's store has stopped. Return whether it is."""
+        pending = self._requests.get(response.n)
+        if pending is None or response.code not in STOPPED_CODES:
+            return False
+        if not waits_for_next_host(pending.frame):
+            return False
+        timeout = _FAILED_HOST_TIMEOUT_S if self._host_timeout is None else self._host_timeout
+        self._deferred[response.n] = (self._monotonic() + timeout, response)
+        return True
+
+    def _complete_deferred(self) -> None:
+        """Fail the deferred requests that were cancelled or have waited long enough."""
+        for n, (deadline, response) in list(self._deferred.items()):
+            pending = self._requests.get(n)
+            if pending is None or pending.cancelled or self._monotonic() >= deadline:
+                del self._deferred[n]
+                self._complete(n, response)
+
+    def _complete(self, n: int, response: Response) -> None:
         with self._lock:
             pending = self._requests.pop(n)
             if pending is None:
@@ -775,6 +817,7 @@ class Connection:
 
     def _handle_disconnect(self) -> None:
         self.welcome = None
+        self._deferred.clear()  # the requests are resent
         self._on_lost()
         self._fail(
             self._requests.pop_non_idempotent,
