@@ -19,6 +19,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from embedq.support.processes import has_exited
+
 #: Subprocesses get `_EXIT_POLLS * _EXIT_POLL_S` seconds between SIGTERM and SIGKILL.
 _EXIT_POLLS: Final = 4
 _EXIT_POLL_S: Final = 0.05
@@ -51,6 +53,17 @@ def send_signal(pids: Iterable[int], number: signal.Signals) -> None:
     for pid in pids:
         with suppress(ProcessLookupError, PermissionError):
             os.kill(pid, number)
+
+
+def kill_after(pids: set[int], seconds: float) -> None:
+    """Kill those of the processes that still run after `seconds`, and their descendants."""
+    for _ in range(math.ceil(seconds / _EXIT_POLL_S)):
+        time.sleep(_EXIT_POLL_S)
+        # A process is forgotten as soon as it exits, because its id can be reused.
+        pids = {pid for pid in pids if not has_exited(pid)}
+        if not pids:
+            return
+    send_signal([*pids, *descendants(pids)], signal.SIGKILL)
 
 
 class SubprocessCleanup:

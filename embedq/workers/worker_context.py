@@ -4,14 +4,26 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
+import time
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from embedq.ipc.client.engine import RemoteEngine
 
+EXIT_STARTUP_FAILED: Final = 70
 #: The exit code of a worker whose program opens a broker at import time.
 EXIT_UNGUARDED: Final = 72
 WORKER_NAME_PREFIX: Final = "embedq-worker-"
+UNGUARDED_TEXT: Final = (
+    "the program uses its broker at import time, for example to put or enqueue, and every worker "
+    'process would repeat that. In a script, move that code under `if __name__ == "__main__":`. '
+    "Under a WSGI or ASGI server, move it to a separate module that the server loads and that the "
+    "modules with handlers do not import. No workers will be started"
+)
+#: Seconds that a worker has to exit after the import of the main module has failed.
+FAILED_IMPORT_EXIT_S: Final = 5.0
+_IMPORT_POLL_S: Final = 0.05
 
 
 def is_worker() -> bool:
@@ -39,7 +51,26 @@ def exit_if_importing() -> None:
     code.
     """
     if CURRENT_WORKER.backend is None and is_worker():
+        CURRENT_WORKER.failure_code = EXIT_UNGUARDED
         raise SystemExit(EXIT_UNGUARDED)
+
+
+def _is_importing_main() -> bool:
+    return is_worker() and hasattr(
+        sys.modules["multiprocessing.process"].current_process(), "_inheriting"
+    )
+
+
+def _exit_if_main_import_fails() -> None:
+    """End a worker that a thread or an atexit function keeps alive after a failed import.
+
+    `multiprocessing` imports the main module before the worker has a channel to its pool, so the
+    pool would consider it to be starting forever.
+    """
+    while _is_importing_main():
+        time.sleep(_IMPORT_POLL_S)
+    if not CURRENT_WORKER.has_channels.wait(FAILED_IMPORT_EXIT_S):
+        os._exit(CURRENT_WORKER.failure_code)
 
 
 class _WorkerContext:
@@ -51,6 +82,12 @@ class _WorkerContext:
         self.pid = os.getpid()
         #: The queue that this worker consumes.
         self.queue: str | None = None
+        #: Set once the pool can see the worker's status.
+        self.has_channels = threading.Event()
+        self.failure_code = EXIT_STARTUP_FAILED
 
 
 CURRENT_WORKER: Final = _WorkerContext()
+
+if _is_importing_main():
+    threading.Thread(target=_exit_if_main_import_fails, name="embedq-import", daemon=True).start()

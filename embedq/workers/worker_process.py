@@ -3,6 +3,9 @@
 SIGTERM stops the worker after its current message. SIGUSR2 times out or interrupts the handler,
 depending on `WorkerStatus.action`. SIGINT is ignored, because Ctrl-C reaches every process in the
 terminal and the application coordinates the shutdown.
+
+A worker only reports its state: "ready" once it has started, and `WorkerStatus.stopping` once it
+will exit. The deadlines are enforced by `worker_handle`, or by `watchdog` if the application dies.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import pkgutil
 import random
 import signal
 import sys
-import threading
+import time
 import traceback
 from collections.abc import Callable, MutableSequence, Sequence
 from contextlib import ExitStack, suppress
@@ -34,6 +37,7 @@ from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
 from embedq.workers.hook_loading import load_hooks
 from embedq.workers.hooks import HookReference
 from embedq.workers.invocation import Invocation, Settlements
+from embedq.workers.main_module import MainModule, UnguardedMain
 from embedq.workers.metrics_reporter import MetricsReporter
 from embedq.workers.origin import Origin
 from embedq.workers.prefetch import PrefetchBuffer, Prefetcher
@@ -45,7 +49,12 @@ from embedq.workers.spec import ConsumerSpec, HandlerReference
 from embedq.workers.supervision import (
     supervised_thread,
 )
-from embedq.workers.worker_context import CURRENT_WORKER, EXIT_UNGUARDED
+from embedq.workers.worker_context import (
+    CURRENT_WORKER,
+    EXIT_STARTUP_FAILED,
+    EXIT_UNGUARDED,
+    UNGUARDED_TEXT,
+)
 from embedq.workers.worker_status import (
     HaltFlag,
     Notification,
@@ -61,7 +70,6 @@ if TYPE_CHECKING:
 
 #: Seconds that a worker has to finish its message after the application has died.
 ORPHAN_GRACE_S: Final = 4.0
-EXIT_STARTUP_FAILED: Final = 70
 EXIT_ORPHANED: Final = 71
 CONNECT_TIMEOUT_S: Final = 10.0
 _FLUSH_TIMEOUT_S: Final = 1.0
@@ -84,6 +92,7 @@ class WorkerConfig(NamedTuple):
     console: ConsoleOptions | None = None
     factory: Origin | None = None
     hooks: tuple[HookReference, ...] = ()
+    main: MainModule | None = None
 
 
 class WorkerChannels(NamedTuple):
@@ -112,35 +121,45 @@ def main(config: WorkerConfig, channels: WorkerChannels) -> None:
     # The pool blocked it before spawning.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
     faulthandler.enable(channels.crash_log.fileno(), all_threads=False)  # as in CrashLog.listen
-    sender = NotificationSender(channels.pipe)
-    try:
-        worker = Worker(config, channels, sender)
-    except BaseException as error:  # noqa: BLE001 - reported to the application
-        unguarded = isinstance(error, SystemExit) and error.code == EXIT_UNGUARDED
-        if not unguarded:
-            sender.send(Notification("refused", _format_startup_error(error)))
-        sender.close(_FLUSH_TIMEOUT_S)
-        sys.exit(EXIT_UNGUARDED if unguarded else EXIT_STARTUP_FAILED)
-    worker.run()
+    CURRENT_WORKER.has_channels.set()
+    Worker(config, channels).run()
 
 
 class Worker:
-    """A connected worker process with its handler loaded."""
+    """The lifecycle of a worker process: start, serve and stop."""
 
-    def __init__(
-        self, config: WorkerConfig, channels: WorkerChannels, sender: NotificationSender
-    ) -> None:
+    def __init__(self, config: WorkerConfig, channels: WorkerChannels) -> None:
         self._config = config
         self._pipe = channels.pipe
         self._status = WorkerStatus(as_doubles(channels.cells))
-        self._sender = sender
+        self._sender = NotificationSender(channels.pipe)
+        self._halt_flag = channels.halt_flag
         self._halted = as_doubles(channels.halt_flag.cell)
         self._recycle_requested = False
-        self._timer = threading.Event()
+        #: Stops the executor. There is nothing to stop until the worker has started.
+        self._close: Callable[[], object] = lambda: None
+
+    def run(self) -> None:
+        """Start, and handle messages until the worker is stopped or the application dies."""
+        supervised_thread(self._monitor_parent, "embedq-parent-monitor").start()
+        try:
+            self._start()
+        except BaseException as error:  # noqa: BLE001 - reported to the application
+            text, code = _describe_startup_error(error)
+            self._sender.send(Notification("refused", text, {"final": code == EXIT_UNGUARDED}))
+            sys.exit(code)
+        else:
+            self._serve()
+        finally:
+            self._report_stopping()
+            self._sender.close(_FLUSH_TIMEOUT_S)
+
+    def _start(self) -> None:
+        config = self._config
         spec, consumers = _load_application(config)
         self._hooks = consumers.hooks
         for label, reason in load_hooks(self._hooks, config.hooks).items():
-            sender.send(Notification("hook", label, fields={"reason": reason}))
+            self._sender.send(Notification("hook", label, fields={"reason": reason}))
         consumers.set_path(config.path, config.key_file)  # A factory may have changed it.
         if config.console is not None:
             ConsoleHandler.install(config.console, consumers.redact_line)
@@ -150,7 +169,8 @@ class Worker:
         CURRENT_WORKER.queue = spec.queue
         self._hooks.run_start()
         self._executor = self._make_executor(spec, backend)
-        if channels.halt_flag.handlers_may_set:
+        self._close = self._executor.close
+        if self._halt_flag.handlers_may_set:
             consumers.stop_application = self._stop_application
         install_handler(signal.SIGTERM, self._on_sigterm)
         install_handler(signal.SIGUSR2, self._on_sigusr2)
@@ -181,12 +201,15 @@ class Worker:
         # Pipelining holds two claims, which would exceed an explicit `prefetch`.
         fetch = partial(backend.fetch, group) if spec.prefetch is None else None
         return SerialExecutor(
-            runner, self._status, self._halted, fetch=fetch, after_chunk=self._check_recycling
+            runner,
+            self._status,
+            self._halted,
+            fetch=fetch,
+            after_chunk=self._check_recycling,
+            on_close=self._report_stopping,
         )
 
-    def run(self) -> None:
-        """Handle messages until the worker is stopped or the application dies."""
-        supervised_thread(self._monitor_parent, "embedq-parent-monitor").start()
+    def _serve(self) -> None:
         metrics = MetricsReporter(self._backend)
         metrics.add(self._executor.runner.metrics)
         self._sender.send(Notification("ready"))
@@ -198,12 +221,15 @@ class Worker:
             metrics.stop()
             self._hooks.run_stop()
             self._backend.close()
-            self._sender.close(_FLUSH_TIMEOUT_S)
+
+    def _report_stopping(self) -> None:
+        self._status.stopping = True
+        self._sender.send(Notification("status"))
 
     def _stop_application(self) -> None:
         if self._status.busy:  # A stop hook that closes the broker must not stop other workers.
             self._halted[0] = 1
-            self._sender.send(Notification("halt"))
+            self._sender.send(Notification("status"))
 
     def _on_sigterm(self, _signal: int, _frame: FrameType | None) -> None:
         if self._executor.timed_out:  # The handler has suppressed HandlerTimeout.
@@ -221,9 +247,9 @@ class Worker:
         with suppress(EOFError, OSError):
             while True:
                 self._pipe.recv_bytes()
-        self._executor.close()
+        self._close()
         # If the handler is still running after this, the host recovers its message.
-        self._timer.wait(ORPHAN_GRACE_S)
+        time.sleep(ORPHAN_GRACE_S)
         send_signal(descendants([os.getpid()]), signal.SIGKILL)
         os._exit(EXIT_ORPHANED)
 
@@ -245,10 +271,15 @@ class Worker:
         return None
 
 
-def _format_startup_error(error: BaseException) -> str:
+def _describe_startup_error(error: BaseException) -> tuple[str, int]:
+    """Return the text for the application, and the exit code."""
+    if isinstance(error, SystemExit) and error.code == EXIT_UNGUARDED:
+        return UNGUARDED_TEXT, EXIT_UNGUARDED
+    if isinstance(error, UnguardedMain):
+        return str(error), EXIT_UNGUARDED
     if isinstance(error, EmbedqError):
-        return str(error)
-    return "".join(traceback.format_exception(error))
+        return str(error), EXIT_STARTUP_FAILED
+    return "".join(traceback.format_exception(error)), EXIT_STARTUP_FAILED
 
 
 class NoHandler(EmbedqError):
@@ -267,17 +298,24 @@ class LoadedConsumer(NamedTuple):
 
 def _load_application(config: WorkerConfig) -> LoadedConsumer:
     """Run the application code that registers the worker's consumer."""
+    if config.main is not None and "__main__" in (config.reference.module, *config.modules):
+        config.main.load(required=config.reference.module == "__main__")
     for name in config.setup:
         pkgutil.resolve_name(name)()
     # Until the consumer is found, these may be the only references to its broker.
     applications = [] if config.factory is None else [config.factory.load()]
     for name in config.modules:
         importlib.import_module(name)
-    for origin in (each.origin for each in config.hooks if each.origin):
+    loaders: list[Callable[[], object]] = [
+        each.origin.load for each in config.hooks if each.origin
+    ]
+    if config.main is not None:
+        loaders.append(partial(config.main.load, required=False))
+    for load in loaders:
         try:
             return load_consumer(config.reference, config.path, config.key_file)
         except NoHandler:
-            applications.append(origin.load())
+            applications.append(load())
     return load_consumer(config.reference, config.path, config.key_file)
 
 
@@ -322,6 +360,7 @@ class SerialExecutor:
     """Runs one handler call at a time on the thread that calls `serve`.
 
     `after_chunk` is called when the messages of a claim have been handled, before their commit.
+    `on_close` is called, possibly in a signal handler, when no further handler will start.
     """
 
     def __init__(
@@ -332,6 +371,7 @@ class SerialExecutor:
         *,
         fetch: Callable[[Settlements, int], Fetch] | None = None,
         after_chunk: Callable[[], object] = lambda: None,
+        on_close: Callable[[], object] = lambda: None,
     ) -> None:
         self.runner = runner
         self.spec = runner.spec
@@ -342,6 +382,7 @@ class SerialExecutor:
         self._prefetcher = Prefetcher(runner.backend)
         self._buffer = PrefetchBuffer(runner, self._prefetcher)
         self._after_chunk = after_chunk
+        self._on_close = on_close
         self._waiter = Waiter()
         self._claimer = Claimer(
             runner,
@@ -365,8 +406,12 @@ class SerialExecutor:
             if self.spec.uses_loop:
                 self._event_loop()
             stack.callback(self._prefetcher.close)
-            while not (self.closed or self._halted[0]):
-                self._handle(self._claimer.next_leases(self._buffer))
+            try:
+                while not (self.closed or self._halted[0]):
+                    self._handle(self._claimer.next_leases(self._buffer))
+            finally:
+                self._status.call_ended(0, 0)
+                self._on_close()
             self._claimer.flush(self._buffer)
 
     def _handle(self, leases: Sequence[Lease]) -> None:
@@ -488,6 +533,7 @@ class SerialExecutor:
     def close(self) -> None:
         """Stop claiming; `serve` returns after the current handler. Thread-safe."""
         self.closed = True
+        self._on_close()
         self.backend.cancel_wait(self._waiter)
 
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+import os
 import queue
 from collections.abc import Callable, Mapping, MutableSequence
+from contextlib import suppress
 from enum import IntEnum
 from multiprocessing.connection import Connection
 from typing import Any, Final, NamedTuple, cast
@@ -22,14 +24,17 @@ from embedq.workers.supervision import (
 )
 
 #: The number of values in `WorkerStatus`.
-CELLS: Final = 7
-_DEADLINE, _BUSY, _FINISHED, _RELEASED, _ACTION, _TIMEOUT, _RETRY_DELAY = range(CELLS)
+CELLS: Final = 8
+_DEADLINE, _BUSY, _FINISHED, _RELEASED, _ACTION, _TIMEOUT, _RETRY_DELAY, _STOPPING = range(CELLS)
 
 
 _log = logging.getLogger("embedq.workers")
 
-#: The maximum number of unsent notifications. Further ones are dropped.
+#: The maximum number of unsent notifications. Further events are dropped.
 BACKLOG: Final = 1_000
+#: The size of the length that `Connection.send_bytes` writes before a message.
+_HEADER_BYTES: Final = 4
+_READ_BYTES: Final = 1 << 20
 
 
 class SignalAction(IntEnum):
@@ -107,6 +112,15 @@ class WorkerStatus:
         return int(self.cells[_RELEASED])
 
     @property
+    def stopping(self) -> bool:
+        """Whether the worker will exit without starting another handler."""
+        return bool(self.cells[_STOPPING])
+
+    @stopping.setter
+    def stopping(self, stopping: bool) -> None:
+        self.cells[_STOPPING] = stopping
+
+    @property
     def action(self) -> SignalAction:
         """What SIGUSR2 means. Written by the application."""
         return SignalAction(int(self.cells[_ACTION]))
@@ -119,14 +133,53 @@ class WorkerStatus:
 class Notification(msgspec.Struct, frozen=True, array_like=True):
     """A message from a worker to its pool.
 
-    `kind` is "ready", "event", "log", "recycle", "halt", "hook" (a hook is missing) or "refused"
-    (startup failed). `text` is the event name, the hook or the reason. The `fields` of "log" are
-    those of a `LogEntry`.
+    `kind` is "ready", "event", "log", "recycle", "status" (the shared memory has changed), "hook"
+    (a hook is missing) or "refused" (startup failed, for good if the field "final" is true).
+    `text` is the event name, the hook or the reason. The `fields` of "log" are those of a
+    `LogEntry`.
     """
 
     kind: str
     text: str = ""
     fields: Mapping[str, object] = {}
+
+
+_decode = msgspec.msgpack.Decoder(Notification).decode
+
+
+class PipeReader:
+    """Reads a worker's pipe without blocking, even if the worker stalls inside a message."""
+
+    def __init__(self, connection: Connection | None) -> None:
+        #: None after the end of the stream.
+        self.connection = connection
+        self._data = bytearray()
+
+    def read(self) -> bytearray:
+        """Append the available bytes to the buffer, and return the buffer."""
+        if self.connection is not None and self.connection.poll():
+            data = b""
+            with suppress(OSError):
+                data = os.read(self.connection.fileno(), _READ_BYTES)
+            self._data += data
+            if not data:
+                self.close()
+        return self._data
+
+    def notifications(self) -> list[Notification]:
+        """Remove and return the notifications that have arrived completely."""
+        data, found = self.read(), []
+        while len(data) >= (end := _HEADER_BYTES + int.from_bytes(data[:_HEADER_BYTES])):
+            message = data[_HEADER_BYTES:end]
+            del data[:end]
+            found.append(_decode(message))
+        return found
+
+    def close(self) -> None:
+        """Close the pipe. Safe to call twice."""
+        connection, self.connection = self.connection, None
+        if connection is not None:
+            connection.close()
 
 
 class NotificationSender:
@@ -141,8 +194,8 @@ class NotificationSender:
         self._thread.start()
 
     def send(self, notification: Notification) -> None:
-        """Queue a notification, or drop it if the backlog is full. Thread-safe."""
-        if self._pending.qsize() >= BACKLOG:
+        """Queue a notification, or drop an event if the backlog is full. Signal-safe."""
+        if notification.kind == "event" and self._pending.qsize() >= BACKLOG:
             self.dropped += 1
         else:
             self._pending.put(notification)

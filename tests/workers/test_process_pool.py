@@ -316,7 +316,7 @@ def test_startup_failure_is_reported_and_retried(tmp_path: Path, what: str, expe
         assert expected in refusals[0]["error"]
         assert refusals[0]["number"] == 1
         assert refusals[0]["consumer"] == "work"
-        assert app.pools[0]._workers[0].failures >= 2, "the restart backoff did not grow"
+        assert app.pools[0]._slots[0].failures >= 2, "the restart backoff did not grow"
         assert not app.events("crashed_delivery")
 
 

@@ -1,7 +1,9 @@
-"""Timeout escalation and exit reports of one worker."""
+"""The state machine of one worker, with a fake process and a virtual clock."""
 
 from __future__ import annotations
 
+import itertools
+import math
 import os
 import signal
 import subprocess
@@ -11,25 +13,14 @@ from typing import Any
 
 import pytest
 
-from embedq.ipc.protocol import WorkerExit
-from embedq.policy import RetryPolicy
-from embedq.workers import process_pool
-from embedq.workers.options import make_spec
-from embedq.workers.process_pool import ESCALATION_S, WorkerHandle
+from embedq.workers import worker_handle
 from embedq.workers.process_tree import resident_bytes
+from embedq.workers.spec import HandlerReference
+from embedq.workers.worker_handle import ESCALATION_S, EXIT_S, State, WorkerHandle
+from embedq.workers.worker_process import WorkerConfig
 from embedq.workers.worker_status import CELLS, SignalAction, WorkerStatus
 
-
-def handler(body: int) -> None:
-    """Do nothing."""
-
-
-class FakeApplication:
-    path = "x.db"
-    token = b"parent"
-
-    def report_worker_exit(self, worker_exit: WorkerExit) -> None:
-        """Do nothing."""
+GRACE_S = 30.0
 
 
 class FakeProcess:
@@ -47,27 +38,28 @@ class FakeProcess:
 class FakeWorker:
     """A worker handle with a fake process and a list of the signals sent to it."""
 
-    def __init__(self, timeout: float | None = 2.0) -> None:
-        spec = make_spec(
-            handler, queue="q", pool="process", timeout=timeout, retry=RetryPolicy(base=7, cap=7)
-        )
+    def __init__(self) -> None:
+        reference = HandlerReference("app", "work", "q", "default", "work")
+        config = WorkerConfig("x.db", reference, "worker", b"session", b"parent")
         self.now = 100.0
-        self.worker = WorkerHandle(1, spec, FakeApplication(), lambda: self.now)
+        self.suspended = False
+        self.worker = WorkerHandle(config, lambda: self.now)
         self.process = FakeProcess()
         self.worker._process = self.process
         self.sent: list[signal.Signals] = []
 
     def check_at(self, now: float) -> list[signal.Signals]:
         self.now = now
-        self.worker.check(now)
+        self.worker.check(GRACE_S)
         return self.sent
 
 
 @pytest.fixture
 def fake(monkeypatch: pytest.MonkeyPatch) -> FakeWorker:
     made = FakeWorker()
-    monkeypatch.setattr(process_pool, "send_signal", lambda _, number: made.sent.append(number))
-    monkeypatch.setattr(process_pool, "descendants", lambda _: ())
+    monkeypatch.setattr(worker_handle, "send_signal", lambda _, number: made.sent.append(number))
+    monkeypatch.setattr(worker_handle, "descendants", lambda _: ())
+    monkeypatch.setattr(worker_handle, "is_suspended", lambda _: made.suspended)
     return made
 
 
@@ -75,12 +67,12 @@ def test_timeout_escalates_from_exception_to_sigterm_to_sigkill(fake: FakeWorker
     status = fake.worker.status
     assert fake.check_at(99.0) == []
     status.deadline = 102.0
-    assert fake.worker.next_signal_at == 102.0
+    assert fake.worker.deadline(GRACE_S) == 102.0
     assert fake.check_at(101.9) == []
     assert fake.check_at(102.0) == [signal.SIGUSR2]
     assert status.action is SignalAction.EXPIRE
     assert fake.check_at(102.0 + ESCALATION_S - 0.01) == [signal.SIGUSR2]
-    assert fake.worker.next_signal_at == 102.0 + ESCALATION_S
+    assert fake.worker.deadline(GRACE_S) == 102.0 + ESCALATION_S
     assert fake.check_at(102.0 + ESCALATION_S)[1:] == [signal.SIGTERM]
     assert fake.check_at(102.0 + 2 * ESCALATION_S)[2:] == [signal.SIGKILL]
     assert 2 * ESCALATION_S < 2, "a late handler is ended within three seconds"
@@ -90,7 +82,7 @@ def test_escalation_restarts_for_the_next_message(fake: FakeWorker) -> None:
     fake.worker.status.deadline = 102.0
     fake.check_at(102.0)
     fake.worker.status.deadline = 0.0
-    assert fake.worker.next_signal_at == 0.0
+    assert fake.worker.deadline(GRACE_S) == math.inf
     assert fake.check_at(110.0) == [signal.SIGUSR2]
     fake.worker.status.deadline = 112.0
     assert fake.check_at(111.0) == [signal.SIGUSR2]
@@ -134,15 +126,77 @@ def time_out(fake: FakeWorker) -> None:
 def test_exit_report_includes_the_kill_reason(
     fake: FakeWorker, act: Callable[[FakeWorker], Any], code: int, killed_for: str
 ) -> None:
-    fake.worker._status.timeout = 2.0, 7.0
+    fake.worker.status.timeout = 2.0, 7.0
     act(fake)
     fake.process.exitcode = code
-    worker_exit = fake.worker.reap().worker_exit
+    worker_exit = fake.worker.reap()
     assert (worker_exit.code, worker_exit.killed_for) == (code, killed_for)
     if killed_for == "timeout":
         assert worker_exit.timeout_s == 2.0
         assert worker_exit.delays_s == (7.0,)
-    assert not fake.worker.is_alive
+
+
+def start_handler(fake: FakeWorker, timeout: float | None) -> None:
+    if not fake.worker.status.stopping:
+        fake.worker.status.call_started(1, timeout and fake.now + timeout)
+
+
+#: What can happen to a worker, in any order.
+EVENTS: dict[str, Callable[[FakeWorker], object]] = {
+    "ready": lambda fake: fake.worker.on_ready(),
+    "call": lambda fake: start_handler(fake, None),
+    "timed call": lambda fake: start_handler(fake, 2.0),
+    "return": lambda fake: fake.worker.status.call_ended(1, 0),
+    "suspend": lambda fake: setattr(fake, "suspended", True),
+    "quit": lambda fake: setattr(fake.worker.status, "stopping", True),
+    "stop": lambda fake: fake.worker.stop(),
+    "interrupt": lambda fake: fake.worker.interrupt(),
+    "wait": lambda fake: fake.check_at(min(fake.now + 600, fake.worker.deadline(GRACE_S))),
+}
+
+
+@pytest.mark.slow
+def test_after_any_events_a_blocked_worker_is_killed_unless_it_may_run(fake: FakeWorker) -> None:
+    visited = set()
+    for events in itertools.product(EVENTS, repeat=4):
+        fake.__init__()
+        worker = fake.worker
+        for event in events:
+            EVENTS[event](fake)
+            fake.check_at(fake.now)
+            visited.add(worker.state)
+        if signal.SIGKILL in fake.sent:
+            continue
+        must_exit = signal.SIGTERM in fake.sent or worker.status.stopping
+        is_working = worker.status.busy and not fake.suspended
+        must_be_killed = bool(worker.status.deadline or (must_exit and not is_working))
+        limit = fake.now + GRACE_S
+        while (deadline := worker.deadline(GRACE_S)) <= limit:
+            fake.check_at(deadline)
+        assert (signal.SIGKILL in fake.sent) == must_be_killed, events
+        assert (signal.SIGKILL in fake.check_at(1e9)) == must_be_killed, events
+    assert visited == set(State)
+
+
+def test_grace_period_starts_when_the_last_handler_returns(fake: FakeWorker) -> None:
+    fake.worker.stop()
+    start_handler(fake, None)  # The signal has not arrived yet.
+    fake.check_at(1000.0)
+    fake.worker.status.call_ended(1, 0)
+    fake.check_at(2000.0)
+    fake.check_at(2000.0 + EXIT_S)
+    assert fake.worker.deadline(math.inf) == math.inf, "a drain has its own deadline"
+    assert fake.check_at(2000.0 + GRACE_S - 1) == [signal.SIGTERM]
+    assert fake.check_at(2000.0 + GRACE_S) == [signal.SIGTERM, signal.SIGKILL]
+
+
+def test_worker_that_ignored_a_timeout_does_not_linger(fake: FakeWorker) -> None:
+    start_handler(fake, 2.0)
+    fake.check_at(102.0)
+    fake.check_at(103.0)
+    fake.worker.status.call_ended(1, 0)
+    fake.check_at(103.0)
+    assert fake.check_at(103.0 + EXIT_S)[-1] == signal.SIGKILL
 
 
 def test_resident_bytes_of_this_process() -> None:

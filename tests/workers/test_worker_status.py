@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
@@ -10,7 +11,13 @@ import msgspec
 import pytest
 
 from embedq.errors import InvalidOption
-from embedq.workers.worker_status import BACKLOG, Notification, NotificationSender, WorkerEvents
+from embedq.workers.worker_status import (
+    BACKLOG,
+    Notification,
+    NotificationSender,
+    PipeReader,
+    WorkerEvents,
+)
 
 PipeEnds = tuple[Connection, Connection]
 
@@ -83,3 +90,26 @@ def test_unencodable_notification_is_skipped(pipe: PipeEnds) -> None:
     sender.send(Notification("ready"))
     assert read(reader).kind == "ready"
     sender.close(5)
+
+
+def test_full_backlog_drops_only_events(pipe: PipeEnds) -> None:
+    reader, writer = pipe
+    sender = NotificationSender(writer)
+    for _ in range(3 * BACKLOG):
+        sender.send(Notification("event", "paused", fields={"queue": "q" * 500}))
+    sender.send(Notification("recycle"))
+    while read(reader).kind != "recycle":
+        pass
+    sender.close(5)
+
+
+def test_reader_does_not_wait_for_the_rest_of_a_message(pipe: PipeEnds) -> None:
+    reader, writer = pipe
+    writer.send_bytes(msgspec.msgpack.encode(Notification("ready")))
+    frame = os.read(reader.fileno(), 100)
+    pipe_reader = PipeReader(reader)
+    for byte in frame[:-1]:
+        os.write(writer.fileno(), bytes([byte]))
+        assert pipe_reader.notifications() == []
+    os.write(writer.fileno(), frame[-1:] + frame)
+    assert pipe_reader.notifications() == [Notification("ready")] * 2

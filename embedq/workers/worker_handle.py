@@ -1,0 +1,270 @@
+"""The state machine of one worker process, as its pool's supervisor thread runs it.
+
+Deadlines are enforced from here because application code can block its own process completely.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import multiprocessing
+import os
+import signal
+from collections.abc import Callable
+from enum import Enum, auto
+from typing import Any, Final
+
+from embedq.ipc.liveness import has_ended, watch_process
+from embedq.ipc.protocol import KILLED_FOR_DRAIN, KILLED_FOR_TIMEOUT, WorkerExit
+from embedq.storage.disk.crashlog import parse_fatal_error
+from embedq.support.processes import is_suspended, process_exists
+from embedq.workers import worker_process
+from embedq.workers.process_tree import descendants, resident_bytes, send_signal
+from embedq.workers.worker_status import (
+    CELLS,
+    HaltFlag,
+    Notification,
+    PipeReader,
+    SignalAction,
+    WorkerStatus,
+)
+
+_log = logging.getLogger("embedq.workers")
+
+#: Seconds between the signals sent to a handler that has timed out.
+ESCALATION_S: Final = 0.75
+#: Seconds that a pool waits for a worker to exit before it starts a replacement.
+EXIT_S: Final = 5.0
+#: Exit codes after a stop request. A signal can arrive before its handler is installed.
+_GRACEFUL_EXIT_CODES: Final = (0, -signal.SIGTERM, -signal.SIGUSR2)
+#: Seconds to wait for the exit code of a process that has exited.
+_REAP_S: Final = 1.0
+_CRASH_LOG_BYTES: Final = 64 << 10
+
+
+class State(Enum):
+    """The state of a worker process.
+
+    The application decides how long its start and its handlers take, so the first three states
+    have only the handler's timeout. A drain or the death of the application ends every state.
+    """
+
+    #: It imports the application and runs the start hooks.
+    STARTING = auto()
+    #: It claims and handles messages.
+    SERVING = auto()
+    #: It was told to exit, or has decided to, and its last handler is still running.
+    STOPPING = auto()
+    #: It runs the stop hooks and shuts down the interpreter, for up to `EXIT_S`.
+    EXITING = auto()
+    #: It is still exiting, until the grace period ends. The pool no longer waits for it.
+    LINGERING = auto()
+    #: It was sent SIGKILL. If it still exists after `EXIT_S`, it is lingering again.
+    KILLED = auto()
+
+
+class WorkerHandle:
+    """One worker process, from `start` to `reap`. Used only by the supervisor thread."""
+
+    def __init__(
+        self, config: worker_process.WorkerConfig, monotonic: Callable[[], float]
+    ) -> None:
+        self.state = State.STARTING
+        #: The monotonic times of the start and of the last change of state.
+        self.started_at = self.changed_at = monotonic()
+        self.status = WorkerStatus([0.0] * CELLS)
+        self.pid = 0
+        self.was_ready = False
+        self.startup_error = ""
+        self.recycle_reason = ""
+        self._config = config
+        self._monotonic = monotonic
+        self._process: Any = None
+        self._pipe = self._crash_pipe = PipeReader(None)
+        self._pidfd: int | None = None
+        self._rss = 0
+        #: The deadline of the handler that has timed out, and the signals sent for it.
+        self._expired, self._signals_sent = 0.0, 0
+        self._ignored_timeout = False
+        self._killed_for = ""
+
+    def start(self, halt_flag: HaltFlag) -> None:
+        """Spawn the process."""
+        context = multiprocessing.get_context("spawn")
+        self.status = WorkerStatus(context.RawArray("d", CELLS))
+        own_pipe, pipe = context.Pipe()
+        own_crash_pipe, crash_pipe = context.Pipe(duplex=False)
+        self._pipe, self._crash_pipe = PipeReader(own_pipe), PipeReader(own_crash_pipe)
+        channels = worker_process.WorkerChannels(pipe, crash_pipe, self.status.cells, halt_flag)
+        process = context.Process(
+            target=worker_process.main, args=(self._config, channels), name=self._config.name
+        )
+        # Handlers may start processes, which multiprocessing forbids in a daemon.
+        process.daemon = False
+        with pipe, crash_pipe:
+            process.start()
+        self._process, self.pid = process, process.pid or 0
+        self._pidfd = watch_process(self.pid)
+
+    # Transitions
+
+    def on_ready(self) -> None:
+        """Record that the worker has started and installed its signal handlers."""
+        self.was_ready = True
+        if self.state is State.STARTING:
+            self._enter(State.SERVING)
+        elif not self.in_service:  # The first signal was lost if the application ignores SIGTERM.
+            self._send(signal.SIGTERM)
+
+    def stop(self) -> None:
+        """Ask the worker to exit after its current message."""
+        if self.in_service:
+            self._send(signal.SIGTERM)
+            self._enter_shutdown()
+
+    def interrupt(self) -> None:
+        """Ask the worker to interrupt its handler and exit."""
+        self.stop()
+        self.status.action = SignalAction.INTERRUPT
+        self._send(signal.SIGUSR2)
+
+    def kill(self, reason: str = KILLED_FOR_DRAIN) -> None:
+        """Kill the worker and its subprocesses. The default reason releases its messages."""
+        if self.state is not State.KILLED:
+            self._killed_for = self._killed_for or reason
+            self._send(signal.SIGKILL)
+            self._enter(State.KILLED)
+
+    def check(self, grace_s: float) -> None:
+        """Follow the worker's own status, and act on the deadlines that have passed."""
+        self._rss = resident_bytes(self.pid) or self._rss
+        # A handler can start just after the request to stop, so EXITING can return to STOPPING.
+        if self.state is not State.KILLED and (self.status.stopping or not self.in_service):
+            self._enter_shutdown()
+        now, timeout_at = self._monotonic(), self.status.deadline
+        if now >= self._next_signal_at(timeout_at):
+            self._escalate(timeout_at)
+        elif now < self._state_deadline(grace_s):
+            return
+        elif self.state is State.LINGERING or (self.state is State.EXITING and self._has_failed):
+            self.kill()
+            _log.warning(
+                "killed %s (process %d) because it did not exit in time; check for a blocked "
+                "on_worker_stop hook, non-daemon thread, child process or atexit function",
+                self._config.name,
+                self.pid,
+            )
+        else:
+            self._enter(State.LINGERING)
+
+    def _enter_shutdown(self) -> None:
+        if self.status.busy and not is_suspended(self.pid):
+            self._enter(State.STOPPING)
+        elif self.state is not State.LINGERING:
+            self._enter(State.EXITING)
+
+    def _enter(self, state: State) -> None:
+        if state is not self.state:
+            self.state, self.changed_at = state, self._monotonic()
+
+    def _escalate(self, timeout_at: float) -> None:
+        """Send the next of three signals to a handler that has timed out."""
+        if timeout_at != self._expired:
+            self._expired, self._signals_sent = timeout_at, 0
+        self._signals_sent += 1
+        if self._signals_sent == 1:
+            self._send(signal.SIGUSR2)
+        elif self._signals_sent == 2:  # noqa: PLR2004
+            self._ignored_timeout = True
+            self._send(signal.SIGTERM)
+            self._enter_shutdown()
+        else:
+            self.kill(KILLED_FOR_TIMEOUT)
+
+    def _send(self, number: signal.Signals) -> None:
+        if self._process.exitcode is None:
+            # A killed worker cannot clean up, and its subprocesses are untraceable afterwards.
+            subprocesses = descendants([self.pid]) if number is signal.SIGKILL else ()
+            send_signal([self.pid, *subprocesses], number)
+
+    # Deadlines
+
+    def deadline(self, grace_s: float) -> float:
+        """Return the monotonic time at which `check` will act, which can be infinite."""
+        return min(self._next_signal_at(self.status.deadline), self._state_deadline(grace_s))
+
+    def _next_signal_at(self, timeout_at: float) -> float:
+        if not timeout_at or self._killed_for:
+            return math.inf
+        return timeout_at + (
+            self._signals_sent * ESCALATION_S if timeout_at == self._expired else 0
+        )
+
+    def _state_deadline(self, grace_s: float) -> float:
+        limits = {State.EXITING: EXIT_S, State.LINGERING: grace_s - EXIT_S, State.KILLED: EXIT_S}
+        return self.changed_at + limits.get(self.state, math.inf)
+
+    @property
+    def _has_failed(self) -> bool:
+        """Whether the worker must not linger, because each replacement could do the same."""
+        return self._ignored_timeout or bool(self.startup_error)
+
+    # The process
+
+    @property
+    def in_service(self) -> bool:
+        """Whether the worker has neither been told to exit nor decided to."""
+        return self.state in {State.STARTING, State.SERVING}
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the process has exited and can be reaped."""
+        if self._process.exitcode is not None:
+            return True
+        # There is no exit code if the application ignores SIGCHLD or reaps all children itself.
+        return not process_exists(self.pid) if self._pidfd is None else has_ended(self._pidfd)
+
+    @property
+    def waitables(self) -> list[Any]:
+        """The objects that become readable when the worker needs attention."""
+        # A pidfd is preferred because the worker's forked children keep the sentinel open.
+        ended = self._process.sentinel if self._pidfd is None else self._pidfd
+        pipes = (self._pipe.connection, self._crash_pipe.connection)
+        return [ended, *(pipe for pipe in pipes if pipe is not None)]
+
+    def notifications(self) -> list[Notification]:
+        """Read both pipes without blocking, so that the worker never blocks on them."""
+        del self._crash_pipe.read()[_CRASH_LOG_BYTES:]
+        return self._pipe.notifications()
+
+    def reap(self) -> WorkerExit:
+        """Collect the exit status and close all descriptors."""
+        self._process.join(_REAP_S)
+        code = self._process.exitcode
+        fatal, frames = parse_fatal_error(self._crash_pipe.read().decode("utf-8", "replace"))
+        # With a reason, the host does not count a crash.
+        killed_for = self._killed_for if code == -signal.SIGKILL else ""
+        timeout_s, delay_s = self.status.timeout
+        timed_out = killed_for == KILLED_FOR_TIMEOUT
+        if code is not None:
+            self._process.close()
+        self._pipe.close()
+        self._crash_pipe.close()
+        if self._pidfd is not None:
+            os.close(self._pidfd)
+        return WorkerExit(
+            self._config.session,
+            code,
+            self._rss,
+            fatal,
+            frames,
+            killed_for,
+            timeout_s=timeout_s if timed_out else 0.0,
+            delays_s=(delay_s,) if timed_out else (),
+            in_order=not self.in_service and code in _GRACEFUL_EXIT_CODES,
+        )
+
+    def forked_in_child(self) -> None:
+        """Let the worker notice its parent's exit, and do not join it when this child exits."""
+        getattr(multiprocessing.process, "_children", set()).discard(self._process)
+        self._pipe.close()
