@@ -33,6 +33,7 @@ from embedq.support.fork import on_fork
 from embedq.support.locks import new_lock
 from embedq.support.log_entries import LogEntry
 from embedq.support.processes import python_executable
+from embedq.support.standard_descriptors import reserve_standard_descriptors
 from embedq.workers.attempt_log import logs_info
 from embedq.workers.console_log import ConsoleHandler
 from embedq.workers.main_module import MainModule
@@ -118,6 +119,7 @@ class ProcessPool:
         self._notifier = notifier
         self._request_stop = request_stop
         self._grace_s = max(grace_s, MIN_GRACE_S)
+        reserve_standard_descriptors()
         cell = multiprocessing.get_context("spawn").RawArray("d", 1)
         self._halt_flag = HaltFlag(cell, handlers_may_set=request_stop is not None)
         self._emit = runner.emit
@@ -231,6 +233,7 @@ class ProcessPool:
                 self._start(slot)
 
     def _start(self, slot: _Slot) -> None:
+        reserve_standard_descriptors()
         try:
             worker = WorkerHandle(self._worker_config(slot.number), self._monotonic)
             with _spawn_lock, _allow_children(), _valid_working_directory(self._directories):

@@ -16,6 +16,7 @@ from typing import Final
 
 from embedq.support.fork import on_fork
 from embedq.support.processes import python_executable
+from embedq.support.standard_descriptors import reserve_standard_descriptors
 
 #: Seconds between the death of the application and SIGKILL.
 KILL_DELAY_S: Final = 5.0
@@ -71,6 +72,7 @@ class Watchdog:
 
 
 def _spawn() -> subprocess.Popen[bytes]:
+    reserve_standard_descriptors()
     paths = [str(Path(__file__).parents[2]), *filter(os.path.isabs, map(str, sys.path))]
     return subprocess.Popen(  # noqa: S603
         [python_executable(), "-S", "-P", "-c", _PROGRAM, str(KILL_DELAY_S), *paths],
