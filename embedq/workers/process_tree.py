@@ -55,6 +55,11 @@ def send_signal(pids: Iterable[int], number: signal.Signals) -> None:
             os.kill(pid, number)
 
 
+def kill_trees(roots: Collection[int]) -> None:
+    """Kill processes and their descendants, which would be untraceable afterwards."""
+    send_signal([*roots, *descendants(roots)], signal.SIGKILL)
+
+
 def kill_after(pids: set[int], seconds: float) -> None:
     """Kill those of the processes that still run after `seconds`, and their descendants."""
     for _ in range(math.ceil(seconds / _EXIT_POLL_S)):
@@ -63,7 +68,7 @@ def kill_after(pids: set[int], seconds: float) -> None:
         pids = {pid for pid in pids if not has_exited(pid)}
         if not pids:
             return
-    send_signal([*pids, *descendants(pids)], signal.SIGKILL)
+    kill_trees(pids)
 
 
 class SubprocessCleanup:
@@ -91,7 +96,7 @@ class SubprocessCleanup:
                 return
             time.sleep(_EXIT_POLL_S)
             remaining &= {process.pid for process in _process_table()}
-        send_signal(remaining | descendants(remaining), signal.SIGKILL)
+        kill_trees(remaining)
 
 
 def _process_table() -> list[_Process]:

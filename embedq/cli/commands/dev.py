@@ -33,8 +33,11 @@ from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, InvalidOption
 from embedq.net.shared_sockets import SocketHolder
 from embedq.support.printable import escape_controls
+from embedq.support.standard_descriptors import reserve_standard_descriptors
 from embedq.workers.console_log import ConsoleHandler
+from embedq.workers.process_tree import kill_trees
 from embedq.workers.reload import SourceTree, SourceWatcher
+from embedq.workers.watchdog import Watchdog
 
 #: Python runs signal handlers only when the main thread wakes up.
 _WAKE_S: Final = 0.2
@@ -42,6 +45,8 @@ _WAKE_S: Final = 0.2
 _RESTART_DELAY_S: Final = 1.0
 #: How long after the grace period a stopping child is killed.
 _KILL_DELAY_S: Final = 2.0
+#: How long to wait for the last messages of a child. A process that it forked keeps the pipe open.
+_LAST_MESSAGES_S: Final = 1.0
 _MAX_LISTED_FILES: Final = 5
 #: Labels in the text output that differ from the event names in the JSON output.
 _LABELS: Final = {"refused": "error"}
@@ -132,6 +137,7 @@ class Supervisor:
         self._current: Child | None = None
         self._pending: Child | None = None
         self._children: set[Child] = set()
+        self._watchdog = Watchdog()
         self._signals = 0
         self._restart_at: float | None = None
         self._changed_at: float | None = None
@@ -155,6 +161,7 @@ class Supervisor:
                 for child in self._children:
                     child.kill()
                     child.wait()
+                self._watchdog.close()
                 self._sockets.close()
                 self._close()
         self._log("ended", "all processes have stopped")
@@ -228,6 +235,7 @@ class Supervisor:
             self._pending.kill()
         self._pending = Child(self._arguments, lambda *item: self._inbox.put(item), self._sockets)
         self._children.add(self._pending)
+        self._watchdog.watch(each.pid for each in self._children)
 
     def _on_loaded(self, child: Child, message: dict[str, Any]) -> None:
         if self._signals or child is not self._pending:
@@ -299,8 +307,12 @@ class Supervisor:
         if message["released"] or message["stuck"]:
             self._log("left", f"{message['released']} released, {message['stuck']} stuck")
 
+    def _on_exiting(self, child: Child, _message: dict[str, Any]) -> None:
+        child.set_deadline()
+
     def _on_exited(self, child: Child, message: dict[str, Any]) -> None:
         self._children.discard(child)
+        self._watchdog.watch(each.pid for each in self._children)
         child.close()
         was_current = child is self._current
         if was_current:
@@ -319,7 +331,7 @@ class Supervisor:
 class Child:
     """A child process that runs the application's consumers.
 
-    `on_message(child, message)` is called from a reader thread. The last message is "exited".
+    `on_message(child, message)` is called from other threads. The last message is "exited".
     """
 
     def __init__(
@@ -332,6 +344,7 @@ class Child:
         self.stopping = False
         self._on_message = on_message
         self._timer: threading.Timer | None = None
+        reserve_standard_descriptors()
         commands, self._commands = os.pipe()
         self._messages, messages = os.pipe()
         command = [sys.executable, "-m", "embedq.cli.commands.dev_child"]
@@ -346,7 +359,7 @@ class Child:
         finally:
             os.close(commands)
             os.close(messages)
-        threading.Thread(target=self._read_messages, name="embedq-child", daemon=True).start()
+        threading.Thread(target=self._report_exit, name="embedq-child", daemon=True).start()
 
     @property
     def pid(self) -> int:
@@ -358,11 +371,14 @@ class Child:
             with os.fdopen(self._messages) as messages:
                 for text in messages:
                     self._on_message(self, json.loads(text))
-        except Exception:  # noqa: BLE001 - such as a partial line; the exit is reported below
-            self._process.kill()
+        except Exception:  # noqa: BLE001 - such as a partial line; the exit is reported
+            self._kill_tree()
+
+    def _report_exit(self) -> None:
+        reader = threading.Thread(target=self._read_messages, name="embedq-messages", daemon=True)
+        reader.start()
         code = self._process.wait()
-        if self._timer is not None:
-            self._timer.cancel()
+        reader.join(_LAST_MESSAGES_S)
         self._on_message(self, {"kind": "exited", "code": code})
 
     def start(self) -> None:
@@ -374,13 +390,23 @@ class Child:
         if not self.stopping:
             self.stopping = True
             self._send("stop")
-            self._schedule(GRACE_S + _KILL_DELAY_S, self.kill)
+            self.set_deadline()
+
+    def set_deadline(self) -> None:
+        """Kill the child unless it exits in time. A later call does not extend the deadline."""
+        if self._timer is None:
+            self._timer = threading.Timer(GRACE_S + _KILL_DELAY_S, self._kill_tree)
+            self._timer.daemon = True
+            self._timer.start()
 
     def kill(self) -> None:
-        """Kill the child immediately."""
+        """Kill the child and its subprocesses immediately."""
         self.stopping = True
-        with suppress(ProcessLookupError):
-            self._process.kill()
+        self._kill_tree()
+
+    def _kill_tree(self) -> None:
+        if self._process.poll() is None:
+            kill_trees([self.pid])
 
     def wait(self) -> None:
         """Wait for the child to exit."""
@@ -390,13 +416,10 @@ class Child:
         with suppress(OSError):  # the reader thread reports the exit
             os.write(self._commands, f"{text}\n".encode())
 
-    def _schedule(self, seconds: float, action: Callable[[], object]) -> None:
-        self._timer = threading.Timer(seconds, action)
-        self._timer.daemon = True
-        self._timer.start()
-
     def close(self) -> None:
         """Close the command pipe after the child has exited."""
+        if self._timer is not None:
+            self._timer.cancel()
         os.close(self._commands)
 
 

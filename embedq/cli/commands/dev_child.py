@@ -69,7 +69,12 @@ def main() -> None:
     commands, messages, sockets, level, style, application, *db = sys.argv[1:]
     borrow_sockets(int(sockets))
     with open(int(commands)) as reads, open(int(messages), "w") as writes:  # noqa: PTH123 - descriptors
-        _load_and_run(Parent(reads, writes), application, db, console_options(level, style))
+        parent, pid = Parent(reads, writes), os.getpid()
+        try:
+            _load_and_run(parent, application, db, console_options(level, style))
+        finally:
+            if os.getpid() == pid:  # not a process that the application has forked
+                parent.send("exiting")
 
 
 def _load_and_run(
