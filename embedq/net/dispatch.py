@@ -22,6 +22,7 @@ from embedq.errors import EmbedqError, GroupNotFound, NoHost, StaleLease
 from embedq.message import ErrorInfo
 from embedq.net.compat import AliasOverrides
 from embedq.net.errors import as_error, log_callback_error
+from embedq.net.pacing import WaitBudget
 
 #: Called with None once a settlement is durable, or with an error such as StaleLease.
 SettleCallback = Callable[[EmbedqError | None], object]
@@ -398,6 +399,7 @@ class Dispatcher:
         self.group = group
         #: All deliveries that clients hold, by seq.
         self.held: dict[int, Delivery] = {}
+        self.wait_budget = WaitBudget()
         self._network = network
         self._subscriptions: deque[Subscription] = deque()
         self._takes: deque[TakeRequest] = deque()
@@ -412,9 +414,9 @@ class Dispatcher:
         self._task: asyncio.Task[None] | None = None
 
     @property
-    def has_demand(self) -> bool:
-        """Whether a subscription has room in its window."""
-        return any(each.demand for each in self._subscriptions)
+    def has_consumers(self) -> bool:
+        """Whether a client was served recently, or a subscription has room in its window."""
+        return self.wait_budget.is_active or any(each.demand for each in self._subscriptions)
 
     def subscribe(self, subscription: Subscription) -> None:
         """Add a subscription to the rotation."""
@@ -563,6 +565,9 @@ class Dispatcher:
         """
         settlements, self._settlements = self._settlements, []
         takes: list[TakeRequest] = []
+        acked = [len(each.lease.message.body) for each in settlements if _is_ack(each)]
+        now = asyncio.get_running_loop().time
+        started = now()
         if self._successors:
             settlements = await self._settle_successors(settlements)
         if any(isinstance(each.disposition, Released) for each in settlements) or (
@@ -581,6 +586,8 @@ class Dispatcher:
                 take.then(error)
             self._fail(error)
             return
+        if acked:
+            self.wait_budget.earn(acked, now() - started)
         self._dispatch(leases, takes)
 
     async def _settle_and_claim(
@@ -637,6 +644,8 @@ class Dispatcher:
 
     def _dispatch(self, leases: Sequence[Lease], takes: Sequence[TakeRequest]) -> None:
         """Distribute claimed messages. Those left over, also after an error, are released."""
+        if leases or takes:
+            self.wait_budget.mark_active()
         rest, unanswered = deque(leases), deque(takes)
         try:
             self._distribute(rest, unanswered)
@@ -699,6 +708,10 @@ class Dispatcher:
         for subscription in subscriptions:
             subscription.close()
             subscription.access.subscription_failed(subscription, error)
+
+
+def _is_ack(settlement: _Settlement) -> bool:
+    return isinstance(settlement.disposition, Ack)
 
 
 def _makes_ready(settlement: _Settlement) -> bool:

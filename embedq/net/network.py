@@ -17,6 +17,7 @@ from embedq.broker.backend import Backend, GroupHandle
 from embedq.errors import EmbedqError, ListenFailed
 from embedq.net.dispatch import Dispatcher
 from embedq.net.errors import as_error, log_callback_error
+from embedq.net.pacing import WaitBudget
 from embedq.net.puts import PutBatcher
 from embedq.net.queues import QueueCreator, QueueResolver
 from embedq.net.stream import MAX_READ_BYTES
@@ -238,11 +239,11 @@ class Network:
         self._dispatchers.pop(dispatcher.group, None)
         self.names.forget(dispatcher.group.queue.name, dispatcher.group.name)
 
-    def _ready_groups(self, queue: str) -> set[str]:
+    def _ready_groups(self, queue: str) -> dict[str, WaitBudget]:
         return {
-            group.name
+            group.name: dispatcher.wait_budget
             for group, dispatcher in self._dispatchers.items()
-            if group.queue.name == queue and dispatcher.has_demand
+            if group.queue.name == queue and dispatcher.has_consumers
         }
 
     def after_settlements(self, call: Callable[[], object]) -> None:

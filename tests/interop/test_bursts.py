@@ -1,17 +1,17 @@
-"""A ready TMQ or PHPMQ consumer receives a whole burst, also on a queue that drops when full.
-
-SSPQ and MMQP consumers request each message, so they are never ready for a burst.
-"""
+"""A prompt consumer receives a whole burst, also on a queue that drops when full."""
 
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import pytest
 
 from embedq import Broker
 from embedq.net import pacing
+from tests.interop.mmqp_client import Poller
 from tests.interop.phpmq_client import PhpmqClient
+from tests.interop.sspq_client import SEND, Sspq, packet
 from tests.interop.tmq_client import TmqClient
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -62,3 +62,55 @@ def test_phpmq_consumer_receives_every_message(broker):
         pool.submit(lambda: [producer.publish(b"q/1", body) for body in BODIES])
         for body in BODIES:
             assert receive() == body
+
+
+def sspq_consumer(broker, stack):
+    address = broker.listen("sspq://127.0.0.1:0?queue=q/1").address
+    client = stack.enter_context(closing(Sspq(address, timeout=60)))
+
+    def receive():
+        body = client.receive()
+        client.confirm()
+        return [body]
+
+    return receive
+
+
+def phpmq_consumer(broker, stack):
+    address = broker.listen("phpmq://127.0.0.1:0").address
+    client = stack.enter_context(closing(PhpmqClient(address, timeout=60)))
+    client.consume(b"q/1", 1)
+
+    def receive():
+        message = client.receive(allow_split=True)
+        client.ack(b"q/1", message.id)
+        return [message.content]
+
+    return receive
+
+
+def tmq_consumer(broker, stack):
+    address = broker.listen("tmq://127.0.0.1:0?status=pull").address
+    client = stack.enter_context(closing(TmqClient(address, "member", timeout=60)))
+    assert client.join("q") == 200
+    return lambda: [body] if (body := client.pull("q", 1).body) else []
+
+
+def mmqp_consumer(broker, stack):
+    client = Poller(broker.listen("mmqp://127.0.0.1:0").address, timeout=60)
+    return lambda: [each.body.encode() for each in client.poll("q/1", 5)]
+
+
+@pytest.mark.parametrize("broker", [{"max_length": 20, "when_full": "drop_oldest"}], indirect=True)
+@pytest.mark.parametrize("connect", [sspq_consumer, phpmq_consumer, tmq_consumer, mmqp_consumer])
+def test_consumer_that_requests_few_messages_at_a_time_receives_all(broker, connect):
+    address = broker.listen("sspq://127.0.0.1:0?queue=q/1").address
+    with ExitStack() as stack, closing(Sspq(address)) as producer:
+        receive = connect(broker, stack)
+        producer.send(b"ready")
+        assert wait_until(receive) == [b"ready"]
+        producer.socket.sendall(b"".join(packet(SEND, 3, body) for body in BODIES[:200]))
+        received = []
+        while BODIES[199] not in received:
+            received += wait_until(receive)
+    assert received == BODIES[:200]

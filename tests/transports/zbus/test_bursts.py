@@ -1,6 +1,6 @@
 """Bursts of messages and calls, and commands that directly follow a `take`."""
 
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
@@ -54,6 +54,82 @@ def test_subscriber_that_receives_nothing_does_not_block_producers(broker, ws, m
     if state == "paused":
         queue.pause()
     assert publish(ws(), ["x" * 100_000] * 300) == {200}
+    assert queue.stats().events["dropped"]
+
+
+def receive(client, window, last, channel="c"):
+    """Return the pushed bodies up to `last`, renewing the window whenever it is used up."""
+    bodies = []
+    while last not in bodies[-1:]:
+        push = client.next()
+        bodies.append(push["body"])
+        if push["headers"]["window"] == "0":
+            client.send_command(cmd="sub", mq="q", channel=channel, window=window, ack=False)
+    return bodies
+
+
+@pytest.fixture
+def small_queue(broker, monkeypatch):
+    monkeypatch.setattr(pacing, "MAX_WAIT_S", 120)
+    return broker.queue("q", max_length=20, when_full="drop_oldest")
+
+
+BURST = list(range(200))
+
+
+@pytest.mark.parametrize("windows", [[1], [10], [1, 50]], ids=str)
+def test_every_channel_receives_a_whole_burst_with_any_window(small_queue, ws, windows):
+    with ThreadPoolExecutor() as pool:
+        results = []
+        for window in windows:
+            client, channel = ws(), f"c{window}"
+            client.invoke(cmd="create", mq="q", channel=channel)
+            client.invoke(cmd="sub", mq="q", channel=channel, window=window)
+            results.append(pool.submit(receive, client, window, BURST[-1], channel))
+        assert publish(ws(), BURST) == {200}
+        assert [each.result() for each in results] == [BURST] * len(windows)
+
+
+def test_window_renewal_overtakes_the_paced_puts_of_its_connection(small_queue, ws):
+    client = subscribe(ws(), window=10)
+    headers = {"cmd": "pub", "mq": "q", "ack": False}
+    client.send(b"".join(message(headers=headers, body=body) for body in BURST))
+    assert receive(client, 10, BURST[-1]) == BURST
+
+
+def test_burst_continues_for_another_subscriber_after_a_disconnect(small_queue, ws):
+    first = subscribe(ws(), window=5)
+    with ThreadPoolExecutor(1) as pool:
+        statuses = pool.submit(publish, ws(), BURST)
+        assert [first.next()["body"] for _ in range(5)] == BURST[:5]
+        first.close()
+        second = ws()
+        second.send_command(cmd="sub", mq="q", channel="c", window=10, ack=False)
+        assert receive(second, 10, BURST[-1]) == BURST[5:]
+        assert statuses.result() == {200}
+
+
+@pytest.mark.parametrize("behaviour", ["stalls", "disconnects", "trickles", "nacks"])
+def test_subscriber_that_does_not_keep_up_cannot_block_producers(
+    broker, ws, monkeypatch, behaviour
+):
+    monkeypatch.setattr(pacing, "MAX_WAIT_S", 0.2)
+    queue = broker.queue("q", max_length=2, when_full="drop_oldest")
+    client = subscribe(ws(), window=1, acknowledge=behaviour == "nacks")
+    names = {"mq": "q", "channel": "c", "ack": False}
+    with ThreadPoolExecutor(1) as pool:
+        statuses = pool.submit(publish, ws(), BURST)
+        push = client.next()
+        if behaviour == "disconnects":
+            client.close()
+        while behaviour in {"trickles", "nacks"} and push["body"] != BURST[-1]:
+            if wait([statuses], 0.1).done:
+                break
+            if behaviour == "nacks":
+                client.send_command(cmd="nack", offset=push["headers"]["offset"], **names)
+            client.send_command(cmd="sub", window=1, **names)
+            push = client.next()
+        assert statuses.result() == {200}
     assert queue.stats().events["dropped"]
 
 

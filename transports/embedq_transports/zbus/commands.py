@@ -51,14 +51,14 @@ class CommandHandler:
     def __init__(self, session: Client, registry: Registry) -> None:
         self._session = session
         self._registry = registry
-        self._subscriptions = Subscriptions(session, registry)
+        self.subscriptions = Subscriptions(session, registry)
         self.rpc = RpcHandler(session, registry)
         registry.reply_targets[session.source] = self.rpc.deliver_reply
 
     def close(self) -> None:
         """Unregister the connection and end its subscriptions."""
         self._registry.reply_targets.pop(self._session.source, None)
-        self._subscriptions.close(self._auto_delete)
+        self.subscriptions.close(self._auto_delete)
 
     def _auto_delete(self, queue: str, group: str | None) -> None:
         broker = self._session.connection.site.broker
@@ -109,7 +109,7 @@ class CommandHandler:
         self.rpc.route(request)
 
     def _settle(self, request: RequestContext) -> None:
-        self._subscriptions.settle(request)
+        self.subscriptions.settle(request)
 
     def _ping(self, request: RequestContext) -> None:
         """Respond over HTTP, or if the ping has an id. The original server never responds."""
@@ -124,7 +124,7 @@ class CommandHandler:
         ack = request.message.flag("ack", default=True)
         draft = to_draft(request.message, request.wire_id, session.source, session.peer)
         put = _PutCallback(
-            session, self._registry, self._subscriptions, request, queue, mq, ack=ack
+            session, self._registry, self.subscriptions, request, queue, mq, ack=ack
         )
         request.track_put(queue)
         # An HTTP client sends nothing more while it waits for the response.
@@ -226,7 +226,7 @@ class CommandHandler:
     def _sub(self, request: RequestContext) -> None:
         names = self._channel(request)
         if names is not None:
-            self._subscriptions.subscribe(request, *names)
+            self.subscriptions.subscribe(request, *names)
 
     def _take(self, request: RequestContext) -> None:
         names = self._channel(request)
@@ -239,7 +239,7 @@ class CommandHandler:
         TakeCommand(
             self._session,
             self._registry,
-            self._subscriptions,
+            self.subscriptions,
             request,
             *names,
             limit=1 if window is None else window,

@@ -161,7 +161,13 @@ class ZbusSession(Session):
         """Return whether the event may overtake pending puts, to free space in a full queue."""
         if isinstance(event, Fault | Closed | Upgraded):
             return False
-        return _settles(event) or not self.pending_puts.must_wait(self.advance)
+        return self._frees_capacity(event) or not self.pending_puts.must_wait(self.advance)
+
+    def _frees_capacity(self, event: Event) -> bool:
+        return isinstance(event, Received) and (
+            event.message.text("cmd") in SETTLE_COMMANDS
+            or self.commands.subscriptions.is_renewal(event.message)
+        )
 
     def advance(self) -> None:
         """Continue after an operation completes, and close if nothing else remains."""
@@ -319,7 +325,3 @@ class ZbusSession(Session):
     def push(self, response: Response, on_flushed: FlushCallback | None = None) -> None:
         """Send an unsolicited message."""
         self.connection.write(self.encode(response, as_frame=self._sends_frames), on_flushed)
-
-
-def _settles(event: Event) -> bool:
-    return isinstance(event, Received) and event.message.text("cmd") in SETTLE_COMMANDS

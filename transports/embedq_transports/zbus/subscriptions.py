@@ -11,7 +11,7 @@ from embedq.errors import EmbedqError, GroupNotFound, QueueNotFound
 from embedq.limits import LIMITS, MIB
 from embedq.names import from_wire
 from embedq.net import Delivery
-from embedq_transports.zbus.codec.message import LONG_MAX
+from embedq_transports.zbus.codec.message import LONG_MAX, Message
 from embedq_transports.zbus.codec.responses import (
     NO_MESSAGES,
     json_response,
@@ -65,6 +65,15 @@ class Subscriptions:
 
     def __bool__(self) -> bool:
         return bool(self._subscribers)
+
+    def is_renewal(self, message: Message) -> bool:
+        """Return whether the message is a `sub` for a subscription whose window is used up."""
+        return message.text("cmd") == "sub" and any(
+            (each.mq, each.channel) == (message.text("mq"), message.text("channel"))
+            and each.subscription is not None
+            and each.subscription.credit == 0
+            for each in self._subscribers.values()
+        )
 
     def subscribe(self, request: RequestContext, mq: str, channel: str) -> None:
         """Create or update a subscription. Raises BadInteger or BadFilter."""
