@@ -53,6 +53,22 @@ SCENARIOS = {
             record(worker_pid.enqueue().result(60))
             record()
     """,
+    "open host": """
+        queue.put(1)
+        broker.wait_until_served()
+        close()
+        with broker:
+            record(worker_pid.enqueue().result(60))
+            record()
+    """,
+    "replaced worker": """
+        with broker:
+            first = worker_pid.enqueue().result(60)
+            close()
+            os.kill(first, 9)
+            record(worker_pid.enqueue().result(60))
+            record()
+    """,
     "memory": """
         close()
         with Broker(":memory:") as memory:
