@@ -46,7 +46,7 @@ _INTERNAL: Final = """
     add_consumer bind_spark close_at_exit count dispositions index open_node override put_options
     stored_max_attempts forked_in_child Job.encode Job.limit_key_of Jobs.add Jobs.add_schedule
     Jobs.child_drafts Jobs.compute_keys Jobs.put Job.result_codec JobContext.is_suspending
-    JobContext.waits
+    JobContext.waits Broker.loop
 """.split()
 
 

@@ -295,15 +295,21 @@ class BackendHolder:
 
     def close(self) -> None:
         """Close the database or the connection. Idempotent."""
-        with self.lock:
-            self._queues = {}
-            node, self.current = self.current, None
-            self.subscriptions.detach(unsubscribe=not self.runtime.closes_backends)
-            self._stopped = self.runtime.closes_backends
-            if isinstance(node, Host):
-                self._closed_memory = node.memory
-        if node is not None:
-            node.close()
+        node = None
+        try:
+            with self.lock:
+                self._queues = {}
+                node, self.current = self.current, None
+                self._stopped = self.runtime.closes_backends
+                if isinstance(node, Host):
+                    self._closed_memory = node.memory
+                self.subscriptions.detach(unsubscribe=not self.runtime.closes_backends)
+            if node is not None:
+                node.close()
+        except BaseException:  # After Ctrl-C, the file lock must still be released.
+            if node is not None:
+                node.close()
+            raise
 
     def transaction_for(self, argument: object) -> object:
         """Return the transaction of a put with this `transaction` argument, or None."""

@@ -141,12 +141,7 @@ class Lifecycle:
         """Stop what a failed start has started. The database stays open."""
         with self._transition.get():
             if self.manager is manager:
-                try:
-                    self._state = State.DRAINING
-                    if manager is not None:
-                        manager.stop()
-                finally:
-                    self._end(close_database=False)
+                self._end(close_database=False)
 
     def _listener_stats(self) -> list[Any]:
         return [] if self.listeners is None else self.listeners.stats()
@@ -281,20 +276,32 @@ class Lifecycle:
         """End the run of `manager`, unless another thread has ended it and started a new one."""
         with self._transition.get():
             if self.manager in (manager, None):
-                self._state = State.DRAINING
                 self._end()
 
     def close_at_exit(self) -> None:
         """Close the database without a drain, and without waiting for another thread's stop."""
         if self._holder.current is not None and not self._holder.is_forked:
-            self._end()
-
-    def _end(self, *, close_database: bool = True) -> None:
-        manager, node = self.manager, self._holder.current
-        try:
-            if manager is not None:
+            if (manager := self.manager) is not None:
                 manager.halt()
                 manager.stop_own_services()
+            self._close(close_database=True)
+
+    def _end(self, *, close_database: bool = True) -> None:
+        """Complete a drain that has failed or not begun, and close."""
+        try:
+            self._state = State.DRAINING
+            if (manager := self.manager) is not None:
+                manager.stop()
+        finally:
+            try:
+                self._close(close_database=close_database)
+            except BaseException:  # Each step can be repeated.
+                self._close(close_database=close_database)
+                raise
+
+    def _close(self, *, close_database: bool) -> None:
+        manager, node = self.manager, self._holder.current
+        try:
             if self.listeners is not None:
                 self.listeners.close()
             if close_database and manager is not None and node is not None:

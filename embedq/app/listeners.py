@@ -96,6 +96,7 @@ class ListenerService(ServiceFactory):
         #: Held while listeners are bound, so that `close` finds all of them.
         self.lock = LazyRLock()
         self._network: Network | None = None
+        self._closing = False
         self._listeners: list[BrokerListener] = []
         on_fork(self)
 
@@ -110,7 +111,7 @@ class ListenerService(ServiceFactory):
         """Add a listener, and bind it immediately if the service is running."""
         with self.lock.get():
             self._listeners.append(listener)
-            if self._network is not None:
+            if self._network is not None and not self._closing:
                 try:
                     listener.begin(self._network)
                 except BaseException:
@@ -134,7 +135,7 @@ class ListenerService(ServiceFactory):
         """Bind all listeners. If one fails, close the others and raise its error."""
         with self.lock.get():
             try:
-                self._network = Network(self._backend)
+                self._network, self._closing = Network(self._backend), False
                 for listener in self._listeners:
                     listener.begin(self._network)
             except BaseException:
@@ -152,14 +153,13 @@ class ListenerService(ServiceFactory):
     def close(self) -> None:
         """Wait until all clients have disconnected and their work is settled. Idempotent."""
         with self.lock.get():
-            network, self._network = self._network, None
+            network, self._closing = self._network, True
         if network is None:
             return
-        try:
-            for listener in self._listeners:
-                listener.end(self._grace_s)
-        finally:
-            network.stop()
+        for listener in self._listeners:
+            listener.end(self._grace_s)
+        network.stop()
+        self._network = None
 
     def end_grace_period(self) -> None:
         """End the grace period and disconnect the remaining clients."""

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
@@ -82,7 +81,8 @@ class ConsumerManager:
         self._stop_hooks_due = False
         self._started = False
         self._drain: Drain | None = None
-        self._ended = threading.Event()
+        self._drain_lock = new_rlock()
+        self._is_closed = False
         #: The result of the drain, once it has ended.
         self.report: Report | None = None
         self._grace_ended = False
@@ -155,7 +155,7 @@ class ConsumerManager:
 
     def stop_own_services(self) -> None:
         """Stop the services that need the backend, before it is closed without a drain."""
-        for service, is_own in self._services:
+        for service, is_own in list(self._services):
             if is_own:
                 service.stop()
 
@@ -231,7 +231,7 @@ class ConsumerManager:
             return self._loop
         with self._lock:
             if self._loop_thread is None:
-                if self.report is not None:
+                if self._is_closed:
                     raise NotRunning("the consumers were stopped")
                 self._loop_thread = LoopThread()
             return self._loop_thread.loop
@@ -275,35 +275,40 @@ class ConsumerManager:
     def drain(self, grace_s: float = GRACE_S, *, reason: str = "stop") -> Report:
         """Stop claiming, wait up to `grace_s` for handlers, and release unfinished messages.
 
-        A release does not count as an attempt. Later calls return the report of the first.
+        A release does not count as an attempt. Later calls return the report of the first. If a
+        call raises, as on Ctrl-C, `stop` completes the drain.
         """
-        drain = Drain(self.pools, self._notifier, self._backend.monotonic)
-        emit, report = self._backend.events.emit, Report(0, 0, self.stuck, 0.0)
-        token = _draining.set(self)
-        try:
-            with self._lock:
-                self._drain = self._drain or drain
-            if self._drain is not drain:
-                self._ended.wait()
-                return self.report or report
-            try:
-                self.halt()
-                if self._grace_ended:
-                    drain.end_grace_period()
-                self._stop_services()
-                emit("drain_started", running=self.running, grace_s=grace_s, reason=reason)
-                report = drain.run(grace_s)
-            except BaseException:  # Ctrl-C ends only the grace period.
-                report = drain.run(0.0)
-                raise
-            finally:
-                for pool in self.pools:
-                    pool.runner.attempt_log.flush()
-                self.run_stop_hooks()
-        finally:
-            _draining.reset(token)
-            if self._drain is drain:
-                self._close(report)
+        with self._drain_lock:
+            if self.report is None:
+                token = _draining.set(self)
+                try:
+                    self._run_drain(grace_s, reason)
+                finally:
+                    _draining.reset(token)
+            return self.report or self._no_report()
+
+    def _run_drain(self, grace_s: float, reason: str) -> None:
+        """Each step can be repeated after an exception."""
+        with self._lock:
+            is_first = self._drain is None
+            drain = self._drain or Drain(self.pools, self._notifier, self._backend.monotonic)
+            self._drain = drain
+        self.halt()
+        if self._grace_ended:
+            drain.end_grace_period()
+        for service, is_own in list(self._services):
+            if not is_own:  # The application's `stop` need not be idempotent.
+                self._services = [each for each in self._services if each[0] is not service]
+            service.stop()
+        emit = self._backend.events.emit
+        if is_first:
+            emit("drain_started", running=self.running, grace_s=grace_s, reason=reason)
+        report = drain.run(grace_s)
+        for pool in self.pools:
+            pool.runner.attempt_log.flush()
+        self.run_stop_hooks()
+        self._stop_threads()
+        self.report = report
         emit(
             "drain_finished",
             finished=report.finished,
@@ -311,22 +316,18 @@ class ConsumerManager:
             stuck=report.stuck,
             seconds=round(report.seconds, 3),
         )
-        return report
 
-    def _stop_services(self) -> None:
-        with ExitStack() as stack:
-            for service, _ in reversed(self._services):
-                stack.callback(service.stop)
-
-    def _close(self, report: Report) -> None:
+    def _stop_threads(self) -> None:
+        self._prefetcher.close()
+        self.monitor.stop()
+        self._metrics.stop()
         with self._lock:
-            self.report = report
-        self._ended.set()
-        with ExitStack() as stack:
-            if self._loop_thread is not None:
-                stack.callback(self._loop_thread.stop, _LOOP_STOP_TIMEOUT_S)
-            for close in (self._metrics.stop, self.monitor.stop, self._prefetcher.close):
-                stack.callback(close)
+            self._is_closed = True
+        if self._loop_thread is not None:
+            self._loop_thread.stop(_LOOP_STOP_TIMEOUT_S)
+
+    def _no_report(self) -> Report:
+        return Report(0, 0, self.stuck, 0.0)
 
     async def adrain(self, grace_s: float = GRACE_S, *, reason: str = "stop") -> Report:
         """Drain from a coroutine, which may run on the consumers' loop.
@@ -356,8 +357,12 @@ class ConsumerManager:
             drain.end_grace_period()
 
     def stop(self) -> Report:
-        """Drain without a grace period."""
+        """Drain without a grace period, and stop the threads even if that fails."""
         self.end_grace_period()
-        with suppress(StorageError):
-            return self.drain(0.0)
-        return Report(0, 0, self.stuck, 0.0)
+        try:
+            with suppress(StorageError):
+                return self.drain(0.0)
+            return self._no_report()
+        finally:
+            if self.report is None:
+                self._stop_threads()

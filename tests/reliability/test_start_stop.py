@@ -1,5 +1,6 @@
 """Stop a broker at random points while it starts, stops or adds its services and pools."""
 
+import inspect
 import multiprocessing
 import os
 import random
@@ -39,7 +40,8 @@ def call_with_action_at(point, function, action):
 
     def trace(frame, _event, _argument):
         nonlocal calls
-        if frame.f_code.co_filename.startswith(LAYERS):
+        code = frame.f_code
+        if code.co_filename.startswith(LAYERS) and not code.co_flags & inspect.CO_GENERATOR:
             calls += 1
             if calls == point:
                 action()
@@ -59,7 +61,7 @@ class Trial:
     def __init__(self, app, phase, timeout):
         self.app, self.phase, self.timeout = app, phase, timeout
         self.threads_before = set(threading.enumerate())
-        self.stoppers, self.errors = [], []
+        self.stoppers, self.errors, self.interrupted = [], [], False
 
     def stop_from_thread(self):
         def stop():
@@ -77,12 +79,17 @@ class Trial:
         with suppress(UsageError):
             self.app.broker.stop()
 
+    def ctrl_c(self):
+        self.interrupted = True
+        raise KeyboardInterrupt
+
     def run(self, point, action):
         broker = self.app.broker
         steps = {"start": broker.start, "add": self.app.add_everything, "stop": broker.stop}
 
         def interrupted_step():
-            with suppress(EmbedqError):  # the database was closed during a declaration
+            # EmbedqError: the database was closed during a declaration.
+            with suppress(EmbedqError, KeyboardInterrupt):
                 steps[self.phase]()
 
         if self.phase != "start":
@@ -104,7 +111,8 @@ class Trial:
         left = [each.name for each in set(threading.enumerate()) - self.threads_before]
         assert not left, f"threads are left: {left}"
         assert not multiprocessing.active_children()
-        for calls in (app.hooks, *(service.calls for service in app.services)):
+        hooks = [] if self.interrupted else app.hooks  # Ctrl-C skips the remaining hooks.
+        for calls in (hooks, *(service.calls for service in app.services)):
             assert calls == ["start", "stop"] * (len(calls) // 2), "a service was not stopped"
         for listener in app.listeners:
             with pytest.raises(NotRunning):
@@ -136,6 +144,12 @@ def explore(folder, role, phase, stopper, *, rounds=ROUNDS, timeout=TIMEOUT_S, p
 @pytest.mark.parametrize("role", ["host", "client"])
 def test_stop_at_any_point_leaves_nothing_running(tmp_path, role, phase, stopper):
     explore(tmp_path, role, phase, stopper)
+
+
+@pytest.mark.parametrize("phase", ["start", "stop"])
+@pytest.mark.parametrize("role", ["host", "client"])
+def test_ctrl_c_at_any_point_leaves_a_broker_that_stops_and_starts(tmp_path, role, phase):
+    explore(tmp_path, role, phase, "ctrl_c")
 
 
 @pytest.mark.parametrize("stopper", ["stop_from_thread", "stop_from_signal_handler"])
