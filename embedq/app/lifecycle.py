@@ -18,6 +18,7 @@ from embedq.policy import Duration
 from embedq.storage import reentry
 from embedq.support.fork import detect_fork, on_fork
 from embedq.support.locks import LazyRLock
+from embedq.support.standard_descriptors import reserve_standard_descriptors
 
 if TYPE_CHECKING:
     import asyncio
@@ -100,6 +101,7 @@ class Lifecycle:
         from embedq.app.process_reporter import ProcessReporter  # noqa: PLC0415
 
         self._check_stopped()  # A drain may be waiting for the caller.
+        reserve_standard_descriptors()
         manager, is_mine, started = None, False, False
         try:
             with self._lock():

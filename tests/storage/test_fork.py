@@ -1,6 +1,5 @@
 """A forked child harms neither the database nor the lock of its parent."""
 
-import os
 import sqlite3
 from contextlib import closing
 
@@ -101,7 +100,7 @@ thread.start()
 thread.join()
 
 def child():
-    own.release()
+    assert own._is_owned()
     assert plain.acquire(blocking=False) and other.acquire(blocking=False)
     assert fork.was_held_at_fork(plain) and not fork.was_held_at_fork(own)
 
@@ -111,12 +110,16 @@ with own:
     assert output == 0
 
 
-def test_no_hook_is_installed_without_fork(monkeypatch):
-    monkeypatch.delattr(os, "register_at_fork")
-    monkeypatch.setattr(fork, "_installed", False)
-    fork.on_fork(fork_aware := type("Aware", (), {"forked_in_child": lambda self: None})())
-    assert not fork._installed
-    assert fork._registered[id(fork_aware)]() is fork_aware
+def test_no_hook_is_installed_without_fork():
+    output, _ = lock_contenders.run("""
+import json, logging, os, random, threading
+del os.register_at_fork
+from embedq.support import fork
+fork.on_fork(aware := type("Aware", (), {"forked_in_child": lambda self: None})())
+fork.finish_before_fork(threading.current_thread())
+print(json.dumps(fork._registered[id(aware)]() is aware))
+""")
+    assert output is True
 
 
 @pytest.mark.parametrize("immortal", [True, False])
