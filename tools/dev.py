@@ -33,7 +33,9 @@ class Command(NamedTuple):
 
 COMMANDS = {
     "demo": Command(
-        "run examples/quickstart.py (--web: with the dashboard)", (), ("examples/quickstart.py",)
+        "run examples/quickstart.py (--web: with the dashboard; --spark: the data pipeline)",
+        (),
+        ("examples/quickstart.py",),
     ),
     "test": Command(
         "run pytest (--fast: the quick subset; --lowest: on the lowest allowed versions)",
@@ -59,6 +61,7 @@ COMMANDS = {
     "env": Command("only prepare the environment; --extra NAME adds an extra to it"),
     "shell-env": Command('print what `eval "$(...)"` needs to enter the environment'),
 }
+SPARK_DEMO = Command("demo --spark", (), ("examples/spark_report.py",), ("spark",))
 #: Extras that a command needs only if it is given a certain argument.
 EXTRA_FOR = {("demo", "--web"): "web", ("bench", "spark"): "spark"}
 
@@ -136,6 +139,9 @@ def run_command(name: str, arguments: Sequence[str]) -> int:
     from environment import LOWEST_CONSTRAINTS, Environment, Needs, SetupError  # noqa: PLC0415
 
     command = COMMANDS[name]
+    if name == "demo" and "--spark" in arguments:
+        command = SPARK_DEMO
+        arguments = [argument for argument in arguments if argument != "--spark"]
     if name == "lock":
         # The environment cannot be prepared while the constraints conflict with pyproject.toml.
         exec_program(
