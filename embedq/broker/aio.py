@@ -143,7 +143,8 @@ async def _await_until(
     """Async variant of `claim.wait_until`."""
     try:
         remaining = None if deadline is None else max(0.0, deadline - engine.monotonic())
-        if await waiter.await_signal(remaining):
+        woken = await waiter.await_signal(remaining)
+        if woken and not waiter.is_enqueued:
             waiter.rearm()
             return True
     except BaseException:
@@ -152,7 +153,7 @@ async def _await_until(
     with engine.writer.entry, engine.writer.lock:
         waiters.remove(waiter)
         waiter.rearm()
-    return False
+    return woken
 
 
 async def arun_claim(request: ClaimRequest, waiter: LoopWaiter | None) -> list[Lease]:

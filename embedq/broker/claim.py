@@ -432,13 +432,18 @@ def _commit_claim(request: ClaimRequest) -> list[Lease]:
 
 
 def wait_until(engine: Core, waiters: Waiters, waiter: Waiter, deadline: float | None) -> bool:
-    """Block until an enqueued waiter is woken. On timeout, dequeue it and return False."""
-    if waiter.wait(None if deadline is None else deadline - engine.monotonic()):
+    """Block until an enqueued waiter is woken, and return False on timeout.
+
+    The waiter is dequeued in either case. The recovery from an interrupted commit repeats wakeups,
+    so a signal does not prove that it was.
+    """
+    woken = waiter.wait(None if deadline is None else deadline - engine.monotonic())
+    if woken and not waiter.is_enqueued:
         return True
     with engine.writer.entry, engine.writer.lock:
         if not waiters.remove(waiter):
-            waiter.reset()  # clear a signal that arrived after the timeout
-    return False
+            waiter.reset()  # clear a signal that arrived in the meantime
+    return woken
 
 
 def abandon_wait(engine: Core, waiters: Waiters, waiter: Waiter) -> None:

@@ -32,6 +32,7 @@ from embedq.storage.ops import (
 from embedq.storage.rows import Tally
 from embedq.storage.writer import Task
 from embedq.support.locks import new_lock
+from embedq.support.wakeup import Wakeup
 
 if TYPE_CHECKING:
     from embedq.storage.verify import Verifier
@@ -56,7 +57,7 @@ class Maintenance:
 
     def __init__(self, engine: Core) -> None:
         self._engine = engine
-        self._wake = threading.Event()
+        self._wake = Wakeup()
         self._stopping = False
         self._thread: threading.Thread | None = None
         self._saved_at = engine.monotonic()
@@ -123,7 +124,6 @@ class Maintenance:
             if self.expiry.is_behind:
                 continue
             self._wake.wait(_VERIFY_PAUSE_S if self.verifier is not None else self._sleep_time())
-            self._wake.clear()
 
     def _sleep_time(self) -> float:
         engine = self._engine
@@ -150,8 +150,8 @@ class Maintenance:
     def wake_at(self, due: int | None) -> None:
         """Wake the maintenance thread by `due` (ms). Requires the writer lock."""
         if due is not None and due < self._next_wake_ms:
+            self._wake.set()  # first, so that an interruption repeats it instead of losing it
             self._next_wake_ms = due
-            self._wake.set()
 
     def wake_due(self) -> None:
         """Make due messages ready and wake their waiters."""

@@ -144,7 +144,7 @@ class Waiter:
     is lost and no polling is needed.
     """
 
-    __slots__ = ("_signal", "cancelled", "claim_options", "handoff", "woken")
+    __slots__ = ("_signal", "cancelled", "claim_options", "handoff", "is_enqueued", "woken")
 
     #: The owner is gone, so a message handed to it would be stuck until its lease expired.
     is_abandoned: bool = False
@@ -154,6 +154,8 @@ class Waiter:
         self._signal.acquire()
         #: Claims with a cancelled waiter return immediately.
         self.cancelled = False
+        #: If this is still set after a signal, that signal was meant for an earlier wait.
+        self.is_enqueued = False
         #: Woken but not yet served. If it must wait again, it goes to the front.
         self.woken = False
         #: None if the waiter cannot accept a direct handoff.
@@ -202,6 +204,7 @@ class Waiters:
         if waiter.cancelled:
             return False
         waiter.handoff = ()
+        waiter.is_enqueued = True
         if waiter.woken:  # another claim took its message, so it keeps its turn
             self._queue.appendleft(waiter)
         else:
@@ -214,6 +217,7 @@ class Waiters:
             self._queue.remove(waiter)
         except ValueError:
             return False
+        waiter.is_enqueued = False
         return True
 
     def first(self) -> Waiter | None:
@@ -229,6 +233,7 @@ class Waiters:
     def restore(self, waiter: Waiter) -> None:
         """Put a removed waiter back at the front."""
         if waiter not in self._queue:
+            waiter.is_enqueued = True
             self._queue.appendleft(waiter)
 
     def wake(self, count: int = 1) -> None:
@@ -242,6 +247,7 @@ class Waiters:
             waiter.woken = True
             waiter.signal()
             queue.popleft()  # last, so an interruption repeats the wakeup instead of losing it
+            waiter.is_enqueued = False
 
     def wake_all(self) -> None:
         """Wake and remove all waiters."""
@@ -586,12 +592,15 @@ class GroupState(AttemptLimits):
 
     def rebuild(self, open_deliveries: dict[int, int]) -> None:
         """Reset the index and drop leases that do not match `open_deliveries` (seq to token)."""
-        previous = self.leases
-        self.leases = {}
+        # One assignment, because consumers read the table without the lock.
+        self.leases = {
+            seq: lease
+            for seq, lease in self.leases.items()
+            if open_deliveries.get(seq) == lease.counter
+        }
         self.isolated = False
         self.index.reset(self.floor)
-        for seq, lease in previous.items():
-            if open_deliveries.get(seq) == lease.counter:
-                self.add_lease(lease)
+        for lease in self.leases.values():
+            self.add_lease(lease)
         self.waiters.wake_all()
         self.queue.joiners.wake_all()

@@ -440,8 +440,15 @@ class Connection:
             requests.add(pending)
         # Concurrent requests are left to the connection thread, which batches them.
         if not (inline and seen == n - 1 and self._run_inline(pending)):
-            self._wakeup.notify()
+            self._wake()
         return pending
+
+    def _wake(self) -> None:
+        try:
+            self._wakeup.notify()
+        except BaseException:
+            self._wakeup.send()  # other threads may rely on the wakeup that was interrupted
+            raise
 
     def check_caller(self) -> None:
         """Raise UsageError in a signal handler that has interrupted the holder of the lock."""
@@ -553,7 +560,7 @@ class Connection:
         with self._lock:
             self._check_open()
             self._requests.outbox.append(frame)
-        self._wakeup.notify()
+        self._wake()
 
     def _check_open(self) -> None:
         if os.getpid() != self._pid:

@@ -65,6 +65,7 @@ from embedq.storage.disk import descriptors
 from embedq.storage.disk.files import translate_os_error
 from embedq.support.locks import new_lock
 from embedq.support.log_entries import LogEntry
+from embedq.support.wakeup import Wakeup
 
 if TYPE_CHECKING:
     import asyncio
@@ -440,7 +441,7 @@ class RemoteEngine:
 
     def wait_for_job(self, seq: int, timeout: float) -> None:
         """Call `Admin.job_wait` with a local timeout, because a failover restarts the host's."""
-        done = threading.Event()
+        done = Wakeup()
         build = _call("job_wait", encode_arguments("job_wait", seq, timeout))
         pending = self._connection.send(build, lambda _: done.set())
         if done.wait(timeout):
