@@ -246,7 +246,9 @@ class WorkerHandle:
         killed_for = self._killed_for if code == -signal.SIGKILL else ""
         timeout_s, delay_s = self.status.timeout
         timed_out = killed_for == KILLED_FOR_TIMEOUT
-        if code is not None:
+        if code is None:
+            self._disown()
+        else:
             self._process.close()
         self._pipe.close()
         self._crash_pipe.close()
@@ -266,5 +268,9 @@ class WorkerHandle:
 
     def forked_in_child(self) -> None:
         """Let the worker notice its parent's exit, and do not join it when this child exits."""
-        getattr(multiprocessing.process, "_children", set()).discard(self._process)
+        self._disown()
         self._pipe.close()
+
+    def _disown(self) -> None:
+        """Make `multiprocessing` forget the process, whose exit code it will never get."""
+        getattr(multiprocessing.process, "_children", set()).discard(self._process)

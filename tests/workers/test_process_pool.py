@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import multiprocessing
 import os
 import signal
 import sys
@@ -337,6 +338,7 @@ def test_pool_works_when_sigchld_is_ignored(tmp_path, monkeypatch, pidfds):
         app.wait("jobs")
         (dead_letter,) = app.dead_letters("jobs")
         until(lambda: len(app.pids) == 2)
+    assert not multiprocessing.active_children()
     assert str(dead_letter.reason) == "crashed"
     assert {words[1] for words in app.records() if words[0] == "end"} == {"1", "2"}
 

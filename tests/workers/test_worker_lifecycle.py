@@ -26,6 +26,7 @@ BLOCKING = """
 import atexit, multiprocessing
 from concurrent.futures import ThreadPoolExecutor
 
+broker = Broker(FOLDER / "app.db", grace=0)
 CASE = multiprocessing.current_process().name.removeprefix("embedq-worker-").rpartition("-")[0]
 PLACE, _, WAY = CASE.partition(".")
 IS_FIRST = is_worker() and not (FOLDER / CASE).exists()
