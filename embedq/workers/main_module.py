@@ -6,11 +6,11 @@ program unconditionally. A worker imports it only if it needs it and the file ha
 
 from __future__ import annotations
 
-import importlib
+import runpy
 import sys
 from importlib.machinery import PathFinder
-from importlib.util import module_from_spec
 from pathlib import Path
+from types import ModuleType
 from typing import NamedTuple
 
 
@@ -38,19 +38,21 @@ class MainModule(NamedTuple):
         Raises:
             UnguardedMain: It has no guard, and it is `required` or it declares handlers.
         """
-        if self == self.of_this_process():
+        if self.of_this_process() is not None:
             return
-        spec = PathFinder.find_spec(self.name, [str(Path(self.path).parent)])
+        folder = str(Path(self.path).parent)
+        spec = PathFinder.find_spec(self.name, [folder])
         if spec is None:
             raise ImportError(f"the main module {self.path} no longer exists")
         code = spec.loader.get_code(self.name)  # type: ignore[union-attr]
         if "__main__" in code.co_consts and "__name__" in code.co_names:
+            module = ModuleType("__mp_main__")
             if spec.parent:
-                importlib.import_module(spec.parent)
-            module = module_from_spec(spec)
-            module.__name__ = "__mp_main__"
-            sys.modules["__main__"] = sys.modules["__mp_main__"] = module
-            exec(code, vars(module))  # noqa: S102 - the application's own module
+                variables = runpy.run_module(self.name, run_name=module.__name__, alter_sys=True)
+            else:
+                variables = runpy.run_path(folder, run_name=module.__name__)
+            vars(module).update(variables)
+            sys.modules["__main__"] = sys.modules[module.__name__] = module
         elif required or {"consumer", "job"}.intersection(code.co_names):
             raise UnguardedMain(
                 f"the handler is declared in {self.path}, which has no "
