@@ -3,6 +3,7 @@
 import os
 import random
 from itertools import pairwise
+from pathlib import Path
 
 import pytest
 
@@ -22,11 +23,17 @@ from tests.reliability.harness.power_loss import (
     distinct_images,
     lay_out,
     record,
+    record_vfs,
     sync_boundaries,
 )
 from tests.reliability.harness.syscall_faults import needs_strace
+from tests.reliability.harness.vfs_recorder import default_vfs
 
 pytestmark = pytest.mark.reliability
+
+needs_vfs = pytest.mark.skipif(
+    default_vfs() is None, reason="only on interpreters that expose SQLite's symbols"
+)
 
 #: Workloads to record. `small` causes frequent checkpoints and WAL restarts.
 PROGRAMS: dict[str, dict[str, object]] = {
@@ -47,11 +54,11 @@ def folder(tmp_path):
         yield folder
 
 
-def recorded(tmp_path, name, **options):
+def recorded(tmp_path, name, recorder=record, **options):
     place = tmp_path / "recorded"
     place.mkdir(mode=0o700, parents=True)
     job = Job(path=str(place / "q.db"), seed=name, **PROGRAMS[name], **options)
-    return record(job, tmp_path / "trace")
+    return recorder(job, tmp_path / "trace")
 
 
 @needs_strace
@@ -85,6 +92,36 @@ def test_store_that_never_syncs_is_detected(tmp_path, folder):
     report = check(recording, 60, folder, seed="off")
     assert report.bad > 20
     assert report.unreadable
+
+
+@needs_vfs
+def test_vfs_recording_keeps_all_confirmed_operations(tmp_path, folder):
+    report = check(recorded(tmp_path, "small", record_vfs), IMAGES, folder, seed="small")
+    assert report.problems == []
+    assert report.images > IMAGES * 0.6
+    assert report.deep
+
+
+@needs_vfs
+def test_vfs_recording_detects_a_store_that_never_syncs(tmp_path, folder):
+    recording = recorded(tmp_path, "small", record_vfs, planted="sync-off")
+    report = check(recording, 60, folder, seed="off")
+    assert report.bad > 20
+    assert report.unreadable
+
+
+@needs_strace
+@needs_vfs
+def test_both_recorders_see_the_same_database_operations(tmp_path):
+    def operations(recorder):
+        steps = recorded(tmp_path / recorder.__name__, "script", recorder).steps
+        return [
+            (type(step), Path(step.path).name, getattr(step, "offset", None))
+            for step in steps
+            if not isinstance(step, Logged) and step.path.endswith((".db", "-wal", "-journal"))
+        ]
+
+    assert operations(record_vfs) == operations(record)
 
 
 @pytest.fixture(scope="module")

@@ -30,7 +30,7 @@ from embedq.storage.connection import Durability
 from embedq.storage.ops import Op
 from embedq.storage.sqlite import SqliteStore, open_store
 from embedq.storage.writer import Task
-from tests.reliability.harness import job_workload
+from tests.reliability.harness import job_workload, vfs_recorder
 from tests.reliability.harness.engine_workload import RecordedCalls, mix, script
 from tests.reliability.harness.events import Call, Closed, Elapsed, Event, Result, line_of
 
@@ -68,6 +68,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     pad: int = 0
     probes: int = 0  # dummy calls that reveal whether the fault has fired
     call: str = ""  # the counted system call: pwrite64, fdatasync or fsync
+    trace: str = ""  # a file that receives SQLite's file operations and the events
 
 
 class Started(msgspec.Struct, frozen=True, array_like=True, tag="started"):
@@ -104,7 +105,7 @@ def _encode(message: Started | Ended) -> bytes:
 
 _CALLS: dict[str, Callable[[int], object]] = {
     "pwrite64": lambda fd: os.pwrite(fd, b"x", 0),
-    "fdatasync": os.fdatasync,
+    "fdatasync": getattr(os, "fdatasync", os.fsync),  # macOS has no fdatasync
     "fsync": os.fsync,
 }
 
@@ -233,7 +234,7 @@ def child(job: Job) -> None:
     code = 1
     try:
         say(Started(os.getpid()))  # sent by the child, so that it precedes the events
-        work(job, say)
+        work(job, vfs_recorder.Recorder(job.trace).log if job.trace else say)
         code = 0
     except BaseException:
         logging.getLogger("worker").exception("the job failed: %s", job)

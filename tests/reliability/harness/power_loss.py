@@ -1,4 +1,6 @@
-"""Record a workload's file operations with strace, and check simulated power-loss images.
+"""Record a workload's file operations, and check simulated power-loss images.
+
+`record` sees the real system calls, and needs strace. `record_vfs` needs only Python.
 
 Writes that were not synced may be lost, reordered or torn. File creation is treated as durable
 immediately. Devices that ignore syncs and the `-shm` file, which SQLite rebuilds, are not
@@ -23,6 +25,7 @@ import msgspec
 from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
 from embedq.errors import EmbedqError
+from tests.reliability.harness import vfs_recorder
 from tests.reliability.harness.engine_kills import fork_server
 from tests.reliability.harness.engine_workload import MAX_ATTEMPTS, RecordedCalls, count_problems
 from tests.reliability.harness.events import Elapsed, Event
@@ -38,7 +41,7 @@ _decode = msgspec.json.Decoder(Event | Started | Ended).decode
 
 
 class Write(NamedTuple):
-    """A write. `begin` and `end` are line numbers in the trace."""
+    """A write. `begin` and `end` are positions in the trace."""
 
     begin: int
     end: int
@@ -96,10 +99,7 @@ def record(job: Job, trace: Path) -> Recording:
 
     The database and its WAL may exist. Their contents count as durable.
     """
-    initial: list[Step] = []
-    for path in (job.path, f"{job.path}-wal"):
-        if Path(path).exists():
-            initial += [Write(-2, -2, path, 0, Path(path).read_bytes()), Sync(-1, -1, path)]
+    initial = _existing(job)
     command = [
         "strace",
         "-f",
@@ -120,6 +120,30 @@ def record(job: Job, trace: Path) -> Recording:
         steps = sorted(_steps(lines), key=lambda step: step.begin)
     trace.unlink()
     return Recording(initial + steps, job.path)
+
+
+_KINDS = {"write": Write, "truncate": Truncate, "unlink": Unlink, "sync": Sync, "logged": Logged}
+
+
+def record_vfs(job: Job, trace: Path) -> Recording:
+    """Like `record`, but record the calls of SQLite's VFS instead of system calls."""
+    initial = _existing(job)
+    with fork_server() as program:
+        _, status = program.run(msgspec.structs.replace(job, trace=str(trace)))
+    if status:
+        raise AssertionError(f"the recorded program exited with {status}")
+    steps = [_KINDS[kind](*fields) for kind, *fields in vfs_recorder.operations(trace)]
+    trace.unlink()
+    return Recording(initial + sorted(steps, key=lambda step: step.begin), job.path)
+
+
+def _existing(job: Job) -> list[Step]:
+    """Return steps that make the present contents of the database and its WAL durable."""
+    steps: list[Step] = []
+    for path in (job.path, f"{job.path}-wal"):
+        if Path(path).exists():
+            steps += [Write(-2, -2, path, 0, Path(path).read_bytes()), Sync(-1, -1, path)]
+    return steps
 
 
 def sync_boundaries(recording: Recording) -> list[int]:
