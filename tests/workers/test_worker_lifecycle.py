@@ -97,9 +97,14 @@ if __name__ == "__main__":
     worker_handle.EXIT_S, watchdog.KILL_DELAY_S = 1.0, 0.5
     process_pool.MIN_GRACE_S = GRACE_S
     broker.on("worker_refused", lambda notice: note("refused", notice.fields["consumer"]))
-    broker.on("drain_started", lambda notice: note("draining", "all"))
     for case in CASES:
         broker.queue(case).put(1)
+    if (FOLDER / "no-run").exists():
+        broker.start()
+        try:
+            threading.Event().wait()
+        finally:
+            broker.stop(grace=600)
     broker.run(grace=600)
 """
 
@@ -196,6 +201,16 @@ def test_repeated_ctrl_c_ends_the_program(run):
     assert program.survivors() >= set(ALL)
     os.killpg(program.process.pid, signal.SIGINT)
     assert program.wait() == 0
+
+
+def test_repeated_ctrl_c_ends_a_program_that_does_not_call_run(run, tmp_path):
+    (tmp_path / "no-run").touch()
+    program = run(["start.gil", "stop.gil"])
+    until(lambda: program.noted("blocked") and program.noted("handled"))
+    os.killpg(program.process.pid, signal.SIGINT)
+    until(lambda: "stop.gil" in program.noted("blocked"))
+    os.killpg(program.process.pid, signal.SIGINT)
+    assert program.wait() == -signal.SIGINT
 
 
 def test_workers_exit_when_the_application_is_killed(run):
