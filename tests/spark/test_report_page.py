@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import csv
 import struct
-from datetime import UTC, datetime
+import warnings
+from datetime import UTC, datetime, timedelta
 from html.parser import HTMLParser
 
 import pytest
 from msgspec.structs import replace
 
 from embedq.spark.pipelines.reports import findings, formatting
-from embedq.spark.pipelines.reports.model import interval_for
+from embedq.spark.pipelines.reports.model import DeliveryStats, interval_for
 from tests.spark import report_samples as samples
 
 pytestmark = pytest.mark.spark  # matplotlib and pyarrow are needed, but no JVM
@@ -224,6 +225,31 @@ def test_page_without_history_makes_no_claim_about_failures():
     assert "retain=" in text
     assert "Dead letters: 5" in text
     assert not [claim for claim in ("delivery failed", "No failures", "crashes") if claim in text]
+
+
+#: From 1 ms to 40 years, in steps of 8 %.
+TIME_RANGES_S = [0.001 * 1.08**n for n in range(363)]
+
+
+@pytest.mark.parametrize("start", [samples.START, datetime(2027, 12, 31, 23, 59, 59, tzinfo=UTC)])
+def test_time_axis_has_a_few_ticks_and_no_warning_for_any_range(start):
+    from matplotlib.figure import Figure
+
+    from embedq.spark.pipelines.reports.plots import _dates, _edges
+
+    axes, problems = Figure().add_subplot(), {}
+    axes.tick_params(labelcolor="black")
+    for seconds in TIME_RANGES_S:
+        length = interval_for(seconds)
+        last = start + timedelta(seconds=seconds // length * length)
+        intervals = [DeliveryStats(since=start), DeliveryStats(since=last)]
+        edges = _edges(replace(samples.nothing(), intervals=intervals, interval_s=length))
+        with warnings.catch_warnings(record=True, action="always") as caught:
+            _dates(axes, edges)
+            ticks = [tick for tick in axes.get_xticks() if edges[0] <= tick <= edges[-1]]
+        if caught or not 2 <= len(ticks) <= 7:
+            problems[seconds] = len(ticks), [str(each.message)[:40] for each in caught]
+    assert problems == {}
 
 
 def test_latency_plot_marks_isolated_intervals(monkeypatch):

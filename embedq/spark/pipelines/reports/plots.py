@@ -14,7 +14,15 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import numpy as np
 from matplotlib.backends.backend_agg import FigureCanvasAgg
-from matplotlib.dates import AutoDateLocator, ConciseDateFormatter, date2num
+from matplotlib.dates import (
+    HOURLY,
+    MINUTELY,
+    MONTHLY,
+    SECONDLY,
+    AutoDateLocator,
+    ConciseDateFormatter,
+    date2num,
+)
 from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties, findfont, get_font
 from matplotlib.ticker import FixedLocator, FuncFormatter, MaxNLocator, NullLocator
@@ -61,6 +69,9 @@ _FINE_TICKS: Final = sorted(
     | {10, 20, 30, 1800, 86_400, 172_800, 432_000, 864_000, 8_640_000}
 )
 _MIN_TICKS: Final = 3
+#: Additional tick intervals of a time axis: one of the next larger unit. A range such as 170 s
+#: has too many ticks at matplotlib's largest interval of 30 s, but too few to count in minutes.
+_LARGEST_TICK_INTERVALS: Final = {SECONDLY: 60, MINUTELY: 60, HOURLY: 24, MONTHLY: 12}
 
 
 class Theme(NamedTuple):
@@ -350,6 +361,8 @@ def _edges(data: ReportData) -> _Edges:
 def _dates(axes: Axes, edges: _Edges) -> None:
     axes.set_xlim(edges[0], edges[-1])
     locator = AutoDateLocator(minticks=3, maxticks=6)  # type: ignore[no-untyped-call]
+    for unit, interval in _LARGEST_TICK_INTERVALS.items():
+        locator.intervald[unit].append(interval)
     axes.xaxis.set_major_locator(locator)
     axes.xaxis.set_major_formatter(ConciseDateFormatter(locator))  # type: ignore[no-untyped-call]
     axes.grid(visible=False, axis="x")
