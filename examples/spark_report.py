@@ -1,0 +1,72 @@
+"""Run jobs that sometimes fail, archive their history as Parquet, and write a report.
+
+`python3 tools/dev.py demo --spark` installs Spark and runs this program. Each run writes to a new
+temporary directory.
+"""
+
+import logging
+import random
+import tempfile
+import time
+from pathlib import Path
+
+from embedq import Broker, RetryPolicy, current_job, step
+from embedq.spark import session
+from embedq.spark.pipelines import archive, report
+
+ORDERS = 120
+RETRY = RetryPolicy(max_attempts=3, base="100ms")
+
+logging.getLogger("embedq").setLevel(logging.CRITICAL)  # the report lists the failures
+home = Path(tempfile.mkdtemp(prefix="embedq-demo-"))
+broker = Broker(home / "shop.db")
+
+
+def work(seconds: float) -> None:
+    """Simulate a call to another service, which takes `seconds` on average."""
+    time.sleep(random.expovariate(1 / seconds))  # noqa: S311
+
+
+def charge(order: int) -> None:
+    """Charge the card. Some charges succeed only when retried, and a few never do."""
+    work(0.06)
+    if order % 40 == 0:
+        raise ValueError(f"the card for order {order} was declined")
+    if order % 7 == 0 and current_job().attempt == 1:
+        raise ConnectionError("the payment gateway did not respond")
+
+
+# retain= keeps the history of each attempt and step for Spark to read.
+@broker.job(name="fulfil", queue="orders", concurrency=4, retry=RETRY, retain="1d")
+def fulfil(order: int) -> None:
+    """Process an order. A retry skips the steps that have finished."""
+    step("reserve", work, 0.01)
+    step("charge", charge, order)
+    send_receipt.enqueue(order)
+
+
+@broker.job(name="send_receipt", queue="mail", retry=RETRY, retain="1d")
+def send_receipt(order: int) -> None:
+    """Send an email. Some first attempts time out."""
+    work(0.02)
+    if order % 15 == 0 and current_job().attempt == 1:
+        raise TimeoutError("the mail server timed out")
+
+
+with broker:
+    print(f"running {ORDERS} orders", flush=True)
+    for number in range(1, ORDERS + 1):
+        fulfil.enqueue(number)
+        work(0.04)
+    broker.join()
+
+    print("starting Spark", flush=True)
+    spark = session("report")
+    queues = {"path": str(home / "shop.db"), "subscribe": "orders,mail"}
+    history = archive(spark, queues, home / "archive")
+    dead = archive(spark, queues, home / "archive", include="dead")
+    print(f"archived {history.rows} attempts and {dead.rows} dead letters in {home / 'archive'}")
+
+done = report(spark, home / "archive", home / "report")
+print(f"report: {done.deliveries} deliveries, {done.letters} dead letters")
+print(f"open {done.page}")
