@@ -12,11 +12,12 @@ from embedq import Broker, Delivery
 from embedq.events import Notice
 from embedq.spark import session
 
-TIMEOUT_S = 120.0
-
 
 def main(path: str, settings: dict[str, str]) -> None:
-    """Kill the JVM while a job of each queue runs in it."""
+    """Kill the JVM while a job of each queue runs in it.
+
+    The waits include the start of a JVM, so they have no limit. The test detects a hang.
+    """
     from pyspark import SparkContext
     from pyspark.sql import SparkSession
 
@@ -44,7 +45,7 @@ def main(path: str, settings: dict[str, str]) -> None:
         attempts.append((body, delivery.attempt))
         if body in first:
             first.discard(body)
-            inside.wait(TIMEOUT_S)
+            inside.wait()
             # This job runs entirely in the JVM, so only the blocked call sees the kill.
             spark.range(1 << 60, numPartitions=2).selectExpr("sum(id * id % 7)").collect()
             raise AssertionError("the job should run until the JVM is killed")
@@ -56,10 +57,10 @@ def main(path: str, settings: dict[str, str]) -> None:
     with broker:
         for name in ("a", "b"):
             broker.queue(name, str).put(name)
-        inside.wait(TIMEOUT_S)
+        inside.wait()
         os.kill(jvm_pids[0], signal.SIGKILL)
         for _ in range(2):
-            assert ends.acquire(timeout=TIMEOUT_S)
+            ends.acquire()
     json.dump(
         {"attempts": sorted(attempts), "lost": sorted(lost), "made": len(set(jvm_pids))},
         sys.stdout,

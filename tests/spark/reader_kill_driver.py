@@ -1,7 +1,7 @@
 """Subprocesses for test_reader_kill.py.
 
-`host PATH MESSAGES` hosts the database and fills the queue. `stream PATH FOLDER SETTINGS_JSON`
-prints the JVM's pid and then one line per finished batch, until it is killed.
+`host PATH` hosts the database. `stream PATH FOLDER SETTINGS_JSON` prints the JVM's pid and then one
+line per finished batch, until it is killed.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 RACE = "Task serialization failed: java.lang.IllegalStateException: Illegal size"
 QUEUE, GROUP = "orders", "lake"
 QUERIES = ("sink", "archive")
+BATCH = 150
 
 
 def emit(*words: object) -> None:
@@ -31,12 +32,10 @@ def emit(*words: object) -> None:
     sys.stdout.flush()
 
 
-def host(path: str, messages: int) -> None:
+def host(path: str) -> None:
     """Host the file until the end of standard input."""
     with Broker(path) as broker:
-        queue = broker.queue(QUEUE, bytes, retain="1d")
-        stored = queue.stats().stored
-        queue.put_many([b"%d" % n for n in range(stored, messages)])
+        broker.wait_until_served()
         emit("hosted")
         sys.stdin.read()
 
@@ -47,7 +46,7 @@ def writer_of(
     """Create a writer for Spark's Parquet sink or for one directory per batch."""
     options = {"path": path, "endpoint": path, "subscribe": QUEUE, "startingOffsets": "earliest"}
     if not available_now:
-        options["maxOffsetsPerTrigger"] = "150"
+        options["maxOffsetsPerTrigger"] = str(BATCH)
 
     def archive(frame: DataFrame, number: int) -> None:
         frame.write.mode("overwrite").parquet(str(folder / "archive" / f"batch={number:08d}"))
@@ -95,6 +94,6 @@ def stream(path: str, folder: Path, settings: dict[str, str]) -> None:
 
 if __name__ == "__main__":
     if sys.argv[1] == "host":
-        host(sys.argv[2], int(sys.argv[3]))
+        host(sys.argv[2])
     else:
         stream(sys.argv[2], Path(sys.argv[3]), json.loads(sys.argv[4]))

@@ -15,6 +15,7 @@ PROGRAM = Path(__file__).with_name("jvm_death.py")
 
 
 @pytest.mark.spark
+@pytest.mark.timeout(900)  # two JVMs start, on a machine that may be busy
 def test_jobs_restart_on_one_new_jvm_without_counting_an_attempt(
     tmp_path, spark_settings, spark_java, spark_python
 ):
@@ -23,7 +24,7 @@ def test_jobs_restart_on_one_new_jvm_without_counting_an_attempt(
         env={**os.environ, "JAVA_HOME": spark_java, "PYSPARK_PYTHON": spark_python},
         capture_output=True,
         text=True,
-        timeout=250,
+        timeout=840,
     )
     assert done.returncode == 0, done.stderr[-3000:]
     result = json.loads(done.stdout)

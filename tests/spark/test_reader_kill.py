@@ -13,17 +13,21 @@ import subprocess
 import sys
 import threading
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
 
+from embedq import Broker
 from embedq.spark import run_query
 from tests import processes
 from tests.spark import reader_kill_driver
 
 ROOT = Path(reader_kill_driver.__file__).parents[2]
+#: The initial backlog.
 MESSAGES = 3_000
+#: Only detects hangs. The first batch includes the start of several Python workers.
+TIMEOUT_S = 600
 LONG = os.environ.get("EMBEDQ_TEST_LONG") == "1"
 #: The processes to kill, and a random seed for the timing.
 SCENARIOS: list[tuple[tuple[str, ...], int]] = [(("both", "host"), 1)]
@@ -41,6 +45,7 @@ class Scenario:
         self._env = {**os.environ, "JAVA_HOME": java, "PYSPARK_PYTHON": python}
         self._started: list[subprocess.Popen[str]] = []
         self.jvm = 0
+        self.messages = 0
 
     def _start(self, *words: str) -> subprocess.Popen[str]:
         process = subprocess.Popen(
@@ -56,15 +61,32 @@ class Scenario:
         return process
 
     def host(self) -> subprocess.Popen[str]:
-        """Start the host and wait until everything is put."""
-        host = self._start("host", self.path, str(MESSAGES))
-        assert processes.line_of(host, 120) == "hosted\n"
+        """Start the host and wait until it serves clients."""
+        host = self._start("host", self.path)
+        assert processes.line_of(host, TIMEOUT_S) == "hosted\n"
         return host
+
+    def put(self, count: int) -> None:
+        """Put the next messages."""
+        with Broker(self.path, role="client") as client:
+            queue = client.queue(reader_kill_driver.QUEUE, bytes, retain="1d")
+            queue.put_many([b"%d" % (self.messages + n) for n in range(count)])
+        self.messages += count
+
+    def next_batch(self, stream: subprocess.Popen[str]) -> str:
+        """Wait for a batch, and return the name of its query.
+
+        Replaces the batch's messages, so that a query does not run out while the other one starts.
+        """
+        line = processes.line_of(stream, TIMEOUT_S)
+        assert line, "the driver has exited"
+        self.put(reader_kill_driver.BATCH)
+        return line.split()[0]
 
     def stream(self) -> subprocess.Popen[str]:
         """Start the stream and wait for its JVM."""
         stream = self._start("stream", self.path, str(self.folder), json.dumps(self._settings))
-        self.jvm = int(processes.line_of(stream, 180))
+        self.jvm = int(processes.line_of(stream, TIMEOUT_S))
         return stream
 
     def end(self) -> None:
@@ -83,7 +105,7 @@ def wait_for_end(pid: int) -> None:
 
 
 @pytest.mark.reliability
-@pytest.mark.timeout(900)  # two JVMs start, on a machine that may be busy
+@pytest.mark.timeout(1200)  # two JVMs start, on a machine that may be busy
 @pytest.mark.parametrize(("killed", "seed"), SCENARIOS)
 def test_every_message_is_in_the_files_once_after_a_kill(
     spark, spark_settings, spark_java, spark_python, tmp_path, *, killed, seed
@@ -92,12 +114,14 @@ def test_every_message_is_in_the_files_once_after_a_kill(
     scenario = Scenario(tmp_path, spark_settings, spark_java, spark_python)
     with ExitStack() as stack:
         stack.callback(scenario.end)
-        host, stream = scenario.host(), scenario.stream()
+        host = scenario.host()
+        scenario.put(MESSAGES)
+        stream = scenario.stream()
         started = set()
         while started != set(reader_kill_driver.QUERIES):
-            started.add(processes.line_of(stream, 180).split()[0])
+            started.add(scenario.next_batch(stream))
         for _ in range(rng.randrange(1, 7 if LONG else 2)):
-            assert processes.line_of(stream, 180)
+            scenario.next_batch(stream)
         threading.Event().wait(rng.random() if LONG else 0)  # kill in the middle of a batch
         if "host" in killed:
             os.kill(host.pid, signal.SIGKILL)
@@ -105,36 +129,39 @@ def test_every_message_is_in_the_files_once_after_a_kill(
         if "driver" in killed or "both" in killed:
             os.kill(stream.pid, signal.SIGKILL)
         if "jvm" in killed or "both" in killed:
-            os.kill(scenario.jvm, signal.SIGKILL)
+            # The JVM exits by itself after its driver.
+            with suppress(ProcessLookupError):
+                os.kill(scenario.jvm, signal.SIGKILL)
         if "host" in killed:
             host = scenario.host()
         if killed == ("host",):  # the stream must survive the failover
             for _ in range(3):
-                assert processes.line_of(stream, 180)
+                scenario.next_batch(stream)
         processes.kill(stream)
         stream.communicate()
         wait_for_end(scenario.jvm)
+        scenario.put(1)  # the recovery has work, however late the kill came
         before = spark.read.parquet(str(tmp_path / "sink")).count()
-        assert 0 < before < MESSAGES
+        assert 0 < before < scenario.messages
         for name in reader_kill_driver.QUERIES:
             run_query(
                 reader_kill_driver.writer_of(
                     spark, name, scenario.path, tmp_path, available_now=True
                 ).start
             )
-        check(spark, tmp_path)
+        check(spark, tmp_path, scenario.messages)
 
 
-def check(spark, folder: Path) -> None:
+def check(spark, folder: Path, messages: int = MESSAGES) -> None:
     """Assert that Spark and pyarrow both find each message exactly once."""
     import pyarrow.dataset as ds
 
-    expected = list(range(1, MESSAGES + 1))
+    expected = list(range(1, messages + 1))
     by_spark = spark.read.parquet(str(folder / "sink")).select("seq").collect()
     assert sorted(row.seq for row in by_spark) == expected
     table = ds.dataset(str(folder / "archive"), format="parquet").to_table(["seq", "body"])
     assert sorted(table.column("seq").to_pylist()) == expected
-    assert sorted(map(int, table.column("body").to_pylist())) == list(range(MESSAGES))
+    assert sorted(map(int, table.column("body").to_pylist())) == list(range(messages))
 
 
 def test_check_detects_duplicate_and_missing_rows(spark, tmp_path):
