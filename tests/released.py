@@ -6,16 +6,25 @@ import shutil
 import subprocess
 import zipfile
 from pathlib import Path
+from typing import NoReturn
 
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
+#: The commit of each release, oldest first.
 COMMITS = {
     "0.1.0": "64d084c91ede97d9bf6ac35e361dbdb3c1ed4eca",
     "0.2.0": "30eeb01aa6bcf2bc7243bf4bb0430fbf1f767430",
+    "0.3.0": "8902c9200807e08a178ab9b71a23a6edd7240c50",
 }
 #: The last commit that wrote file format 1, before the first release.
 FORMAT_1_COMMIT = "4fe19b3f616033183e60c90a2b70a7f731b75332"
+
+
+def since(version: str) -> list[str]:
+    """Return a release and all later ones."""
+    versions = list(COMMITS)
+    return versions[versions.index(version) :]
 
 
 def environment(folder: Path, version: str) -> dict[str, str]:
@@ -34,7 +43,7 @@ def extract(folder: Path, version: str, *paths: str) -> None:
     """Unpack some directories of a release or a commit into `folder`."""
     commit = COMMITS.get(version, version)
     if shutil.which("git") is None:
-        pytest.skip("git is not installed")
+        _unavailable("the compatibility tests need git; install it")
     archive = subprocess.run(
         ["git", "archive", "--format=zip", commit, *paths],
         cwd=ROOT,
@@ -42,5 +51,16 @@ def extract(folder: Path, version: str, *paths: str) -> None:
         check=False,
     )
     if archive.returncode:
-        pytest.skip(f"only on a clone whose history contains commit {commit[:7]}")
+        _unavailable(
+            f"the compatibility tests need commit {commit[:7]}, which git cannot read "
+            f"({archive.stderr.decode(errors='replace').strip()}); in a shallow clone, run "
+            "`git fetch --unshallow`, or set `fetch-depth: 0` for actions/checkout"
+        )
     zipfile.ZipFile(io.BytesIO(archive.stdout)).extractall(folder)
+
+
+def _unavailable(reason: str) -> NoReturn:
+    """Fail the test in CI, and skip it elsewhere."""
+    if os.environ.get("CI"):
+        pytest.fail(reason, pytrace=False)
+    pytest.skip(reason)

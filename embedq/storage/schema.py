@@ -218,8 +218,8 @@ CREATE TABLE job_key (
 );
 """
 
-#: Unreleased. Append CREATE TABLE, CREATE INDEX or ADD COLUMN statements: a file that already has
-#: version 3 gains them when it is opened.
+#: The additions of release 0.3.0. A file of version 3 that lacks some of them gains them when it
+#: is opened.
 _VERSION_3 = """
 -- 1: the messages are job calls.
 ALTER TABLE queue ADD COLUMN is_job INTEGER NOT NULL DEFAULT 0;

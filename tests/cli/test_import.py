@@ -16,6 +16,7 @@ from embedq.message import Draft, ErrorInfo
 from embedq.policy import QueuePolicy
 from tests.cli.harness import EMBEDQ
 from tests.polling import wait_until
+from tests.released import since
 from tests.web.harness import TOKEN, Client, text_of
 
 FORMATS = ["jsonl", "csv", "sqlite"]
@@ -267,7 +268,8 @@ def test_killed_import_continues_without_duplicates(embedq, copy, env):
 
 
 @pytest.mark.slow
-def test_files_of_the_previous_release(embedq, copy, release_envs, tmp_path):
+@pytest.mark.parametrize("version", since("0.2.0"))
+def test_files_of_earlier_releases(embedq, copy, release_envs, tmp_path, version):
     script = """
 from embedq import Broker
 from embedq.cli.program import program
@@ -287,7 +289,7 @@ for suffix in ("jsonl", "csv", "sqlite"):
             assert not exit.code
 """
     subprocess.run(
-        [sys.executable, "-c", script], env=release_envs["0.2.0"], cwd=tmp_path, check=True
+        [sys.executable, "-c", script], env=release_envs[version], cwd=tmp_path, check=True
     )
     for suffix in FORMATS:
         target = replace(copy, db=tmp_path / f"{suffix}.db")

@@ -58,6 +58,21 @@ def use_jobs():
     ids.update({name: handle.id for name, handle in handles.items()})
 
 
+def use_workflows():
+    child = broker.job(lambda n: n, name="child", queue="workflows")
+
+    @broker.job(name="parent", queue="workflows")
+    def parent() -> list[int]:
+        results = embedq.gather("children", map(child.call, (1, 2)))
+        return [*results, embedq.wait_for("first"), embedq.wait_for("last")]
+
+    handle = parent.enqueue()
+    handle.signal("first", 3)
+    while getattr(handle.status().waiting_for, "name", None) != "last":
+        time.sleep(0.01)
+    ids["suspended"] = handle.id
+
+
 def use_deletion():
     """Delete the newest queue, which leaves a placeholder."""
     temporary = broker.queue("temporary")
@@ -72,6 +87,8 @@ with broker:
         use_limits()
     if "jobs" in features:
         use_jobs()
+    if "workflows" in features:
+        use_workflows()
     if "deletion" in features:
         use_deletion()
     os.write(1, json.dumps(ids).encode())

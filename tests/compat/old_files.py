@@ -12,7 +12,8 @@ from typing import NamedTuple
 
 import pytest
 
-from embedq import Broker, Empty, JobCancelled, step
+from embedq import Broker, Empty, JobCancelled, gather, step, wait_for
+from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
 APPLICATION = Path(__file__).with_name("old_application.py")
@@ -23,6 +24,8 @@ KINDS = {
     "0.2.0 without job tables": ("0.2.0", 2, ("limits", "deletion")),
     "0.2.0": ("0.2.0", 2, ("limits", "jobs", "deletion")),
     "0.2.0 killed": ("0.2.0", 2, ("limits", "jobs", "deletion", "kill")),
+    "0.3.0": ("0.3.0", 3, ("limits", "jobs", "workflows", "deletion")),
+    "0.3.0 killed": ("0.3.0", 3, ("limits", "jobs", "workflows", "deletion", "kill")),
 }
 #: The keys of `meta` that each host changes.
 _PER_HOST = ("epoch", "clean", "seq_reserved", "death:")
@@ -57,6 +60,8 @@ class OldFile(NamedTuple):
                 _assert_limits(broker)
             if "jobs" in self.features:
                 _assert_jobs(broker, self.ids)
+            if "workflows" in self.features:
+                _assert_workflows(broker, self.ids)
 
 
 def write(folder, kind, environments):
@@ -109,7 +114,7 @@ def _assert_limits(broker):
 
 
 def _assert_jobs(broker, ids):
-    states = {job.id: job.state for job in broker.jobs.list()}
+    states = {job.id: job.state for job in broker.jobs.list() if job.queue != "workflows"}
     expected = {ids[state]: state for state in ("succeeded", "failed", "delayed", "cancelled")}
     assert states == expected | {ids["scheduled"]: "succeeded"}
     assert [broker.get_job(ids[name]).result(0) for name in ("succeeded", "scheduled")] == [42, 14]
@@ -137,3 +142,19 @@ def _assert_jobs(broker, ids):
     assert double.using(unique_key="failed").enqueue(1).duplicate
     broker.queue("double").resume()
     assert broker.get_job(ids["failed"]).result(TIMEOUT_S) == -2  # the stored step
+
+
+def _assert_workflows(broker, ids):
+    handle = broker.get_job(ids["suspended"])
+    broker.queue("workflows").pause()  # until both jobs are declared
+    child = broker.job(lambda n: -n, name="child", queue="workflows")
+
+    @broker.job(name="parent", queue="workflows")
+    def parent() -> list[int]:
+        return [*gather("children", map(child.call, (1, 2))), wait_for("first"), wait_for("last")]
+
+    broker.queue("workflows").resume()
+    # A salvaged job runs again before it is suspended.
+    wait_until(lambda: getattr(handle.status().waiting_for, "name", None) == "last")
+    handle.signal("last", 4)
+    assert handle.result(TIMEOUT_S) == [1, 2, 3, 4]  # the stored results and signal

@@ -51,7 +51,8 @@ def migrate(path):
 def test_file_migrates_whole(old, path):
     before = dump(old.copy_to(path))
     assert (before["format"], "job" in before) == (old.format, "jobs" in old.features)
-    assert any("reserved" in row[1] for row in before["queue"]) == ("deletion" in old.features)
+    has_placeholder = "deletion" in old.features and old.format == 2
+    assert any("reserved" in row[1] for row in before["queue"]) == has_placeholder
     migrate(path)
     after = dump(path)
     with schema.empty_database() as new:
@@ -62,6 +63,17 @@ def test_file_migrates_whole(old, path):
     assert check(path).findings == []
     old.assert_whole(path)
     assert check(path).findings == []
+
+
+@each_kind
+def test_released_format_is_unchanged(old, path):
+    """A change to the schema needs a new format, so that earlier releases refuse the file."""
+    before = dump(old.copy_to(path))
+    with schema.empty_database(old.format, jobs="jobs" in old.features) as expected:
+        assert {name for _, name, _ in before[""]} == set(schema.definitions(expected))
+    migrate(path)
+    after = dump(path)
+    assert after["format"] > before["format"] or after[""] == before[""]
 
 
 @each_kind
@@ -81,7 +93,7 @@ def test_check_salvage_and_backup(old, path, migrated):
         old.assert_whole(copy)
 
 
-@pytest.mark.parametrize("kind", ["0.2.0 without job tables", "0.2.0"])
+@pytest.mark.parametrize("kind", ["0.2.0 without job tables", "0.2.0", "0.3.0"])
 @pytest.mark.parametrize("migrated", [False, True], ids=["unmigrated", "migrated"])
 def test_salvage_without_the_schema(old, path, migrated):
     old.copy_to(path)

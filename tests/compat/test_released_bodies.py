@@ -28,18 +28,20 @@ FIELD_NAMES = st.sampled_from(list(FIELDS))
 
 @pytest.fixture(scope="module")
 def compare(release_envs):
-    """A function that runs one case on both releases and on the current code."""
+    """A function that runs one case on every release and on the current code."""
 
     def run(field, value, wrappers):
         case = field, value, wrappers
         for process in releases:
             print(json.dumps(case), file=process.stdin, flush=True)
-        first, second = (json.loads(process.stdout.readline()) for process in releases)
+        first, *later = (json.loads(process.stdout.readline()) for process in releases)
         received = body_cases.deliver(broker, case)
-        assert received.keys() >= (first | second).keys()
-        expected = second if NEW_JSON_FORM & {field, *wrappers} else first | second
-        assert {route: received[route] for route in expected} == expected
-        return first | second
+        assert received.keys() >= first.keys()
+        for each in later:
+            assert received.keys() >= each.keys()
+            expected = each if NEW_JSON_FORM & {field, *wrappers} else first | each
+            assert {route: received[route] for route in expected} == expected
+        return first | later[0]
 
     with ExitStack() as stack, Broker(":memory:") as broker:
         releases = []

@@ -18,6 +18,8 @@ from embedq.ipc.runtime_dir import find_host
 from tests.polling import wait_until
 from tests.processes import line_of
 
+#: Subtract each feature that is added later.
+FEATURES_OF_0_3_0 = set(Feature)
 HOST = """
 import sys, embedq
 with embedq.Broker(sys.argv[1], role="host") as broker:
@@ -42,7 +44,12 @@ def host(path, env=None):
 def test_features_follow_failovers_and_match_the_methods_of_each_host(tmp_path, release_envs):
     path = tmp_path / "q.db"
     client = Broker(path, role="client")
-    hosts = [("0.2.0", FEATURES_OF_0_2_0), ("0.1.0", set()), ("current", set(Feature))]
+    hosts = [
+        ("0.2.0", FEATURES_OF_0_2_0),
+        ("0.1.0", set()),
+        ("0.3.0", FEATURES_OF_0_3_0),
+        ("current", set(Feature)),
+    ]
     try:
         for release, expected in hosts:
             with host(path, release_envs.get(release)) as methods:

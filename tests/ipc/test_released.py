@@ -12,7 +12,7 @@ import pytest
 from embedq.broker.host import open_engine
 from tests.polling import wait_until
 from tests.processes import line_of
-from tests.released import COMMITS, ROOT
+from tests.released import COMMITS, ROOT, since
 
 pytestmark = pytest.mark.slow
 
@@ -27,6 +27,10 @@ for line in sys.stdin:
     print(json.dumps(eval(line), default=str), flush=True)
 """
 BOTH_WAYS = pytest.mark.parametrize(("first", "second"), [("old", "new"), ("new", "old")])
+WITH_JOBS = pytest.mark.parametrize("start", since("0.2.0"), indirect=True)
+WITH_WORKFLOWS = pytest.mark.parametrize("start", since("0.3.0"), indirect=True)
+EARLIER_FORMAT = pytest.mark.parametrize("start", ["0.1.0", "0.2.0"], indirect=True)
+CURRENT_FORMAT = pytest.mark.parametrize("start", since("0.3.0"), indirect=True)
 
 
 class Process(subprocess.Popen):
@@ -114,7 +118,7 @@ def limited(key: str) -> str:
 
 
 @BOTH_WAYS
-@pytest.mark.parametrize("start", ["0.2.0"], indirect=True)
+@WITH_JOBS
 def test_jobs_limits_and_schedules_work_with_a_host_of_the_other_version(start, first, second):
     host, client = start(first, "host"), start(second, "client")
     client(f"exec({JOBS!r}), broker.start()")
@@ -137,7 +141,7 @@ def test_jobs_limits_and_schedules_work_with_a_host_of_the_other_version(start, 
     assert client("jobs.put('x'), jobs.delete()")[1] == 1
 
 
-@pytest.mark.parametrize("start", ["0.2.0"], indirect=True)
+@WITH_JOBS
 def test_job_state_survives_a_failover_that_migrates_the_file(start):
     host, old, new = start("old", "host"), start("old", "client"), start("new", "auto")
     old(f"exec({JOBS!r}), broker.start()")
@@ -155,6 +159,38 @@ def test_job_state_survives_a_failover_that_migrates_the_file(start):
     wait_until(lambda: new(ticks) > before)
 
 
+WORKFLOW = """
+child = broker.job(lambda n: 2 * n, name="child")
+
+@broker.job(name="parent")
+def parent() -> list[int]:
+    return [*embedq.gather("children", map(child.call, (1, 2))), embedq.wait_for("last")]
+"""
+
+
+@BOTH_WAYS
+@WITH_WORKFLOWS
+def test_workflow_runs_with_a_host_of_the_other_version(start, first, second):
+    host, client = start(first, "host"), start(second, "client")
+    client(f"exec({WORKFLOW!r}), broker.start()")
+    id_ = client("(h := parent.enqueue()).id")
+    host(f"(h := broker.get_job({id_!r})).id")
+    wait_until(lambda: host("getattr(h.status().waiting_for, 'name', None)") == "last")
+    host("h.signal('last', 5)")
+    assert client("h.result(60)") == host("h.result(60)") == [2, 4, 5]
+
+
+@CURRENT_FORMAT
+def test_release_with_the_same_format_takes_over_and_keeps_leases(start):
+    host, old, new = start("new", "host"), start("old", "auto"), start("new", "client")
+    host("jobs.put_many(['held', 'waiting'])")
+    new("(d := jobs.get(20)).body")
+    host.kill()
+    assert old("(d := jobs.get(60)).body, d.attempt, d.ack()") == ["waiting", 1, None]
+    new("d.ack()")
+    assert new("broker.stats().epoch, jobs.stats().stored") == [2, 0]
+
+
 def await_refused_takeover(process, host, number=signal.SIGKILL):
     """Kill the host, and wait until the released process has tried to replace it."""
     process("broker.on('not_hosted', events.put)")
@@ -162,6 +198,7 @@ def await_refused_takeover(process, host, number=signal.SIGKILL):
     assert "schema version 3" in process("events.get(timeout=60).fields['detail']")
 
 
+@EARLIER_FORMAT
 def test_refused_takeover_keeps_leases_and_messages(start):
     host, old = start("new", "host"), start("old", "auto")
     host("jobs.put_many(['held', 'waiting'])")
@@ -173,6 +210,7 @@ def test_refused_takeover_keeps_leases_and_messages(start):
     assert old("broker.stats().epoch, jobs.stats().stored") == [2, 0]
 
 
+@EARLIER_FORMAT
 def test_refused_takeover_hides_neither_the_crash_nor_a_reboot(start, tmp_path):
     host, old = start("new", "host"), start("old", "auto")
     host("exec('from resource import *; setrlimit(RLIMIT_CORE, (0, 0))')")

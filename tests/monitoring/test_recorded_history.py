@@ -23,6 +23,7 @@ from embedq.storage.read.history import JOB_NAMES_MAX, OTHER_JOBS, PERIODS
 from tests.app.harness import ROOT
 from tests.ipc.tcp import free_port, make_keys
 from tests.polling import wait_until
+from tests.released import since
 
 ENV = {**os.environ, "PYTHONPATH": str(ROOT)}
 
@@ -243,7 +244,7 @@ def run_worker(path, mode, env=ENV):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", [None, "0.2.0"])
+@pytest.mark.parametrize("release", [None, *since("0.2.0")])
 def test_every_pool_of_a_client_is_counted(path, release, release_envs):
     with Broker(path, durability="normal") as host:
         host.wait_until_served()

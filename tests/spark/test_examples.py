@@ -22,7 +22,8 @@ SHORT_LIVED_JVM = "-XX:TieredStopAtLevel=1"
 EXAMPLES = [
     *(("current", path.stem) for path in sorted(FOLDER.glob("spark_*.txt"))),
     *((version, name) for version in released.COMMITS for name in ("spark_job", "spark_pipeline")),
-    ("0.2.0", "spark_nightly"),
+    *((version, "spark_nightly") for version in released.since("0.2.0")),
+    *((version, "spark_backfill") for version in released.since("0.3.0")),
 ]
 
 

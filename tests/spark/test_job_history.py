@@ -9,6 +9,7 @@ from embedq.broker.jobs.schedules import TICK_HEADER
 from tests.ipc.test_features import host
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
+from tests.released import COMMITS, since
 from tests.spark import direct
 from tests.spark.test_report import read
 
@@ -121,15 +122,16 @@ def test_interrupted_step_lasts_until_the_end_of_its_attempt(path, clock):
     assert rows == [{"steps": [{"name": "wait", "outcome": "interrupted", "duration_s": 7}]}]
 
 
-@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
+@pytest.mark.parametrize("release", COMMITS)
 def test_released_host_and_its_file_can_be_read_with_job_columns(path, release_envs, release):
     options, columns = {"subscribe": "q", "include": "history"}, " ".join(JOB_COLUMNS)
     with host(path, release_envs[release]), Broker(path, role="client") as client:
         queue = client.queue("q", retain="1d")
         queue.put(1)
         queue.get(TIMEOUT_S).ack()
-        assert direct.read(options | {"endpoint": path}, columns) == [dict.fromkeys(JOB_COLUMNS)]
         (row,) = direct.read(options | {"path": path}, f"put_at {columns}")
+        expected = {name: row[name] if release in since("0.3.0") else None for name in JOB_COLUMNS}
+        assert direct.read(options | {"endpoint": path}, columns) == [expected]
     assert (row["job"], row["due_at"], row["steps"]) == (None, row["put_at"], None)
 
 

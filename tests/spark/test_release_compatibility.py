@@ -7,7 +7,7 @@ from unittest.mock import ANY
 import pytest
 
 from embedq import Broker
-from tests import processes
+from tests import processes, released
 
 RELEASED = """
 import json, sys
@@ -28,7 +28,7 @@ spark.stop()
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
+@pytest.mark.parametrize("release", released.COMMITS)
 def test_released_archive_resumes_and_replays(  # noqa: PLR0917
     spark, spark_settings, spark_java, spark_python, release_envs, release, tmp_path
 ):
