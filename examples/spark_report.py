@@ -24,7 +24,7 @@ broker = Broker(home / "shop.db")
 
 def work(seconds: float) -> None:
     """Simulate a call to another service, which takes `seconds` on average."""
-    time.sleep(random.expovariate(1 / seconds))  # noqa: S311
+    time.sleep(random.expovariate(1 / seconds))
 
 
 def charge(order: int) -> None:

@@ -1,7 +1,7 @@
 """Subprocesses for test_reader_kill.py.
 
-`host PATH` hosts the database. `stream PATH FOLDER SETTINGS_JSON` prints the JVM's pid and then one
-line per finished batch, until it is killed.
+`host PATH` hosts the database. `stream PATH FOLDER SETTINGS_JSON` prints the JVM's pid and then
+one line per finished batch, until it is killed.
 """
 
 from __future__ import annotations
