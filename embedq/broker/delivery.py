@@ -7,7 +7,7 @@ import threading
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from types import TracebackType
-from typing import Any, Final, Generic, Self, TypeVar, cast
+from typing import Any, Final, Generic, Self, TypeVar
 
 import msgspec
 
@@ -155,7 +155,7 @@ class Delivery(Generic[T]):
         if self._body is _NOT_DECODED:
             message = self.lease.message
             self._body = decode(message.kind, message.body, self._type)
-        return cast("T", self._body)
+        return self._body  # type: ignore[return-value]  # `cast` would add a call
 
     @property
     def kind(self) -> int:

@@ -54,6 +54,14 @@ class Settlement(CompositeTask):
         acked = [lease for lease, how in pairs if how is ACK and lease.group is group]
         if group is not None and len(acked) == len(pairs):  # fast path for the common case
             super().__init__([AckTask(engine, group, acked)])
+            return
+        results = {
+            lease: how
+            for lease, how in pairs
+            if type(how) is AckWithResult and lease.group is group
+        }
+        if group is not None and len(results) == len(pairs):  # the same for jobs
+            super().__init__([AckWithResultsTask(engine, group, results)])
         else:
             super().__init__(_settle_tasks(engine, pairs))
 

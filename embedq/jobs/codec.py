@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import inspect
+import operator
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, lru_cache
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -51,6 +53,8 @@ class _Plan(NamedTuple):
     codecs: dict[int | str, tuple[ValueCodec, str]]
     #: Combinations of argument classes that are known to need no conversion.
     plain: set[tuple[type, ...]]
+    #: The `plain_decoder` of each position and then each keyword, or None unless all have one.
+    decoders: list[Callable[[msgspec.Raw], Any]] | None
 
 
 class CallCodec:
@@ -118,7 +122,9 @@ class CallCodec:
             codec = self._parameter_codec(self.signature.parameters[name])
             for key in keys if isinstance(keys, tuple | dict) else (keys,):
                 codecs[key] = (codec, f"argument {name!r} of job {self._name!r}")
-        return _Plan(codecs, set())
+        keys_in_order: list[int | str] = [*range(count), *keywords]
+        decoders = [each for key in keys_in_order if (each := codecs[key][0].plain_decoder)]
+        return _Plan(codecs, set(), decoders if len(decoders) == len(keys_in_order) else None)
 
     def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
         """Return the message body for a call. Raises TypeError or InvalidPayload."""
@@ -185,7 +191,17 @@ class CallCodec:
     def decode(self, call: Call) -> tuple[list[Any], dict[str, Any]]:
         """Return the arguments of a call. Raises TypeError or InvalidPayload."""
         offset = call.offset if call.offset and call.offset in self._offsets else 0
-        codecs = self._plan(offset, len(call.args), *call.kwargs).codecs
+        codecs, _, decoders = self._plan(offset, len(call.args), *call.kwargs)
+        if decoders is not None:
+            try:
+                if not call.kwargs:
+                    return [*map(operator.call, decoders, call.args)], {}
+                values = map(operator.call, decoders, [*call.args, *call.kwargs.values()])
+                return [*islice(values, len(call.args))], dict(
+                    zip(call.kwargs, values, strict=True)
+                )
+            except msgspec.DecodeError:
+                pass  # reported below, with the name of the argument
         typed = codecs if call.typed is True else call.typed or ()
         args: list[Any] = []
         kwargs: dict[str, Any] = {}

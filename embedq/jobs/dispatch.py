@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Mapping
+from types import CoroutineType
 from typing import Any, Final
 
 from embedq.broker.delivery import Delivery
@@ -41,12 +41,13 @@ def _run(
     job, function, args, kwargs = _decode(jobs, body)
     if job.takes_spark:
         job.bind_spark(spark, args, kwargs)
-    started = delivery.backend.now_ms(), delivery.backend.monotonic()
+    backend = delivery.backend
+    started_ms, started = backend.now_ms(), backend.monotonic()
     context, value = JobContext(delivery), None
     token = CURRENT_JOB.set(context)
     try:
         value = function(*args, **kwargs)
-        if inspect.iscoroutine(value):
+        if isinstance(value, CoroutineType):
             import asyncio  # noqa: PLC0415  # lazy import
 
             value = asyncio.run(value)
@@ -58,7 +59,7 @@ def _run(
     if context.is_suspending:
         context.waits.suspend()
         return None
-    return _disposition(job, delivery, value, started)
+    return _disposition(job, delivery, value, started_ms, backend.monotonic() - started)
 
 
 async def _arun(jobs: Mapping[str, AnyJob], body: bytes, delivery: Delivery[bytes]) -> object:
@@ -67,7 +68,8 @@ async def _arun(jobs: Mapping[str, AnyJob], body: bytes, delivery: Delivery[byte
     job, function, args, kwargs = _decode(jobs, body)
     if not job.is_async:
         return await asyncio.to_thread(_run, jobs, body, delivery)
-    started = delivery.backend.now_ms(), delivery.backend.monotonic()
+    backend = delivery.backend
+    started_ms, started = backend.now_ms(), backend.monotonic()
     context, value = JobContext(delivery), None
     CURRENT_JOB.set(context)  # the task has its own context
     try:
@@ -78,7 +80,7 @@ async def _arun(jobs: Mapping[str, AnyJob], body: bytes, delivery: Delivery[byte
     if context.is_suspending:
         await asyncio.to_thread(context.waits.suspend)
         return None
-    return _disposition(job, delivery, value, started)
+    return _disposition(job, delivery, value, started_ms, backend.monotonic() - started)
 
 
 def _decode(
@@ -118,9 +120,8 @@ def _resolve_alias(jobs: Mapping[str, AnyJob], alias: AnyJob, call: Call) -> Any
 
 
 def _disposition(
-    job: AnyJob, delivery: Delivery[bytes], value: object, started: tuple[int, float]
+    job: AnyJob, delivery: Delivery[bytes], value: object, started_ms: int, seconds: float
 ) -> AckWithResult:
-    started_ms, run_us = started[0], int((delivery.backend.monotonic() - started[1]) * 1e6)
     if value is Retry or value is Reject:
         value = value()
     if isinstance(value, DeliveryOutcome):
@@ -134,4 +135,4 @@ def _disposition(
                 raise StaleLease("the attempt has timed out") from None
             # A retry would repeat the job's side effects and fail in the same way.
             raise Reject("the job ran, but its result cannot be stored") from error
-    return AckWithResult((job.name, result, started_ms, job.result_ttl_ms), run_us)
+    return AckWithResult((job.name, result, started_ms, job.result_ttl_ms), int(seconds * 1e6))

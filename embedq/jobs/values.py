@@ -45,6 +45,11 @@ class ValueCodec:
         self._is_plain = annotation in (Any, str, float, *_SCALARS)
         self._decode_plain = msgspec.json.Decoder(annotation if self._is_plain else Any).decode
 
+    @property
+    def plain_decoder(self) -> Callable[[msgspec.Raw], Any] | None:
+        """A faster `decode` that raises `msgspec.DecodeError`, or None if there is none."""
+        return self._decode_plain if self._is_plain and type(self) is ValueCodec else None
+
     def encode(self, value: object, what: str, *, exact: bool = True) -> bytes:
         """Return `value` as JSON, or raise InvalidPayload if it would be decoded differently.
 
@@ -74,7 +79,10 @@ class ValueCodec:
 
     def encode_result(self, value: object, what: str) -> bytes:
         """Encode the return value of a job or step and check its size."""
-        data = self.encode(value, what, exact=False)
+        if (cls := type(value)) in self.scalars and cls is not str:  # `encode`, inlined
+            data = _encode(value)
+        else:
+            data = self.encode(value, what, exact=False)
         if len(data) > RESULT_BYTES_MAX:
             raise InvalidPayload(
                 f"{what} is {len(data)} bytes; the limit is {RESULT_BYTES_MAX}",

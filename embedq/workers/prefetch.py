@@ -13,6 +13,7 @@ next claim. Three mechanisms keep that from changing the delivery semantics:
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 from collections import deque
@@ -155,6 +156,8 @@ class PrefetchBuffer:
         self._flush_lock = new_lock()
         self._flush_backoff_s = 0.0
         self._plan = PrefetchPlan(0, (), ())
+        #: The group's `lowest_max_attempts` at the latest prefetch, or 0 before the first.
+        self._lowest_max_attempts = 0
         #: A claim that is in flight while the waiting messages are handled.
         self._pipelined: tuple[PrefetchPlan, Fetch] | None = None
         self._size = _GROWTH * concurrency
@@ -212,6 +215,7 @@ class PrefetchBuffer:
             self._warmup = _IDLE_CALLS
             return
         usable = self.tracker.track(leases, alive)
+        self._lowest_max_attempts = leases[0].group.lowest_max_attempts or sys.maxsize
         if plan.recalls is not self.tracker.recalls():
             usable = 0  # The host has changed, and does not update the plan's counters.
         if self._strict:
@@ -311,9 +315,15 @@ class PrefetchBuffer:
         with self._lock:
             self.finished += settlements
             for lease, disposition in settlements:
-                if disposition is not ACK and (
-                    not recoverable or not isinstance(disposition, Ack) or _is_at_risk(lease)
-                ):
+                if disposition is ACK:
+                    continue
+                # `_is_at_risk` parses the body of a call, which a plain message does not need.
+                is_safe = (
+                    lease.entry is None
+                    and lease.message.max_attempts is None
+                    and lease.attempt < self._lowest_max_attempts
+                ) or not _is_at_risk(lease)
+                if not (recoverable and is_safe and isinstance(disposition, Ack)):
                     self.must_commit = True
                     if isinstance(disposition, Nack) and disposition.delay_s < _IMMEDIATE_RETRY_S:
                         # The retry precedes the waiting messages. The claim that commits the

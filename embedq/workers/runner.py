@@ -71,6 +71,7 @@ class Runner:
         )
         self._harness = spec.harness
         self._wants_delivery = spec.signature.wants_delivery
+        self._takes_body = spec.signature.takes is not None
         self._pid = os.getpid()
 
     def new_invocation(self, leases: Sequence[Lease]) -> Invocation:
@@ -200,10 +201,14 @@ class Runner:
         if self.spec.batch is not None:
             return self._decode_batch(invocation)
         (lease,) = invocation.leases
-        delivery = self._delivery(lease) if self._wants_delivery else None
+        delivery: Delivery[Any] | None = (
+            Delivery(self.backend, lease, self._type) if self._wants_delivery else None
+        )
         try:
-            if delivery is None or self.spec.signature.takes is None:
-                body = None if self.spec.signature.takes is None else self._decode(lease)
+            if not self._takes_body:
+                body = None
+            elif delivery is None:
+                body = decode(lease.message.kind, lease.message.body, self._type)
             else:
                 body = delivery.body
         except BaseException as error:  # noqa: BLE001 - validators are user code, too

@@ -17,6 +17,7 @@ import numpy as np
 import pytest
 
 from embedq import InvalidPayload, RetryPolicy, current_job, step
+from embedq.jobs.codec import parse_call
 from tests.cli.conftest import Command
 from tests.processes import TIMEOUT_S
 
@@ -193,3 +194,15 @@ def test_invalid_string_is_reported_after_valid_ones(idle):
     assert job.call("a").body == job.call("a").body == b'{"job":"echo","args":["a"]}'
     with pytest.raises(InvalidPayload, match="'text'"):
         job.call("\ud800")
+
+
+def test_plain_arguments_keep_their_positions_and_keywords(broker):
+    @broker.job(name="mixed")
+    def mixed(a: int, b: float, *rest: str, c: bool, d=None, **more: int) -> str:
+        return repr((a, b, rest, c, d, more))
+
+    handle = mixed.enqueue(1, 2.0, "x", "y", z=3, d=[4], c=True)
+    assert handle.result(TIMEOUT_S) == repr((1, 2.0, ("x", "y"), True, [4], {"z": 3}))
+    for call, name in [(b'[1,"2"],"kwargs":{"c":true}', "b"), (b'[1,2],"kwargs":{"c":3}', "c")]:
+        with pytest.raises(InvalidPayload, match=f"argument '{name}' of job 'mixed'"):
+            mixed.codec.decode(parse_call(b'{"job":"mixed","args":%b}' % call))
