@@ -7,13 +7,13 @@ never waits for a consumer. The consumer's own settlement is then stale and has 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from itertools import groupby
-from operator import attrgetter
+from itertools import chain, compress, groupby
+from operator import attrgetter, not_
 from typing import TYPE_CHECKING, NamedTuple
 
-from embedq.broker.dispositions import UNSTARTED, Ack, Disposition
+from embedq.broker.dispositions import UNSTARTED, Disposition
 from embedq.broker.state import GroupState, Lease, ProgressSource, QueueState
 from embedq.errors import StorageError
 
@@ -35,6 +35,8 @@ class GroupCounts(NamedTuple):
     uncommitted: int = 0
     #: The floor that the group will have after their commit, if it is known.
     floor: int | None = None
+    #: The seqs of the prefetched messages in any state.
+    prefetched: Sequence[int] = ()
 
 
 class Prefetched:
@@ -75,26 +77,26 @@ class Prefetched:
             return counts
         with self._writer.entry, self._writer.lock:
             self._writer.settle()
-            outcomes = _outcomes(group.leases.values(), results=False)
-            finished = {lease.seq for lease, _ in _acks(outcomes)}
-            unstarted = len(outcomes) - len(finished)
-            oldest_leased = min(group.leases.keys() - finished, default=None)
+            by_source = _by_source(group.leases.values())
+            others = [lease.seq for lease in by_source.pop(None, ())]
+            seqs, states = _states(by_source)
+            finished, unstarted = states.count(True), states.count(False)
+            oldest_leased = min(chain(others, compress(seqs, map(not_, states))), default=None)
             return GroupCounts(
                 waiting=group.waiting + unstarted,
-                leased=len(group.leases) - len(outcomes),
+                leased=len(group.leases) - finished - unstarted,
                 delivered=group.delivered - unstarted,
-                acked=group.acked + len(finished),
-                uncommitted=len(finished),
+                acked=group.acked + finished,
+                uncommitted=finished,
                 floor=group.index.floor(group.queue.last, oldest_leased),
+                prefetched=seqs,
             )
 
     def has_finished(self, queue: QueueState) -> dict[int, bool]:
         """Map each leased seq that is not running to whether it finished. Requires the lock."""
         leases = (lease for group in queue.groups for lease in group.leases.values())
-        return {
-            lease.seq: isinstance(outcome, Ack)
-            for lease, outcome in _outcomes(leases, results=False)
-        }
+        seqs, states = _states(_by_source(leases))
+        return {seq: state for seq, state in zip(seqs, states, strict=True) if state is not None}
 
     def settle_finished(self, queue: QueueState | None = None) -> None:
         """Commit the acks and job results of handlers that have returned."""
@@ -148,14 +150,32 @@ class Prefetched:
                 self._settle(pairs)
 
 
-def _outcomes(leases: Iterable[Lease], *, results: bool = True) -> _Pairs:
-    by_source: dict[ProgressSource, list[Lease]] = {}
+def _by_source(leases: Iterable[Lease]) -> dict[ProgressSource | None, list[Lease]]:
+    by_source: dict[ProgressSource | None, list[Lease]] = {}
     for source, claimed in groupby(leases, attrgetter("prefetched_by")):
+        by_source.setdefault(source, []).extend(claimed)
+    return by_source
+
+
+def _states(
+    by_source: Mapping[ProgressSource | None, list[Lease]],
+) -> tuple[list[int], list[bool | None]]:
+    """Return the seqs of the prefetched leases, and `ProgressSource.finished` for each."""
+    seqs: list[int] = []
+    states: list[bool | None] = []
+    for source, own in by_source.items():
         if source is not None:
-            by_source.setdefault(source, []).extend(claimed)
-    return [
-        pair for source, own in by_source.items() for pair in source.outcomes(own, results=results)
-    ]
+            seqs += [lease.seq for lease in own]
+            states += source.finished(own)
+    return seqs, states
+
+
+def _outcomes(leases: Iterable[Lease]) -> _Pairs:
+    pairs: _Pairs = []
+    for source, own in _by_source(leases).items():
+        if source is not None:
+            pairs += source.outcomes(own)
+    return pairs
 
 
 def _acks(pairs: _Pairs) -> _Pairs:

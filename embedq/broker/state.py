@@ -28,13 +28,16 @@ from embedq.support.locks import new_lock
 class ProgressSource(Protocol):
     """A consumer's record of which prefetched deliveries have started and finished."""
 
-    def outcomes(
-        self, leases: Sequence[Lease], *, results: bool = True
-    ) -> list[tuple[Lease, Disposition]]:
+    def outcomes(self, leases: Sequence[Lease]) -> list[tuple[Lease, Disposition]]:
         """Return an ack or `UNSTARTED` for each lease, omitting running and failed ones.
 
-        It is called on any thread, and may be called under the writer lock. Without `results`,
-        the ack of a job may lack its result and must not be committed.
+        It is called on any thread, and may be called under the writer lock.
+        """
+
+    def finished(self, leases: Sequence[Lease]) -> list[bool | None]:
+        """Return True for each lease that has succeeded, False if it is unstarted, else None.
+
+        This is cheaper than `outcomes`, which also reads the results of jobs.
         """
 
 

@@ -212,7 +212,7 @@ def test_group_that_is_added_before_the_recount_expires_retained_messages(path, 
 class NothingStarted:
     """The progress of a consumer that has not started its prefetched messages."""
 
-    def outcomes(self, leases, *, results=True):
+    def outcomes(self, leases):
         return [(lease, UNSTARTED) for lease in leases]
 
 

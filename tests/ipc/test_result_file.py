@@ -1,10 +1,24 @@
 """Job results in the file beside a progress table."""
 
+import errno
+import itertools
+import mmap
+import os
+from unittest.mock import Mock
+
 import pytest
 
-from embedq.broker.dispositions import AckWithResult, Nack
+from embedq.broker.dispositions import ACK, UNSTARTED, AckWithResult, Nack
 from embedq.ipc.progress.results import RECORD_BYTES, SUFFIX
-from embedq.ipc.progress.table import ProgressTable, read_slots, saved_results
+from embedq.ipc.progress.table import (
+    SLOTS,
+    Progress,
+    ProgressTable,
+    read_finished,
+    read_outcomes,
+    read_slots,
+    saved_results,
+)
 from embedq.ipc.runtime_dir import remove_stale_files
 
 RESULT = AckWithResult(("add", b"3", 1, 2))
@@ -40,10 +54,70 @@ def test_large_result_is_read_completely(table):
     assert saved(table) == {7: large}
 
 
+@pytest.mark.parametrize("can_map", [True, False])
+def test_reused_slots_keep_results_of_any_size(table, monkeypatch, can_map):
+    if not can_map:
+        monkeypatch.setattr(mmap, "mmap", Mock(side_effect=OSError(errno.ENOMEM, "no memory")))
+    counters, expected = itertools.count(1), {}
+    for size in [1, 2, *range(mmap.PAGESIZE - 40, mmap.PAGESIZE - 20), 9000, 3]:
+        for slot in [0, 5, 0, 5, SLOTS - 1, 2]:
+            counter, result = next(counters), AckWithResult(("add", b"3" * size, 1, 2))
+            table.start(slot, counter)
+            if table.finish(slot, counter, result):
+                expected[slot] = counter, result
+            else:
+                assert size > RECORD_BYTES - 40
+                expected.pop(slot, None)
+            assert saved(table) == dict(expected.values())
+
+
+def test_only_an_allocated_page_is_written_through_the_mapping(table, monkeypatch):
+    def pwrite_part(fd, data, offset):
+        return pwrite(fd, data[:100], offset)
+
+    pwrite = os.pwrite
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "pwrite", pwrite_part)
+        assert not finish(table, 7)
+        assert not finish(table, 8)
+    assert finish(table, 9)
+    monkeypatch.setattr(os, "pwrite", Mock(side_effect=OSError(errno.ENOSPC, "disk full")))
+    assert finish(table, 10)
+    table.start(1, 11)
+    assert not table.finish(1, 11, RESULT)
+    assert saved(table) == {10: RESULT}
+
+
+def test_finished_agrees_with_the_outcomes(table):
+    leases = [Mock(counter=(0xABCDEF << 36) + n) for n in range(8)]
+    done, running, failed, succeeded, reconnected, unstarted, replaced, last = leases
+    for slot, lease in enumerate([done, running, failed, succeeded, reconnected, replaced]):
+        table.start(slot, lease.counter)
+    table.ack(0, done.counter)
+    table.finish(2, failed.counter, Nack())
+    table.finish(3, succeeded.counter, RESULT)
+    table.finish(4, reconnected.counter, RESULT)
+    table.end(4, reconnected.counter, Progress.FAILED)
+    table.start(5, 1)  # its upper bytes are zero, like those of the unused slots
+    expected = [True, None, None, True, True, False, False]
+    assert read_finished(str(table.path), leases) == [*expected, False]
+    table.start(SLOTS - 1, last.counter)
+    assert read_finished(str(table.path), leases) == [*expected, None]
+    assert read_outcomes(str(table.path), leases) == [
+        (done, ACK),
+        (succeeded, RESULT),
+        (reconnected, RESULT),
+        (unstarted, UNSTARTED),
+        (replaced, UNSTARTED),
+    ]
+    table.close()
+    assert read_finished(str(table.path), leases) == [None] * len(leases)
+
+
 def test_damaged_or_incomplete_record_is_ignored(table):
     finish(table, 7)
     path = table.path.with_suffix(SUFFIX)
-    data = path.read_bytes()
+    data = path.read_bytes().rstrip(b"\0")  # without the padding
     for damaged in [data[:-1] + b"\x03", bytes(len(data)), *(data[:n] for n in range(len(data)))]:
         path.write_bytes(damaged)
         assert saved(table) == {}

@@ -4,12 +4,14 @@ import random
 
 import msgspec
 import pytest
+from hypothesis import given, strategies as st
 
 from embedq.app.offline import OfflineAdmin
-from embedq.broker.dispositions import RELEASED, Nack
+from embedq.broker.dispositions import ACK, RELEASED, Nack
 from embedq.broker.monitoring.stats import QueueStats
 from embedq.message import Draft
 from embedq.policy import QueuePolicy
+from embedq.storage.read import ranges
 from embedq.storage.read.counts import collect_stats
 
 DAY = 86_400
@@ -97,6 +99,43 @@ def test_random_operations_match_a_model(engine, clock, seed):
         assert overdue(engine) == max(
             ((now - at) / 1000 for at in waiting if at <= now), default=None
         )
+
+
+class AllRunning:
+    """The progress of a consumer that has started all its prefetched messages."""
+
+    def finished(self, leases):
+        return [None] * len(leases)
+
+    def outcomes(self, leases):
+        return []
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_long_runs_of_prefetched_messages_are_skipped(engine, clock, seed):
+    rng, queue = random.Random(seed), engine.queue("q")
+    group, held = engine.group(queue), []
+    for _ in range(30):
+        clock.advance(1)
+        engine.put_many(rng.choice([queue, queue, engine.queue("z")]), [b""] * 70)
+        held += engine.settle_and_claim(group, limit=60, prefetch=AllRunning()).leases
+        overdue(engine)
+        start = rng.randrange(len(held) + 1)
+        ended = slice(start, start + rng.choice([1, 5, 80]))
+        how = rng.choice([ACK, RELEASED])
+        engine.settle([(lease, how) for lease in held[ended]])
+        del held[ended]
+        overdue(engine)
+
+
+@given(st.lists(st.tuples(st.integers(1, 300), st.integers(1, 20))), st.integers(1, 5))
+def test_long_runs_are_found_and_contain_nothing_else(parts, step):
+    seqs = {seq for first, length in parts for seq in range(first, first + length)}
+    runs = ranges.long_runs(seqs, step)
+    maximal = ranges.merged((seq - 1, seq) for seq in seqs)
+    assert runs == [run for run in maximal if run in runs]
+    assert all(high - low > step for low, high in runs)
+    assert all(run in runs for run in maximal if run[1] - run[0] >= 2 * step)
 
 
 def test_older_host_reports_the_age_instead(engine, clock):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
@@ -13,11 +14,14 @@ from embedq.broker.prefetched import GroupCounts
 from embedq.broker.put import queue_length
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import StoreCorrupt, StoreFailed
+from embedq.storage.read import ranges
 from embedq.storage.read.overdue import Cursor, earliest_due
 from embedq.support.serializable import Serializable
 
 #: A host of an earlier release omits `overdue_s`, which then has the value of `oldest_s`.
 _NOT_REPORTED: Final = -1.0
+#: Skipping a shorter run of leased messages does not pay for the additional statement.
+_RUN_STEP: Final = 32
 
 
 class GroupStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
@@ -159,7 +163,7 @@ def _group_stats(engine: Core, group: GroupState, counts: GroupCounts) -> GroupS
         acked=counts.acked,
         waiters=len(group.waiters),
         oldest_s=_group_age(engine, group, counts.floor or 0),
-        overdue_s=_group_overdue(engine, group) if counts.waiting > 0 else None,
+        overdue_s=_group_overdue(engine, group, counts) if counts.waiting > 0 else None,
     )
 
 
@@ -193,7 +197,7 @@ def _age_of_first(engine: Core, queue: QueueState, after: int) -> float | None:
     return None if put_at is None else max(0, engine.now_ms() - put_at) / 1000
 
 
-def _group_overdue(engine: Core, group: GroupState) -> float | None:
+def _group_overdue(engine: Core, group: GroupState, counts: GroupCounts) -> float | None:
     if _has_failed(engine):
         return None
     with engine.writer.entry, engine.writer.lock:
@@ -204,21 +208,34 @@ def _group_overdue(engine: Core, group: GroupState) -> float | None:
     valid_for, cursor = group.overdue_cursor
     cursor = cursor if valid_for == generation else Cursor()
     cursor = cursor._replace(seq=max(cursor.seq, floor))
-    seconds, cursor = _overdue(engine, group.queue, group.id, cursor, requeued)
-    group.overdue_cursor = generation, cursor
+    # SQLite would look up the deliveries of each leased message in order to skip it.
+    runs = [run for run in ranges.long_runs(counts.prefetched, _RUN_STEP) if run[1] > cursor.seq]
+    seconds, following = _overdue(engine, group.queue, group.id, cursor, requeued, skip=runs)
+    if runs:  # these messages can be released, so the cursor must not pass them
+        following = following._replace(seq=max(cursor.seq, min(following.seq, runs[0][0])))
+    group.overdue_cursor = generation, following
     return seconds
 
 
 def _overdue(
-    engine: Core, queue: QueueState, group: int | None, cursor: Cursor, requeued: list[int]
+    engine: Core,
+    queue: QueueState,
+    group: int | None,
+    cursor: Cursor,
+    requeued: list[int],
+    *,
+    skip: Sequence[ranges.Range] = (),
 ) -> tuple[float | None, Cursor]:
     now = engine.now_ms()
+    spans = [
+        part for span in queue.spans(cursor.seq) for part in ranges.spans_between(skip, *span)
+    ]
     due, cursor = engine.store.query(
         partial(
             earliest_due,
             queue=queue.id,
             group=group,
-            spans=queue.spans(cursor.seq),
+            spans=spans,
             now=now,
             epoch=engine.store.epoch,
             cursor=cursor,

@@ -19,6 +19,7 @@ from embedq.ipc import protocol
 from embedq.ipc.progress.table import (
     Progress,
     decode_words,
+    read_finished,
     read_outcomes,
     read_words,
     saved_results,
@@ -52,7 +53,7 @@ class SessionLease(msgspec.Struct, frozen=True):
 
 
 class Session:
-    """One client, across reconnects. Only `is_alive` and `outcomes` are thread-safe."""
+    """One client, across reconnects. `is_alive`, `outcomes` and `finished` are thread-safe."""
 
     def __init__(
         self, hello: Hello, request_log: RequestLog, slots: int, *, recovering: bool = False
@@ -210,15 +211,14 @@ class Session:
         self.remove_leases(lost)
         return lost
 
-    def outcomes(
-        self, leases: Sequence[Lease], *, results: bool = True
-    ) -> list[tuple[Lease, Disposition]]:
+    def outcomes(self, leases: Sequence[Lease]) -> list[tuple[Lease, Disposition]]:
         """Read the current state of prefetched deliveries. See `ProgressSource`."""
-        return (
-            []
-            if self.table_path is None
-            else read_outcomes(self.table_path, leases, results=results)
-        )
+        return [] if self.table_path is None else read_outcomes(self.table_path, leases)
+
+    def finished(self, leases: Sequence[Lease]) -> list[bool | None]:
+        """Read whether each prefetched delivery has succeeded. See `ProgressSource`."""
+        path = self.table_path
+        return [None] * len(leases) if path is None else read_finished(path, leases)
 
     def progress(self, epoch: int) -> Mapping[int, Progress]:
         """Return the progress of each started delivery, by lease counter.

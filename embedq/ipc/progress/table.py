@@ -15,6 +15,7 @@ import struct
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from enum import IntEnum
+from itertools import repeat
 from pathlib import Path
 from typing import Final
 
@@ -159,12 +160,14 @@ class ProgressTable:
 
         The caller must prevent concurrent calls of this method and `close`.
         """
-        if not self.belongs_to(slot, counter):
+        is_running = not self._swap and 0 <= slot < self.slots and self._words[slot + 1] == counter
+        if not (is_running or self.belongs_to(slot, counter)):
             return False
         saved = type(disposition) is AckWithResult and self._results.write(
             slot, counter, disposition
         )
-        self._write(slot, counter | (RESULT_BITS if saved else FAILED_BIT))
+        word = counter | (RESULT_BITS if saved else FAILED_BIT)
+        self._words[slot + 1] = self._little_endian(word) if self._swap else word
         return saved
 
     def _write(self, slot: int, word: int) -> None:
@@ -207,15 +210,14 @@ class ProgressTable:
             self.path.unlink(missing_ok=True)
         with _owned.lock:
             _owned.held.pop(str(self.path), None)
-            self._words.release()  # under the lock, because `read_words` may be using the mapping
+            self._words.release()  # under the lock, because `_read_table` may be using the mapping
             self._map.close()
             locks.unlock(fd)
             os.close(fd)
 
-    def words(self) -> Sequence[int]:
-        """Return the epoch followed by the slots."""
-        words = self._words.tolist()
-        return list(map(self._little_endian, words)) if self._swap else words
+    def contents(self) -> bytes:
+        """Return a copy of the file's contents."""
+        return self._map[:]
 
     def forked_in_child(self) -> None:
         """Close the inherited file without releasing the parent's lock."""
@@ -239,6 +241,14 @@ _BITS: Final = {
     Progress.LISTENER: LISTENER_BIT,
 }
 _COUNTER_MASK: Final = ~(DONE_BIT | RESULT_BITS | LISTENER_BIT)
+
+#: The status bits are the upper half of the last byte of each word.
+_TOP_BYTES: Final = slice(_WORD_BYTES - 1, None, _WORD_BYTES)
+_STATUS_SHIFT: Final = 60
+_KEEP_STATUS: Final = bytes(byte >> 4 for byte in range(256))
+_DROP_STATUS: Final = bytes(byte & 0x0F for byte in range(256))
+_SUCCEEDED: Final = {DONE_BIT >> _STATUS_SHIFT: True, RESULT_BITS >> _STATUS_SHIFT: True}
+_FAILED: Final = FAILED_BIT >> _STATUS_SHIFT
 
 
 def _lock(fd: int) -> None:
@@ -272,9 +282,7 @@ def saved_results(path: str | Path, words: Iterable[int]) -> dict[int, AckWithRe
     return read_results(path, slots)
 
 
-def read_outcomes(
-    path: str, leases: Sequence[Lease], *, results: bool
-) -> list[tuple[Lease, Disposition]]:
+def read_outcomes(path: str, leases: Sequence[Lease]) -> list[tuple[Lease, Disposition]]:
     """Implement `ProgressSource.outcomes`. If the table is unreadable, all count as running."""
     try:
         words = read_slots(path) if leases else ()
@@ -286,9 +294,9 @@ def read_outcomes(
     for lease in leases if words else ():
         counter = lease.counter
         slot = slots.get(counter | RESULT_BITS)
-        if slot is not None and results:
+        if slot is not None:
             ended[counter] = slot
-        elif slot is not None or counter | DONE_BIT in slots:
+        elif counter | DONE_BIT in slots:
             outcomes[counter] = ACK
         elif counter | FAILED_BIT in slots:
             ended[counter] = slots[counter | FAILED_BIT]
@@ -297,6 +305,31 @@ def read_outcomes(
     if ended:
         outcomes.update(read_results(path, ended))
     return [(lease, outcomes[lease.counter]) for lease in leases if lease.counter in outcomes]
+
+
+def read_finished(path: str, leases: Sequence[Lease]) -> list[bool | None]:
+    """Implement `ProgressSource.finished`. If the table is unreadable, all count as running.
+
+    Each call of `stats` runs this under the writer lock, so it has no Python loop over the slots.
+    """
+    try:
+        data = _read_table(path)[_WORD_BYTES:]
+    except OSError:
+        data = b""
+    if len(data) < _WORD_BYTES:
+        return [None] * len(leases)
+    used = min(len(data), len(data.rstrip(b"\0")) + _WORD_BYTES - 1) // _WORD_BYTES
+    words = bytearray(data[: used * _WORD_BYTES])
+    status = words[_TOP_BYTES].translate(_KEEP_STATUS)
+    words[_TOP_BYTES] = words[_TOP_BYTES].translate(_DROP_STATUS)
+    counters = struct.unpack(f"<{used}Q", words)
+    finished = dict(zip(counters, map(_SUCCEEDED.get, status), strict=True))
+    wanted = [lease.counter for lease in leases]
+    if _FAILED in status:  # After a reconnect, only its record shows that a job has succeeded.
+        slots = {counters[slot]: slot for slot, bits in enumerate(status) if bits == _FAILED}
+        if failed := {counter: slots[counter] for counter in slots.keys() & wanted}:
+            finished.update(dict.fromkeys(read_results(path, failed), True))
+    return list(map(finished.get, wanted, repeat(False)))
 
 
 def read_slots(path: str | os.PathLike[str]) -> Sequence[int]:
@@ -309,20 +342,23 @@ def read_words(path: str | os.PathLike[str]) -> Sequence[int]:
 
     Returns an empty sequence if the file is missing. Raises OSError if it cannot be read.
     """
+    data = _read_table(path)
+    return struct.unpack_from(f"<{len(data) // _WORD_BYTES}Q", data)
+
+
+def _read_table(path: str | os.PathLike[str]) -> bytes:
     with _owned.lock:
         own = _owned.held.get(os.fspath(path))
         if own is not None:
-            return own.words()
+            return own.contents()
         try:
             fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
         except FileNotFoundError:
-            return ()
+            return b""
         try:
-            data = os.read(fd, _WORD_BYTES * (_MAX_SLOTS + 1))
+            return os.read(fd, _WORD_BYTES * (_MAX_SLOTS + 1))
         finally:
             os.close(fd)
-    count = len(data) // _WORD_BYTES
-    return struct.unpack(f"<{count}Q", data[: count * _WORD_BYTES])
 
 
 def owner_pid(path: str | os.PathLike[str]) -> int | None:

@@ -6,6 +6,7 @@ import logging
 import os
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from embedq.broker.backend import Backend
@@ -126,12 +127,12 @@ class HostTracker:
                     recoverable &= table.finish(slot, lease.counter, disposition)
         return recoverable
 
-    def outcomes(
-        self,
-        leases: Sequence[Lease],
-        *,
-        results: bool = True,  # noqa: ARG002  # they are in memory
-    ) -> list[tuple[Lease, Disposition]]:
+    def finished(self, leases: Sequence[Lease]) -> list[bool | None]:
+        """Return whether each prefetched delivery has succeeded. See `ProgressSource`."""
+        started = self._started.copy()
+        return [how and True for how in map(started.get, leases, repeat(False))]
+
+    def outcomes(self, leases: Sequence[Lease]) -> list[tuple[Lease, Disposition]]:
         """Return the current state of prefetched deliveries. See `ProgressSource`."""
         started = self._started.copy()
         return [(lease, how) for lease in leases if (how := started.get(lease, UNSTARTED))]

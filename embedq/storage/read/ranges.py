@@ -8,6 +8,7 @@ a gap stays valid, and a missing gap only makes a read slower. Spans are the ran
 from __future__ import annotations
 
 import json
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from sqlite3 import Connection
 from typing import Any, Final
@@ -40,6 +41,31 @@ def merged(ranges: Iterable[Range]) -> list[Range]:
 def longest(ranges: Iterable[Range], count: int) -> list[Range]:
     """Return the `count` longest ranges in seq order."""
     return sorted(sorted(ranges, key=lambda each: each[0] - each[1])[:count])
+
+
+def long_runs(seqs: Iterable[int], step: int) -> list[Range]:
+    """Return sorted ranges that consist only of `seqs`, which must be distinct.
+
+    The search samples every `step`-th seq. It finds all runs of twice that length, and none that
+    has at most `step` seqs.
+    """
+    ordered = sorted(seqs)
+    positions = range(len(ordered))
+
+    def offset(position: int) -> int:  # constant within a run, and higher in each later run
+        return ordered[position] - position
+
+    runs: list[Range] = []
+    position = 0
+    while position + step < len(ordered):
+        value = offset(position)
+        if offset(position + step) == value:
+            first = bisect_left(positions, value, key=offset)
+            position = bisect_right(positions, value, key=offset)
+            runs.append((ordered[first] - 1, ordered[position - 1]))
+        else:
+            position += step
+    return runs
 
 
 def spans_between(gaps: Sequence[Range], after: int, upto: int) -> list[Range]:

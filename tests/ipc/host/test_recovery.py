@@ -15,7 +15,7 @@ from embedq.broker.state import GroupState, Lease
 from embedq.ipc import protocol
 from embedq.ipc.host.recovery import OrphanedDeliveries, classify_deliveries
 from embedq.ipc.host.session import Session
-from embedq.ipc.progress.table import Progress, ProgressTable
+from embedq.ipc.progress.table import Progress, ProgressTable, read_words
 from embedq.ipc.protocol import WorkerExit
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
@@ -51,7 +51,7 @@ class Client:
                 self.table.end(mark, lease.counter, progress)
             if seq == 5:
                 self.table.clear(mark)
-        words = self.table.words()
+        words = read_words(self.table.path)
         self.table.rewrite(epoch, list(enumerate(words[1:])))
 
     def classify(self, report: WorkerExit | None = None) -> OrphanedDeliveries:
