@@ -12,6 +12,8 @@ from benchmarks import libraries, producers
 from benchmarks.measure import BODY, TIMEOUT_S, Case, Run, drain_rate, rate
 from embedq import Broker, Queue
 
+MAX_PASSES = 6
+
 
 def handle(body: bytes) -> None:
     """Do nothing."""
@@ -57,12 +59,23 @@ def huey_processes(run: Run) -> float:
 
 
 def get_and_ack(library: libraries.Library, backlog: int, run: Run) -> float:
-    """Get and acknowledge one message at a time. The first pass grows the WAL to its full size."""
+    """Get and acknowledge one message at a time.
+
+    Syncing an append is slower than syncing an overwrite, so the passes are repeated until one
+    leaves the size of the WAL unchanged. The first pass never counts.
+    """
+
+    def wal_bytes() -> int:
+        return sum(file.stat().st_size for file in run.folder.rglob("*-wal"))
+
     count = run.count(backlog // 2)
     with library(run) as operations:
-        for _ in range(2):
+        for number in range(MAX_PASSES):
             operations.put_many(2 * count)
+            size = wal_bytes()
             result = rate(operations.get_and_ack, count)
+            if number and wal_bytes() == size:
+                break
     return result
 
 
