@@ -331,7 +331,7 @@ class Queue(Generic[T]):
         """
         check_flag(auto_ack, "auto_ack")
         seconds = timeout_seconds(timeout)
-        backend, state = self._state()
+        backend, state = self._holder.open_queue(self.name)
         check_count(most, backend.limits)
         handle = self._group(backend, state, group)
         try:
@@ -427,17 +427,19 @@ class Queue(Generic[T]):
     def _deliveries(
         self, backend: Backend, leases: Sequence[Lease], *, auto_ack: bool
     ) -> list[Delivery[T]]:
-        deliveries: list[Delivery[T]] = [
-            Delivery(backend, lease, self.type, retry=self.retry) for lease in leases
-        ]
-        if auto_ack:
-            for delivery in deliveries:
-                delivery.disposition = ACK
+        deliveries: list[Delivery[T]] = []
+        for lease in leases:
+            deliveries.append(Delivery(backend, lease, self.type, retry=self.retry))
+            if auto_ack:
+                deliveries[-1].disposition = ACK
         return deliveries
 
     def _group(self, backend: Backend, state: QueueHandle, name: str) -> GroupHandle:
-        found: GroupHandle | None = next((g for g in state.groups if g.name == name), None)
-        return self._create_group(backend, name) if found is None else found
+        group: GroupHandle
+        for group in state.groups:
+            if group.name == name:
+                return group
+        return self._create_group(backend, name)
 
     def _create_group(self, backend: Backend, name: str) -> GroupHandle:
         """Return the group for a `get`, and warn if a typing error may have created it."""

@@ -314,8 +314,11 @@ class Delivery(Generic[T]):
             raise self._stale_error() from error
 
     def _settle(self, disposition: Disposition) -> None:
-        self._check_open()
-        self._record_result(disposition, self._backend.settle([(self.lease, disposition)]))
+        if self.disposition is not None:
+            self._check_open()
+        if self._backend.settle([(self.lease, disposition)]):
+            raise self._stale_error()
+        self.disposition = disposition
 
     async def _asettle(self, disposition: Disposition) -> None:
         self._check_open()

@@ -36,6 +36,7 @@ from embedq.broker.redaction import Redact, safe_redactor
 from embedq.broker.refill import advance_key, rebuild_index
 from embedq.broker.retries import expire_leases
 from embedq.broker.settle import Settlement, SettlePairs, settle_by_seq
+from embedq.broker.single import AckOneTask, claim_one
 from embedq.broker.state import (
     GroupState,
     Lease,
@@ -371,6 +372,8 @@ class Engine:
         A timeout of None waits indefinitely. Returns an empty list if the timeout expires or the
         waiter is cancelled.
         """
+        if most == 1 and waiter is None and lease_s is None and (leases := claim_one(self, group)):
+            return leases
         return self.settle_and_claim(
             group, (), most, lease_s=lease_s, timeout=timeout, waiter=waiter
         ).leases
@@ -473,6 +476,12 @@ class Engine:
         Returns:
             The stale leases, whose messages were left unchanged.
         """
+        if type(pairs) is list and len(pairs) == 1 and pairs[0][1] is ACK:  # as in `Delivery.ack`
+            lease = pairs[0][0]
+            if lease.entry is None:
+                ack = AckOneTask(self, lease)
+                self.writer.run(ack)
+                return ack.stale
         task = Settlement(self, pairs)
         if task.tasks:
             self.writer.run(task)

@@ -61,8 +61,11 @@ class Deadlines:
 
     def add(self, deadline: float, leases: list[Lease]) -> None:
         """Track a non-empty list of leases that share a group and a deadline."""
-        newest = max([lease.counter for lease in leases])
-        seqs = [lease.seq for lease in leases]
+        if len(leases) == 1:
+            newest, seqs = leases[0].counter, [leases[0].seq]
+        else:
+            newest = max([lease.counter for lease in leases])
+            seqs = [lease.seq for lease in leases]
         self._count += 1
         heapq.heappush(self._heap, (deadline, self._count, leases[0].group, newest, seqs))
         self.watched += len(seqs)

@@ -225,8 +225,11 @@ class SqlStore(ABC):
         """Run a batch in one transaction and return roughly how many pages it wrote."""
         execute = self._execute
         execute(sql.BEGIN)
-        self._commits += 1
         tx = self._tx
+        if len(batch) == 1 and not self._exact and (pages := batch[0].execute_alone(tx)):
+            execute(sql.COMMIT)
+            return pages
+        self._commits += 1
         tx.closing = (self.epoch << _CLOSING_SHIFT) | self._commits
         if self._exact:
             self._set_meta("clean", 0)
@@ -644,6 +647,8 @@ class SqliteStore(SqlStore):
 
     def after_commit(self) -> None:
         """Run a checkpoint if enough pages have been written."""
+        if self._wal.written < self._wal.next and not self.space.low:
+            return
         # When disk space is low, keep the WAL short so that acks fit in its allocated space.
         low_space = self.space.low and self._wal.written >= _LOW_SPACE_PAGES
         if low_space or self._wal.is_due(ample=self.space.ample):

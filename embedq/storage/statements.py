@@ -116,6 +116,7 @@ def select_messages(size: int) -> str:
     return f"SELECT {_COLUMNS} FROM msg WHERE seq IN ({placeholders(size)})"
 
 
+SELECT_MESSAGE = f"SELECT {_COLUMNS} FROM msg WHERE seq=?"
 SELECT_MESSAGES_BETWEEN = f"SELECT {_COLUMNS} FROM msg WHERE seq BETWEEN ? AND ?"
 
 RANGE = f"SELECT {_COLUMNS} FROM msg NOT INDEXED WHERE queue=? AND seq>? ORDER BY seq LIMIT ?"

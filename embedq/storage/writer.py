@@ -182,8 +182,12 @@ class Writer:
             try:
                 self._inline_callers[thread_id] = None
                 with self._reentry_guard, self.lock:
-                    self.settle()
-                    self._commit([task])
+                    if self._inflight is not None or self._refusal is not None:
+                        self.settle()
+                    batch = self._inflight = [task]  # `_commit`, inlined for the hot path
+                    self.groups += 1
+                    self._try_commit(batch)
+                    self._inflight = None
                     self._store.after_commit()
             finally:
                 self._inline_callers.pop(thread_id, None)

@@ -130,7 +130,8 @@ class HostTracker:
     def finished(self, leases: Sequence[Lease]) -> list[bool | None]:
         """Return whether each prefetched delivery has succeeded. See `ProgressSource`."""
         started = self._started.copy()
-        return [how and True for how in map(started.get, leases, repeat(False))]
+        states = map(started.get, leases, repeat(False))
+        return [None if state is None else state is not False for state in states]
 
     def outcomes(self, leases: Sequence[Lease]) -> list[tuple[Lease, Disposition]]:
         """Return the current state of prefetched deliveries. See `ProgressSource`."""

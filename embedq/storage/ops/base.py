@@ -57,3 +57,11 @@ class Op:
     def execute(self, tx: Transaction) -> None:  # noqa: ARG002
         """Run the operation's SQL and set its results. It may be repeated after a rollback."""
         raise TypeError(f"{type(self).__name__} does not implement execute()")
+
+    def execute_alone(self, tx: Transaction) -> int:  # noqa: ARG002
+        """Run as the only operation of a commit, if there is a fast path for this case.
+
+        Return the estimated number of pages written, or 0 to have `execute` called instead. A
+        fast path must not use `tx.closing`, `tx.take_seqs` or `tx.workflows.note_ended`.
+        """
+        return 0

@@ -41,6 +41,9 @@ def start_fresh(rows: int) -> str:
     return f"{insert} SELECT ?,1,?,?+column1,?,?,column2 FROM (VALUES {values})"
 
 
+_START_ONE = start_fresh(1)
+#: The pages that `SqlStore._commit_group` would estimate for one `Start` and for one `Ack`.
+_START_PAGES, _ACK_PAGES = 4, 3
 #: Clear the retry times of earlier attempts, and close the one that is still open.
 CLOSE_EARLIER = (
     "UPDATE delivery SET due=NULL, closed=CASE WHEN ended IS NULL THEN :closed ELSE closed END, "
@@ -143,6 +146,17 @@ class Start(Op):
             seqs = [*fresh, *[again.seq for again in self.again]] if self.again else fresh
             self.messages = queries.messages(tx.connection, seqs)
 
+    def execute_alone(self, tx: Transaction) -> int:
+        """Open a single first delivery and read its message."""
+        if len(self.fresh) != 1 or self.again or self.put is not None or not self.reads:
+            return 0
+        execute, seq = tx.execute, self.fresh[0]
+        tx.unused_sessions.discard(self.session)
+        execute(_START_ONE, (self.group, tx.epoch, self.counter, self.session, self.started, seq))
+        row = execute(sql.SELECT_MESSAGE, self.fresh).fetchone()
+        self.messages = [] if row is None else [tuple.__new__(Stored, row)]
+        return _START_PAGES
+
 
 class Ack(Op):
     """Settle open deliveries, ignoring messages that no longer exist.
@@ -161,6 +175,14 @@ class Ack(Op):
 
     def execute(self, tx: Transaction) -> None:
         execute_acks(tx, [self])
+
+    def execute_alone(self, tx: Transaction) -> int:
+        """Delete a single message that no other group, history or workflow needs."""
+        if len(self.seqs) != 1 or self.group not in tx.catalogue.sole or tx.workflows.queues:
+            return 0
+        tx.execute("DELETE FROM delivery WHERE seq=?", self.seqs)
+        self.removed = tx.execute("DELETE FROM msg WHERE seq=?", self.seqs).rowcount
+        return _ACK_PAGES
 
 
 @cache
