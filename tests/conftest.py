@@ -2,6 +2,7 @@
 
 import faulthandler
 import os
+import shutil
 import signal
 import sys
 
@@ -130,7 +131,10 @@ def _sort_key(item: pytest.Item) -> int:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Disable the global faulthandler timeout for a test with a longer timeout mark."""
+    """Skip a test without its programs, and let a timeout mark replace faulthandler's timeout."""
+    for program in (name for mark in item.iter_markers("system") for name in mark.args):
+        if shutil.which(program) is None:
+            pytest.skip(f"{program} is not installed")
     mark = item.get_closest_marker("timeout")
     if mark is not None and mark.args and mark.args[0] > float(item.config.getini("timeout")):
         faulthandler.cancel_dump_traceback_later()

@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
-from dev import pytest_arguments
+from dev import COMMANDS, pytest_arguments
 
 ROOT = Path(__file__).resolve().parent.parent
 PYTHON = sys.executable
@@ -39,7 +39,7 @@ STEPS = (
 )
 TESTS = Step(
     "tests",
-    (PYTHON, "-m", "pytest", *pytest_arguments([])),
+    (PYTHON, *COMMANDS["test"].program, *pytest_arguments([])),
     "python tools/dev.py test --last-failed",
 )
 #: Number of static checks that run concurrently.

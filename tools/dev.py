@@ -19,7 +19,12 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).resolve().parent.parent
 OLDEST = (3, 11)
 CANDIDATES = ("python3.15", "python3.14", "python3.13", "python3.12", "python3.11", "python3")
-FAST_TESTS = ("-m", "not (slow or reliability or spark)", "--ignore=tests/spark")
+#: The arguments for pytest that replace an option of `test`. See tests/tiers.py.
+TIERS = {
+    "--all": ("--tier=all",),
+    "--remaining": ("--tier=remaining",),
+    "--fast": ("--tier=fast", "--ignore=tests/spark"),
+}
 
 
 class Command(NamedTuple):
@@ -38,12 +43,12 @@ COMMANDS = {
         ("examples/quickstart.py",),
     ),
     "test": Command(
-        "run pytest (--fast: the quick subset; --lowest: on the lowest allowed versions)",
-        program=("-m", "pytest"),
+        "run five minutes of tests (--all, --remaining, --fast; --lowest: on the oldest versions)",
+        program=("-m", "pytest", "-p", "tests.tiers", "--tier=default"),
         extras=("spark",),
     ),
     "check": Command(
-        "run ruff, mypy, the import checks and the tests (--fast: no tests)",
+        "run ruff, mypy, the import checks and the default tests (--fast: no tests)",
         program=("tools/check.py",),
         extras=("spark",),
     ),
@@ -157,7 +162,6 @@ def run_command(name: str, arguments: Sequence[str]) -> int:
         arguments = [argument for argument in arguments if argument != "--lowest"]
     if name == "test" and "--fast" in arguments:
         groups, extras = ("test",), ()
-        arguments = [*FAST_TESTS, *(argument for argument in arguments if argument != "--fast")]
     extras += tuple(EXTRA_FOR[name, each] for each in arguments if (name, each) in EXTRA_FOR)
     try:
         environment.prepare(Needs(groups, extras))
@@ -172,7 +176,7 @@ def run_command(name: str, arguments: Sequence[str]) -> int:
         log(f"{command.program[0]} does not exist in this work tree")
         return 1
     if name == "test":
-        arguments = pytest_arguments(arguments)
+        arguments = pytest_arguments([new for old in arguments for new in TIERS.get(old, (old,))])
     os.chdir(ROOT)
     exec_program([str(environment.python), *command.program, *arguments], environment.variables())
 

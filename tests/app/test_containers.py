@@ -62,6 +62,7 @@ def can_have_namespaces() -> bool:
 
 pytestmark = [
     pytest.mark.reliability,
+    pytest.mark.system,
     pytest.mark.skipif(
         not can_have_namespaces(), reason="only on Linux with permission to create namespaces"
     ),

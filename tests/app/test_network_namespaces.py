@@ -15,7 +15,7 @@ from tests.ipc.tcp import make_keys
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S, line_of, lines_until
 
-pytestmark = pytest.mark.reliability
+pytestmark = [pytest.mark.reliability, pytest.mark.system]
 
 #: Addresses that are reserved for documentation. The namespaces have no other route.
 HOST_IP, WORKER_IP = "192.0.2.1", "192.0.2.2"

@@ -20,6 +20,7 @@ from tests.processes import TIMEOUT_S
 
 pytestmark = [
     pytest.mark.reliability,
+    pytest.mark.system,
     pytest.mark.skipif(sys.platform != "linux", reason="only on Linux: /proc"),
 ]
 

@@ -78,6 +78,7 @@ def is_closed(path: Path) -> bool:
     return owner is not None and not owner.alive and owner.clean
 
 
+@pytest.mark.system
 @pytest.mark.skipif(shutil.which("ps") is None, reason="ps is not installed")
 @pytest.mark.slow
 def test_sidecar_shows_its_path_in_ps_and_exits_with_the_last_client(

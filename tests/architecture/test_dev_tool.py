@@ -338,7 +338,8 @@ def test_lowest_versions_have_their_own_environment(toy_tree: Path) -> None:
     project = Project.read(toy_tree / "pyproject.toml", environment.LOWEST_CONSTRAINTS)
     env.write_stamp(project, Needs(("test",)))
     done = run_dev(toy_tree / "tools" / "dev.py", "test", "--lowest", "--fast", "-n0")
-    assert done.stdout == f"{env.folder} -m pytest {' '.join(dev.FAST_TESTS)} -n0\n"
+    program = " ".join([*dev.COMMANDS["test"].program, *dev.TIERS["--fast"]])
+    assert done.stdout == f"{env.folder} {program} -n0\n"
 
 
 def test_a_program_that_is_absent_is_named(toy_tree: Path) -> None:

@@ -124,6 +124,7 @@ def shop(tmp_path, monkeypatch):
     return shop
 
 
+@pytest.mark.system
 def test_orders_survive_a_reload_and_kills_and_an_operator_finds_their_jobs(shop):
     with shop.serving() as master:
         reviewed = shop.order("Grinder")  # stays suspended through the reload and the kills

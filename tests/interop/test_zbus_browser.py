@@ -18,7 +18,7 @@ import pytest
 from embedq import Broker, Empty
 from embedq.app.listeners import BrokerListener
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.system]
 
 PAGE = Path(__file__).with_name("zbus_page.html")
 TIMEOUT_S = 120.0

@@ -30,7 +30,8 @@ BODIES: list[Any] = [
     5,
     None,
 ]
-FOLDERS = ["", *filter(None, os.environ.get("EMBEDQ_ZBUSPY", "").split(":"))]
+OTHER_VERSIONS = filter(None, os.environ.get("EMBEDQ_ZBUSPY", "").split(":"))
+FOLDERS = ["", *(pytest.param(each, marks=pytest.mark.system) for each in OTHER_VERSIONS)]
 OK = {"status": 200}
 
 
@@ -113,6 +114,7 @@ def curl(listener, *arguments: str, data: bytes = b"") -> bytes:
     return done.stdout
 
 
+@pytest.mark.system
 def test_curl_puts_and_takes(broker):
     listener = broker.listen("zbus://127.0.0.1:0")
 
@@ -143,6 +145,7 @@ def test_curl_puts_and_takes(broker):
     assert found["files"]["f"][0]["data"] == "ZmlsZQ=="
 
 
+@pytest.mark.system
 def test_curl_enqueues_a_job(broker):
     broker.job(abs, name="app.send")
     headers = ["cmd: pub", "mq: app.send", "Content-Type: application/json"]
@@ -154,6 +157,7 @@ def test_curl_enqueues_a_job(broker):
 
 
 @pytest.mark.parametrize("option", ["--http1.0", "--http1.1", "--head"])
+@pytest.mark.system
 def test_curl_http_variants(broker, option):
     listener = broker.listen("zbus://127.0.0.1:0")
     curl(listener, "-H", "cmd: create", "-H", "mq: q")

@@ -20,7 +20,8 @@ from tests.processes import TIMEOUT_S, line_of
 pytestmark = pytest.mark.slow
 
 PROGRAM = Path(__file__).with_name("zbuspy_reconnect.py")
-FOLDERS = ["", *filter(None, os.environ.get("EMBEDQ_ZBUSPY", "").split(":"))]
+OTHER_VERSIONS = filter(None, os.environ.get("EMBEDQ_ZBUSPY", "").split(":"))
+FOLDERS = ["", *(pytest.param(each, marks=pytest.mark.system) for each in OTHER_VERSIONS)]
 #: A loopback address unique to this process, so that no other test takes the port meanwhile.
 ADDRESS = f"127.77.{os.getpid() // 250 % 250}.{1 + os.getpid() % 250}"
 AFTER = ["one", "two", "three", "four", "five"]

@@ -186,6 +186,7 @@ def test_host_includes_the_worker_processes_of_a_client(path):
         assert sample("worker_restarts_total", **LABELS) == 1
 
 
+@pytest.mark.system
 @pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is not installed")
 @pytest.mark.parametrize("as_job", [False, True])
 def test_promtool_accepts_the_metrics(path, as_job):

@@ -17,7 +17,9 @@ def postgres():
         yield server
 
 
-@pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)])
+@pytest.fixture(
+    params=["sqlite", pytest.param("postgresql", marks=[pytest.mark.slow, pytest.mark.system])]
+)
 def database(request, tmp_path):
     """An empty database of each kind."""
     if request.param == "postgresql":

@@ -220,7 +220,11 @@ def test_leading_savepoint_commits_with_the_sqlite_defaults_of_sqlalchemy(
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("database", "driver"),
-    [("sqlite", "aiosqlite"), ("postgresql", "psycopg"), ("postgresql", "asyncpg")],
+    [
+        ("sqlite", "aiosqlite"),
+        pytest.param("postgresql", "psycopg", marks=pytest.mark.system),
+        pytest.param("postgresql", "asyncpg", marks=pytest.mark.system),
+    ],
     indirect=["database"],
 )
 def test_async_sqlalchemy(sqlalchemy, database, driver, path):
@@ -257,6 +261,7 @@ def test_async_sqlalchemy(sqlalchemy, database, driver, path):
 
 
 @pytest.mark.slow
+@pytest.mark.system
 def test_async_psycopg(postgres, path):
     import psycopg
 

@@ -21,7 +21,9 @@ from tests.processes import TIMEOUT_S
 
 only_sqlite = pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 only_postgresql = pytest.mark.parametrize(
-    "database", [pytest.param("postgresql", marks=pytest.mark.slow)], indirect=True
+    "database",
+    [pytest.param("postgresql", marks=[pytest.mark.slow, pytest.mark.system])],
+    indirect=True,
 )
 HOUR_MS = 3_600_000
 

@@ -15,6 +15,7 @@ from tests.processes import line_of, run
 
 pytestmark = [
     pytest.mark.reliability,
+    pytest.mark.system,
     pytest.mark.skipif(not shutil.which("litestream"), reason="litestream is not installed"),
 ]
 

@@ -9,7 +9,7 @@ from starlette.routing import Mount
 from tests.web.browser import new_page
 from tests.web.harness import TOKEN, crawl, dead_letter, fill_every_field, serve
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.system]
 
 MARKUP = "\"'></title></textarea></pre><img data-injected src=x onerror=alert(1)>{{7*7}}"
 

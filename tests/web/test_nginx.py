@@ -14,7 +14,7 @@ from tests.processes import TIMEOUT_S, kill, line_of
 from tests.web.harness import TOKEN, fill_every_field
 from tests.web.mounts import Targets, assert_guards_hold, follow_everything
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.system]
 
 CONFIG = """
 daemon off;

@@ -24,10 +24,7 @@ from tests.reliability.harness.fork_server import PAD, Job
 from tests.reliability.harness.single_operation import BACKUP, SEEN, WAITING, Observations, prepare
 from tests.reliability.harness.snapshot import read
 
-needs_strace = pytest.mark.skipif(
-    shutil.which("strace") is None,
-    reason="strace is not installed" if os.uname().sysname == "Linux" else "only on Linux",
-)
+needs_strace = pytest.mark.system("strace")
 
 
 @cache
