@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
+from embedq.support.wakeup import Wakeup
 from embedq.workers.supervision import supervised_thread
 
 if TYPE_CHECKING:
@@ -47,14 +49,10 @@ class ServiceThread:
         self, name: str, run: Callable[[ServiceThread], object], *, stop_timeout_s: float
     ) -> None:
         self._stop_timeout_s = stop_timeout_s
-        self._stopped = threading.Event()
-        self._wakeup = threading.Event()
+        #: Whether `stop` has been called.
+        self.stopped = False
+        self._on_stop, self._on_wake = Wakeup(), Wakeup()
         self._thread = supervised_thread(lambda: self.stopped or run(self), name)
-
-    @property
-    def stopped(self) -> bool:
-        """Whether `stop` has been called."""
-        return self._stopped.is_set()
 
     def start(self) -> None:
         """Start the thread, unless it has been stopped."""
@@ -64,22 +62,20 @@ class ServiceThread:
     def stop(self) -> None:
         """Ask the thread to exit, and wait for it."""
         timeout = 0 if self.stopped else self._stop_timeout_s
-        self._stopped.set()
-        self._wakeup.set()
+        self.stopped = True
+        self._on_stop.set()
+        self._on_wake.set()
         if self._thread.is_alive() and self._thread is not threading.current_thread():
             self._thread.join(timeout)
 
     def wake(self) -> None:
         """End the current or next `wait`."""
-        self._wakeup.set()
+        self._on_wake.set()
 
-    def wait(self, seconds: float | None) -> bool:
+    def wait(self, seconds: float = math.inf) -> bool:
         """Block until `wake` or `stop` is called. Return False on timeout."""
-        woken = self.stopped or self._wakeup.wait(seconds)
-        if woken:
-            self._wakeup.clear()
-        return woken
+        return self.stopped or self._on_wake.wait(seconds)
 
     def sleep(self, seconds: float) -> bool:
         """Block for `seconds` unless `stop` is called. Return whether the service still runs."""
-        return not self._stopped.wait(seconds)
+        return not (self.stopped or self._on_stop.wait(seconds))

@@ -97,7 +97,7 @@ class TimeoutMonitor:
             self._notifier.idle_monitor = thread
             # That is set first: a handler that starts now is either seen here or wakes us.
             if not any(pool.busy for pool in self._pools):
-                thread.wait(None)
+                thread.wait()
             self._notifier.idle_monitor = None
             if not thread.sleep(self._tick):
                 return

@@ -18,6 +18,7 @@ from embedq.broker.state import Waiter
 from embedq.ipc import protocol
 from embedq.ipc.client.connection import Connection
 from embedq.message import draft
+from embedq.workers.services import ServiceThread
 from tests import processes
 from tests.checkout import ROOT
 from tests.ipc.scripted import hello
@@ -62,6 +63,25 @@ def test_interrupted_wakeup_of_the_maintenance_thread_does_not_block_the_next(en
 
     for where in every_point(wake):
         assert returns(wake), where
+
+
+def test_interrupted_wakeup_of_a_service_does_not_block_the_next():
+    service = ServiceThread("embedq-test", print, stop_timeout_s=0)
+    for where in every_point(service.wake):
+        assert returns(service.wake), where
+
+
+@pytest.mark.slow
+def test_interrupted_wait_for_a_job_in_the_host_does_not_block_its_callback(broker, monkeypatch):
+    """The writer may have taken the callback just before the wait is interrupted."""
+    seq = broker.queue("q").put("pending").seq
+    engine, callbacks = broker.backend, []
+    watch = engine.job_waiters.watch
+    monkeypatch.setattr(
+        engine.job_waiters, "watch", lambda *both: callbacks.append(both[1]) or watch(*both)
+    )
+    for where in every_point(partial(engine.wait_for_job, seq, 0.001)):
+        assert not callbacks or returns(callbacks.pop()), where
 
 
 @pytest.mark.slow

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import threading
 from functools import partial
 from typing import Final
 
 from embedq.broker.core import Core
 from embedq.storage.read import jobs as job_queries
+from embedq.support.wakeup import Wakeup
 
 #: The longest single wait. It limits how long the host keeps a request that its client abandoned.
 WAIT_MAX_S: Final = 60.0
@@ -15,7 +15,7 @@ WAIT_MAX_S: Final = 60.0
 
 def wait_for_job(engine: Core, seq: int, timeout: float) -> None:
     """Block until a job finishes or `timeout` seconds of real time have passed."""
-    finished = threading.Event()
+    finished = Wakeup()
     # Register before reading, so that a concurrent commit cannot be missed.
     with engine.job_waiters.watch(seq, finished.set):
         if _is_pending(engine, seq):
