@@ -113,6 +113,7 @@ class Lifecycle:
                 # A consumer or service that is added now is either copied or sees the manager.
                 with self._holder.lock:
                     manager = self._holder.runtime.consumer_manager(node, self._consumers, loop)
+                    manager.grace_s = self._holder.settings.grace
                     self._holder.runner, self.loop = manager, loop
                 _running[self] = self._broker
                 if signals is not None:  # before the first handler, which may call `stop`

@@ -66,6 +66,8 @@ class ConsumerManager:
         self._application = application
         #: Called when a handler in a worker process stops the broker. Set it before `start`.
         self.request_stop: Callable[[], object] | None = None
+        #: The broker's grace period, which a worker process has to exit. Set it before `start`.
+        self.grace_s = GRACE_S
         self._halted = False
         self._loop_thread: LoopThread | None = None
         self._notifier = Notifier()
@@ -224,7 +226,9 @@ class ConsumerManager:
                 f"{spec!r} uses worker processes, which cannot connect to a broker in memory",
                 hint="give the broker a file path, or remove pool=",
             )
-        return ProcessPool(runner, self._application, self._notifier, self.request_stop)
+        return ProcessPool(
+            runner, self._application, self._notifier, self.request_stop, self.grace_s
+        )
 
     def _event_loop(self) -> asyncio.AbstractEventLoop:
         if self._loop is not None:

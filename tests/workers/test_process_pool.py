@@ -445,3 +445,8 @@ def test_pool_runs_in_a_client_process(tmp_path: Path) -> None:
         )
         starts = Counter(int(words[1]) for words in app.records() if words[0] == "start")
         assert starts == dict.fromkeys(range(10), 1) | {13: 3}
+
+
+def test_recycled_worker_has_the_grace_period_of_its_broker(tmp_path: Path) -> None:
+    with App(tmp_path, 'broker = Broker(FOLDER / "app.db", grace="5m")\n' + FAILING) as app:
+        assert app.pools[0]._exit_grace_s == 300
