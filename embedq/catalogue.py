@@ -237,7 +237,7 @@ CATALOGUE: Final[Mapping[str, EventSpec]] = {
         "queue group consumer number error",
         "queue {queue!r}, group {group!r}: worker process {number} of {consumer} cannot start: "
         "{error}",
-        "a worker process could not import its consumer and will be restarted",
+        "a worker process could not start; it is restarted, unless the main module lacks a guard",
     ),
     "hook_missing": _spec(
         WARNING,
