@@ -1,6 +1,7 @@
 """Shared fixtures, test ordering and Hypothesis settings."""
 
 import faulthandler
+import gc
 import os
 import shutil
 import signal
@@ -121,6 +122,12 @@ def released_env(release_envs):
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run Spark tests first, so that they share one JVM, and other long tests next."""
     items.sort(key=_sort_key)
+
+
+def pytest_collection_finish() -> None:
+    """Keep the collected tests out of garbage collections, which they would slow down tenfold."""
+    gc.collect()
+    gc.freeze()
 
 
 def _sort_key(item: pytest.Item) -> int:
