@@ -31,9 +31,15 @@ FAULTS = {
 TRIES = 20
 
 
+@pytest.fixture(scope="module")
+def program():
+    with fork_server() as server:
+        yield server
+
+
 @pytest.mark.parametrize("part", range(PARTS))
-def test_guarantees_hold_when_brokers_are_killed(tmp_path, part):
-    with fork_server() as program, memory_folder(tmp_path) as folder:
+def test_guarantees_hold_when_brokers_are_killed(program, tmp_path, part):
+    with memory_folder(tmp_path) as folder:
         started = 0
         for number in range(SEEDS):
             seed = f"mixed-{part}-{number}"
@@ -49,8 +55,8 @@ def test_guarantees_hold_when_brokers_are_killed(tmp_path, part):
 
 
 @pytest.mark.parametrize("planted", FAULTS)
-def test_planted_broker_fault_is_detected(tmp_path, planted):
-    with fork_server() as program, memory_folder(tmp_path) as folder:
+def test_planted_broker_fault_is_detected(program, tmp_path, planted):
+    with memory_folder(tmp_path) as folder:
         for number in range(TRIES):
             if _is_seen(program, folder, planted, number):
                 return

@@ -34,55 +34,58 @@ main()
 """
 
 
+@pytest.fixture(scope="module")
+def program():
+    with fork_server() as server:
+        yield server
+
+
 @pytest.mark.parametrize("number", range(CHAINS))
 @pytest.mark.parametrize("durability", ["full", "normal"])
-def test_killed_host_loses_and_repeats_nothing(tmp_path, durability, number):
-    with fork_server() as program:
-        report = kill_engines(
-            program,
-            tmp_path / "q.db",
-            kills=KILLS,
-            seed=f"{durability}-{number}",
-            durability=durability,
-        )
+def test_killed_host_loses_and_repeats_nothing(program, tmp_path, durability, number):
+    report = kill_engines(
+        program,
+        tmp_path / "q.db",
+        kills=KILLS,
+        seed=f"{durability}-{number}",
+        durability=durability,
+    )
     assert report.problems == []
     assert report.kills == KILLS
     assert report.confirmed >= KILLS
     assert report.settled > 0
 
 
-def test_put_confirmed_before_its_commit_is_detected(tmp_path):
-    with fork_server() as program:
-        for number in range(20):
-            report: Report = kill_engines(
-                program,
-                tmp_path / f"{number}.db",
-                kills=3,
-                seed=f"early-{number}",
-                planted="early",
-            )
-            if any("is lost: its put was confirmed" in problem for problem in report.problems):
-                return
+def test_put_confirmed_before_its_commit_is_detected(program, tmp_path):
+    for number in range(20):
+        report: Report = kill_engines(
+            program,
+            tmp_path / f"{number}.db",
+            kills=3,
+            seed=f"early-{number}",
+            planted="early",
+        )
+        if any("is lost: its put was confirmed" in problem for problem in report.problems):
+            return
     raise AssertionError("the fault was not detected in 20 runs")
 
 
-def test_clean_close_releases_leases(tmp_path):
+def test_clean_close_releases_leases(program, tmp_path):
     one = DatabaseHistory(tmp_path / "q.db")
-    with fork_server() as program:
-        for number in range(3):
-            job = Job(
-                path=str(one.path),
-                kind="mix",
-                seed=f"closing-{number}",
-                threads=3,
-                steps=150,
-                first=one.first(),
-            )
-            events, status = program.run(job)
-            assert status == 0
-            one.feed(events)
-            assert one.kills == 0
-            assert one.check(drain=number == 2) == []
+    for number in range(3):
+        job = Job(
+            path=str(one.path),
+            kind="mix",
+            seed=f"closing-{number}",
+            threads=3,
+            steps=150,
+            first=one.first(),
+        )
+        events, status = program.run(job)
+        assert status == 0
+        one.feed(events)
+        assert one.kills == 0
+        assert one.check(drain=number == 2) == []
 
 
 def test_events_are_complete_when_the_fork_server_is_scheduled_late(tmp_path):

@@ -2,7 +2,6 @@
 
 import os
 import re
-import sys
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -12,9 +11,8 @@ import pytest
 from embedq import Broker
 from embedq.lifecycle import Outcome
 from embedq.message import DeadLetter
-from tests import processes
+from tests.reliability.harness import launcher
 from tests.reliability.harness.crashing_host import CRASHES, MAX_ATTEMPTS, MAX_CRASHES
-from tests.reliability.harness.engine_kills import ROOT
 
 pytestmark = pytest.mark.reliability
 
@@ -40,22 +38,15 @@ class Scenario:
 
     def run(self, kind: str, how: str = "SIGKILL", *more: str) -> "Scenario":
         """Restart the host until it exits normally."""
-        command = [sys.executable, "-m", "tests.reliability.harness.crashing_host"]
+        command = ["-m", "tests.reliability.harness.crashing_host", self.path, self.log, kind, how]
+        errors = self.log.with_name("errors")
         while not self.codes or self.codes[-1] != 0:
             assert len(self.codes) < MAX_STARTS, f"the host keeps crashing: {self.codes}"
-            ended = processes.run(
-                [*command, str(self.path), str(self.log), kind, how, *more],
-                env={**os.environ, "PYTHONPATH": ROOT},
-                cwd=ROOT,
-                timeout=60,
-                check=False,
-                capture_output=True,
-                text=True,
-            )
+            with errors.open("wb") as output:
+                self.codes.append(launcher.run([*command, *more], output=output))
             # The only traceback is that of a crash, in the record of its dead letter.
-            rest = re.sub(r"was dead-lettered: crashed .*\nTraceback", "", ended.stderr)
-            assert "Traceback" not in rest, ended.stderr
-            self.codes.append(ended.returncode)
+            rest = re.sub(r"was dead-lettered: crashed .*\nTraceback", "", errors.read_text())
+            assert "Traceback" not in rest, errors.read_text()
         return self
 
     def count(self, what: str, group: str = "default") -> Counter[str]:

@@ -5,8 +5,6 @@ import json
 import os
 import random
 import signal
-import subprocess
-import sys
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -14,6 +12,7 @@ import pytest
 
 from embedq import Broker
 from embedq.errors import JobNotFound
+from tests.reliability.harness import launcher
 from tests.workers.process_app import until
 
 pytestmark = pytest.mark.reliability
@@ -57,14 +56,8 @@ def run(folder, role, **program):
         if role == "client":
             stack.enter_context(broker)
         for name in [*exits, None]:
-            done = subprocess.run(
-                [sys.executable, "-P", SCRIPT],
-                cwd=folder,
-                start_new_session=True,
-                timeout=100,
-                check=False,
-            )
-            assert done.returncode == (-signal.SIGKILL if name == "kill" else 0)
+            status = launcher.run([SCRIPT], cwd=folder, timeout=100)
+            assert status == (-signal.SIGKILL if name == "kill" else 0)
             if role == "client":
                 until(lambda: not any(group.leases for group in broker.backend.groups()))
         if role == "host":

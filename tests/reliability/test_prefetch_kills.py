@@ -17,7 +17,7 @@ from embedq.broker.host import open_engine
 from embedq.ipc.host.progress_recovery import recover_progress
 from embedq.ipc.progress.tracker import HostTracker
 from embedq.ipc.runtime_dir import resolve_runtime_dir
-from tests.reliability.harness import prefetching_host
+from tests.reliability.harness import launcher, prefetching_host
 
 pytestmark = pytest.mark.reliability
 
@@ -27,11 +27,10 @@ AFTER_KILL = [(FATAL, 2), *((number, 1) for number in range(FATAL + 1, TOTAL))]
 KINDS = pytest.mark.parametrize("kind", ["thread", "task"])
 
 
-def run_host(path, *arguments, status=0, env=None):
+def run_host(path, *arguments, status=0):
     """Return the (number, attempt) pairs that a host handled."""
-    command = [sys.executable, "-P", prefetching_host.__file__, *map(str, (path, *arguments))]
-    done = subprocess.run(command, cwd=path.parent, env=env, timeout=100, check=False)
-    assert done.returncode == status
+    command = [prefetching_host.__file__, path, *arguments]
+    assert launcher.run(command, cwd=path.parent, timeout=100) == status
     log = Path(f"{path}.log")
     rows = [tuple(map(int, line.split())) for line in log.read_text().splitlines()]
     log.unlink()

@@ -13,7 +13,6 @@ import re
 import signal
 import sqlite3
 import subprocess
-import sys
 import threading
 import time
 from collections import defaultdict
@@ -27,6 +26,7 @@ from embedq import Broker
 from embedq.errors import EmbedqError
 from embedq.ipc.runtime_dir import find_host, previous_sessions
 from tests.polling import wait_until
+from tests.reliability.harness.launcher import Program
 
 #: Log entries that show that a handler finished its work.
 DONE: Final = frozenset({"end", "acking"})
@@ -158,7 +158,6 @@ def leftover_tables(path: Path) -> Iterator[str]:
         yield f"{len(left)} progress tables were not removed"
 
 
-ROOT = Path(__file__).resolve().parents[3]
 PRODUCERS: Final = 4
 #: The size of each producer's range of numbers.
 RANGE: Final = 1_000_000
@@ -184,7 +183,7 @@ class Schedule:
 
 
 class Application(NamedTuple):
-    process: subprocess.Popen[bytes]
+    process: Program
     log: Path
 
 
@@ -197,18 +196,16 @@ class Chaos:
         self.folder = folder
         self.path = folder / "app.db"
         self.environment = {
-            **os.environ,
             "CHAOS_FOLDER": str(folder),
             "CHAOS_WORKERS": str(workers),
             "CHAOS_PLANTED": planted,
-            "PYTHONPATH": str(ROOT),
         }
         self.schedule = schedule
         self.rng = random.Random(seed)
         self.stack = ExitStack()
         self.found = ChaosResult()
         self.applications: list[Application] = []
-        self.producers: list[subprocess.Popen[bytes]] = []
+        self.producers: list[Program] = []
         self.groups: set[int] = set()
         self.started = 0
         self.entries: list[LogEntry] = []
@@ -224,25 +221,12 @@ class Chaos:
         log = self.folder / f"log{self.started}"
         self.started += 1
         with log.open("wb") as out:
-            process = subprocess.Popen(
-                [sys.executable, "-m", "tests.reliability.harness.chaos_application"],
-                cwd=ROOT,
-                env=self.environment,
-                stdout=out,
-                stderr=out,
-                start_new_session=True,
-            )
-        self.stack.callback(self._end, process)
+            command = ["-m", "tests.reliability.harness.chaos_application"]
+            process = self.stack.enter_context(Program(command, env=self.environment, output=out))
         self.groups.add(process.pid)
         application = Application(process, log)
         self.applications.append(application)
         return application
-
-    @staticmethod
-    def _end(process: subprocess.Popen[bytes]) -> None:
-        with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
 
     def produce(self, count: int) -> None:
         """Start producers that put `count` numbers in total."""
@@ -250,13 +234,8 @@ class Chaos:
         for number in range(PRODUCERS):
             log = self.folder / f"put{number}"
             arguments = [str(self.path), str(log), str(number * RANGE), str(count // PRODUCERS)]
-            producer = subprocess.Popen(
-                [sys.executable, "-m", "tests.reliability.harness.chaos_producer", *arguments],
-                cwd=ROOT,
-            )
-            self.stack.callback(producer.wait)
-            self.stack.callback(producer.kill)
-            self.producers.append(producer)
+            producer = Program(["-m", "tests.reliability.harness.chaos_producer", *arguments])
+            self.producers.append(self.stack.enter_context(producer))
 
     def read_log(self) -> None:
         """Read new handler log entries."""
@@ -294,7 +273,7 @@ class Chaos:
             return
         if self.rng.randrange(self.schedule.together) == 0:
             self.kill_a_worker()
-        host.process.kill()
+        host.process.send_signal(signal.SIGKILL)
         host.process.wait()
         self.found.host_kills += 1
         self.applications.remove(host)
@@ -363,7 +342,7 @@ class Chaos:
         else:
             self.found.problems.append(f"stuck: {left} messages stay in the queue")
         for application in self.applications:
-            application.process.terminate()
+            application.process.send_signal(signal.SIGTERM)
         for application in self.applications:
             try:
                 code = application.process.wait(TIMEOUT_S)

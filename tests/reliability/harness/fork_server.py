@@ -10,7 +10,6 @@ dummy calls, which moves call N to the position that the harness wants.
 
 from __future__ import annotations
 
-import importlib
 import logging
 import os
 import signal
@@ -33,16 +32,14 @@ from embedq.storage.writer import Task
 from tests.reliability.harness import job_workload, vfs_recorder
 from tests.reliability.harness.engine_workload import RecordedCalls, mix, script
 from tests.reliability.harness.events import Call, Closed, Elapsed, Event, Result, line_of
+from tests.reliability.harness.launcher import BROKER_MODULES, preload
 
 #: The file that receives the dummy calls.
 PAD = "pad"
-_PRELOAD = (
+_HOST_MODULES = (
+    *BROKER_MODULES,
     "tests.reliability.harness.broker_host",
-    "tests.reliability.harness.single_operation",
     "tests.reliability.harness.workflow_host",
-    "embedq.ipc.host.server",
-    "embedq.ipc.host.router",
-    "embedq.workers.manager",
 )
 
 
@@ -244,11 +241,12 @@ def child(job: Job) -> None:
 
 def main() -> None:
     logging.getLogger("embedq").setLevel(logging.CRITICAL)  # store failures are expected
-    for name in _PRELOAD:
-        importlib.import_module(name)  # imported once instead of in each child
+    preload(["encodings.ascii", "tests.reliability.harness.single_operation"])
     decode = msgspec.json.Decoder(Job).decode
     for line in sys.stdin.buffer:
         job = decode(line)
+        if job.kind.startswith(("mixed", "workflows")):
+            preload(_HOST_MODULES)
         pid = os.fork()
         if pid == 0:
             signal.signal(signal.SIGINT, signal.SIG_IGN)
