@@ -99,6 +99,15 @@ def test_detects_a_missing_redelivery_after_a_crash():
     assert violations(OPENED, PUT, start(7, 1), AGAIN, Closed()) == {"P2"}
 
 
+@pytest.mark.parametrize(("how", "expected"), [("release", set()), ("nack", {"P5"})])
+def test_only_a_release_by_id_removes_an_attempt_from_a_dead_letter(how, expected):
+    first = [Call(2, "by_id", "q", "g", (7,), how=how), Result(2)]
+    second = [Call(3, "by_id", "q", "g", (7,), how="reject"), Result(3)]
+    snapshot = file(dead={7: ("rejected", 0)})
+    found = violations(OPENED, PUT, start(7, 1), first, second, AGAIN, Closed(), snapshot=snapshot)
+    assert found == expected
+
+
 def test_detects_a_stuck_message():
     assert violations(OPENED, PUT, AGAIN, Closed(), snapshot=file((7,))) == {"P2"}
 

@@ -436,7 +436,7 @@ class Operator:
         seq, id_ = self._random.choice(context.pulled)
         how = self._random.choice(("ack", "nack", "release", "reject"))
         group = context.queues["pulled"].group()
-        call = Call(next(context.ids), "by_id", "pulled", "default", seqs=(seq,))
+        call = Call(next(context.ids), "by_id", "pulled", "default", seqs=(seq,), how=how)
 
         def act() -> Result:
             group.settle_by_id(id_, how)

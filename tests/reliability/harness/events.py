@@ -45,6 +45,7 @@ class Call(msgspec.Struct, frozen=True, array_like=True, tag="call"):
     seqs: tuple[int, ...] = ()
     puts: tuple[Put, ...] = ()
     limit: int = 0
+    how: str = ""  # the disposition of a settlement by id
 
 
 class Result(msgspec.Struct, frozen=True, array_like=True, tag="ok"):

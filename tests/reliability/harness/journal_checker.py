@@ -254,10 +254,11 @@ class JournalState:
                 return made.returned
         return None
 
-    def settled_by_id(self, seq: int, group: str) -> bool:
-        """Return whether the message was the target of `settle_by_id`."""
+    def settled_by_id(self, seq: int, group: str, how: str | None = None) -> bool:
+        """Return whether the message was the target of `settle_by_id`, optionally with `how`."""
         return any(
-            seq in made.call.seqs and made.call.group == group for made in self.calls["by_id"]
+            seq in made.call.seqs and made.call.group == group and how in {None, made.call.how}
+            for made in self.calls["by_id"]
         )
 
     def serving_ms(self, since: int, until: int) -> int:
@@ -698,6 +699,7 @@ class FinalStateChecker:
             yield Violation("P5", tag, f"is dead with attempts {numbers}", lines)
         started = max((each.start.attempt for each in track.deliveries), default=0)
         released = track.last is not None and track.last.how == "released"
+        released = released or self.state.settled_by_id(seq, group, "release")
         if len(numbers) < started - released:
             what = f"is dead with attempts {numbers}, but {started} were started"
             yield Violation("P5", tag, what, lines)
