@@ -129,6 +129,9 @@ def works(options: argparse.Namespace, seed: str) -> Iterator[tuple[Any, ...]]:
 @contextmanager
 def quick_starts() -> Iterator[None]:
     """Give child processes a bytecode cache, even if PYTHONDONTWRITEBYTECODE is set."""
+    if not os.environ.get("PYTHONDONTWRITEBYTECODE"):
+        yield
+        return
     kept = dict(os.environ)
     with tempfile.TemporaryDirectory() as compiled:
         os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

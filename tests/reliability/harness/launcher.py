@@ -18,6 +18,7 @@ import socket
 import struct
 import subprocess
 import sys
+import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
@@ -46,6 +47,7 @@ BROKER_MODULES = (
     "tomllib",
 )
 _NUMBER = struct.Struct("i")
+_lock = threading.Lock()
 
 
 class Program:
@@ -67,7 +69,7 @@ class Program:
         self.args = [str(arg) for arg in args]
         self.returncode: int | None = None
         self._monitor, theirs = socket.socketpair()
-        with theirs:
+        with theirs, _lock:
             streams = (1, 2) if output is None else (output.fileno(),) * 2
             socket.send_fds(_server()[1], [b"."], [theirs.fileno(), *streams])
         request = [self.args, str(cwd), {**os.environ, **(env or {})}]
