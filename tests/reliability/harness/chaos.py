@@ -252,19 +252,34 @@ class Chaos:
                 return application
         return None
 
-    def kill_a_worker(self) -> None:
-        """Kill a random worker, including orphaned ones."""
+    def kill_a_worker(self, *, in_handler: bool = False) -> None:
+        """Kill a random worker, including orphaned ones.
+
+        With `in_handler`, the kill stays due unless the chosen worker is running a handler.
+        """
         known = self.workers if self.schedule.worker_numbers else _spawned()
         victims = []
         for pid in sorted(known):
             with suppress(OSError):  # a zombie has an empty command line
                 if os.getpgid(pid) in self.groups and Path(f"/proc/{pid}/cmdline").read_bytes():
                     victims.append(pid)
-        self._worker_died = self._now()
         if victims:
+            victim = self.rng.choice(victims)
             with suppress(ProcessLookupError):
-                os.kill(self.rng.choice(victims), signal.SIGKILL)
+                if in_handler and not self._stop_in_handler(victim):
+                    return
+                os.kill(victim, signal.SIGKILL)
                 self.found.kills += 1
+        self._worker_died = self._now()
+
+    def _stop_in_handler(self, worker: int) -> bool:
+        """Stop a worker if its last log entry is the start of a handler."""
+        os.kill(worker, signal.SIGSTOP)
+        fresh, _ = read_entries(self.folder / "out", self._read_to)
+        last = next(each for each in reversed(self.entries + fresh) if each.worker == worker)
+        if last.what != "start":
+            os.kill(worker, signal.SIGCONT)
+        return last.what == "start"
 
     def kill_the_host(self) -> None:
         """Kill the host, sometimes with a worker, and start a replacement application."""
@@ -286,7 +301,9 @@ class Chaos:
     def _kill_due_processes(self) -> None:
         schedule = self.schedule
         if self._is_due(self._worker_died, schedule.worker_s, schedule.worker_numbers):
-            self.kill_a_worker()
+            # Handlers are short, so a few random kills often miss all of them.
+            is_third = self.found.kills % 3 == 2
+            self.kill_a_worker(in_handler=is_third and bool(schedule.worker_numbers))
         if self._is_due(self._host_died, schedule.host_s, schedule.host_numbers):
             self.kill_the_host()
 
