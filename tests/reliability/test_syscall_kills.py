@@ -15,8 +15,8 @@ pytestmark = [pytest.mark.reliability, needs_strace]
 #: EMBEDQ_TEST_LONG=1 kills at every system call instead of a sample.
 LONG = bool(os.environ.get("EMBEDQ_TEST_LONG"))
 
-#: An upper bound on the script's system calls of one kind.
-MAX_CALLS = 600
+#: Upper bounds on the script's system calls. Each run is padded to its bound with dummy calls.
+MAX_WRITES, MAX_SYNCS = 600, 100
 
 
 @pytest.fixture
@@ -28,8 +28,9 @@ def folder(tmp_path):
 def kill_at_each_call(parent, call, **options):
     """Run the script on a new file for each call number; return how many runs were killed."""
     stride, start = options.pop("stride", 1), options.pop("start", 1)
-    with fork_server(*at_call(call, "signal=KILL", MAX_CALLS)) as program:
-        for number in range(start, MAX_CALLS, stride):
+    limit = MAX_SYNCS if "sync" in call else MAX_WRITES
+    with fork_server(*at_call(call, "signal=KILL", limit)) as program:
+        for number in range(start, limit, stride):
             folder = parent / "case"
             folder.mkdir(mode=0o700)
             one = DatabaseHistory(folder / "q.db")
@@ -38,7 +39,7 @@ def kill_at_each_call(parent, call, **options):
                 kind="script",
                 first=one.first(),
                 call=call,
-                pad=MAX_CALLS - number,
+                pad=limit - number,
                 **options,
             )
             events, status = program.run(job)
@@ -48,7 +49,7 @@ def kill_at_each_call(parent, call, **options):
             if status != -signal.SIGKILL:
                 assert status == 0
                 return number // stride
-    raise AssertionError(f"the script makes more than {MAX_CALLS} calls of {call}")
+    raise AssertionError(f"the script makes more than {limit} calls of {call}")
 
 
 @pytest.mark.parametrize("start", [1, 2, 3] if LONG else [1])
