@@ -456,8 +456,7 @@ def decode_responses(data: bytes | memoryview) -> list[AnyResponse]:
 
 def result_size(result: JobResult) -> int:
     """Return the approximate encoded size of a job result."""
-    name, value, *_ = result
-    return len(name) + len(value) + 32
+    return len(result[0]) + len(result[1]) + 32
 
 
 def disposition_to_wire(
@@ -467,9 +466,11 @@ def disposition_to_wire(
     token = (lease.group.id, lease.seq, lease.counter)
     if disposition is ACK:  # several times faster than a class pattern
         return WireDisposition(*token)
+    if isinstance(disposition, AckWithResult):
+        group, seq, counter = token  # `*token` with keywords would create a dict
+        result, run_us = disposition.result, disposition.run_us
+        return WireDisposition(group, seq, counter, result=result, run_us=run_us)
     match disposition:
-        case AckWithResult():
-            return WireDisposition(*token, result=disposition.result, run_us=disposition.run_us)
         case Ack():
             return WireDisposition(*token)
         case Released():

@@ -152,6 +152,7 @@ def group_stats(engine: Core, group: GroupState) -> GroupStats:
 
 def _group_stats(engine: Core, group: GroupState, counts: GroupCounts) -> GroupStats:
     index, suspended = group.index, _suspended(engine, group)
+    oldest_s, overdue_s = _group_ages(engine, group, counts)
     return GroupStats(
         suspended=suspended,
         name=group.name,
@@ -162,8 +163,8 @@ def _group_stats(engine: Core, group: GroupState, counts: GroupCounts) -> GroupS
         delivered=counts.delivered,
         acked=counts.acked,
         waiters=len(group.waiters),
-        oldest_s=_group_age(engine, group, counts.floor or 0),
-        overdue_s=_group_overdue(engine, group, counts) if counts.waiting > 0 else None,
+        oldest_s=oldest_s,
+        overdue_s=overdue_s,
     )
 
 
@@ -180,31 +181,28 @@ def _has_failed(engine: Core) -> bool:
     return isinstance(engine.store.stopped, StoreFailed | StoreCorrupt)
 
 
-def _group_age(engine: Core, group: GroupState, floor: int) -> float | None:
-    if _has_failed(engine):
-        return None
-    with engine.writer.entry, engine.writer.lock:
-        engine.writer.settle()
-        if group.waiting + len(group.leases) <= 0:
-            return None
-        after = max(floor, group.current_floor())
-    return _age_of_first(engine, group.queue, after)
-
-
 def _age_of_first(engine: Core, queue: QueueState, after: int) -> float | None:
     """Return the age in seconds of the queue's first message with a seq above `after`."""
     put_at = queue.first_put_at(engine.store, after)
     return None if put_at is None else max(0, engine.now_ms() - put_at) / 1000
 
 
-def _group_overdue(engine: Core, group: GroupState, counts: GroupCounts) -> float | None:
+def _group_ages(
+    engine: Core, group: GroupState, counts: GroupCounts
+) -> tuple[float | None, float | None]:
+    """Return `oldest_s` and `overdue_s`."""
     if _has_failed(engine):
-        return None
+        return None, None
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
+        if group.waiting + len(group.leases) <= 0:
+            return None, None
         index, floor = group.index, group.current_floor()
         generation = index.generation  # changes when a seek moves the group back
         requeued = [heap[0] for heap in (*index.requeued, index.suspects) if heap]
+    oldest = _age_of_first(engine, group.queue, max(floor, counts.floor or 0))
+    if counts.waiting <= 0:
+        return oldest, None
     valid_for, cursor = group.overdue_cursor
     cursor = cursor if valid_for == generation else Cursor()
     cursor = cursor._replace(seq=max(cursor.seq, floor))
@@ -214,7 +212,7 @@ def _group_overdue(engine: Core, group: GroupState, counts: GroupCounts) -> floa
     if runs:  # these messages can be released, so the cursor must not pass them
         following = following._replace(seq=max(cursor.seq, min(following.seq, runs[0][0])))
     group.overdue_cursor = generation, following
-    return seconds
+    return oldest, seconds
 
 
 def _overdue(

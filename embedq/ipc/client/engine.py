@@ -36,7 +36,7 @@ from embedq.ipc.client.connection import (
 )
 from embedq.ipc.client.handles import HeldLeases, RemoteGroup, RemoteLease, RemoteQueue
 from embedq.ipc.keys import ClientKeys
-from embedq.ipc.progress.table import DONE, STARTED, Progress, ProgressTable
+from embedq.ipc.progress.table import DONE, FAILED, STARTED, Progress, ProgressTable
 from embedq.ipc.protocol import (
     REQUIRED_DESCRIPTORS,
     WORKER_DIED,
@@ -471,7 +471,7 @@ class RemoteEngine:
                     if table.belongs_to(lease.slot, lease.counter):
                         table.clear(lease.slot)
                 else:
-                    lease.progress = Progress.FAILED
+                    lease.progress = FAILED
                     recoverable &= table.finish(lease.slot, lease.counter, disposition)
         return recoverable and table is not None
 

@@ -170,7 +170,13 @@ class Session:
         found: list[SessionLease | None] = []
         taken = []
         for disposition in dispositions:
-            held = self.find(disposition)
+            held = self.leases.get(disposition.counter)
+            if (  # the usual case of `find`, inlined
+                held is None
+                or held.lease.seq != disposition.seq
+                or held.lease.group.id != disposition.group
+            ):
+                held = self.find(disposition)
             if held is None or (counter := held.lease.counter) in self.settling:
                 found.append(None)
                 continue

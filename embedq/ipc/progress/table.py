@@ -61,6 +61,7 @@ class Progress(IntEnum):
 
 #: For per-message code, because looking up an enum member is slow on Python 3.11.
 STARTED: Final = Progress.STARTED
+FAILED: Final = Progress.FAILED
 DONE: Final = Progress.DONE
 
 
@@ -248,7 +249,8 @@ _STATUS_SHIFT: Final = 60
 _KEEP_STATUS: Final = bytes(byte >> 4 for byte in range(256))
 _DROP_STATUS: Final = bytes(byte & 0x0F for byte in range(256))
 _SUCCEEDED: Final = {DONE_BIT >> _STATUS_SHIFT: True, RESULT_BITS >> _STATUS_SHIFT: True}
-_FAILED: Final = FAILED_BIT >> _STATUS_SHIFT
+_FAILED_STATUS: Final = FAILED_BIT >> _STATUS_SHIFT
+_UNUSED: Final = bytes(128 * _WORD_BYTES)
 
 
 def _lock(fd: int) -> None:
@@ -318,15 +320,19 @@ def read_finished(path: str, leases: Sequence[Lease]) -> list[bool | None]:
         data = b""
     if len(data) < _WORD_BYTES:
         return [None] * len(leases)
-    used = min(len(data), len(data.rstrip(b"\0")) + _WORD_BYTES - 1) // _WORD_BYTES
+    used = len(data) // _WORD_BYTES
+    while data.endswith(_UNUSED, 0, used * _WORD_BYTES):  # faster than `rstrip`
+        used -= len(_UNUSED) // _WORD_BYTES
     words = bytearray(data[: used * _WORD_BYTES])
     status = words[_TOP_BYTES].translate(_KEEP_STATUS)
     words[_TOP_BYTES] = words[_TOP_BYTES].translate(_DROP_STATUS)
     counters = struct.unpack(f"<{used}Q", words)
     finished = dict(zip(counters, map(_SUCCEEDED.get, status), strict=True))
     wanted = [lease.counter for lease in leases]
-    if _FAILED in status:  # After a reconnect, only its record shows that a job has succeeded.
-        slots = {counters[slot]: slot for slot, bits in enumerate(status) if bits == _FAILED}
+    if _FAILED_STATUS in status:  # after a reconnect, only a job's record shows its success
+        slots = {
+            counters[slot]: slot for slot, bits in enumerate(status) if bits == _FAILED_STATUS
+        }
         if failed := {counter: slots[counter] for counter in slots.keys() & wanted}:
             finished.update(dict.fromkeys(read_results(path, failed), True))
     return list(map(finished.get, wanted, repeat(False)))
@@ -356,7 +362,7 @@ def _read_table(path: str | os.PathLike[str]) -> bytes:
         except FileNotFoundError:
             return b""
         try:
-            return os.read(fd, _WORD_BYTES * (_MAX_SLOTS + 1))
+            return os.read(fd, min(os.fstat(fd).st_size, _WORD_BYTES * (_MAX_SLOTS + 1)))
         finally:
             os.close(fd)
 
