@@ -13,6 +13,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -45,7 +46,8 @@ class Scenario:
         self._env = {**os.environ, "JAVA_HOME": java, "PYSPARK_PYTHON": python}
         self._started: list[subprocess.Popen[str]] = []
         self.jvm = 0
-        self.messages = 0
+        #: The sequence number of each message. They have a gap after a kill of the host.
+        self.seqs: list[int] = []
 
     def _start(self, *words: str) -> subprocess.Popen[str]:
         process = subprocess.Popen(
@@ -70,8 +72,8 @@ class Scenario:
         """Put the next messages."""
         with Broker(self.path, role="client") as client:
             queue = client.queue(reader_kill_driver.QUEUE, bytes, retain="1d")
-            queue.put_many([b"%d" % (self.messages + n) for n in range(count)])
-        self.messages += count
+            results = queue.put_many([b"%d" % (len(self.seqs) + n) for n in range(count)])
+            self.seqs += [each.seq for each in results]
 
     def next_batch(self, stream: subprocess.Popen[str]) -> str:
         """Wait for a batch, and return the name of its query.
@@ -142,26 +144,26 @@ def test_every_message_is_in_the_files_once_after_a_kill(
         wait_for_end(scenario.jvm)
         scenario.put(1)  # the recovery has work, however late the kill came
         before = spark.read.parquet(str(tmp_path / "sink")).count()
-        assert 0 < before < scenario.messages
+        assert 0 < before < len(scenario.seqs)
         for name in reader_kill_driver.QUERIES:
             run_query(
                 reader_kill_driver.writer_of(
                     spark, name, scenario.path, tmp_path, available_now=True
                 ).start
             )
-        check(spark, tmp_path, scenario.messages)
+        check(spark, tmp_path, scenario.seqs)
 
 
-def check(spark, folder: Path, messages: int = MESSAGES) -> None:
+def check(spark, folder: Path, seqs: Iterable[int] = range(1, MESSAGES + 1)) -> None:
     """Assert that Spark and pyarrow both find each message exactly once."""
     import pyarrow.dataset as ds
 
-    expected = list(range(1, messages + 1))
+    expected = list(seqs)
     by_spark = spark.read.parquet(str(folder / "sink")).select("seq").collect()
     assert sorted(row.seq for row in by_spark) == expected
     table = ds.dataset(str(folder / "archive"), format="parquet").to_table(["seq", "body"])
     assert sorted(table.column("seq").to_pylist()) == expected
-    assert sorted(map(int, table.column("body").to_pylist())) == list(range(messages))
+    assert sorted(map(int, table.column("body").to_pylist())) == list(range(len(expected)))
 
 
 def test_check_detects_duplicate_and_missing_rows(spark, tmp_path):
