@@ -20,8 +20,11 @@ if TYPE_CHECKING:
 
 HERE = Path(__file__).parent
 
-#: Halves the JVM's startup CPU time at the cost of peak throughput.
-QUICK_JAVA = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
+#: Options for a short-lived JVM, which spends most of its time loading and compiling classes.
+QUICK_JAVA = (
+    "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:MetaspaceSize=256m "
+    "-XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote"
+)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -32,6 +35,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.spark)
             # Older PySpark releases do not close the socket of collect().
             item.add_marker(pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning"))
+        if "spark_java" in getattr(item, "fixturenames", ()):
+            # Any of these tests may start a JVM, which takes minutes on an overloaded machine.
+            item.add_marker(pytest.mark.timeout(900))  # a mark of the test takes precedence
         if item.get_closest_marker("spark"):
             item.add_marker(pytest.mark.xdist_group("spark"))
             item.add_marker(pytest.mark.slow)

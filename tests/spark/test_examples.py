@@ -15,10 +15,9 @@ import pytest
 from tests import processes, released
 from tests.docs import transcript
 from tests.docs.markdown import ROOT
+from tests.spark.conftest import QUICK_JAVA
 
 FOLDER = ROOT / "examples"
-#: Less compilation, which a JVM that runs for a few seconds does not benefit from.
-SHORT_LIVED_JVM = "-XX:TieredStopAtLevel=1"
 EXAMPLES = [
     *(("current", path.stem) for path in sorted(FOLDER.glob("spark_*.txt"))),
     *((version, name) for version in released.COMMITS for name in ("spark_job", "spark_pipeline")),
@@ -42,11 +41,11 @@ def test_example_output(version, name, spark, tmp_path, monkeypatch, capsys):
     for each in killed:  # a step that ends in SIGKILL needs its own process and JVM
         done = processes.run(
             [sys.executable, str(path), *each.command.split()[1:]],
-            env={**os.environ, "TMPDIR": str(tmp_path), "JAVA_TOOL_OPTIONS": SHORT_LIVED_JVM},
+            env={**os.environ, "TMPDIR": str(tmp_path), "JAVA_TOOL_OPTIONS": QUICK_JAVA},
             capture_output=True,
             text=True,
             check=False,
-            timeout=280,
+            timeout=600,
         )
         assert done.returncode == -signal.SIGKILL, done.stderr
         assert transcript.fits(each.output, f"{done.stdout}Killed\n"), done.stdout

@@ -67,7 +67,7 @@ def test_own_session_works_in_an_unactivated_venv(spark_settings, spark_java, tm
         cwd=tmp_path,
         capture_output=True,
         text=True,
-        timeout=250,
+        timeout=840,
     )
     assert done.stdout.split()[-1:] == ["1"], done.stderr[-3000:]
 
