@@ -179,7 +179,7 @@ def _too_far(argument: str, value: object) -> InvalidOption:
 
 def timeout_seconds(timeout: Duration | None) -> float | None:
     """Convert a timeout to seconds. None means no timeout."""
-    if timeout.__class__ is int and not timeout:  # 0 is the usual value when polling
+    if type(timeout) in (int, float) and not timeout:  # 0 is the usual value when polling
         return 0.0
     return None if timeout is None else parse_duration(timeout, "timeout")
 
