@@ -83,8 +83,8 @@ class Lifecycle:
             raise UsageError(
                 f"{self._holder.label} is already starting or stopping on this thread, so the "
                 "call would deadlock",
-                hint="do not call start() or stop() from a service or a stop hook; in a signal "
-                "handler, only set a flag or event, or let broker.run() handle signals",
+                hint="in a signal handler, only set a flag or event, or let broker.run() handle "
+                "signals; in a stop hook, remove the call",
             )
         if self._state in (State.STARTING, State.DRAINING):  # that thread needs the holder's lock
             reentry.check_guard(self._holder.lock)

@@ -16,7 +16,7 @@ def job_error(name: str, id: str, state: str, reason: str, error: ErrorInfo | No
         message += f"\n{error.traceback.rstrip()}\n{error.type}: {error.message}"
     return JobFailed(
         message,
-        hint="fix the cause, then run the job again with `embedq dead redrive`",
+        hint=f"fix the cause, then run the job again with `embedq jobs redrive {id}`",
         id=id,
         reason=reason.partition(":")[0],
         error_type=error and error.type,

@@ -221,11 +221,16 @@ def _name_of(hook: Hook) -> str:
 
 def _check_hook(name: str, hook: Hook, *, may_yield: bool = False) -> None:
     yields = inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook)
-    if not _takes_no_arguments(hook) or is_async(hook) or (yields and not may_yield):
+    problems = {
+        short_repr(hook): not callable(hook),
+        "an async function": is_async(hook),
+        "a generator function": yields and not may_yield,
+        "a function that requires arguments": not _takes_no_arguments(hook),
+    }
+    if problem := next((text for text, applies in problems.items() if applies), None):
         expected = "yields once or returns a context manager" if may_yield else "is a plain def"
         raise InvalidOption(
-            f"{name} expects a function that takes no arguments and {expected}, "
-            f"got {short_repr(hook)}",
+            f"{name} expects a function that takes no arguments and {expected}, got {problem}",
             hint=f"write `@broker.{name}` above `def hook():`",
             argument="hook",
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _thread
 import contextvars
 import logging
 import signal
@@ -16,6 +17,7 @@ from embedq.workers.shutdown import install_handler, uninstall_handler
 _log = logging.getLogger("embedq.workers")
 
 _POLL_S: Final = 0.1
+_WAITING: Final = "waiting for the %s hooks; press Ctrl-C again to interrupt them"
 
 
 class Interrupts:
@@ -28,6 +30,8 @@ class Interrupts:
     def __init__(self) -> None:
         self._watching = 0
         self._main_thread_blocked = False
+        #: The kind of the hooks that are running.
+        self._blocked_in = ""
         self._count = 0
 
     @contextmanager
@@ -53,6 +57,8 @@ class Interrupts:
                 self._count += 1
                 if self._main_thread_blocked:
                     raise KeyboardInterrupt
+            elif self._blocked_in:  # Logging is not safe in a signal handler.
+                _thread.start_new_thread(_log.warning, (_WAITING, self._blocked_in))
 
         try:
             self._watching += 1
@@ -74,16 +80,33 @@ class Interrupts:
         finally:
             self._main_thread_blocked = False
 
+    def call_start_hooks(self, hooks: Callable[[], object]) -> None:
+        """Call `hooks` on this thread, and let a repeated SIGINT interrupt it."""
+        with self._running("on_worker_start"), self.watch(), self.allow():
+            hooks()
+
+    @contextmanager
+    def _running(self, kind: str) -> Iterator[None]:
+        try:
+            self._blocked_in = kind
+            yield
+        finally:
+            self._blocked_in = ""
+
     def call_stop_hooks(self, hooks: Callable[[], object]) -> None:
         """Call `hooks`, and stop waiting for it after a repeated SIGINT.
 
         Only the main thread can be interrupted. While that thread waits for another one to drain,
         the hooks run on a daemon thread, which can be abandoned.
         """
-        if _on_main_thread() or not self._watching:
-            with self.watch(), self.allow():
-                hooks()
-            return
+        with self._running("on_worker_stop"):
+            if self._watching and not _on_main_thread():
+                self._call_on_daemon_thread(hooks)
+            else:
+                with self.watch(), self.allow():
+                    hooks()
+
+    def _call_on_daemon_thread(self, hooks: Callable[[], object]) -> None:
         errors: list[BaseException] = []
 
         def work() -> None:

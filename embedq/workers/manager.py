@@ -108,8 +108,7 @@ class ConsumerManager:
             )
         if not self._start_hooks_done:
             if self._hooks.has("on_worker_start"):
-                with self._hooks.interrupts.watch(), self._hooks.interrupts.allow():
-                    self._hooks.run_start()
+                self._hooks.interrupts.call_start_hooks(self._hooks.run_start)
             self._start_hooks_done = self._stop_hooks_due = True
 
     def run_stop_hooks(self) -> None:

@@ -168,12 +168,17 @@ class Worker:
         CURRENT_WORKER.backend = backend
         CURRENT_WORKER.queue = spec.queue
         self._hooks.run_start()
+        # From here on, a request to stop must not skip the stop hooks.
+        signals: list[int] = []
+        install_handler(signal.SIGTERM, lambda number, _: signals.append(number))
         self._executor = self._make_executor(spec, backend)
         self._close = self._executor.close
         if self._halt_flag.handlers_may_set:
             consumers.stop_application = self._stop_application
         install_handler(signal.SIGTERM, self._on_sigterm)
         install_handler(signal.SIGUSR2, self._on_sigusr2)
+        if signals:
+            self._close()
 
     def _make_backend(self, consumers: Consumers) -> WorkerBackend:
         config = self._config

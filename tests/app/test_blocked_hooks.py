@@ -84,14 +84,17 @@ def test_repeated_ctrl_c_ends_a_program_whose_hook_blocks(path, style, hook):
 
 
 SLOW = """
-import os, signal, sys, threading
+import logging, signal, sys, threading
 from embedq import Broker
 
 broker = Broker(sys.argv[1])
 
 @broker.on_worker_start
 def start():
+    logged = threading.Event()
+    logging.getLogger("embedq.workers").addFilter(lambda r: "Ctrl-C" in r.msg and logged.set())
     signal.raise_signal(signal.SIGINT)
+    logged.wait()
     print("started", flush=True)
 
 @broker.on_worker_stop

@@ -77,6 +77,32 @@ def work(): note(READY)
     assert "ConnectionError" in app.events("worker_refused")[0]["error"]
 
 
+@pytest.mark.slow
+def test_worker_that_is_stopped_just_after_its_start_hooks_calls_its_stop_hooks(tmp_path):
+    source = """
+import signal
+from embedq.workers.worker_process import Worker
+
+@broker.on_worker_start
+def connect():
+    if is_worker() and not (FOLDER / "stopped").exists():
+        (FOLDER / "stopped").touch()
+        note("start", os.getpid())
+        make = Worker._make_executor
+        Worker._make_executor = lambda *a: signal.raise_signal(signal.SIGTERM) or make(*a)
+
+broker.on_worker_stop(lambda: note("stop", os.getpid()))
+
+@broker.queue("jobs").consumer(pool="process")
+def work(): note("work", os.getpid())
+"""
+    with App(tmp_path, source) as app:
+        app.put("jobs", 1)
+        app.wait("jobs")
+    start, stop, work, *_ = app.records()
+    assert (stop, work[0]) == (["stop", start[1]], "work")
+
+
 def test_failing_start_hook_aborts_the_start():
     broker, calls = Broker(":memory:"), []
     broker.consumers.hooks.on_worker_start(lambda: 1 / 0)
@@ -106,3 +132,12 @@ async def coroutine_function(): ...
 def test_invalid_hook_is_refused(method, hook):
     with pytest.raises(InvalidOption, match=method):
         getattr(Hooks(), method)(hook)
+
+
+@pytest.mark.parametrize(
+    ("hook", "problem"),
+    [(coroutine_function, "an async function"), (lambda required: None, "requires arguments")],
+)
+def test_error_says_what_is_wrong_with_a_hook(hook, problem):
+    with pytest.raises(InvalidOption, match=problem):
+        Hooks().on_worker_start(hook)
