@@ -29,6 +29,7 @@ from embedq.limits import LIMITS, Limits
 from embedq.names import check_queue_name
 from embedq.policy import Duration, RetryPolicy
 from embedq.storage.disk.files import check_platform
+from embedq.support.fork import on_fork
 from embedq.workers.registry import Consumers
 from embedq.workers.services import Service, ServiceFactory
 from embedq.workers.worker_context import is_importing_handlers, is_worker
@@ -135,6 +136,7 @@ class Broker:
         _brokers[self] = None
         for configure in _configurers:
             configure(self)
+        on_fork(self)
         uwsgi.install_hooks(all_brokers)
 
     def _redact_line(self, text: str) -> str:
@@ -144,6 +146,10 @@ class Broker:
 
             text = redactor.for_body(current_body())(text)
         return safe_redactor(self.settings.redact)(text)
+
+    def forked_in_child(self) -> None:
+        """Mark the broker as not running in a forked child. embedq calls this after a fork."""
+        self._lifecycle.forked_in_child()
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:

@@ -16,7 +16,7 @@ from embedq.clock import SystemClock
 from embedq.errors import UsageError
 from embedq.policy import Duration
 from embedq.storage import reentry
-from embedq.support.fork import detect_fork, on_fork
+from embedq.support.fork import detect_fork
 from embedq.support.locks import LazyRLock
 from embedq.support.standard_descriptors import reserve_standard_descriptors
 
@@ -62,7 +62,6 @@ class Lifecycle:
         self.listeners: ListenerService | None = None
         #: The event loop of `async with broker:` or the ASGI lifespan, while it is active.
         self.loop: asyncio.AbstractEventLoop | None = None
-        on_fork(self)
 
     def forked_in_child(self) -> None:
         """Mark the broker as stopped, even if the forking thread was starting or stopping it."""

@@ -25,6 +25,7 @@ REASONS = {
     ),
     "Broker.start": "use `async with broker`",
     "Broker.run": "use `async with broker`",
+    "Broker.forked_in_child": "a fork hook",
     "Broker.opened": "does not block",
     "Broker.wait_until_served": "used by synchronous startup code",
     "Broker.close_at_exit": "runs at interpreter exit, without an event loop",

@@ -9,9 +9,6 @@ import pytest
 
 from tests.released import COMMITS
 
-#: An undocumented hook of 0.3.0, which only embedq's own fork handler called.
-INTERNAL = {"embedq:Broker.forked_in_child"}
-
 
 def describe(folder, env=None):
     command = [sys.executable, Path(__file__).with_name("describe_api.py")]
@@ -37,8 +34,7 @@ def breaking_changes(released, current):
 def test_released_api_is_intact(tmp_path, release_envs, version):
     released, current = describe(tmp_path, release_envs[version]), describe(tmp_path)
     assert released["file"] != current["file"]
-    public = {name: value for name, value in released["api"].items() if name not in INTERNAL}
-    assert list(breaking_changes(public, current["api"])) == []
+    assert list(breaking_changes(released["api"], current["api"])) == []
 
 
 @pytest.mark.parametrize(
