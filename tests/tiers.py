@@ -65,7 +65,13 @@ def fast_tier(items, durations):
 
 def default_tier(items, durations):
     portable = [each for each in items if not each.get_closest_marker("system")]
-    essential = {each for each in portable if each.get_closest_marker("essential")}
+    essential, counts = set(), Counter()
+    for each in portable:
+        if mark := each.get_closest_marker("essential"):
+            name = function_of(each.nodeid)
+            counts[name] += 1
+            if counts[name] <= mark.kwargs.get("cases", len(portable)):
+                essential.add(each)
     # Whichever Spark test runs first has to start a JVM, so their durations say little.
     others = [each for each in portable if not each.get_closest_marker("spark")]
     return essential | select(others, durations, BUDGETS["default"])

@@ -22,8 +22,9 @@ def test_measured_as_cheap(): ...
 
 def test_measured_as_expensive(): ...
 
-@pytest.mark.essential
-def test_essential(): ...
+@pytest.mark.essential(cases=1)
+@pytest.mark.parametrize("seed", range(2))
+def test_essential(seed): ...
 
 @pytest.mark.system
 def test_system(): ...
@@ -40,8 +41,8 @@ SECONDS = {
     "deleted": 1,
 }
 SEEDS = {f"seeds[{number}]" for number in range(10)}
-DEFAULT = {"unmeasured", "measured_as_cheap", "essential", "seeds[0]", "seeds[5]"}
-ALL = {*DEFAULT, *SEEDS, "unmeasured_slow", "measured_as_expensive", "system"}
+DEFAULT = {"unmeasured", "measured_as_cheap", "essential[0]", "seeds[0]", "seeds[5]"}
+ALL = {*DEFAULT, *SEEDS, "essential[1]", "unmeasured_slow", "measured_as_expensive", "system"}
 FILE = "tests/area/test_it.py"
 
 pytestmark = pytest.mark.slow
@@ -74,7 +75,7 @@ def run(tmp_path):
 def test_default_and_remaining_run_every_test_once(run):
     default, output = run("--tier=default", "-p", "xdist", "-n1")
     assert default == DEFAULT
-    assert "10 slower tests, and 1 that need system packages:\narea 11\n" in output
+    assert "11 slower tests, and 1 that need system packages:\narea 12\n" in output
     assert run("--tier=remaining")[0] == ALL - DEFAULT
 
 

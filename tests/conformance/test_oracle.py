@@ -113,6 +113,7 @@ def test_sections_have_unique_test_names() -> None:
     assert set(names) == {name for name in dir(StoreSuite) if name.startswith("test_")}
 
 
+@pytest.mark.essential
 def test_suite_detects_dropped_acks() -> None:
     class LossyStore(OracleStore):
         def commit(self, batch: list[Op]) -> None:
@@ -126,6 +127,7 @@ def test_suite_detects_dropped_acks() -> None:
         StoreSuite().test_ack_deletes_the_message_and_its_deliveries(Scenario(Planted()))
 
 
+@pytest.mark.essential
 def test_suite_detects_dropped_starts() -> None:
     class LossyStore(OracleStore):
         def commit(self, batch: list[Op]) -> None:

@@ -81,6 +81,7 @@ def machine(
 
 
 @pytest.mark.parametrize("rules", [StoresAgree, JobStoresAgree])
+@pytest.mark.essential(cases=1)
 def test_sqlite_store_matches_the_oracle(tmp_path: Path, rules: type[StoresAgree]) -> None:
     compared = machine(OracleStores, lambda: SqliteStores(tmp_path / "example"), rules)
     run_state_machine_as_test(compared, settings=SETTINGS)
@@ -100,6 +101,7 @@ def test_sqlite_store_matches_the_oracle(tmp_path: Path, rules: type[StoresAgree
         "queues.delete_jobs_of_queue",
     ],
 )
+@pytest.mark.essential
 def test_machine_detects_a_disabled_job_operation(tmp_path, monkeypatch, target) -> None:
     if target:
         monkeypatch.setattr(f"embedq.storage.ops.{target}", lambda *_, **__: None)
@@ -204,6 +206,7 @@ MUTANTS: dict[str, Callable[[], OracleStore]] = {
 
 
 @pytest.mark.parametrize("mutant", MUTANTS)
+@pytest.mark.essential
 def test_state_machine_detects_a_mutant(mutant: str) -> None:
     compared = machine(OracleStores, lambda: OracleStores(MUTANTS[mutant]))
     search = settings(

@@ -68,6 +68,7 @@ def differences(broker, database):
     return found
 
 
+@pytest.mark.essential(cases=1)
 def test_stored_messages_equal_the_committed_rows(run_rounds, database):
     broker = run_rounds(ROUNDS)
     assert differences(broker, database) == set()

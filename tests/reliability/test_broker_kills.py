@@ -38,6 +38,7 @@ def program():
 
 
 @pytest.mark.parametrize("part", range(PARTS))
+@pytest.mark.essential
 def test_guarantees_hold_when_brokers_are_killed(program, tmp_path, part):
     with memory_folder(tmp_path) as folder:
         started = 0
@@ -55,6 +56,7 @@ def test_guarantees_hold_when_brokers_are_killed(program, tmp_path, part):
 
 
 @pytest.mark.parametrize("planted", FAULTS)
+@pytest.mark.essential
 def test_planted_broker_fault_is_detected(program, tmp_path, planted):
     with memory_folder(tmp_path) as folder:
         for number in range(TRIES):

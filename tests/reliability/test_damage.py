@@ -215,6 +215,7 @@ def test_value_of_the_wrong_type_does_not_block_other_messages(original, tmp_pat
         assert outcomes in {"served", "corrupt letters", "store_corrupt"}, column
 
 
+@pytest.mark.essential
 def test_harness_detects_skipped_checksum_verification(original, tmp_path, monkeypatch):
     unchecked = claim.check_messages
 

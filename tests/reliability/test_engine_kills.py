@@ -42,6 +42,7 @@ def program():
 
 @pytest.mark.parametrize("number", range(CHAINS))
 @pytest.mark.parametrize("durability", ["full", "normal"])
+@pytest.mark.essential(cases=1)
 def test_killed_host_loses_and_repeats_nothing(program, tmp_path, durability, number):
     report = kill_engines(
         program,
@@ -56,6 +57,7 @@ def test_killed_host_loses_and_repeats_nothing(program, tmp_path, durability, nu
     assert report.settled > 0
 
 
+@pytest.mark.essential
 def test_put_confirmed_before_its_commit_is_detected(program, tmp_path):
     for number in range(20):
         report: Report = kill_engines(

@@ -14,6 +14,7 @@ pytestmark = [pytest.mark.reliability, pytest.mark.slow]
 
 
 @pytest.mark.usefixtures("short_gaps")
+@pytest.mark.essential
 def test_engine_and_model_agree():
     run_state_machine_as_test(JobMachine, settings=RUNS)
 
@@ -72,6 +73,7 @@ def test_scenario_passes_without_a_fault():
 
 
 @pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.essential
 def test_machine_detects_planted_fault(monkeypatch, fault):
     monkeypatch.setattr(*FAULTS[fault])
     with pytest.raises((AssertionError, AttributeError)):  # a missing job is None

@@ -95,6 +95,7 @@ def test_store_that_never_syncs_is_detected(tmp_path, folder):
 
 
 @needs_vfs
+@pytest.mark.essential
 def test_vfs_recording_keeps_all_confirmed_operations(tmp_path, folder):
     report = check(recorded(tmp_path, "small", record_vfs), IMAGES, folder, seed="small")
     assert report.problems == []
@@ -103,6 +104,7 @@ def test_vfs_recording_keeps_all_confirmed_operations(tmp_path, folder):
 
 
 @needs_vfs
+@pytest.mark.essential
 def test_vfs_recording_detects_a_store_that_never_syncs(tmp_path, folder):
     recording = recorded(tmp_path, "small", record_vfs, planted="sync-off")
     report = check(recording, 60, folder, seed="off")

@@ -142,6 +142,7 @@ def explore(folder, role, phase, stopper, *, rounds=ROUNDS, timeout=TIMEOUT_S, p
 @pytest.mark.parametrize("stopper", ["stop_from_thread", "stop_from_signal_handler"])
 @pytest.mark.parametrize("phase", ["start", "add", "stop"])
 @pytest.mark.parametrize("role", ["host", "client"])
+@pytest.mark.essential(cases=1)
 def test_stop_at_any_point_leaves_nothing_running(tmp_path, role, phase, stopper):
     explore(tmp_path, role, phase, stopper)
 

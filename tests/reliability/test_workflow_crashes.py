@@ -44,6 +44,7 @@ def has(problems, text):
 
 @pytest.mark.parametrize("number", range(CHAINS))
 @pytest.mark.parametrize("durability", ["full", "normal"])
+@pytest.mark.essential(cases=1)
 def test_workflows_finish_after_kills(program, folder, durability, number):
     options = {"kills": KILLS, "seed": f"{durability}-{number}", "durability": durability}
     crashes = list(kill_workflows(program, folder / "q.db", **options))
@@ -51,6 +52,7 @@ def test_workflows_finish_after_kills(program, folder, durability, number):
     assert crashes[-1].after_drain == []
 
 
+@pytest.mark.essential
 def test_kill_detects_a_planted_lost_wake_up(program, folder):
     for number in range(TRIES):
         options = {"kills": 2, "seed": str(number), "planted": "lost wake-up"}

@@ -94,6 +94,7 @@ def received(queue):
 @pytest.mark.parametrize(
     "items", [ORDERS, EVENTS, INVOICES], ids=["dataclass", "msgspec", "pydantic"]
 )
+@pytest.mark.essential
 def test_round_trip(spark, broker, items):
     source, target = (broker.queue(name, type(items[0])) for name in ("source", "target"))
     source.put_many(items)

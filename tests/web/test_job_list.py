@@ -170,6 +170,7 @@ def test_schedule_shows_the_outcome_of_its_last_run(client, box, broker, confirm
 
 
 @pytest.mark.slow
+@pytest.mark.system
 def test_filter_selection_and_times_in_a_browser(dashboard, box, confirm, errors):
     errors += [OSError("smtp down")] * 2
     handles = [confirm.enqueue(order) for order in (4711, 4712)]

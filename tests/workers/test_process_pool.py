@@ -36,6 +36,7 @@ def work(n: int) -> None:
 """
 
 
+@pytest.mark.essential
 def test_poison_message_is_dead_lettered_after_three_worker_crashes(tmp_path: Path) -> None:
     with App(tmp_path, CRASHING) as app:
         app.put("jobs", *range(40))
@@ -95,6 +96,7 @@ def starts_after_a_kill(app: App) -> dict[int, int]:
     return Counter(int(words[1]) for words in app.records())
 
 
+@pytest.mark.essential
 def test_messages_finished_before_a_kill_are_not_redelivered(tmp_path: Path) -> None:
     with App(tmp_path, QUICK) as app:
         starts = starts_after_a_kill(app)
@@ -158,6 +160,7 @@ async def wait(how: str) -> None:
 """
 
 
+@pytest.mark.essential
 def test_timeout_stops_any_handler(tmp_path: Path) -> None:
     kinds = ["sleep", "spin", "socket", "swallow", "suppress", "regex", "gil"]
     with App(tmp_path, TIMEOUTS) as app:

@@ -268,6 +268,7 @@ def test_form_has_the_guards_of_other_actions(broker, approval):
 
 
 @pytest.mark.slow
+@pytest.mark.system
 def test_send_a_signal_in_a_browser(broker, approval):
     handle = approval()
     dashboard = embedq.web.app(broker, token=TOKEN)
