@@ -22,18 +22,14 @@ from tests.reliability.harness.power_loss import (
     check,
     distinct_images,
     lay_out,
+    needs_vfs,
     record,
     record_vfs,
     sync_boundaries,
 )
 from tests.reliability.harness.syscall_faults import needs_strace
-from tests.reliability.harness.vfs_recorder import default_vfs
 
 pytestmark = pytest.mark.reliability
-
-needs_vfs = pytest.mark.skipif(
-    default_vfs() is None, reason="only on interpreters that expose SQLite's symbols"
-)
 
 #: Workloads to record. `small` causes frequent checkpoints and WAL restarts.
 PROGRAMS: dict[str, dict[str, object]] = {
@@ -134,7 +130,7 @@ def job_states(tmp_path_factory):
     return states
 
 
-def job_problems(tmp_path, folder, states, planted=""):
+def job_problems(tmp_path, folder, states, planted="", record=record):
     """Yield the wrong tables of each image that is in neither the confirmed nor the next state."""
     (tmp_path / "recorded").mkdir(mode=0o700)
     job = Job(path=str(tmp_path / "recorded" / "q.db"), kind="jobs", planted=planted)
@@ -163,7 +159,8 @@ def test_job_and_limit_state_is_atomic_and_durable(tmp_path, folder, job_states)
     assert list(job_problems(tmp_path, folder, job_states)) == []
 
 
-@needs_strace
+@needs_vfs
+@pytest.mark.essential
 @pytest.mark.parametrize(
     ("planted", "table"),
     [
@@ -175,7 +172,8 @@ def test_job_and_limit_state_is_atomic_and_durable(tmp_path, folder, job_states)
     ],
 )
 def test_planted_fault_in_job_state_is_detected(tmp_path, folder, job_states, planted, table):
-    assert any(table in tables for tables in job_problems(tmp_path, folder, job_states, planted))
+    problems = job_problems(tmp_path, folder, job_states, planted, record_vfs)
+    assert any(table in tables for tables in problems)
 
 
 def disk_of(*steps):

@@ -6,7 +6,7 @@ import pytest
 
 from tests.reliability.harness.engine_kills import fork_server, memory_folder
 from tests.reliability.harness.fork_server import Job
-from tests.reliability.harness.power_loss import record
+from tests.reliability.harness.power_loss import needs_vfs, record, record_vfs
 from tests.reliability.harness.syscall_faults import needs_strace
 from tests.reliability.harness.workflow_crashes import kill_workflows, lose_power
 
@@ -62,7 +62,7 @@ def test_kill_detects_a_planted_lost_wake_up(program, folder):
     raise AssertionError(f"the fault was not detected in {TRIES} runs")
 
 
-def recorded(tmp_path, planted=""):
+def recorded(tmp_path, planted="", record=record):
     (tmp_path / "recorded").mkdir(mode=0o700)
     job = Job(path=str(tmp_path / "recorded" / "q.db"), kind="workflows", steps=2, planted=planted)
     return record(job, tmp_path / "trace")
@@ -77,7 +77,8 @@ def test_workflows_finish_after_a_power_loss(program, tmp_path, folder):
     assert any(crash.waits and crash.after_drain == [] for crash in crashes)
 
 
-@needs_strace
+@needs_vfs
+@pytest.mark.essential
 @pytest.mark.parametrize(
     ("planted", "drain_every", "problem"),
     [
@@ -88,6 +89,6 @@ def test_workflows_finish_after_a_power_loss(program, tmp_path, folder):
 def test_power_loss_detects_a_planted_fault(
     program, tmp_path, folder, planted, drain_every, problem
 ):
-    recording = recorded(tmp_path, planted)
+    recording = recorded(tmp_path, planted, record_vfs)
     crashes = lose_power(program, recording, folder, images=1, drain_every=drain_every)
     assert any(has(crash.after_drain, problem) for crash in crashes)

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
+import pytest
 
 from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
@@ -123,6 +124,11 @@ def record(job: Job, trace: Path) -> Recording:
 
 
 _KINDS = {"write": Write, "truncate": Truncate, "unlink": Unlink, "sync": Sync, "logged": Logged}
+
+
+needs_vfs = pytest.mark.skipif(
+    vfs_recorder.default_vfs() is None, reason="only on interpreters that expose SQLite's symbols"
+)
 
 
 def record_vfs(job: Job, trace: Path) -> Recording:
