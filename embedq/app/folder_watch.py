@@ -24,6 +24,7 @@ from embedq.clock import SystemClock, parse_duration
 from embedq.errors import EmbedqError
 from embedq.message import Draft
 from embedq.policy import Duration
+from embedq.support.standard_descriptors import open_descriptor
 from embedq.workers.services import ServiceFactory, ServiceThread
 
 if TYPE_CHECKING:
@@ -305,7 +306,7 @@ class FolderWatch:
         # O_NONBLOCK prevents a hang if the file has been replaced by a named pipe.
         flags = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC
         digest = hashlib.sha256()
-        with open(os.open(os.path.realpath(path), flags), "rb", buffering=0) as file:  # noqa: PTH123
+        with open(open_descriptor(os.path.realpath(path), flags), "rb", buffering=0) as file:  # noqa: PTH123
             if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
                 raise _Unreadable("not a regular file")
             while data := file.read(_CHUNK_BYTES):

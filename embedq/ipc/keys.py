@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from embedq.errors import InsecurePermissions, InvalidOption, UnsupportedPlatform
+from embedq.support.standard_descriptors import open_descriptor
 from embedq.support.textfile import decode_text
 
 SECRET: Final = ".secret"  # noqa: S105  # a file suffix
@@ -230,7 +231,7 @@ def _write_key(file: Path, key: bytes, *, exclusive: bool = False) -> None:
     temporary = file if exclusive else file.with_name(f".{file.name}.{os.getpid()}")
     flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
     flags |= os.O_EXCL if exclusive else os.O_TRUNC
-    fd = os.open(temporary, flags, _PRIVATE_FILE)
+    fd = open_descriptor(temporary, flags, _PRIVATE_FILE)
     with open(fd, "w", encoding="ascii") as opened:  # noqa: PTH123
         opened.write(f"{key.hex()}\n")
     if temporary != file:

@@ -18,6 +18,7 @@ from embedq.ipc.progress.results import SUFFIX as RESULTS
 from embedq.ipc.progress.table import SUFFIX as MARKS, is_alive
 from embedq.storage.disk.files import translate_os_error
 from embedq.storage.disk.lockfile import owner_of
+from embedq.support.standard_descriptors import open_descriptor
 
 if TYPE_CHECKING:
     from embedq.ipc.keys import ClientKeys
@@ -117,7 +118,7 @@ def _agree_on(candidate: Path, database: Path, pointer: Path) -> Path:
     import fcntl  # noqa: PLC0415  # this module must import on unsupported platforms
 
     _make_private(pointer.parent)
-    fd = os.open(pointer, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+    fd = open_descriptor(pointer, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX)
         recorded = Path(os.fsdecode(os.read(fd, MAX_SOCKET_PATH)))

@@ -221,7 +221,7 @@ class SqlStore(ABC):
     def _set_meta(self, key: str, value: object) -> None:
         self._execute(sql.META_SET, (key, value))
 
-    def _commit_group(self, batch: Sequence[Op]) -> int:
+    def _commit_group(self, batch: Sequence[Op]) -> int:  # noqa: C901 - calls cost time here
         """Run a batch in one transaction and return roughly how many pages it wrote."""
         execute = self._execute
         execute(sql.BEGIN)

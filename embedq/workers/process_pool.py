@@ -33,7 +33,7 @@ from embedq.support.fork import on_fork
 from embedq.support.locks import new_lock
 from embedq.support.log_entries import LogEntry
 from embedq.support.processes import python_executable
-from embedq.support.standard_descriptors import reserve_standard_descriptors
+from embedq.support.standard_descriptors import open_descriptor, reserve_standard_descriptors
 from embedq.workers.attempt_log import logs_info
 from embedq.workers.console_log import ConsoleHandler
 from embedq.workers.main_module import MainModule
@@ -451,7 +451,7 @@ def _valid_working_directory(fallbacks: list[Path]) -> Iterator[None]:
     try:
         Path.cwd()
     except FileNotFoundError:
-        deleted = os.open(os.curdir, os.O_RDONLY)
+        deleted = open_descriptor(os.curdir, os.O_RDONLY)
     else:
         yield
         return

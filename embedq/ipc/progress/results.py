@@ -18,6 +18,7 @@ from zlib import crc32
 import msgspec
 
 from embedq.broker.dispositions import AckWithResult, JobResult
+from embedq.support.standard_descriptors import open_descriptor
 
 SUFFIX: Final = ".results"
 #: The distance between records in the sparse file. A larger result is committed immediately.
@@ -68,7 +69,7 @@ class ResultFile:
         record = record.ljust(_PAGE_BYTES, b"\0")
         try:
             if self._fd < 0:
-                self._fd = os.open(self.path, os.O_RDWR | os.O_CREAT | _FLAGS, 0o600)
+                self._fd = open_descriptor(self.path, os.O_RDWR | os.O_CREAT | _FLAGS, 0o600)
             if os.pwrite(self._fd, record, start) < len(record):
                 return False
         except OSError:
@@ -105,7 +106,7 @@ def read_results(table_path: str | Path, slots: Mapping[int, int]) -> dict[int, 
     """Return the intact results by lease counter. `slots` maps the counters to their slots."""
     results: dict[int, AckWithResult] = {}
     with suppress(OSError):  # a job without a readable result runs again
-        fd = os.open(Path(table_path).with_suffix(SUFFIX), os.O_RDONLY | _FLAGS)
+        fd = open_descriptor(Path(table_path).with_suffix(SUFFIX), os.O_RDONLY | _FLAGS)
         try:
             for counter, slot in slots.items():
                 result = _read_record(fd, slot * RECORD_BYTES, counter)

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from embedq.broker.recalls import TABLE_BYTES, Recalls
+from embedq.support.standard_descriptors import open_descriptor
 
 _SUFFIX: Final = ".recalls"
 _FLAGS: Final = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -18,7 +19,9 @@ def create_recalls(folder: Path, epoch: int) -> Recalls:
     remove_recalls(folder)
     path = folder / f"{epoch}{_SUFFIX}"
     try:
-        with os.fdopen(os.open(path, _FLAGS | os.O_CREAT | os.O_EXCL, 0o600), "r+b") as file:
+        with os.fdopen(
+            open_descriptor(path, _FLAGS | os.O_CREAT | os.O_EXCL, 0o600), "r+b"
+        ) as file:
             # Writing to a sparse mapping raises SIGBUS if the disk is full.
             file.write(bytes(TABLE_BYTES))
             file.flush()
@@ -31,7 +34,7 @@ def create_recalls(folder: Path, epoch: int) -> Recalls:
 def open_recalls(folder: Path, epoch: int) -> Recalls | None:
     """Map the counters of a host, or return None if it has none, as in version 0.1.0."""
     try:
-        with os.fdopen(os.open(folder / f"{epoch}{_SUFFIX}", _FLAGS), "r+b") as file:
+        with os.fdopen(open_descriptor(folder / f"{epoch}{_SUFFIX}", _FLAGS), "r+b") as file:
             return Recalls(mmap.mmap(file.fileno(), TABLE_BYTES))
     except (OSError, ValueError):
         return None

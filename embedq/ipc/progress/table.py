@@ -25,6 +25,7 @@ from embedq.ipc.progress.results import ResultFile, read_results
 from embedq.storage.disk import locks
 from embedq.support.fork import detect_fork, on_fork
 from embedq.support.locks import new_lock
+from embedq.support.standard_descriptors import open_descriptor
 
 #: The file name is the session token in hexadecimal, followed by this suffix.
 SUFFIX: Final = ".marks"
@@ -103,7 +104,7 @@ class ProgressTable:
         # A new host removes unlocked tables, so use a temporary name until the file is locked.
         temporary = path.with_suffix(_TEMP_SUFFIX)
         flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-        fd = os.open(temporary, flags, _PRIVATE)
+        fd = open_descriptor(temporary, flags, _PRIVATE)
         try:
             _lock(fd)
             # Allocate the blocks: on a full disk, access to a sparse mapping raises SIGBUS.
@@ -133,7 +134,7 @@ class ProgressTable:
         """Write the file and its directory entry to disk. Raises OSError."""
         os.fsync(self._fd)
         for folder in self.path.parents[:2]:
-            fd = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
+            fd = open_descriptor(folder, os.O_RDONLY | os.O_CLOEXEC)
             try:
                 os.fsync(fd)
             finally:
@@ -358,7 +359,7 @@ def _read_table(path: str | os.PathLike[str]) -> bytes:
         if own is not None:
             return own.contents()
         try:
-            fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+            fd = open_descriptor(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
         except FileNotFoundError:
             return b""
         try:
@@ -376,7 +377,7 @@ def owner_pid(path: str | os.PathLike[str]) -> int | None:
         if os.fspath(path) in _owned.held:
             return os.getpid()
         try:
-            fd = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
+            fd = open_descriptor(path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
         except FileNotFoundError:
             return None
         try:

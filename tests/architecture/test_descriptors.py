@@ -1,0 +1,18 @@
+"""Files are opened in a way that keeps them off descriptors 0 to 2."""
+
+import re
+
+from tests.checkout import ROOT
+
+#: A call of `os.open` for anything but a device.
+PLAIN_OPEN = re.compile(r'\bos\.open\((?!os\.devnull|"/dev/)')
+
+
+def test_only_open_descriptor_calls_os_open():
+    callers = [
+        str(path.relative_to(ROOT))
+        for package in ("embedq", "transports")
+        for path in (ROOT / package).rglob("*.py")
+        if PLAIN_OPEN.search(path.read_text())
+    ]
+    assert callers == ["embedq/support/standard_descriptors.py"]
