@@ -4,7 +4,9 @@ import json
 import os
 import signal
 import sys
+import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from embedq import Broker, RetryPolicy, current_job, step
@@ -13,6 +15,7 @@ RATE = 5
 PER_KEY = 2
 TICK_MS = 100
 RETRY = RetryPolicy(None, base=0.01, cap=0.01)
+too_many = threading.Barrier(PER_KEY + 1, timeout=5)
 
 broker = Broker("q.db", durability="normal")
 for name in ("square", "pipeline", "keyed", "rated", "tick"):
@@ -51,6 +54,9 @@ def pipeline(*, crash: bool):
 @broker.job(name="keyed", retry=RETRY, concurrency=8, concurrency_per_key=PER_KEY)
 def keyed():
     started = time.monotonic()
+    if "--faults" in sys.argv:  # The calls must overlap however late their threads start.
+        with suppress(threading.BrokenBarrierError):
+            too_many.wait()
     time.sleep(0.05)
     return started, time.monotonic()
 
