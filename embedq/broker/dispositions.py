@@ -22,7 +22,7 @@ class Ack:
 JobResult = tuple[str, bytes, int, int]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, init=False)
 class AckWithResult(Ack):
     """A job succeeded. Its result is stored in the same commit as the acknowledgement.
 
@@ -32,6 +32,15 @@ class AckWithResult(Ack):
 
     result: JobResult
     run_us: int | None = None
+
+    def __init__(self, result: JobResult, run_us: int | None = None) -> None:
+        # The generated method of a frozen dataclass calls `object.__setattr__`, which is slower.
+        _set_result(self, result)
+        _set_run_us(self, run_us)
+
+
+_set_result: Final = vars(AckWithResult)["result"].__set__
+_set_run_us: Final = vars(AckWithResult)["run_us"].__set__
 
 
 @dataclass(frozen=True, slots=True)

@@ -173,6 +173,17 @@ def test_status_follows_the_message(idle, clock):
     assert not handle.cancel(force=True)
 
 
+@pytest.mark.parametrize("size", [0, 5000])
+def test_results_of_one_commit_are_stored_with_their_jobs(idle, size):
+    job = idle.job(lambda: None, name="text")
+    handles = [job.enqueue() for _ in range(45)]
+    texts = [f"{number}{'x' * size}" for number in range(45)]
+    acks = [AckWithResult(("text", f'"{text}"'.encode(), 0, 3_600_000)) for text in texts]
+    leases = [delivery.lease for delivery in idle.queue(job.queue).get_many(45, timeout=0)]
+    assert not idle.backend.settle(list(zip(leases, acks, strict=True)))
+    assert [handle.result(0) for handle in handles] == texts
+
+
 def test_stale_lease_stores_no_result(idle):
     job = idle.job(add)
     handle = job.enqueue(1)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sqlite3
 from functools import cache
-from typing import Final
+from typing import Final, cast
 from zlib import crc32
 
 import msgspec
@@ -27,6 +27,8 @@ _INSERT: Final = (
 )
 _MESSAGE_COLUMNS: Final = "q.name,m.put_at,m.priority,m.headers,m.body"
 _RESULT_VALUES: Final = 8
+#: The positions of the results in `SaveResults.values`.
+_RESULTS: Final = slice(_RESULT_VALUES - 1, None, _RESULT_VALUES)
 _DELETE_CHILDREN: Final = "DELETE FROM job_child WHERE wait IN (SELECT id FROM job_wait WHERE {})"
 
 
@@ -70,8 +72,12 @@ class SaveResults(Op, msgspec.Struct):
 
     def execute(self, tx: Transaction) -> None:
         """Copy each call from its message and add the result."""
-        for start, size in sql.split_rows(len(self.values) // _RESULT_VALUES):
+        count = len(self.values) // _RESULT_VALUES
+        are_small = self.pages <= count // 4  # about 1 KB each, so copying them is cheap
+        for start, size in sql.split_rows(count):
             values = self.values[_RESULT_VALUES * start : _RESULT_VALUES * (start + size)]
+            if are_small:  # sqlite3 looks for an adapter for bytes, but not for a bytearray
+                values[_RESULTS] = map(bytearray, cast("list[bytes]", values[_RESULTS]))
             tx.execute(_insert_results(size), values)
 
 
