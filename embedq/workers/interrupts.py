@@ -66,7 +66,11 @@ class Interrupts:
             yield
         finally:
             self._watching = 0
-            uninstall_handler(signal.SIGINT, handle)
+            try:
+                uninstall_handler(signal.SIGINT, handle)
+            except KeyboardInterrupt:  # raised by the handler that is being removed
+                uninstall_handler(signal.SIGINT, handle)
+                raise
 
     @contextmanager
     def allow(self) -> Iterator[None]:

@@ -4,6 +4,7 @@ import inspect
 import multiprocessing
 import os
 import random
+import signal
 import sys
 import threading
 from contextlib import ExitStack, suppress
@@ -61,6 +62,7 @@ class Trial:
     def __init__(self, app, phase, timeout):
         self.app, self.phase, self.timeout = app, phase, timeout
         self.threads_before = set(threading.enumerate())
+        self.handler_before = signal.getsignal(signal.SIGINT)
         self.stoppers, self.errors, self.interrupted = [], [], False
 
     def stop_from_thread(self):
@@ -106,6 +108,7 @@ class Trial:
     def check_that_nothing_is_left(self):
         app = self.app
         assert not app.broker.running
+        assert signal.getsignal(signal.SIGINT) is self.handler_before
         with suppress(AssertionError):
             wait_until(lambda: set(threading.enumerate()) <= self.threads_before, self.timeout)
         left = [each.name for each in set(threading.enumerate()) - self.threads_before]
@@ -147,6 +150,7 @@ def test_stop_at_any_point_leaves_nothing_running(tmp_path, role, phase, stopper
     explore(tmp_path, role, phase, stopper)
 
 
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # interrupted before that
 @pytest.mark.parametrize("phase", ["start", "stop"])
 @pytest.mark.parametrize("role", ["host", "client"])
 def test_ctrl_c_at_any_point_leaves_a_broker_that_stops_and_starts(tmp_path, role, phase):
