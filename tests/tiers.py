@@ -14,7 +14,7 @@ import pytest
 DURATIONS = Path("tests", "durations.txt")
 HEADER = "# Seconds per case. Update with: python3 tools/dev.py test --all --record-durations\n"
 #: Seconds per test function.
-BUDGETS = {"default": 0.5, "fast": 0.1}
+BUDGETS = {"default": 0.5, "fast": 0.2}
 #: Until it is measured, a test with one of these marks counts as exceeding every budget.
 LONG_MARKS = ("slow", "reliability", "spark")
 #: The options with which the user selects tests, which replace the default selection.

@@ -37,7 +37,7 @@ SECONDS = {
     "measured_as_cheap": 0.001,
     "measured_as_expensive": 60,
     "essential": 60,
-    "seeds": BUDGET / 2.5,
+    "seeds": BUDGET / 2.2,
     "deleted": 1,
 }
 SEEDS = {f"seeds[{number}]" for number in range(10)}
