@@ -43,7 +43,7 @@ COMMANDS = {
         ("examples/quickstart.py",),
     ),
     "test": Command(
-        "run five minutes of tests (--all, --remaining, --fast; --lowest: on the oldest versions)",
+        "run the default tests (--all, --remaining, --fast; --lowest: on the oldest versions)",
         program=("-m", "pytest", "-p", "tests.tiers", "--tier=default"),
         extras=("spark",),
     ),
