@@ -57,6 +57,14 @@ def clock():
 
 
 @pytest.fixture
+def paused_gc():
+    """For tests that reach the recursion limit, where the finalizers of older garbage fail."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.fixture
 def path(tmp_path):
     """The path of a database file that does not exist yet."""
     return tmp_path / "q.db"

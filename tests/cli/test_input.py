@@ -111,6 +111,7 @@ def test_config_errors_do_not_suggest_none(embedq, setting):
         ("pyproject.toml", "[tool.embedq]\npath = ", "config"),
     ],
 )
+@pytest.mark.usefixtures("paused_gc")
 def test_deeply_nested_or_oversized_configuration_exits_2(embedq, name, prefix, command, size):
     with Path(name).open("w") as file:
         file.write(prefix + "[" * 200_000 + "]" * 200_000)

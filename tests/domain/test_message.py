@@ -313,6 +313,7 @@ def test_cyclic_cause_chain_terminates():
     assert ErrorInfo.from_exception(one).traceback.count("led to") == 3
 
 
+@pytest.mark.usefixtures("paused_gc")
 def test_an_endless_recursion_is_described():
     def again():
         again()

@@ -223,6 +223,7 @@ def nested(depth):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("paused_gc")
 def test_nesting_that_is_too_deep_is_refused_both_ways():
     cyclic: list[object] = []
     cyclic.append(cyclic)

@@ -51,6 +51,7 @@ def test_home_directory_is_expanded(home, tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("parse", "prefix"), [(json.loads, ""), (msgspec.json.decode, ""), (tomllib.loads, "a = ")]
 )
+@pytest.mark.usefixtures("paused_gc")
 def test_malformed_or_deeply_nested_file_is_rejected(path, parse, prefix, depth):
     path.write_text(prefix + "[" * depth)
     with pytest.raises(InvalidOption, match=path.name):

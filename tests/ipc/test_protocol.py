@@ -127,6 +127,7 @@ def test_corrupted_message_raises_only_protocol_error(
 @pytest.mark.parametrize(
     "data", [b"\x91" * 100_000, b"\xdd\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff", b"", b"\x90\x90"]
 )
+@pytest.mark.usefixtures("paused_gc")
 def test_deep_nesting_huge_lengths_and_trailing_data_are_rejected(data: bytes) -> None:
     with pytest.raises(protocol.ProtocolError) as caught:
         protocol.decode_requests(data)

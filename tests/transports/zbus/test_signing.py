@@ -214,6 +214,7 @@ def test_http_call_must_sign_its_url():
     assert all('"url":"/svc"' in text for text in texts())
 
 
+@pytest.mark.usefixtures("paused_gc")
 def test_deeply_nested_json_is_rejected():
     deep = b'{"headers":{"apiKey":"K"},"body":' + b"[" * 900 + b"]" * 900 + b"}"
     message = parse_json_message(deep, keep_raw=True)
