@@ -288,8 +288,9 @@ class OutboxNotAttached(OutboxError):
     code = "outbox_not_attached"
     retryable = False
     hint = (
-        "if this broker replaces that one, or uses a copy of the application's database, call "
-        "outbox.attach(); otherwise correct the broker's path or the outbox's connection settings"
+        "servers that share an outbox must share one broker: set endpoint= on one, and use "
+        'Broker("tcp://host:port") on the others; if this broker replaces that one, or uses a '
+        "copy of the application's database, call outbox.attach()"
     )
 
 

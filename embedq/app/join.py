@@ -45,14 +45,15 @@ class Join:
         backend = self._holder.backend
         self._check_worker(backend)
         timeout = self._holder.runtime.prepare_wait(self._is_idle, timeout)
-        if self._holder.outboxes is None:
+        if (outboxes := self._holder.outboxes) is None:
             self._wait_for_queues(backend, timeout)
             return
         check = _OutboxCheck(self._holder, self._targets, timeout)
         while True:
             check.begin()
             self._wait_for_queues(backend, check.remaining)
-            if (pause := check.end()) is None:
+            pending = outboxes.call(outboxes.pending_queues, check.deadline)
+            if (pause := check.end(pending or set())) is None:
                 return
             time.sleep(pause)
 
@@ -74,14 +75,15 @@ class Join:
         backend = self._holder.backend
         self._check_worker(backend)
         timeout = await self._holder.runtime.aprepare_wait(self._is_idle, timeout)
-        if self._holder.outboxes is None:
+        if (outboxes := self._holder.outboxes) is None:
             await self._await_queues(backend, timeout)
             return
         check = _OutboxCheck(self._holder, self._targets, timeout)
         while True:
             await asyncio.to_thread(check.begin)
             await self._await_queues(backend, check.remaining)
-            if (pause := await asyncio.to_thread(check.end)) is None:
+            pending = await outboxes.acall(outboxes.pending_queues, check.deadline)
+            if (pause := await asyncio.to_thread(check.end, pending or set())) is None:
                 return
             await asyncio.sleep(pause)
 
@@ -156,13 +158,13 @@ class _OutboxCheck:
         self._holder = holder
         self._queues = None if targets is None else {queue for queue, _ in targets}
         self._timeout = timeout
-        self._deadline = math.inf if timeout is None else _monotonic() + timeout
+        self.deadline = math.inf if timeout is None else _monotonic() + timeout
         self._warn_at = _monotonic() + WARN_AFTER_S if timeout is None else math.inf
         self._before: object = None
 
     @property
     def remaining(self) -> float | None:
-        return None if self._timeout is None else max(0.0, self._deadline - _monotonic())
+        return None if self._timeout is None else max(0.0, self.deadline - _monotonic())
 
     def _is_target(self, queue: str) -> bool:
         return self._queues is None or queue in self._queues
@@ -176,10 +178,8 @@ class _OutboxCheck:
     def begin(self) -> None:
         self._before = self._snapshot()[0]
 
-    def end(self) -> float | None:
+    def end(self, pending: set[str]) -> float | None:
         """Return None if no work is left, or else the seconds until the next attempt."""
-        outboxes = self._holder.outboxes
-        pending = set() if outboxes is None else outboxes.pending_queues()
         after, paused = self._snapshot()
         waiting = min(filter(self._is_target, pending - paused), default=None)
         if waiting is None and after == self._before:

@@ -27,6 +27,8 @@ class Runtime:
     closes_backends = True
     #: Whether handlers run only while their broker is started.
     requires_start = True
+    #: Whether an outbox may use the application's own database connection on the caller's thread.
+    shares_connections = False
 
     def open_node(
         self, _owner: object, settings: Settings, clock: Clock | None, limits: Limits, /

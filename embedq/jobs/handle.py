@@ -8,6 +8,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from msgspec.structs import replace
@@ -110,11 +111,12 @@ class JobHandle(Serializable, Generic[R]):
             TimeoutError: The job has not finished. It is not cancelled.
             UsageError: The call would block the event loop that runs the job.
         """
-        runtime = self._broker.holder.runtime
+        runtime, deadline = self._broker.holder.runtime, _deadline(_seconds(timeout))
         if CURRENT_JOB.get() is not None and timeout != 0:
-            self._warn_of_deadlock()
-        deadline = _deadline(runtime.prepare_wait(self._is_finished, _seconds(timeout)))
-        while (record := self._record()).state not in FINAL_STATES:
+            self._warn_of_deadlock(self._record(deadline))
+        allowed = runtime.prepare_wait(self._is_finished, _seconds(timeout))
+        deadline = min(deadline, _deadline(allowed))
+        while (record := self._record(deadline)).state not in FINAL_STATES:
             seconds = self._remaining(record, deadline)
             self._check_loop(record)
             if record.seq:
@@ -129,13 +131,14 @@ class JobHandle(Serializable, Generic[R]):
         """Async variant of `result`. It does not occupy a thread while it waits."""
         import asyncio  # noqa: PLC0415  # lazy import
 
-        runtime = self._broker.holder.runtime
+        runtime, deadline = self._broker.holder.runtime, _deadline(_seconds(timeout))
         if CURRENT_JOB.get() is not None and timeout != 0:
-            await asyncio.to_thread(self._warn_of_deadlock)
-        deadline = _deadline(await runtime.aprepare_wait(self._is_finished, _seconds(timeout)))
+            self._warn_of_deadlock(await self._arecord(deadline))
+        allowed = await runtime.aprepare_wait(self._is_finished, _seconds(timeout))
+        deadline = min(deadline, _deadline(allowed))
         loop_id = id(asyncio.get_running_loop())
         slots = _wait_slots.setdefault(loop_id, asyncio.Semaphore(_ASYNC_WAITS_MAX))
-        while (record := await asyncio.to_thread(self._record)).state not in FINAL_STATES:
+        while (record := await self._arecord(deadline)).state not in FINAL_STATES:
             seconds = self._remaining(record, deadline)
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds), slots:
@@ -219,11 +222,26 @@ class JobHandle(Serializable, Generic[R]):
     acancel = async_variant(cancel)
     arun_now = async_variant(run_now)
 
-    def _record(self) -> JobRecord:
-        backend = self._broker.holder.reader
+    def _record(self, deadline: float | None = None) -> JobRecord:
+        outboxes, record = self._broker.holder.outboxes, None
+        if self._is_in_outbox():
+            query = partial(outboxes.pending_job, self.id)
+            is_needed = self._is_in_outbox
+            record = query() if deadline is None else outboxes.call(query, deadline, is_needed)
         # The host is asked again afterwards, because the relay may delete the row in between.
-        if self._is_in_outbox() and (record := self._broker.holder.outboxes.pending_job(self.id)):
-            return cast("JobRecord", record)
+        return record or self._stored_record()
+
+    async def _arecord(self, deadline: float) -> JobRecord:
+        import asyncio  # noqa: PLC0415  # lazy import
+
+        outboxes, record = self._broker.holder.outboxes, None
+        if outboxes and is_outbox_id(self.id) and await asyncio.to_thread(self._is_in_outbox):
+            query = partial(outboxes.pending_job, self.id)
+            record = await outboxes.acall(query, deadline, self._is_in_outbox)
+        return record or await asyncio.to_thread(self._stored_record)
+
+    def _stored_record(self) -> JobRecord:
+        backend = self._broker.holder.reader
         seq = job_seq(backend.ids, self.id, backend.admin.outbox_job)
         return existing(backend.admin.job_get(seq), self.id)
 
@@ -253,9 +271,9 @@ class JobHandle(Serializable, Generic[R]):
                     hint="use `await handle.aresult()`",
                 )
 
-    def _warn_of_deadlock(self) -> None:
+    def _warn_of_deadlock(self, record: JobRecord) -> None:
         """Warn once if the running job occupies one of the workers that this job needs."""
-        running, record = current_job().waits.delivery, self._record()
+        running = current_job().waits.delivery
         key = (record.queue, record.name)
         if (
             running.queue == record.queue

@@ -23,6 +23,7 @@ class SandboxRuntime(Runtime):
 
     closes_backends = False
     requires_start = False
+    shares_connections = True
 
     def __init__(self, sandbox: SandboxHooks, clock: Clock) -> None:
         self._sandbox = sandbox

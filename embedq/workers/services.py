@@ -59,9 +59,10 @@ class ServiceThread:
         if not self.stopped:
             self._thread.start()
 
-    def stop(self) -> None:
-        """Ask the thread to exit, and wait for it."""
-        timeout = 0 if self.stopped else self._stop_timeout_s
+    def stop(self, timeout: float | None = None) -> None:
+        """Ask the thread to exit, and wait for it. `timeout` replaces `stop_timeout_s`."""
+        if timeout is None:
+            timeout = 0 if self.stopped else self._stop_timeout_s
         self.stopped = True
         self._on_stop.set()
         self._on_wake.set()

@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 from embedq.app.options import invalid_value
 from embedq.app.outbox.context import Context
 from embedq.app.outbox.drivers import CREATE_HINT, is_missing_table
-from embedq.app.outbox.sources import Connection, source_of
+from embedq.app.outbox.sources import source_of
 from embedq.app.outbox.table import DIALECTS, Dialect, Owner, Table, ddl
 from embedq.app.outbox.transfer import Transfer, check_owner, new_owner
 from embedq.broker.async_variant import async_variant
@@ -57,7 +57,10 @@ class Outbox:
         return ddl(dialect)
 
     def create_table(self) -> None:
-        """Create the tables `embedq_outbox` and `embedq_outbox_owner` if they do not exist."""
+        """Create the tables `embedq_outbox` and `embedq_outbox_owner` if they do not exist.
+
+        If they exist, this takes no lock and needs no permission to create tables.
+        """
         self.connect(Table.create)
 
     def status(self) -> OutboxStatus:
@@ -100,16 +103,19 @@ class Outbox:
     astatus = async_variant(status)
     aattach = async_variant(attach)
 
+    @property
+    def shares_connection(self) -> bool:
+        """Whether a test's own connection is used instead of a new one. For internal use."""
+        return self._holder.runtime.shares_connections or self.source.in_test_case
+
     def connect(self, work: Callable[[Table], T], *, is_relay: bool = False) -> T | None:
         """Call `work` with the table on a new connection. For internal use; see `Source.run`."""
         scope = self._context.scope
-        shares = self._context.in_sandbox or (self.source.in_test_case and not is_relay)
-
-        def run(connection: Connection) -> T:
-            return work(Table(connection.execute, connection.dialect, scope))
-
+        run = (
+            self.source.run_shared if self.shares_connection and not is_relay else self.source.run
+        )
         try:
-            return self.source.run(run, in_sandbox=shares)
+            return run(lambda connection: work(Table(*connection, scope)))
         except EmbedqError:
             raise
         except Exception as error:

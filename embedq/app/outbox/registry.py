@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from embedq import tracing
 from embedq.app.backend import BackendHolder
 from embedq.app.outbox import transactions
 from embedq.app.outbox.context import Context
 from embedq.app.outbox.interface import CurrentTransaction, Drafts
+from embedq.app.outbox.lookups import Lookup
 from embedq.app.outbox.outbox import Outbox
 from embedq.app.outbox.relay import Relays
 from embedq.app.outbox.rows import NewRow, decode_message, new_rows
@@ -21,12 +23,14 @@ from embedq.app.outbox.transfer import Transfer, check_owner
 from embedq.broker.backend import Backend
 from embedq.broker.encoding import body_too_large, row_from_draft
 from embedq.broker.jobs.calls import job_name
+from embedq.errors import JobNotFound, OutboxNotAttached
 from embedq.message import Receipt
 from embedq.policy import Duration
 from embedq.storage.read.jobs import JobRecord
 from embedq.support.fork import on_fork
 from embedq.workers.services import ServiceFactory
 
+T = TypeVar("T")
 _log = logging.getLogger("embedq.outbox")
 
 
@@ -152,6 +156,25 @@ class Outboxes(ServiceFactory):
 
     # Rows that have not been relayed
 
+    def call(
+        self, query: Callable[[], T], deadline: float, is_needed: Callable[[], bool] | None = None
+    ) -> T | None:
+        """Return the result of a query of the outboxes, or raise TimeoutError. See `Lookup`."""
+        if self._shares_connection():
+            return query()
+        return Lookup(self, query, deadline, is_needed).wait()
+
+    async def acall(
+        self, query: Callable[[], T], deadline: float, is_needed: Callable[[], bool] | None = None
+    ) -> T | None:
+        """Async variant of `call`."""
+        if self._shares_connection():
+            return await asyncio.to_thread(query)
+        return await Lookup(self, query, deadline, is_needed).await_result()
+
+    def _shares_connection(self) -> bool:
+        return any(outbox.shares_connection for outbox in self._outboxes.values())
+
     def pending_queues(self) -> set[str]:
         """Return the queues that have committed, readable rows."""
         if self._context.in_sandbox and self._written_scope != self._context.scope:
@@ -192,17 +215,36 @@ class Outboxes(ServiceFactory):
                     finished=None,
                     reason="",
                 )
+        self._check_receiver(key)
         return None
+
+    def _check_receiver(self, key: str) -> None:
+        """Raise JobNotFound for an unknown call if another broker receives an outbox's rows."""
+        reader = self.holder.reader
+        if self._context.scope or reader.admin.outbox_job(key) is not None:
+            return
+        for outbox in self._outboxes.values():
+            try:
+                check_owner(outbox.connect(Table.owner), reader.ids, str(self.holder.path))
+            except OutboxNotAttached as error:
+                raise JobNotFound(
+                    f"job {key} is not in this broker's database, which receives no calls from "
+                    f"outbox {outbox.name!r}: {error.message}",
+                    hint=f"if the call was committed, that broker runs it; {error.hint}",
+                    id=key,
+                ) from error
 
     def relay_job(self, key: str) -> None:
         """Relay a committed call and the earlier rows of its queue now, or raise QueueFull."""
         for outbox in self._outboxes.values():
             outbox.transfer(lambda transfer: transfer.move_through(key))
+        self._check_receiver(key)
 
     def cancel(self, key: str) -> None:
         """Cancel a call, unless it has been relayed."""
         for outbox in self._outboxes.values():
             outbox.transfer(lambda transfer: transfer.cancel(key))
+        self._check_receiver(key)
 
 
 class _Named(NamedTuple):

@@ -133,10 +133,10 @@ class Relay:
         self._backend.admin.outbox_report(self._report)
         self._heartbeat_at = _monotonic() + HEARTBEAT_S
 
-    def wait_until_disconnected(self) -> None:
+    def wait_until_disconnected(self, deadline: float) -> None:
         """Wait until the thread has closed its connection because of a fork."""
         self.thread.wake()
-        if self._connected.acquire(timeout=_FORK_TIMEOUT_S):
+        if self._connected.acquire(timeout=max(0.0, deadline - _monotonic())):
             self._connected.release()
 
 
@@ -167,9 +167,13 @@ class Relays:
 
     def stop(self) -> None:
         """Stop the relays, and briefly wait for them to close their connections."""
+        deadline = _monotonic() + (0 if self._stopped else _STOP_TIMEOUT_S)
         self._stopped = True
-        for relay in list(self._relays.values()):
-            relay.thread.stop()
+        relays = list(self._relays.values())
+        for relay in relays:
+            relay.thread.stop(0)
+        for relay in relays:
+            relay.thread.stop(max(0.0, deadline - _monotonic()))
 
     def expect_commit(self) -> None:
         """See `Relay.expect_commit`."""
@@ -189,8 +193,9 @@ def _before_fork() -> None:
     even on connections that it opens itself, and can then corrupt the application's database.
     """
     _forking.add(threading.get_ident())
+    deadline = _monotonic() + _FORK_TIMEOUT_S
     for relay in list(_running):
-        relay.wait_until_disconnected()
+        relay.wait_until_disconnected(deadline)
 
 
 def _after_fork_in_child() -> None:

@@ -4,74 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
-from itertools import count
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
+from embedq.app.outbox.connections import driver_of, in_current_transaction, in_own_transactions
 from embedq.app.outbox.drivers import django_alias, is_instance
-from embedq.app.outbox.table import DIALECTS, Dialect
+from embedq.app.outbox.table import DIALECTS, Dialect, Execute
 from embedq.errors import InvalidOption, short_repr
 from embedq.workers.thread_pool import running_loop
 
 T = TypeVar("T")
 
 
-class Connection:
-    """A DB-API connection on which each statement is a transaction of its own.
+class Connection(NamedTuple):
+    """An open connection."""
 
-    With `commits`, which is for SQLite, it ends any transaction that the driver has begun.
-    """
-
-    def __init__(
-        self, raw: Any, dialect: Dialect, paramstyle: str, *, commits: bool = True
-    ) -> None:
-        self.dialect: Dialect = dialect
-        self._raw = raw
-        self._driver = getattr(raw, "driver_connection", raw)
-        self._paramstyle = paramstyle
-        self._commits = commits
-        self._statements: dict[str, str] = {}
-        self._cursor = raw.cursor()
-        if is_instance(raw, "sqlite3", "Connection"):
-            self._cursor.row_factory = None
-        elif is_instance(raw, "psycopg", "Connection"):
-            from psycopg import Cursor  # noqa: PLC0415  # optional dependency
-            from psycopg.rows import tuple_row  # noqa: PLC0415
-
-            self._cursor = Cursor(raw, row_factory=tuple_row)
-
-    def execute(self, statement: str, values: Sequence[object]) -> list[Any]:
-        """Implement `table.Execute`."""
-        converted = self._statements.get(statement)
-        if converted is None:
-            converted = self._statements[statement] = self._convert(statement)
-        self._cursor.execute(converted, tuple(values))
-        rows = list(self._cursor.fetchall()) if statement.startswith("SELECT") else []
-        # With aiosqlite, each call is a round trip to another thread.
-        if self._commits and self._driver.in_transaction:
-            self._raw.commit()
-        return rows
-
-    def _convert(self, statement: str) -> str:
-        if self._paramstyle == "numeric_dollar":
-            numbers = count(1)
-            return re.sub(r"\?", lambda _: f"${next(numbers)}", statement)
-        return statement if self._paramstyle == "qmark" else statement.replace("?", "%s")
+    execute: Execute
+    dialect: Dialect
 
 
-def _dedicated(raw: Any, dialect: Dialect, paramstyle: str) -> Connection:
-    """Configure a connection that the application does not use."""
-    if dialect == "sqlite":
-        return Connection(raw, dialect, paramstyle)
-    raw.commit()  # such as a SET by the function that opened it
-    raw.autocommit = True  # saves two round trips for each poll
-    driver = getattr(raw, "driver_connection", raw)
-    if hasattr(driver, "prepare_threshold"):
-        driver.prepare_threshold = None  # a plan for an empty table would be slow for a backlog
-    return Connection(raw, dialect, paramstyle, commits=False)
+_Connect = Callable[[], AbstractContextManager[Connection | None]]
 
 
 def _check_dialect(name: str) -> Dialect:
@@ -95,17 +49,40 @@ class Source:
     def record_test_transaction(self, transaction: object) -> None:
         """Record a transaction in which a temporary broker has inserted rows."""
 
-    def run(self, work: Callable[[Connection], T], *, in_sandbox: bool = False) -> T | None:
-        """Call `work` with a new connection.
+    def run(self, work: Callable[[Connection], T]) -> T | None:
+        """Call `work` with a new connection."""
+        return self._run(self._connect, work)
 
-        A sandbox may get the application's own connection instead, because a test database can be
-        invisible to other connections. While a transaction is open on it, the result is None.
+    def run_shared(self, work: Callable[[Connection], T]) -> T | None:
+        """Like `run`, but use the application's connection if only that sees a test database.
+
+        While the application has a transaction open on it, the result is None.
         """
-        with self._connect(in_sandbox=in_sandbox) as connection:
+        return self._run(self._share, work)
+
+    def _run(self, connect: _Connect, work: Callable[[Connection], T]) -> T | None:
+        with connect() as connection:
             return None if connection is None else work(connection)
 
-    def _connect(self, *, in_sandbox: bool) -> AbstractContextManager[Connection | None]:
+    def _connect(self) -> AbstractContextManager[Connection]:
         raise NotImplementedError
+
+    def _share(self) -> AbstractContextManager[Connection | None]:
+        return self._connect()
+
+
+def _psycopg_pool(raw: Any) -> Any:
+    """Return the psycopg pool that has lent a connection, or None."""
+    return getattr(driver_of(raw), "_pool", None)
+
+
+def _not_new(what: str) -> InvalidOption:
+    return InvalidOption(
+        f"{what} of an outbox must open a new connection, "
+        "but it returned the same connection twice",
+        hint="call sqlite3.connect() or psycopg.connect() in the function",
+        argument="database",
+    )
 
 
 class _FunctionSource(Source):
@@ -114,91 +91,114 @@ class _FunctionSource(Source):
         self._is_checked = False
 
     @contextmanager
-    def _connect(self, *, in_sandbox: bool) -> Iterator[Connection]:  # noqa: ARG002
+    def _connect(self) -> Iterator[Connection]:
         raw = self._function()
-        if is_instance(raw, "sqlite3", "Connection"):
-            with self._closing(raw):
-                yield _dedicated(raw, "sqlite", "qmark")
-        elif is_instance(raw, "psycopg", "Connection"):
-            with self._closing(raw):
-                yield _dedicated(raw, "postgresql", "format")
-        else:
+        dialect: Dialect = "sqlite" if is_instance(raw, "sqlite3", "Connection") else "postgresql"
+        if dialect != "sqlite" and not is_instance(raw, "psycopg", "Connection"):
             raise InvalidOption(
                 "the function of an outbox must return a sqlite3 or psycopg connection, "
                 f"got {short_repr(raw)}",
                 hint="return a new synchronous connection from each call",
                 argument="database",
             )
+        with ExitStack() as stack:
+            if (pool := _psycopg_pool(raw)) is not None:
+                stack.callback(pool.putconn, raw)  # closing it would shrink the pool
+            else:
+                self._check_new(raw)
+                stack.callback(raw.close)
+            yield Connection(stack.enter_context(in_own_transactions(raw, dialect)), dialect)
 
-    def _closing(self, raw: Any) -> AbstractContextManager[object]:
+    def _check_new(self, raw: Any) -> None:
         """Refuse a connection that the application uses, because embedq commits and closes it."""
-        if not self._is_checked:
-            try:
-                second = self._function()
-            except BaseException:
-                raw.close()
-                raise
-            if second is raw:
-                raise InvalidOption(
-                    "the function of an outbox must open a new connection, "
-                    "but it returned the same connection twice",
-                    hint="call sqlite3.connect() or psycopg.connect() in the function",
-                    argument="database",
-                )
-            second.close()
-            self._is_checked = True
-        return closing(raw)
+        if self._is_checked:
+            return
+        try:
+            second = self._function()
+        except BaseException:
+            raw.close()
+            raise
+        if second is raw:
+            raise _not_new("the function")
+        second.close()
+        self._is_checked = True
 
 
 class _EngineSource(Source):
     def __init__(self, engine: Any) -> None:
         self._engine = engine
         self._dialect = _check_dialect(engine.dialect.name)
+        self._is_checked = False
+        url = engine.url
+        self._in_memory = self._dialect == "sqlite" and (
+            url.database in (None, "", ":memory:") or url.query.get("mode") == "memory"
+        )
 
     @contextmanager
-    def _connect(self, *, in_sandbox: bool) -> Iterator[Connection | None]:
-        engine, paramstyle = self._engine, self._engine.dialect.paramstyle
-        url = engine.url
-        in_memory = url.database in (None, "", ":memory:") or url.query.get("mode") == "memory"
-        if self._dialect == "sqlite" and in_memory:
-            if not in_sandbox:
-                raise InvalidOption(
-                    "the relay cannot open its own connection to an in-memory SQLite database",
-                    hint="use a database file, or run the test in the sandbox",
-                    argument="database",
-                )
-            with self._shared_connection() as connection:
-                yield connection
-            return
+    def _connect(self) -> Iterator[Connection]:
+        if self._in_memory:
+            raise InvalidOption(
+                "the relay cannot open its own connection to an in-memory SQLite database",
+                hint="use a database file, or run the test in the sandbox",
+                argument="database",
+            )
+        with self._checkout() as pooled:
+            raw = pooled.dbapi_connection
+            if not self._is_checked and _psycopg_pool(raw) is None:
+                self._check_new(pooled)
+            with in_own_transactions(raw, self._dialect) as execute:
+                yield Connection(execute, self._dialect)
+
+    @contextmanager
+    def _checkout(self) -> Iterator[Any]:
         # A separate pool has the engine's settings and event listeners, but takes none of its
         # connections, which may belong to another event loop or to a parent process.
-        pool = engine.pool.recreate()
-        with ExitStack() as stack:
-            stack.callback(pool.dispose)
+        pool = self._engine.pool.recreate()
+        try:
             pooled = pool.connect()
-            stack.callback(pooled.invalidate)  # closes it without a ROLLBACK, which could fail
-            yield _dedicated(pooled.dbapi_connection, self._dialect, paramstyle)
+            try:
+                yield pooled
+            finally:
+                if not pooled.is_detached:
+                    pooled.invalidate()  # closes it without a ROLLBACK, which could fail
+        finally:
+            pool.dispose()
+
+    def _check_new(self, pooled: Any) -> None:
+        """Refuse a `creator` that returns the application's connection, and leave that open."""
+        with self._checkout() as second:
+            if second.driver_connection is pooled.driver_connection:
+                second.detach()
+                pooled.detach()
+                raise _not_new("the creator of the engine")
+        self._is_checked = True
 
     @contextmanager
-    def _shared_connection(self) -> Iterator[Connection | None]:
+    def _share(self) -> Iterator[Connection | None]:
         pool = self._engine.pool
         with ExitStack() as stack:
+            if not self._in_memory:
+                yield stack.enter_context(self._connect())
+                return
             # Returning the connection of a StaticPool would roll back the application's work.
             if is_instance(pool, "sqlalchemy.pool", "StaticPool"):
                 pooled = pool.connection
                 pooled.get_connection()
             else:
                 pooled = stack.enter_context(closing(pool.connect()))
-            is_busy = pooled.driver_connection.in_transaction
-            yield None if is_busy else Connection(pooled.dbapi_connection, "sqlite", "qmark")
+            if pooled.driver_connection.in_transaction:
+                yield None
+            else:
+                with in_own_transactions(pooled.dbapi_connection, "sqlite") as execute:
+                    yield Connection(execute, "sqlite")
 
 
 class _AsyncEngineSource(_EngineSource):
-    def run(self, work: Callable[[Connection], T], *, in_sandbox: bool = False) -> T | None:
+    def _run(self, connect: _Connect, work: Callable[[Connection], T]) -> T | None:
         from sqlalchemy.util import greenlet_spawn  # noqa: PLC0415  # optional dependency
 
-        run = super().run
-        return _outside_loop(lambda: asyncio.run(greenlet_spawn(run, work, in_sandbox=in_sandbox)))
+        run = super()._run
+        return _outside_loop(lambda: asyncio.run(greenlet_spawn(run, connect, work)))
 
 
 class _DjangoSource(Source):
@@ -223,28 +223,38 @@ class _DjangoSource(Source):
         if _in_test_case(transaction):
             self._test_connection = transaction
 
-    def run(self, work: Callable[[Connection], T], *, in_sandbox: bool = False) -> T | None:
-        run, shares = super().run, in_sandbox and (running_loop() is None or self.in_test_case)
-        return _outside_loop(lambda: run(work, in_sandbox=shares))
+    def run_shared(self, work: Callable[[Connection], T]) -> T | None:
+        if running_loop() is None or self.in_test_case:
+            return super().run_shared(work)
+        return self.run(work)  # Django's connection for another thread would never be closed
+
+    def _run(self, connect: _Connect, work: Callable[[Connection], T]) -> T | None:
+        run = super()._run
+        return _outside_loop(lambda: run(connect, work))
 
     @contextmanager
-    def _connect(self, *, in_sandbox: bool) -> Iterator[Connection | None]:
-        paramstyle = "qmark" if self._dialect == "sqlite" else "format"
-        if in_sandbox:  # the rows of a TestCase are never committed
-            wrapper = (
-                self._test_connection if self.in_test_case else self._connections[self._alias]
-            )
-            wrapper.ensure_connection()
-            shared = Connection(wrapper.connection, self._dialect, paramstyle, commits=False)
-            yield None if in_django_transaction(wrapper) else shared
-            return
+    def _connect(self) -> Iterator[Connection]:
         wrapper = self._connections.create_connection(self._alias)
         options = {**wrapper.settings_dict["OPTIONS"]}
         options.pop("pool", None)  # the relay must not occupy a connection of the pool
         wrapper.settings_dict = {**wrapper.settings_dict, "OPTIONS": options}
         wrapper.ensure_connection()
-        with closing(wrapper.connection):
-            yield _dedicated(wrapper.connection, self._dialect, paramstyle)
+        with (
+            closing(wrapper.connection) as raw,
+            in_own_transactions(raw, self._dialect) as execute,
+        ):
+            yield Connection(execute, self._dialect)
+
+    @contextmanager
+    def _share(self) -> Iterator[Connection | None]:
+        """Use Django's connection, because the rows of a TestCase are never committed."""
+        wrapper = self._test_connection if self.in_test_case else self._connections[self._alias]
+        wrapper.ensure_connection()
+        if in_django_transaction(wrapper):
+            yield None
+            return
+        with in_current_transaction(wrapper.connection, self._dialect) as execute:
+            yield Connection(execute, self._dialect)
 
 
 def _in_test_case(connection: Any) -> bool:
