@@ -156,6 +156,10 @@ class Broker:
         """The event loop of `async with broker:` or the ASGI lifespan, while it is active."""
         return self._lifecycle.loop
 
+    @loop.setter
+    def loop(self, loop: asyncio.AbstractEventLoop | None) -> None:
+        self._lifecycle.loop = loop
+
     @property
     def settings(self) -> Settings:
         """The effective settings and the source of each value."""

@@ -41,6 +41,13 @@ def members(name, cls):
         yield f"{name} code {cls.code}", None
 
 
+def assignable(name, value):
+    setters = inspect.getmembers(type(value), lambda member: getattr(member, "fset", None))
+    for attribute in {*vars(value), *dict(setters)}:
+        if not attribute.startswith("_"):
+            yield f"assignment to {name}.{attribute}", None
+
+
 def commands(name, command):
     yield name, None
     for option in command.params:
@@ -61,6 +68,7 @@ def describe():
             yield from members(name, value)
     with embedq.Broker(":memory:") as broker:
         queue = broker.queue("q")
+        yield from assignable("broker", broker)
         yield from members("queue.dead", type(queue.dead))
         yield from members("queue.group()", type(queue.group("g")))
         yield from members("queue.stats()", type(queue.stats()))

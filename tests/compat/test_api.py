@@ -29,10 +29,15 @@ def breaking_changes(released, current):
                     yield f"{name}: {key} became required"
 
 
+@pytest.fixture(scope="module")
+def current(tmp_path_factory):
+    return describe(tmp_path_factory.mktemp("current"))
+
+
 @pytest.mark.spark
 @pytest.mark.parametrize("version", COMMITS)
-def test_released_api_is_intact(tmp_path, release_envs, version):
-    released, current = describe(tmp_path, release_envs[version]), describe(tmp_path)
+def test_released_api_is_intact(tmp_path, release_envs, current, version):
+    released = describe(tmp_path, release_envs[version])
     assert released["file"] != current["file"]
     assert list(breaking_changes(released["api"], current["api"])) == []
 
