@@ -10,6 +10,7 @@ import re
 import zlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from pathlib import Path
 from typing import Final, Literal, cast
 
@@ -390,15 +391,21 @@ def _check_readable(folder: Path) -> None:
             return
 
 
+@lru_cache(maxsize=1)
+def _parse_toml(text: str) -> Mapping[str, object]:
+    """Parse a project file, which can take longer than opening a database."""
+    import tomllib  # noqa: PLC0415  # lazy import
+
+    return tomllib.loads(text)
+
+
 def _find_pyproject(folder: Path) -> tuple[Path | None, Mapping[str, object]]:
     """Return the path of the nearest pyproject.toml and its [tool.embedq] table."""
     for parent in (folder, *folder.parents):
         path = parent / "pyproject.toml"
         if not (os.access(path, os.R_OK) and path.is_file()):
             continue
-        import tomllib  # noqa: PLC0415  # lazy import
-
-        tools = parse_file(path, "project file", tomllib.loads).get("tool", {})
+        tools = parse_file(path, "project file", _parse_toml).get("tool", {})
         table = tools.get("embedq", {}) if isinstance(tools, dict) else None
         if not isinstance(table, dict):
             raise InvalidOption(f"{TABLE} in {path} must be a table")

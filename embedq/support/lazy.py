@@ -9,13 +9,14 @@ from contextlib import contextmanager
 @contextmanager
 def paused_gc() -> Iterator[None]:
     """Pause the garbage collector, whose passes take a tenth of a large import and free little."""
-    was_enabled = gc.isenabled()
+    was_enabled, modules = gc.isenabled(), len(sys.modules)
     gc.disable()
     try:
         yield
     finally:
         if was_enabled:
-            if not gc.get_freeze_count():
+            # Counting the frozen objects visits each of them.
+            if len(sys.modules) > modules and not gc.get_freeze_count():
                 # Moves the new objects to the oldest generation, which saves two more passes.
                 gc.freeze()
                 gc.unfreeze()

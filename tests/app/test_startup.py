@@ -1,5 +1,6 @@
 """A script that puts one message does not load what only servers and consumers need."""
 
+import gc
 import subprocess
 import sys
 
@@ -52,6 +53,16 @@ def test_script_imports_no_unused_module(tmp_path):
 @pytest.mark.parametrize("more", ["broker.wait_until_served()", "broker.start()"])
 def test_server_starts_without_delay_when_it_is_needed(tmp_path, more):
     assert imported(tmp_path, f"{more}; broker.holder.node._startup.join()") >= {"asyncio", "zmq"}
+
+
+def test_opening_another_broker_does_not_visit_the_objects_of_the_application(path, monkeypatch):
+    with Broker(path):
+        pass
+    calls = []
+    for name in ("collect", "freeze", "get_freeze_count"):
+        monkeypatch.setattr(gc, name, lambda name=name: calls.append(name))
+    with Broker(path):
+        assert calls == []
 
 
 def test_producer_that_keeps_running_serves_clients(tmp_path):
