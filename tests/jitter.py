@@ -17,6 +17,7 @@ MAX_DELAY_S = float(os.environ.get("EMBEDQ_JITTER_S", "0.01"))
 # Bound now, because tests seed or patch these modules.
 _random = random.Random().random
 _sleep = time.sleep
+_thread = threading.local()
 
 
 def _profiler(*, at_locks):
@@ -43,14 +44,20 @@ def _profiler(*, at_locks):
     return profile
 
 
+def _install(*, at_locks):
+    # Python 3.11 calls a freed profile function if a finalizer removes it just before an event.
+    _thread.profile = _profiler(at_locks=at_locks)
+    sys.setprofile(_thread.profile)
+
+
 def pytest_configure():
-    threading.setprofile(lambda *_: sys.setprofile(_profiler(at_locks=_random() < 0.7)))
+    threading.setprofile(lambda *_: _install(at_locks=_random() < 0.7))
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_pyfunc_call():
     # A signal that interrupts a sleep at a lock would prevent the release.
-    sys.setprofile(_profiler(at_locks=False))
+    _install(at_locks=False)
     try:
         return (yield)
     finally:
