@@ -13,6 +13,7 @@ import pytest
 # Registers assertion rewriting for the conformance suites before any test imports them.
 import tests.conformance.assertions  # noqa: F401
 from embedq import Broker
+from embedq.app.broker import _brokers
 from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
 from tests import released
@@ -49,6 +50,15 @@ ALLOWED_SKIPS = ("only on ",)
 
 # Long tests run first, so that no core is idle at the end.
 LONG = ("slow", "reliability")
+
+
+@pytest.fixture(autouse=True, scope="module")
+def forget_brokers():
+    """Hide a module's brokers from later sandboxes, which would run their schedules."""
+    before = set(_brokers)
+    yield
+    for each in set(_brokers) - before:
+        del _brokers[each]
 
 
 @pytest.fixture
