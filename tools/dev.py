@@ -100,6 +100,13 @@ def find_python(path: str | None = None) -> str | None:
     return None
 
 
+def usable_cores() -> int:
+    """Return the number of cores that this process may run on."""
+    if hasattr(os, "sched_getaffinity"):
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
+
+
 def pytest_arguments(arguments: Sequence[str]) -> list[str]:
     """Add the xdist options, unless the arguments set parallelism or start a debugger."""
     explicit = ("-n", "--numprocesses", "--dist", "--pdb", "--trace", "-s", "--capture")
@@ -107,7 +114,11 @@ def pytest_arguments(arguments: Sequence[str]) -> list[str]:
         argument.startswith(explicit) or argument.endswith("no:xdist") for argument in arguments
     ):
         return list(arguments)
-    return ["-n", "auto", "--dist", "worksteal", *arguments]
+    workers = "auto"
+    if {"--tier=all", "--tier=remaining"} & set(arguments):
+        # The slower tests spend much of their time waiting for timeouts.
+        workers = str(usable_cores() + 1)
+    return ["-n", workers, "--dist", "worksteal", *arguments]
 
 
 def extras_from(arguments: Sequence[str]) -> tuple[str, ...]:

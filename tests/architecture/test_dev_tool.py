@@ -272,6 +272,12 @@ def test_tests_are_spread_over_the_cores(arguments: list[str]) -> None:
     assert dev.pytest_arguments(arguments) == ["-n", "auto", "--dist", "worksteal", *arguments]
 
 
+@pytest.mark.parametrize("option", ["--all", "--remaining"])
+def test_slower_tests_get_an_additional_worker(option: str, monkeypatch) -> None:
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1}, raising=False)
+    assert dev.pytest_arguments(dev.TIERS[option])[:2] == ["-n", "3"]
+
+
 @pytest.mark.parametrize("word", ["-n0", "--numprocesses=3", "--pdb", "-s", "-pno:xdist"])
 def test_explicit_parallelism_and_debug_options_are_respected(word: str) -> None:
     assert dev.pytest_arguments([word]) == [word]
