@@ -64,6 +64,7 @@ from embedq.broker.successors import KeyHead, claim_successors, settle_successor
 from embedq.errors import InvalidOption
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import EndStep, MarkJobQueue, SaveJobSignatures, SaveProgress, SaveStep
+from embedq.storage.ops.jobs import SaveLateStep
 from embedq.storage.ops.redaction import AddRedactionRules, ClearRedactionRules
 from embedq.storage.read import (
     browse,
@@ -525,6 +526,12 @@ class Admin:
         """Store a step's result. Raises StaleLease unless `token` is the job's current lease."""
         op = SaveStep(seq, name, self._engine.now_ms(), result)
         job_tasks.commit_fenced(self._engine, queue, seq, token, op)
+
+    @requires(Feature.LATE_STEPS)
+    def job_save_late_step(self, seq: int, attempt: int, name: str, result: bytes) -> None:
+        """Store the result of a timed-out attempt's step, unless another attempt has started."""
+        op = SaveLateStep(SaveStep(seq, name, self._engine.now_ms(), result), attempt)
+        self._engine.writer.run(StoreOnlyTask(op))
 
     @requires(Feature.STEP_HISTORY)
     def job_start_step(self, queue: str, seq: int, token: int, name: str) -> bool:

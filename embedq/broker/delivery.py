@@ -39,12 +39,13 @@ _decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
 class CancelToken:
     """A thread-safe flag that becomes true when a handler should stop."""
 
-    __slots__ = ("_event", "reason")
+    __slots__ = ("_event", "_interrupted", "reason")
 
     def __init__(self) -> None:
         #: "timeout", "drain", "lease_lost", "request" (Spark jobs only), or None if not cancelled.
         self.reason: str | None = None
         self._event: threading.Event | None = None
+        self._interrupted: tuple[object, ...] = ()
 
     def __bool__(self) -> bool:
         return self.reason is not None
@@ -62,6 +63,18 @@ class CancelToken:
         if self._event is None:
             self._event = threading.Event()
         return self.reason is not None or self._event.wait(timeout)
+
+    def note_interruption(self, target: object = None) -> None:
+        """Record that the cancellation has affected a thread or task, or with None all of them.
+
+        It is not a public API.
+        """
+        if target not in self._interrupted:
+            self._interrupted += (target,)
+
+    def has_interrupted(self, target: object) -> bool:
+        """Return whether `note_interruption` covers a thread or task. It is not a public API."""
+        return None in self._interrupted or target in self._interrupted
 
     def __repr__(self) -> str:
         return f"CancelToken({self.reason!r})"

@@ -21,6 +21,7 @@ class Feature(Enum):
     JOB_SEARCH = "searching and counting jobs"
     JOBS = "jobs and schedules"
     JOIN = "join()"
+    LATE_STEPS = "storing a step that finishes after its attempt has timed out"
     LIMITS = "rate and concurrency limits"
     LIMIT_KEYS = "limit keys that workers compute"
     MONITORING = "process, consumer and delivery monitoring"

@@ -1,12 +1,17 @@
-"""Writes that are valid only while a job's attempt holds its lease."""
+"""Writes that are valid only for a job's latest attempt."""
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from embedq.broker.delivery import Delivery
+from embedq.broker.features import Feature
 from embedq.errors import StaleLease
+
+if TYPE_CHECKING:
+    from asyncio import Task
 
 R = TypeVar("R")
 
@@ -24,9 +29,36 @@ def check_timeout(delivery: Delivery[Any]) -> None:
         raise _attempt_ended(delivery)
 
 
+def check_uninterrupted(delivery: Delivery[Any], task: Task[Any] | None = None) -> None:
+    """Raise StaleLease if a timeout has interrupted this thread or `task`.
+
+    A step can catch the exception, or see `cancelled`, and return a fallback or a partial result.
+    """
+    token = delivery.cancelled
+    if token.has_interrupted(threading.current_thread()) or (
+        task is not None and (token.has_interrupted(task) or task.cancelling())
+    ):
+        check_timeout(delivery)
+
+
+def save_step(delivery: Delivery[Any], name: str, result: bytes) -> None:
+    """Store a finished step. Raises StaleLease if the attempt has ended or timed out.
+
+    After a timeout, the step is still stored unless another attempt has started.
+    """
+    backend = delivery.backend
+    try:
+        write_fenced(delivery, backend.admin.job_save_step, name, result)
+    except StaleLease:
+        if delivery.cancelled.reason == "timeout" and backend.supports(Feature.LATE_STEPS):
+            backend.admin.job_save_late_step(delivery.seq, delivery.attempt, name, result)
+        raise
+    check_timeout(delivery)
+
+
 def _attempt_ended(delivery: Delivery[Any]) -> StaleLease:
     return StaleLease(
-        f"job {delivery.id} was cancelled or has timed out, so it cannot run or store a step",
+        f"job {delivery.id} was cancelled or has timed out, so this attempt cannot continue",
         hint="let the exception end this attempt",
     )
 

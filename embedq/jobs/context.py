@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import inspect
 import math
+import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from datetime import datetime
-from typing import Any, Final, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
 
 from embedq.broker.async_variant import async_variant
 from embedq.broker.delivery import CancelToken, Delivery
@@ -21,15 +22,19 @@ from embedq.errors import (
     EmbedqError,
     InvalidOption,
     InvalidPayload,
+    StaleLease,
     UsageError,
     short_repr,
 )
-from embedq.jobs.attempt import check_running, check_timeout, write_fenced
+from embedq.jobs.attempt import check_running, check_uninterrupted, save_step, write_fenced
 from embedq.jobs.status import to_datetime
 from embedq.jobs.values import step_codec
 from embedq.jobs.waits import Waits
 from embedq.names import check_key
 from embedq.storage.read.jobs import JobProgress
+
+if TYPE_CHECKING:
+    from asyncio import Task
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -51,7 +56,10 @@ class _LeaseCancelToken(CancelToken):
         if not self._delivery.lease.is_held:
             self._delivery.cancelled.set("lease_lost")
         self.reason = self.reason or self._delivery.cancelled.reason
-        return self.reason is not None
+        if self.reason is None:
+            return False
+        self._delivery.cancelled.note_interruption()  # the job can pass this on to any thread
+        return True
 
     __bool__ = _refresh
 
@@ -120,7 +128,12 @@ class JobContext:
             truncate_text(str(message)),
         )
         if self._delivery is not None:
-            write_fenced(self._delivery, self._delivery.backend.admin.job_save_progress, report)
+            admin = self._delivery.backend.admin
+            try:
+                write_fenced(self._delivery, admin.job_save_progress, report)
+            except StaleLease:
+                self._delivery.cancelled.note_interruption()
+                raise
 
     aprogress = async_variant(progress)
 
@@ -130,9 +143,11 @@ class JobContext:
         try:
             value = self._load(name, function)
             if value is _MISSING:
-                value = self._save(name, function, function(*args, **kwargs))
+                value = function(*args, **kwargs)
+                self._check_result(name, value)
+                value = self._save(name, function, value)
         except BaseException as error:
-            self._used.discard(name)
+            self._abort(name, threading.current_thread())
             if self._is_step_failure(error):
                 self._record_failure(name)
             raise
@@ -144,6 +159,7 @@ class JobContext:
         """Async variant of `step`."""
         import asyncio  # noqa: PLC0415  # lazy import
 
+        task = asyncio.current_task()
         self._reserve(name, function)
         try:
             value = await asyncio.to_thread(self._load, name, function)
@@ -151,9 +167,10 @@ class JobContext:
                 value = function(*args, **kwargs)
                 if inspect.isawaitable(value):  # A plain function has already done its work.
                     value = await value
-                value = await asyncio.to_thread(self._save, name, function, value)
+                self._check_result(name, value, task)
+                value = await self._asave(name, function, value)
         except BaseException as error:
-            self._used.discard(name)
+            self._abort(name, task)
             if self._is_step_failure(error):
                 await asyncio.to_thread(self._record_failure, name)
             raise
@@ -195,6 +212,12 @@ class JobContext:
         data = admin.job_step_result(delivery.seq, name)
         return step_codec(function).decode(data, f"the result of step {name!r}")
 
+    def _abort(self, name: str, caller: object) -> None:
+        """End a step that raises. An outer step in the thread or task `caller` may catch it."""
+        self._used.discard(name)
+        if self._delivery is not None and self._delivery.cancelled:
+            self._delivery.cancelled.note_interruption(caller)
+
     def _is_step_failure(self, error: BaseException) -> bool:
         """Return whether the history should show the step as failed instead of interrupted."""
         if self._delivery is None or not self._has_history or self.is_suspending:
@@ -206,14 +229,30 @@ class JobContext:
             with suppress(EmbedqError):  # the job must see the step's own exception
                 write_fenced(self._delivery, self._delivery.backend.admin.job_fail_step, name)
 
-    def _save(self, name: str, function: Callable[..., object], value: object) -> object:
+    def _check_result(self, name: str, value: object, task: Task[Any] | None = None) -> None:
+        """Raise unless `value` is the result of a finished step."""
         if inspect.iscoroutine(value):
             value.close()
             raise UsageError(
                 f"step {name!r} returned a coroutine", hint="use `await embedq.astep(...)`"
             )
         if self._delivery is not None:
-            check_timeout(self._delivery)  # the function may have caught it and given a fallback
+            check_uninterrupted(self._delivery, task)
+
+    async def _asave(self, name: str, function: Callable[..., object], value: object) -> object:
+        """Call `_save` in a thread, and let it finish even if the task is cancelled."""
+        import asyncio  # noqa: PLC0415  # lazy import
+
+        loop = asyncio.get_running_loop()
+        saved = loop.run_in_executor(None, copy_context().run, self._save, name, function, value)
+        try:
+            return await asyncio.shield(saved)
+        except asyncio.CancelledError:
+            with suppress(Exception):
+                await asyncio.shield(saved)
+            raise
+
+    def _save(self, name: str, function: Callable[..., object], value: object) -> object:
         codec, what = step_codec(function), f"the result of step {name!r}"
         try:
             data = codec.encode_step_result(value, what)
@@ -223,7 +262,7 @@ class JobContext:
             # A retry would repeat the step and fail in the same way.
             raise Reject(f"step {name!r} ran, but its result cannot be stored") from error
         if self._delivery is not None:
-            write_fenced(self._delivery, self._delivery.backend.admin.job_save_step, name, data)
+            save_step(self._delivery, name, data)
         return codec.decode(data, what)  # every attempt must see the same value
 
 

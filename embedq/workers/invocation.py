@@ -75,3 +75,11 @@ class Invocation:
             delivery.cancelled.set(cancel_reason)
         if self.on_cancel is not None:
             self.on_cancel()
+
+    def note_interruption(self, target: object = None) -> None:
+        """Call this before a cancellation affects a thread or task, or with None all of them.
+
+        The result of a step that was interrupted may be a fallback, and is not stored.
+        """
+        for delivery in self.deliveries:
+            delivery.cancelled.note_interruption(target)

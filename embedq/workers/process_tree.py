@@ -14,7 +14,7 @@ import subprocess
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -82,9 +82,11 @@ class SubprocessCleanup:
         # Remembered because a process leaves the tree when its parent exits.
         self._terminated: set[int] = set()
 
-    def terminate(self, attempt_age_s: float) -> None:
-        """Send SIGTERM to the subprocesses of the current attempt."""
+    def terminate(self, attempt_age_s: float, notify: Callable[[], object] = bool) -> None:
+        """Send SIGTERM to the current attempt's subprocesses, if any, after calling `notify`."""
         found = descendants([os.getpid(), *self._terminated], attempt_age_s) - self._preexisting
+        if found:
+            notify()
         send_signal(found - self._terminated, signal.SIGTERM)
         self._terminated |= found
 

@@ -175,9 +175,13 @@ class Runner:
         task = invocation.task = asyncio.current_task()
         assert task is not None  # noqa: S101 - a coroutine always runs in a task
 
+        def cancel_task() -> None:
+            invocation.note_interruption(task)
+            task.cancel()
+
         def cancel() -> None:
             with suppress(RuntimeError):  # The loop is closed.
-                task.get_loop().call_soon_threadsafe(task.cancel)
+                task.get_loop().call_soon_threadsafe(cancel_task)
 
         invocation.on_cancel = cancel
         try:

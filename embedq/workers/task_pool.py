@@ -359,6 +359,7 @@ class TaskPool:
             return
         self.runner.report_timeout(invocation)
         invocation.cancel("timeout")
+        invocation.note_interruption(task)
         task.cancel()
         self._loop.call_later(CANCEL_GRACE_S, self._abandon_task, invocation, "timeout")
 

@@ -18,6 +18,7 @@ import pkgutil
 import random
 import signal
 import sys
+import threading
 import time
 import traceback
 from collections.abc import Callable, MutableSequence, Sequence
@@ -454,7 +455,8 @@ class SerialExecutor:
                 self._subprocesses.kill_remaining()
 
     def _terminate_subprocesses(self) -> None:
-        self._subprocesses.terminate(self.backend.monotonic() - self._started_at)
+        notify = bool if self._invocation is None else self._invocation.note_interruption
+        self._subprocesses.terminate(self.backend.monotonic() - self._started_at, notify)
 
     def _interruptible(self, invocation: Invocation) -> Settlements:
         """Call the handler. Signal handlers can raise anywhere while `_invocation` is set."""
@@ -507,6 +509,7 @@ class SerialExecutor:
         invocation.cancel("timeout")
         self._terminate_subprocesses()
         if not invocation.route.is_async:
+            invocation.note_interruption(threading.current_thread())
             seconds = invocation.route.timeout or 0.0
             raise HandlerTimeout(f"the handler ran for longer than {seconds:g} seconds")
 

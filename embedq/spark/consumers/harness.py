@@ -151,9 +151,14 @@ class SparkHarness:
     ) -> Settlements:
         job = _create_job(runner, run, session)
         run.cancel_grace_s = self.cancel_grace_s
-        run.on_cancel = lambda: MONITOR.cancel(job, run.cancel_reason or "drain")
+
+        def cancel() -> None:
+            run.note_interruption()
+            MONITOR.cancel(job, run.cancel_reason or "drain")
+
+        run.on_cancel = cancel
         if run.cancel_reason is not None:
-            MONITOR.cancel(job, run.cancel_reason)  # cancelled before the callback was installed
+            cancel()  # cancelled before the callback was installed
         self._local.session = session
         MONITOR.add(job)
         failure: BaseException | None = None

@@ -114,6 +114,23 @@ class SaveStep(Op, msgspec.Struct):
         EndStep(self.seq, self.name, self.finished, failed=False).execute(tx)
 
 
+class SaveLateStep(Op, msgspec.Struct):
+    """Store a step of an attempt that has no lease, if it is still the job's latest attempt."""
+
+    step: SaveStep
+    attempt: int
+
+    def execute(self, tx: Transaction) -> None:
+        step = self.step
+        if job_queries.last_failed_attempt(tx.connection, step.seq) == self.attempt:
+            step.execute(tx)
+            tx.execute(
+                "UPDATE step_run SET ended=? "
+                "WHERE seq=? AND name=? AND attempt=? AND ended IS NULL",
+                (step.finished, step.seq, step.name, self.attempt),
+            )
+
+
 class SaveProgress(Op, msgspec.Struct):
     """Replace the progress report of a job."""
 

@@ -216,6 +216,23 @@ def pending_attempts(db: sqlite3.Connection, seqs: list[int]) -> list[tuple[int,
     ).fetchall()
 
 
+def last_failed_attempt(db: sqlite3.Connection, seq: int) -> int | None:
+    """Return the last attempt of a retrying or failed job, or None if another one has started."""
+    if not is_pending(db, seq):
+        row = db.execute(f"{FAILED} AND m.seq=:seq", {"seq": seq, "size": 0}).fetchone()
+        return None if row is None else to_record(db, row).attempts
+    # An attempt that was released or suspended has no row. Its start has cleared `due`, which a
+    # suspension sets again.
+    row = db.execute(
+        "SELECT attempt,d.due IS NOT NULL AND NOT EXISTS "
+        "(SELECT 1 FROM job_wait w WHERE w.seq=m.seq AND w.started>=d.ended) "
+        f"FROM msg m {_JOIN_GROUP} JOIN delivery d ON d.seq=m.seq AND d.grp=g.id "
+        "WHERE m.seq=? ORDER BY attempt DESC LIMIT 1",
+        (seq,),
+    ).fetchone()
+    return row[0] if row and row[1] else None
+
+
 def failed_group(db: sqlite3.Connection, seq: int) -> int | None:
     """Return the group of a failed job's dead letter, or None if the job has not failed."""
     query = f"SELECT m.grp FROM dead m {_JOIN_GROUP} WHERE m.seq=? AND m.grp=ifnull(g.id,m.grp)"
