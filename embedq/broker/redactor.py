@@ -21,6 +21,7 @@ from embedq.broker.redaction import HIDDEN, Patterns, Redact, safe_redactor
 from embedq.broker.redaction_rules import Literals, Rule, parse_position, position_rules
 from embedq.errors import InvalidOption, UnsupportedOption
 from embedq.message import DeadLetter, ErrorInfo
+from embedq.storage.read.job_failures import redacted_names
 from embedq.storage.read.jobs import JobRecord, ScheduleRecord
 from embedq.storage.read.workflows import SignalRecord
 from embedq.storage.rows import Stored
@@ -178,7 +179,7 @@ class Redactor:
         if not self:
             return record
         hide, progress = self.for_body(record.body), record.progress
-        if record.expired and record.body is None and self._names:
+        if record.expired and self._lacks_secrets(record.body):
             hide = hide.adding(lambda text: text and HIDDEN)  # its secret values are not known
         return replace(
             record,
@@ -193,6 +194,11 @@ class Redactor:
             wait=record.wait and replace(record.wait, name=hide.text(record.wait.name)),
             signals=[hide._signal(each) for each in record.signals],  # noqa: SLF001
         )
+
+    def _lacks_secrets(self, body: bytes | None) -> bool:
+        """Return whether an expired job's errors may reveal arguments that are not stored."""
+        redacted = set() if body is None else redacted_names(body)
+        return redacted is not None and not self._names <= redacted
 
     def _signal(self, signal: SignalRecord) -> SignalRecord:
         """Redact a signal like a keyword argument with its name."""

@@ -219,6 +219,8 @@ class JobSearch:
         if not self._selection.words:
             return True
         shown = self._redactor.job(record)
+        if shown.expired:
+            shown = replace(shown, body=None)
         text, named = _searchable_text(shown), _named_positions(shown)
         return all(
             _contains(text, word)

@@ -104,7 +104,8 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         duration_s: How long the last attempt of a successful or failed job took, or None.
         failures: The `attempt`, `started_at`, `failed_at` and `error` of up to 20 failed attempts
             of the past week, oldest first. They remain after a retry or a redrive.
-        expired: Whether the result has expired, and the job is listed only for its failures.
+        expired: Whether the result and the arguments have expired, and the job is listed only for
+            its failures.
         waiting_for: The `name`, `kind`, `started_at`, `deadline` and `children` of the step at
             which the job is suspended, or None.
         parent_id: The id of the job that gathers this one, or None.
@@ -202,9 +203,10 @@ def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
     """Convert a stored job."""
     call = _Arguments()
     headers: dict[str, str] = {}
-    with suppress(ValueError, RecursionError):  # any producer can put a malformed body
-        headers = msgspec.msgpack.decode(record.headers) if record.headers else {}
-        call = msgspec.json.decode(record.body or b"{}", type=_Arguments)
+    if not record.expired:
+        with suppress(ValueError, RecursionError):  # any producer can put a malformed body
+            headers = msgspec.msgpack.decode(record.headers) if record.headers else {}
+            call = msgspec.json.decode(record.body or b"{}", type=_Arguments)
     return JobStatus(
         id=ids.encode(record.seq),
         name=record.name,

@@ -16,10 +16,11 @@ from embedq.broker.core import StoreOnlyTask
 from embedq.broker.dispositions import AckWithResult
 from embedq.broker.jobs.cleanup import JobCleanup
 from embedq.storage.inspect import check
-from embedq.storage.ops import job_failures
+from embedq.storage.ops import DeleteJobs, job_failures
 from embedq.storage.read import job_scan
 from embedq.storage.salvage import salvage
 from embedq.testing import Crash, Sandbox
+from tests.cli.conftest import Command
 from tests.processes import TIMEOUT_S
 
 ONCE = RetryPolicy(1)
@@ -229,7 +230,8 @@ def test_failures_remain_after_retries_a_redrive_and_expiry(app, box):
         with pytest.raises(JobNotFound):
             handle.status()
         (listed,) = app.jobs.list(search="SMTP down")
-        assert (listed.state, listed.args, listed.expired) == ("succeeded", [4711], True)
+        assert (listed.state, listed.args, listed.expired) == ("succeeded", [], True)
+        assert found(app, "4711") == found(app, "order=4711") == []
         assert listed.failures == status.failures
         assert found(app, errors=True) == found(app, handle.id) == [status.id]
         assert found(app) == []
@@ -237,6 +239,30 @@ def test_failures_remain_after_retries_a_redrive_and_expiry(app, box):
     box.advance(WEEK)
     clean(app)
     assert rows(app, "job_failure") == rows(app, "expired_job") == []
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_expiry_deletes_the_arguments_and_keeps_them_out_of_the_errors(
+    app, box, path, is_interrupted
+):
+    handle = declare(app, [OSError("down for ann-4711")], result_ttl="1h").enqueue("ann-4711")
+    box.run_until(lambda: handle.status().finished)
+    app.backend.admin.redaction_add([("name", "order")])  # after the error was stored
+    if is_interrupted:  # by a crash; files of 0.3.0 are in the same state
+        app.backend.writer.run(StoreOnlyTask(DeleteJobs([app.backend.ids.decode(handle.id)])))
+    else:
+        box.advance("2h")
+    command = Command(path)
+    for _ in range(2):
+        shown = command.ok("jobs", "show", handle.id, "--json") if is_interrupted else ""
+        assert '"result"' not in shown
+        assert "ann-4711" not in shown
+        assert found(app, "ann") == []
+        assert found(app, "down") == [handle.id]
+        clean(app)
+    assert "ann-4711" not in repr(rows(app, "expired_job") + rows(app, "job_failure"))
+    app.backend.admin.redaction_add([("name", "added_later")])
+    assert found(app, "down") == []
 
 
 def test_time_filter_selects_by_activity_and_errors_by_failure_time(app, box):

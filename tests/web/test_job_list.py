@@ -63,7 +63,8 @@ def test_failure_of_last_night_is_found_after_its_result_has_expired(client, box
     assert "hunter2" not in page + detail
     assert rows(client.page("/jobs", period="1h")) == [late.id]
     assert rows(client.page("/jobs", until="2027-01-30T23:00+01:00")) == [flaky.id]
-    for text in ("4711", "order=4711", "SMTP", f"…{flaky.id[-8:]}"):
+    assert "4711" not in (text_of(page) + detail).replace(flaky.id, "")
+    for text in ("SMTP", f"…{flaky.id[-8:]}"):
         assert rows(client.page("/search", q=text)) == [flaky.id]
     assert rows(client.page("/jobs", search="hunter2")) == []
 

@@ -6,9 +6,10 @@ from functools import partial
 from typing import Final
 
 from embedq.broker.core import Core, StoreOnlyTask
+from embedq.broker.redactor import Redactor
 from embedq.storage.ops import DeleteFailures, DeleteJobs
-from embedq.storage.read import jobs as job_queries
-from embedq.storage.read.job_failures import outdated_failures
+from embedq.storage.ops.job_failures import DeleteArguments
+from embedq.storage.read import job_failures, jobs as job_queries
 
 _BATCH_SIZE: Final = 1_000
 _BATCHES_PER_PASS: Final = 50
@@ -21,6 +22,8 @@ class JobCleanup:
     def __init__(self, engine: Core) -> None:
         self._engine = engine
         self._checked_commit = -1
+        #: Whether `expired_job` may hold arguments, as it can after a crash or an upgrade.
+        self._has_arguments = True
         self._scanned = dict.fromkeys(
             (*job_queries.DETAIL_TABLES, "step_run", "outbox_key", "job_failure"), 0
         )
@@ -48,13 +51,37 @@ class JobCleanup:
         for _ in range(_BATCHES_PER_PASS):
             seqs = engine.store.query(expired)
             if not seqs:
-                return
+                break
+            self._has_arguments = True
             engine.writer.run(StoreOnlyTask(DeleteJobs(seqs)))
+        if self._has_arguments:
+            self._delete_arguments()
+            self._has_arguments = False
+
+    def _delete_arguments(self) -> None:
+        """Delete the arguments of the expired jobs that are kept for their failures.
+
+        A secret argument cannot be recognized in an error afterwards, so it is redacted now.
+        """
+        engine, after = self._engine, 0
+        query = engine.store.query
+        while calls := query(partial(job_failures.expired_calls, after=after, limit=_BATCH_SIZE)):
+            rules = [r for r in engine.reader.redaction_rules() if r[0] in {"name", "position"}]
+            redactor = Redactor(rules).with_signatures(engine.reader)
+            errors = {}
+            for seq, body in calls:
+                if (hide := redactor.for_body(body)) is not redactor:
+                    stored = query(partial(job_failures.stored_errors, seq=seq))
+                    errors |= {id_: hide.error(each).encode() for id_, each in stored.items()}
+            names = job_failures.encode_redacted_names(n for kind, n in rules if kind == "name")
+            seqs = [seq for seq, _ in calls]
+            engine.writer.run(StoreOnlyTask(DeleteArguments(seqs, names, errors)))
+            after = seqs[-1]
 
     def delete_old_failures(self) -> None:
         """Delete the failed attempts that are older than a week."""
         engine = self._engine
-        outdated = partial(outdated_failures, now=engine.now_ms(), limit=_BATCH_SIZE)
+        outdated = partial(job_failures.outdated_failures, now=engine.now_ms(), limit=_BATCH_SIZE)
         while ids := engine.store.query(outdated):
             engine.writer.run(StoreOnlyTask(DeleteFailures(ids)))
 

@@ -148,12 +148,15 @@ def show(common: GlobalOptions, job_id: str) -> None:
     record = database.output_redactor(common, view).job(existing(find_job(view, seq), job_id))
     status = job_status(record, view.ids)
     if common.json:
-        output.print_json(status.to_dict())
+        document = status.to_dict()
+        if status.expired:
+            del document["result"]  # null would be a valid result
+        output.print_json(document)
         return
     wait = status.waiting_for
     pairs = [
         ("id", status.id),
-        ("job", f"{status.name}({_arguments(status)})"),
+        ("job", status.name if status.expired else f"{status.name}({_arguments(status)})"),
         ("queue", status.queue),
         ("state", status.state),
         ("waiting for", _wait(status) or ABSENT),

@@ -1,7 +1,8 @@
 """Operations on the failed attempts of jobs.
 
 The operations that close a delivery record the failure in the same commit. When the result of a
-job with failures expires, its call and outcome move to `expired_job` until the last is deleted.
+job with failures expires, its outcome moves to `expired_job` until the last is deleted, and
+`DeleteArguments` follows.
 """
 
 from __future__ import annotations
@@ -111,6 +112,22 @@ def delete_orphaned_failures(tx: Transaction, seqs: list[int] | None = None) -> 
     else:
         among = "seq IN (SELECT value FROM json_each(?))"
         tx.execute(f"DELETE FROM job_failure WHERE {among} AND {gone}", (str(seqs),))
+
+
+class DeleteArguments(Op, msgspec.Struct):
+    """Replace the calls of expired jobs with `body`, and the `errors` of failures by id."""
+
+    seqs: list[int]
+    body: bytes
+    errors: dict[int, bytes]
+
+    def execute(self, tx: Transaction) -> None:
+        for id_, error in self.errors.items():
+            tx.execute("UPDATE job_failure SET error=? WHERE id=?", (error, id_))
+        tx.execute(
+            "UPDATE expired_job SET body=? WHERE seq IN (SELECT value FROM json_each(?))",
+            (self.body, str(self.seqs)),
+        )
 
 
 class DeleteFailures(Op, msgspec.Struct):

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import Iterable
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -11,6 +13,7 @@ from embedq.message import ErrorInfo
 
 #: How long a failed attempt is kept: one week.
 FAILURE_TTL_MS: Final = 7 * 24 * 3600 * 1000
+_REDACTED_PREFIX: Final = b'{"redacted_args":'
 
 
 class FailureRecord(msgspec.Struct, frozen=True):
@@ -40,3 +43,31 @@ def outdated_failures(db: sqlite3.Connection, now: int, limit: int) -> list[int]
     """Return the ids of failures that are older than `FAILURE_TTL_MS`."""
     query = "SELECT id FROM job_failure WHERE failed<=? LIMIT ?"
     return [id_ for (id_,) in db.execute(query, (now - FAILURE_TTL_MS, limit))]
+
+
+def expired_calls(db: sqlite3.Connection, after: int, limit: int) -> list[tuple[int, bytes]]:
+    """Return the seqs and bodies of the next expired jobs that still have their arguments."""
+    return db.execute(
+        "SELECT seq,CAST(body AS BLOB) FROM expired_job "
+        "WHERE seq>? AND substr(body,1,?)<>? ORDER BY seq LIMIT ?",
+        (after, len(_REDACTED_PREFIX), _REDACTED_PREFIX, limit),
+    ).fetchall()
+
+
+def stored_errors(db: sqlite3.Connection, seq: int) -> dict[int, ErrorInfo]:
+    """Return the errors of a job's failures by id."""
+    rows = db.execute("SELECT id,CAST(error AS BLOB) FROM job_failure WHERE seq=?", (seq,))
+    return {id_: ErrorInfo.decode(error) for id_, error in rows}
+
+
+def encode_redacted_names(names: Iterable[str]) -> bytes:
+    """Return what replaces an expired job's call: the arguments that its errors do not reveal."""
+    return b"%b%b}" % (_REDACTED_PREFIX, msgspec.json.encode(sorted(names)))
+
+
+def redacted_names(body: bytes) -> set[str] | None:
+    """Return the names from `encode_redacted_names`, or None if `body` is a call."""
+    if body.startswith(_REDACTED_PREFIX):
+        with suppress(ValueError):
+            return msgspec.json.decode(body[len(_REDACTED_PREFIX) : -1], type=set[str])
+    return None

@@ -114,7 +114,8 @@ class JobProgress(Serializable, msgspec.Struct, frozen=True):
 class JobRecord(msgspec.Struct):
     """A job as stored. `result` is None for a successful job whose result is damaged.
 
-    An `expired` job has no result, headers or steps, and is kept only for its `failures`.
+    An `expired` job has no result, headers or steps, and is kept only for its `failures`. Until
+    maintenance deletes its arguments, they serve only to redact those, and must not be shown.
     """
 
     seq: int
