@@ -47,6 +47,11 @@ class Source(ABC):
     def backend(self) -> Backend | None:
         """Return the running host, or None if there is none."""
 
+    @property
+    def starts_host(self) -> bool:
+        """Whether the application starts a host on its first call, if none is running."""
+        return False
+
     @abstractmethod
     def writable(self) -> AbstractContextManager[Backend]:
         """Return a backend for the duration of one action."""
@@ -99,6 +104,11 @@ class BrokerSource(Source):
         self._observer.close()
         backend = self._broker.backend
         return backend if backend.local_engine or find_host(self.path) else None
+
+    @property
+    def starts_host(self) -> bool:
+        """Whether the broker is still unopened, and its role allows it to be the host."""
+        return self._broker.holder.may_become_host and self._broker.settings.role != "client"
 
     def writable(self) -> AbstractContextManager[Backend]:
         """Return the broker's backend, or open the database for one action."""

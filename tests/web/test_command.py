@@ -159,6 +159,18 @@ def test_failed_store_is_shown_and_fails_the_health_check(path):
         assert (anonymous.status_code, anonymous.text) == (503, "unhealthy\n")
 
 
+@pytest.mark.parametrize(("role", "status"), [("auto", 200), ("host", 200), ("client", 503)])
+def test_unused_broker_is_healthy_if_it_can_become_the_host(path, role, status):
+    with Broker(path):
+        pass
+    broker = Broker(path, role=role)
+    client = Client(embedq.web.app(broker, token=TOKEN))
+    assert client.get("/healthz").status_code == status
+    assert broker.holder.current is None
+    broker.stop()
+    assert client.get("/healthz").status_code == 503
+
+
 @pytest.mark.slow
 def test_failed_thread_of_a_client_fails_its_health_check(path):
     with Broker(path), Broker(path, role="client") as broker:

@@ -26,9 +26,10 @@ def metrics(context: Context) -> Response:
 def health(context: Context) -> Response:
     """Respond with 200 or 503. Only authenticated clients are told the cause."""
     try:
+        starts_host = context.source.starts_host  # first, because the broker may open meanwhile
         snapshot = context.snapshot
         problem = snapshot.failure
-        if snapshot.backend is None:
+        if snapshot.backend is None and (snapshot.unresponsive or not starts_host):
             problem = f"the host is not {'responding' if snapshot.unresponsive else 'running'}"
     except EmbedqError as error:
         problem = error.message
