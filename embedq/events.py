@@ -20,7 +20,7 @@ from embedq.names import check_queue_name
 from embedq.support.locks import new_lock
 from embedq.support.log_entries import LogEntry
 from embedq.support.log_records import install_record_defaults
-from embedq.support.log_routing import prints_text, write_selectively
+from embedq.support.log_routing import prints_attempts, write_selectively
 from embedq.support.printable import escape_controls
 
 #: Maximum number of undispatched events. Further events are dropped and counted.
@@ -28,7 +28,7 @@ BACKLOG: Final = 10_000
 #: The subscription with which a client asks to write the host's ERROR records of failed attempts.
 FAILURE_RECORDS: Final = "failure_records"
 #: These events repeat the record of an attempt, from `workers.attempt_log` or
-#: `broker.failure_log`. Handlers that only print text do not receive them.
+#: `broker.failure_log`. Handlers that print that record as text do not receive them.
 _PART_OF_ATTEMPT: Final = frozenset(
     {"handler_failed", "handler_timeout", "dead", "crashed_delivery", "suspect"}
 )
@@ -207,7 +207,7 @@ class Events:
                 record = _log.makeRecord(
                     _log.name, level, __file__, 0, "%s", (notice.text,), None, extra=extra
                 )
-                write_selectively(_log, record, lambda each: not (repeats and prints_text(each)))
+                write_selectively(_log, record, lambda h: not (repeats and prints_attempts(h)))
             else:
                 _log.log(level, "%s", notice.text, extra=extra)
         except Exception:  # noqa: BLE001  # A field's __repr__ can raise.

@@ -72,6 +72,7 @@ class Rejected:
         by: Who rejected the message.
         outcome: The outcome to record for the attempt.
         logged: The worker logs the failure, so the host does not.
+        deliberate: The handler chose to reject the message. Only the worker's log uses this.
     """
 
     reason: Reason = Reason.REJECTED
@@ -80,6 +81,7 @@ class Rejected:
     by: str = ""
     outcome: Outcome = Outcome.FAILED
     logged: bool = field(default=False, compare=False)
+    deliberate: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ from django.utils import timezone
 
 from embedq.contrib.django.conf import get_broker
 from embedq.contrib.django.task_values import TaskCodec, from_json, to_json
-from embedq.decisions import Reject
+from embedq.decisions import PermanentFailure
 from embedq.errors import InvalidOption, InvalidPayload, JobNotFound
 from embedq.ids import OUTBOX_ID_HEADER
 from embedq.jobs.context import current_job
@@ -249,7 +249,7 @@ def _check_size(value: object) -> None:
     try:
         UNTYPED.encode_result(value, "the return value")
     except InvalidPayload as error:
-        raise Reject("the task ran, but its result cannot be stored") from error
+        raise PermanentFailure("the task ran, but its result cannot be stored") from error
 
 
 def _is_interruption(error: BaseException) -> bool:

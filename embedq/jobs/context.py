@@ -17,7 +17,7 @@ from embedq.broker.encoding import truncate_text
 from embedq.broker.features import Feature
 from embedq.broker.jobs.schedules import TICK_HEADER
 from embedq.clock import SystemClock
-from embedq.decisions import Reject
+from embedq.decisions import PermanentFailure
 from embedq.errors import (
     EmbedqError,
     InvalidOption,
@@ -260,7 +260,9 @@ class JobContext:
             if self._delivery is None:
                 raise
             # A retry would repeat the step and fail in the same way.
-            raise Reject(f"step {name!r} ran, but its result cannot be stored") from error
+            raise PermanentFailure(
+                f"step {name!r} ran, but its result cannot be stored"
+            ) from error
         if self._delivery is not None:
             save_step(self._delivery, name, data)
         return codec.decode(data, what)  # every attempt must see the same value

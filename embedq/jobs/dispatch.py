@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import AckWithResult
-from embedq.decisions import DeliveryOutcome, Reject, Retry
+from embedq.decisions import DeliveryOutcome, PermanentFailure, Reject, Retry
 from embedq.errors import InvalidPayload, StaleLease, UnknownJob, short_repr
 from embedq.jobs.codec import Call, parse_call
 from embedq.jobs.context import CURRENT_JOB, JobContext
@@ -90,7 +90,7 @@ def _decode(
         call = parse_call(body)
     except (ValueError, RecursionError) as error:
         expected = '{"job": NAME, "args": [...], "kwargs": {...}}'
-        raise Reject(f"the message is not a job call; expected {expected}") from error
+        raise PermanentFailure(f"the message is not a job call; expected {expected}") from error
     job = jobs.get(call.job)
     if job is not None and job.alias_of:
         job = _resolve_alias(jobs, job, call)
@@ -102,7 +102,7 @@ def _decode(
     try:
         args, kwargs = job.codec.decode(call)
     except (TypeError, InvalidPayload) as error:
-        raise Reject("the arguments do not match the job's signature") from error
+        raise PermanentFailure("the arguments do not match the job's signature") from error
     function = job.function
     if call.instance and job.instances:
         # A producer may have repeated its declarations, as an application factory does.
@@ -134,5 +134,5 @@ def _disposition(
             if delivery.cancelled.reason == "timeout":  # the value is probably a fallback
                 raise StaleLease("the attempt has timed out") from None
             # A retry would repeat the job's side effects and fail in the same way.
-            raise Reject("the job ran, but its result cannot be stored") from error
+            raise PermanentFailure("the job ran, but its result cannot be stored") from error
     return AckWithResult((job.name, result, started_ms, job.result_ttl_ms), int(seconds * 1e6))

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import RELEASED, SUSPENDED
 from embedq.broker.jobs.suspension import Children, WaitRequest
-from embedq.decisions import Reject
+from embedq.decisions import PermanentFailure
 from embedq.errors import QueueNotFound, StaleLease, UsageError
 from embedq.jobs.attempt import check_running, check_timeout, write_fenced
 from embedq.jobs.call_digest import calls_differ
@@ -85,7 +85,7 @@ class Waits:
             Reject: A retry would raise the same exception.
         """
         if any(error is each for each in self._permanent):
-            raise Reject(f"every attempt would raise {type(error).__name__}") from error
+            raise PermanentFailure(f"every attempt would raise {type(error).__name__}") from error
         if isinstance(error, BaseExceptionGroup):
             return self.is_suspending and error.split(JobSuspended)[1] is None
         return self.is_suspending and isinstance(error, JobSuspended)
@@ -104,7 +104,7 @@ class Waits:
         except UsageError as error:
             if type(error) is not UsageError:
                 raise
-            raise Reject("the children of a gather could never run") from error
+            raise PermanentFailure("the children of a gather could never run") from error
         if backend.local_engine is None or delivery.lease.is_held:
             backend.settle([(delivery.lease, RELEASED)])  # a client's session forgets the lease
         delivery.disposition = SUSPENDED

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from embedq.support.log_routing import prints_text, write_selectively
+from embedq.support.log_routing import prints_attempts, write_selectively
 from embedq.support.printable import escape_controls
 
 _FRAME: Final = r'(?m)^  File "(.*)", line (\d{1,9}),? in (.*)$'
@@ -52,7 +52,9 @@ class LogEntry(msgspec.Struct, frozen=True):
         if self.error is not None:  # Formatters print this instead of formatting the exception.
             record.exc_text = escape_controls(format_error(*self.error), keep="\n\t")
         if self.event and self.logger == "embedq" and self.error is None:
-            write_selectively(logger, record, prints_text)  # The others get the event's record.
+            write_selectively(
+                logger, record, prints_attempts
+            )  # The others get the event's record.
         elif logger.hasHandlers() or logger.isEnabledFor(logging.WARNING):
             logger.handle(record)
         elif logger.filter(record):

@@ -25,6 +25,11 @@ def _add_defaults(record: logging.LogRecord) -> bool:
     return True
 
 
+def has_application_filters(logger: logging.Logger) -> bool:
+    """Return whether a logger has filters that may drop records."""
+    return any(each is not _add_defaults for each in logger.filters)
+
+
 def install_record_defaults() -> None:
     """Add the filter that sets the attributes, ahead of the application's filters.
 

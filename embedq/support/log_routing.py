@@ -1,13 +1,16 @@
 """Write records that describe the same failure, so that each log handler receives only one.
 
 A failed attempt has one record with its traceback, and emits several events. A handler that only
-prints text would show the failure repeatedly, but any other handler may read `record.event`.
+prints text would show the failure repeatedly, but any other handler may read `record.event`. A
+handler that does not receive `embedq.attempts` also needs the events.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+
+from embedq.support.log_records import has_application_filters
 
 
 class TextHandler(logging.Handler):
@@ -31,6 +34,26 @@ def prints_text(handler: logging.Handler) -> bool:
     )
 
 
+def prints_attempts(handler: logging.Handler) -> bool:
+    """Return whether a handler only prints text, and receives the records of failed attempts."""
+    attempts = logging.getLogger("embedq.attempts")
+    return (
+        prints_text(handler)
+        and attempts.isEnabledFor(logging.WARNING)
+        and not has_application_filters(attempts)
+        and handler in _handlers_of(attempts)
+    )
+
+
+def _handlers_of(logger: logging.Logger) -> list[logging.Handler]:
+    handlers: list[logging.Handler] = []
+    current: logging.Logger | None = logger
+    while current is not None:
+        handlers += current.handlers
+        current = current.parent if current.propagate else None
+    return handlers or list(filter(None, [logging.lastResort]))
+
+
 def write_selectively(
     logger: logging.Logger, record: logging.LogRecord, accepts: Callable[[logging.Handler], bool]
 ) -> None:
@@ -40,11 +63,6 @@ def write_selectively(
         return
     if isinstance(result, logging.LogRecord):
         record = result
-    handlers: list[logging.Handler] = []
-    current: logging.Logger | None = logger
-    while current is not None:
-        handlers += current.handlers
-        current = current.parent if current.propagate else None
-    for handler in handlers or filter(None, [logging.lastResort]):
+    for handler in _handlers_of(logger):
         if record.levelno >= handler.level and accepts(handler):
             handler.handle(record)

@@ -221,7 +221,8 @@ class _Attempt:
         text += f"; no further retries, dead-lettered: {outcome.reason} ({cause})"
         fields = {"outcome": "failed", "delay_s": None, "error": _summary(error)}
         fields |= {"reason": str(outcome.reason), "detail": detail}
-        return LogEntry(_failures.name, logging.ERROR, text, "dead", self.fields | fields, error)
+        level = logging.WARNING if outcome.deliberate else logging.ERROR
+        return LogEntry(_failures.name, level, text, "dead", self.fields | fields, error)
 
     def _failed(self, limit: int) -> str:
         return (

@@ -9,7 +9,7 @@ from typing import Final
 
 from embedq.broker.dispositions import ACK, Disposition, Nack, Rejected
 from embedq.clock import parse_duration
-from embedq.decisions import DeliveryOutcome, Reject, Retry
+from embedq.decisions import DeliveryOutcome, PermanentFailure, Reject, Retry
 from embedq.errors import InvalidOption, InvalidPayload, short_repr
 from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS
@@ -77,7 +77,8 @@ class OutcomePolicy:
     def _decided(self, decision: DeliveryOutcome, attempt_info: AttemptInfo) -> Disposition:
         info = _cause_of(decision)
         if isinstance(decision, Reject):
-            return Rejected(Reason.REJECTED, _truncate(decision.reason), info, REJECTED_BY)
+            detail, deliberate = _truncate(decision.reason), type(decision) is not PermanentFailure
+            return Rejected(Reason.REJECTED, detail, info, REJECTED_BY, deliberate=deliberate)
         delay = decision.delay if isinstance(decision, Retry) else None
         if delay is None:
             return self._retry(info, attempt_info)

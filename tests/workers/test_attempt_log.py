@@ -1,5 +1,6 @@
 """Logging of attempts."""
 
+import asyncio
 import io
 import logging
 import re
@@ -109,6 +110,64 @@ def test_stream_handler_prints_events_only_if_it_can_read_them(
     monkeypatch.setattr(logging.getLogger("embedq"), "handlers", [handler])
     fail_twice()
     assert sorted(re.findall("(?m)^> (.*)", handler.stream.getvalue())) == expected
+
+
+@pytest.mark.parametrize(
+    ("attribute", "value"),
+    [
+        ("propagate", False),
+        ("disabled", True),
+        ("filters", [lambda _: False]),
+        ("level", logging.CRITICAL),
+    ],
+)
+def test_main_log_has_the_events_if_it_lacks_the_attempts(monkeypatch, attribute, value):
+    handler = logging.StreamHandler(io.StringIO())
+    monkeypatch.setattr(logging.getLogger("embedq"), "handlers", [handler])
+    attempts = logging.getLogger("embedq.attempts")
+    monkeypatch.setattr(attempts, "_cache", {})
+    monkeypatch.setattr(attempts, attribute, value)
+    with Broker(":memory:") as broker:
+        queue = broker.queue("q", retry=RetryPolicy(max_attempts=2, base=0, cap=0))
+
+        @queue.consumer(timeout=0.01)
+        async def hang(_body):
+            await asyncio.Event().wait()
+
+        queue.put(0)
+        broker.join(60)
+    text = handler.stream.getvalue()
+    assert (text.count("exceeded its timeout"), text.count("was dead-lettered")) == (2, 1)
+
+
+@pytest.mark.parametrize(
+    ("options", "statement", "level"),
+    [
+        ("", "raise embedq.Reject('spam')", "WARNING"),
+        ("", "raise embedq.Reject('spam') from ValueError()", "WARNING"),
+        ("", "return embedq.Reject", "WARNING"),
+        ("", "raise ExceptionGroup('', [embedq.Reject()])", "WARNING"),
+        pytest.param("pool='process'", "raise embedq.Reject()", "WARNING", marks=pytest.mark.slow),
+        ("retry=RetryPolicy(max_attempts=1)", "raise embedq.Retry", "ERROR"),
+        ("", "return object()", "ERROR"),
+        ("", "embedq.step('a', object)", "ERROR"),
+        ("", "embedq.wait_for('a', timeout=0)", "ERROR"),
+    ],
+)
+def test_only_a_deliberate_rejection_is_no_error(tmp_path, caplog, options, statement, level):
+    source = f"""
+import embedq
+broker = Broker(FOLDER / "app.db")
+
+@broker.job(name="work", {options})
+def work():
+    {statement}
+"""
+    with App(tmp_path, source) as app:
+        handle = app.module.work.enqueue()
+        until(lambda: handle.status().finished and attempt_records(caplog))
+    assert [each.levelname for each in attempt_records(caplog)] == [level]
+    assert sum(each.levelname == "ERROR" for each in caplog.records) == (level == "ERROR")
 
 
 @pytest.mark.slow
