@@ -255,7 +255,7 @@ class JobContext:
     def _save(self, name: str, function: Callable[..., object], value: object) -> object:
         codec, what = step_codec(function), f"the result of step {name!r}"
         try:
-            data = codec.encode_step_result(value, what)
+            data = codec.encode_result(value, what)
         except InvalidPayload as error:
             if self._delivery is None:
                 raise

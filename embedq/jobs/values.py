@@ -7,13 +7,14 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from decimal import Decimal
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
 from types import NoneType
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import msgspec
 
 from embedq.errors import InvalidOption, InvalidPayload, short_repr
+from embedq.jobs import marked_json
 from embedq.jobs.annotations import resolve
 from embedq.payload import JSON, decode, encode, unsupported_type
 from embedq.support.roundtrip import MaskedSecretError, children, strip_metadata, union_members
@@ -26,10 +27,8 @@ RESULT_BYTES_MAX: Final = 1 << 20
 _UNTYPED_HINT: Final = "use JSON values, or annotate the exact type, such as a dataclass"
 _SCALARS: Final = (int, bool, NoneType)
 _encode = msgspec.json.Encoder().encode
-#: msgspec writes the exponent of a float in lower case. See `_decimals_as_numbers`.
-_decode_with_decimals = msgspec.json.Decoder(
-    float_hook=lambda text: Decimal(text) if "E" in text else float(text)
-).decode
+
+Role = Literal["argument", "result", "step"]
 
 
 class ValueCodec:
@@ -43,7 +42,8 @@ class ValueCodec:
         # `payload` stores a top-level str or bytes verbatim. Inside a list, both become JSON.
         self._list_type = list[annotation]
         self._is_plain = annotation in (Any, str, float, *_SCALARS)
-        self._decode_plain = msgspec.json.Decoder(annotation if self._is_plain else Any).decode
+        decoder = msgspec.json.Decoder(annotation if self._is_plain else Any)
+        self._decode_plain: Callable[[bytes | msgspec.Raw], Any] = decoder.decode
 
     @property
     def plain_decoder(self) -> Callable[[msgspec.Raw], Any] | None:
@@ -89,10 +89,6 @@ class ValueCodec:
                 hint="write the data to a file or a database and return its location",
             )
         return data
-
-    def encode_step_result(self, value: object, what: str) -> bytes:
-        """Like `encode_result`, for a value that the job goes on to use."""
-        return self.encode_result(value, what)
 
     def decode(self, data: bytes | msgspec.Raw, what: str) -> Any:  # noqa: ANN401
         """Return the value in `data`, or raise InvalidPayload."""
@@ -169,13 +165,6 @@ class DeferredCodec(ValueCodec):
                 return self._resolved.encode_result(value, what)
         return UNTYPED.encode_result(value, what)
 
-    def encode_step_result(self, value: object, what: str) -> bytes:
-        """See `ValueCodec.encode_step_result`."""
-        if not _is_json(value):
-            with suppress(InvalidPayload):
-                return self._resolved.encode_step_result(value, what)
-        return UNTYPED.encode_result(value, what)
-
     def decode(self, data: bytes | msgspec.Raw, what: str) -> Any:  # noqa: ANN401
         """Decode by the annotation if that converts something, and otherwise as plain JSON."""
         plain = UNTYPED.decode(data, what)
@@ -191,20 +180,24 @@ class DeferredCodec(ValueCodec):
 class _UnusableCodec(ValueCodec):
     """For an annotation that cannot be resolved or decoded. Values arrive in their JSON form.
 
-    A `Decimal` keeps its type where possible, because arithmetic on a string raises no error.
+    Results keep the types whose JSON form would be misread without an error. See `marked_json`.
     """
 
-    def __init__(self, problem: str, *, text_is_decimal: bool = False) -> None:
+    def __init__(self, problem: str, role: Role, *, text_is_decimal: bool = False) -> None:
         super().__init__()
         self._remedy = f"{problem}; use JSON values, or a module-level type such as a dataclass"
+        self._role = role
         self._text_is_decimal = text_is_decimal
-        self._decode_plain = _decode_with_decimals
+        if role != "argument":  # any producer can write an argument
+            self._decode_plain = partial(marked_json.decode, decimals=role == "step")
         self._warned = False
 
     def _hint(self, _error: InvalidPayload, _value: object, /) -> str:
         return self._remedy
 
     def encode_result(self, value: object, what: str) -> bytes:
+        with suppress(RecursionError):  # reported by the encoder
+            value = marked_json.mark(value, decimals=self._role == "step")
         data = super().encode_result(value, what)
         # Failing a job that has finished its work would be worse, and its result may be unused.
         if not self._warned and (name := _turned_into_text(value, self.decode(data, what))):
@@ -214,29 +207,12 @@ class _UnusableCodec(ValueCodec):
             )
         return data
 
-    def encode_step_result(self, value: object, what: str) -> bytes:
-        with suppress(RecursionError):  # reported by the encoder
-            value = _decimals_as_numbers(value)
-        return self.encode_result(value, what)
-
     def decode(self, data: bytes | msgspec.Raw, what: str) -> Any:  # noqa: ANN401
         value = super().decode(data, what)
         if self._text_is_decimal and isinstance(value, str):
             with suppress(ArithmeticError):
                 return Decimal(value)
         return value
-
-
-def _decimals_as_numbers(value: object) -> object:
-    """Replace each finite `Decimal` in built-in containers with a JSON number such as 150E-2."""
-    if isinstance(value, Decimal) and value.is_finite():
-        sign, digits, exponent = value.as_tuple()
-        return msgspec.Raw(f"{'-' * sign}{''.join(map(str, digits))}E{exponent}".encode())
-    if isinstance(value, dict):
-        return {key: _decimals_as_numbers(item) for key, item in value.items()}
-    if isinstance(value, list | tuple | set | frozenset):
-        return list(map(_decimals_as_numbers, value))
-    return value
 
 
 def _turned_into_text(sent: object, received: object) -> str | None:
@@ -260,14 +236,15 @@ def _allows(annotation: object, cls: type) -> bool:
     return False
 
 
-def _codec_for(hint: object, *, is_result: bool) -> ValueCodec:
+def _codec_for(hint: object, role: Role) -> ValueCodec:
     if hint is object or hint is Any:
         return UNTYPED
     if unsupported_type(list[hint]) is None:  # type: ignore[valid-type]
         return ValueCodec(hint)
     return _UnusableCodec(
         f"JSON cannot be decoded to the annotation {inspect.formatannotation(hint)}",
-        text_is_decimal=is_result and _allows(hint, Decimal) and not _allows(hint, str),
+        role,
+        text_is_decimal=role == "result" and _allows(hint, Decimal) and not _allows(hint, str),
     )
 
 
@@ -276,7 +253,7 @@ def annotation_codec(
     function: Callable[..., object],
     *,
     optional: bool = False,
-    is_result: bool = False,
+    role: Role = "argument",
 ) -> ValueCodec:
     """Return the codec for one of a function's annotations, which may be a string."""
     if annotation is inspect.Parameter.empty:
@@ -288,12 +265,12 @@ def annotation_codec(
         hint = resolved.hint
         with suppress(NameError, AttributeError, TypeError):
             hint = hint | None if optional and hint not in (Any, object) else hint
-            return _codec_for(hint, is_result=is_result)
+            return _codec_for(hint, role)
         return None
 
     problem = f"the annotation {annotation!r} cannot be resolved at run time"
     return evaluate(search=False) or DeferredCodec(
-        lambda: evaluate(search=True) or _UnusableCodec(problem)
+        lambda: evaluate(search=True) or _UnusableCodec(problem, role)
     )
 
 
@@ -302,7 +279,7 @@ def type_codec(hint: object) -> ValueCodec:
     codec = None
     if not isinstance(hint, str):  # probably a timeout, and a forward reference has no namespace
         with suppress(NameError, TypeError):
-            codec = _codec_for(hint, is_result=False)
+            codec = _codec_for(hint, "argument")
     if codec is None or isinstance(codec, _UnusableCodec):
         raise InvalidOption(
             f"type must be a type that JSON can be decoded to, got {short_repr(hint)}",
@@ -323,12 +300,11 @@ def step_codec(function: Callable[..., object]) -> ValueCodec:
 
 def result_codec(function: Callable[..., object], *, is_job: bool = False) -> ValueCodec:
     """Return the codec for a function's return annotation."""
+    role: Role = "result" if is_job else "step"
     if isinstance(function, type):
-        return _codec_for(function, is_result=False)
+        return _codec_for(function, role)
     try:
-        return annotation_codec(
-            inspect_signature(function).return_annotation, function, is_result=is_job
-        )
+        return annotation_codec(inspect_signature(function).return_annotation, function, role=role)
     except ValueError:  # Some built-in functions have no signature.
         return UNTYPED
 

@@ -6,6 +6,7 @@ import collections
 import decimal
 import enum
 import functools
+import json
 import numbers
 import subprocess
 import sys
@@ -13,11 +14,14 @@ from dataclasses import dataclass
 from datetime import date
 from typing import TYPE_CHECKING
 
+import msgspec
 import numpy as np
 import pytest
+from hypothesis import given, strategies as st
 
-from embedq import InvalidPayload, RetryPolicy, current_job, step
+from embedq import InvalidPayload, RetryPolicy, current_job, gather, step
 from embedq.jobs.codec import parse_call
+from embedq.jobs.values import result_codec
 from tests.cli.conftest import Command
 from tests.processes import TIMEOUT_S
 
@@ -90,6 +94,13 @@ def test_local_class_that_the_function_uses_is_resolved():
     assert step("origin", origin) == Point(0)
 
 
+RESULTS = st.recursive(
+    st.binary() | st.text('\t"\\ aQ=') | st.none() | st.integers(),
+    lambda items: st.lists(items) | st.dictionaries(st.text('\t"a'), items),
+    max_leaves=6,
+)
+
+
 def unresolvable(value: Money) -> Money:
     return value
 
@@ -111,6 +122,23 @@ class TestUnusableAnnotation:
             return repr(found)
 
         assert total.enqueue().result(TIMEOUT_S) == repr([value, {"a": [value, 1e30]}])
+
+    def test_float_of_another_producer_is_a_float(self, broker, function, name):
+        def describe(value):
+            return repr(value)
+
+        describe.__annotations__ = {"value": function.__annotations__["value"]}
+        job = broker.job(describe, name=name)
+        body = b'{"job":"%b","args":[[1.0E-4,{"a":2E3}]],"typed":true}' % name.encode()
+        handle = broker.get_job(broker.queue(job.queue).put(body).id)
+        assert handle.result(TIMEOUT_S) == "[0.0001, {'a': 2000.0}]"
+
+    @given(RESULTS)
+    def test_bytes_and_text_of_a_result_keep_their_types(self, function, name, value):
+        for codec in (result_codec(function), result_codec(function, is_job=True)):
+            data = codec.encode_result(value, name)
+            assert codec.decode(data, name) == value
+            assert json.loads(data) == msgspec.to_builtins(value)
 
     def test_step_result_that_becomes_a_string_is_logged(self, function, name, caplog):
         assert step("day", functools.partial(function), [date.min]) == ["0001-01-01"]
@@ -134,6 +162,20 @@ def test_result_of_a_job_is_a_decimal_if_the_annotation_allows_no_string(broker)
     handle = price.enqueue()
     assert handle.result(TIMEOUT_S) * 3 == 36
     assert handle.status().result == "12"
+
+
+@pytest.mark.parametrize("value", [b"id,total", b"", "aWQsdG90YWw="])
+def test_union_of_bytes_and_text_as_a_result_and_a_child_result(broker, value):
+    @broker.job
+    def export() -> bytes | str:
+        return value
+
+    @broker.job
+    def collect():
+        return repr([step("export", export), *gather("all", [export.call()])])
+
+    assert export.enqueue().result(TIMEOUT_S) == value
+    assert collect.enqueue().result(TIMEOUT_S) == repr([value, value])
 
 
 class Text(str):

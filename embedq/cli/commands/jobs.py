@@ -203,7 +203,9 @@ def _result(record: JobRecord) -> str:
         return ABSENT
     if record.expired:
         return "expired"
-    return "damaged; run `embedq check`" if record.result is None else record.result.decode()
+    if record.result is None:
+        return "damaged; run `embedq check`"
+    return record.result.decode().replace("\t", "")  # see `jobs.marked_json`
 
 
 def _wait(status: JobStatus) -> str:
