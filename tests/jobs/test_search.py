@@ -204,7 +204,8 @@ def test_search_never_matches_redacted_text(app, box):
         for secret in ("tok_inargument", "inerror", "hunter2", "swordfish", "den", "hidden"):
             assert found(app, secret) == []
             assert not any(app.jobs.counts(search=secret).values())
-        assert found(app, "visible refused") == [handle.id]
+        assert found(app, "refused") == [handle.id]
+        assert found(app, "visible") == found(app)  # until it has expired
 
 
 def test_secret_of_an_expired_large_call_is_not_found_in_its_errors(app, box):
@@ -242,9 +243,7 @@ def test_failures_remain_after_retries_a_redrive_and_expiry(app, box):
 
 
 @pytest.mark.parametrize("is_interrupted", [False, True])
-def test_expiry_deletes_the_arguments_and_keeps_them_out_of_the_errors(
-    app, box, path, is_interrupted
-):
+def test_expiry_deletes_the_arguments_and_keeps_them_out_of_the_errors(app, box, is_interrupted):
     handle = declare(app, [OSError("down for ann-4711")], result_ttl="1h").enqueue("ann-4711")
     box.run_until(lambda: handle.status().finished)
     app.backend.admin.redaction_add([("name", "order")])  # after the error was stored
@@ -252,17 +251,23 @@ def test_expiry_deletes_the_arguments_and_keeps_them_out_of_the_errors(
         app.backend.writer.run(StoreOnlyTask(DeleteJobs([app.backend.ids.decode(handle.id)])))
     else:
         box.advance("2h")
-    command = Command(path)
     for _ in range(2):
-        shown = command.ok("jobs", "show", handle.id, "--json") if is_interrupted else ""
-        assert '"result"' not in shown
-        assert "ann-4711" not in shown
         assert found(app, "ann") == []
         assert found(app, "down") == [handle.id]
         clean(app)
     assert "ann-4711" not in repr(rows(app, "expired_job") + rows(app, "job_failure"))
     app.backend.admin.redaction_add([("name", "added_later")])
     assert found(app, "down") == []
+
+
+def test_command_shows_no_arguments_or_result_of_an_expired_job(path):
+    with Broker(path, durability="normal") as app:
+        handle = declare(app, [OSError("down")], retry=RetryPolicy(base=0)).enqueue("ann-4711")
+        handle.result(TIMEOUT_S)
+        app.backend.writer.run(StoreOnlyTask(DeleteJobs([app.backend.ids.decode(handle.id)])))
+    for flags in ([], ["--json"]):
+        shown = Command(path).ok("jobs", "show", handle.id, *flags)
+        assert ("down" in shown, "ann-4711" in shown, '"result"' in shown) == (True, False, False)
 
 
 def test_time_filter_selects_by_activity_and_errors_by_failure_time(app, box):
