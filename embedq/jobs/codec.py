@@ -14,7 +14,7 @@ import msgspec
 
 from embedq.errors import InvalidPayload
 from embedq.jobs.values import UNTYPED, DeferredCodec, ValueCodec, annotation_codec, result_codec
-from embedq.jobs.wrappers import POSITIONAL, Supplied, supplied_parameters
+from embedq.jobs.wrappers import POSITIONAL, CallerView, caller_view
 from embedq.workers.signature import inspect_signature
 
 _PLAIN_MAX: Final = 64
@@ -73,26 +73,38 @@ class CallCodec:
         self.imported_as = ""
 
     @cached_property
-    def _supplied(self) -> Supplied:
-        return supplied_parameters(self._function)
+    def _view(self) -> CallerView:
+        return caller_view(self._function)
 
     @cached_property
     def signature(self) -> inspect.Signature:
         """The parameters that the caller provides."""
-        return self._signature_without(self._supplied.names)
+        return self._signature_of(self._view.parameters)
+
+    @cached_property
+    def _undecorated(self) -> inspect.Signature:
+        return self._signature_of(inspect_signature(self._function).parameters.values())
 
     def signature_for(self, callback: Callable[..., object]) -> inspect.Signature:
-        """Return `signature`, with the supplied parameters if `callback` names one of them."""
-        if self._supplied.names:
-            with suppress(ValueError):  # Some built-in functions have no signature.
-                if not self._supplied.names.isdisjoint(inspect_signature(callback).parameters):
-                    return self._signature_without(())
+        """Return `signature`, or that of the undecorated function if `callback` expects that."""
+        caller, inner = self.signature.parameters, self._undecorated.parameters
+        if caller.keys() != inner.keys():
+            try:
+                expected = inspect_signature(callback)
+                if not (inner.keys() - caller.keys()).isdisjoint(expected.parameters):
+                    return self._undecorated
+                if len(caller) > len(inner):
+                    expected.bind_partial(*(x for x in caller.values() if x.kind in POSITIONAL))
+            except TypeError:
+                return self._undecorated
+            except ValueError:  # Some built-in functions have no signature.
+                pass
         return self.signature
 
-    def _signature_without(self, names: Iterable[str]) -> inspect.Signature:
-        omitted = {self._injected, *names}
-        parameters = inspect_signature(self._function).parameters.values()
-        return inspect.Signature([each for each in parameters if each.name not in omitted])
+    def _signature_of(self, parameters: Iterable[inspect.Parameter]) -> inspect.Signature:
+        kept = [each for each in parameters if each.name != self._injected]
+        # A wrapper's parameter with a default can precede required ones.
+        return inspect.Signature(kept, __validate_parameters__=False)
 
     @cached_property
     def result(self) -> ValueCodec:
@@ -159,7 +171,7 @@ class CallCodec:
         Only parameters without a JSON type are candidates, such as a database session.
         """
         count = 0
-        for each in () if self._supplied.is_complete else self.signature.parameters.values():
+        for each in () if self._view.is_complete else self.signature.parameters.values():
             if each.kind not in POSITIONAL or self._parameter_codec(each).is_typed:
                 break
             count += 1

@@ -86,12 +86,26 @@ def number_instances(job: AnyJob, previous: AnyJob | None) -> None:
         job.instances.append(job.function)
         if len(job.instances) == 2:  # noqa: PLR2004
             _log.warning(
-                "job %r is declared for several objects. They share the options and schedules of "
-                "the last declaration, and every process must declare them in the same order; "
+                "job %r is declared for several objects. They share the options of the last "
+                "declaration, a schedule replaces another object's with the same name, and every "
+                "process must declare them in the same order; "
                 "to separate them, give each its own name=",
                 job.name,
             )
     job.codec.instance = job.instances.index(job.function) + 1
+
+
+def class_suffix(job: AnyJob, instance: int) -> str:
+    """Return what distinguishes the default schedule name of an inherited class method.
+
+    The first class has the job's name, and a further class adds its own.
+    """
+    if not 1 < instance <= len(job.instances):
+        return ""
+    first, owner = (getattr(job.instances[n], "__self__", None) for n in (0, instance - 1))
+    if not (isinstance(first, type) and isinstance(owner, type)):
+        return ""
+    return "" if owner.__qualname__ == first.__qualname__ else f":{owner.__qualname__}"
 
 
 def _definition(function: Callable[..., object]) -> Any:  # noqa: ANN401

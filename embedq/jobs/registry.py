@@ -30,7 +30,7 @@ from embedq.jobs.handle import JobHandle, handles_for, job_seq
 from embedq.jobs.host import BatchProducer, JobBroker
 from embedq.jobs.job import AnyJob, Job, JobOptions, inherit_options
 from embedq.jobs.limit_keys import LimitKeyService
-from embedq.jobs.methods import MethodJob, is_unbound_method, number_instances
+from embedq.jobs.methods import MethodJob, class_suffix, is_unbound_method, number_instances
 from embedq.jobs.schedule_definition import make_definition
 from embedq.jobs.scheduler import Schedule, Scheduler, find_schedule
 from embedq.jobs.search import JobSearch, PastTime, as_listed, make_filter
@@ -398,7 +398,9 @@ class Jobs:
             if previous is not None and (
                 previous.function is not job.function or previous.queue == job.queue
             ):
-                self.scheduler.discard(job.name)  # a redefinition declares its own schedules
+                # A redefinition declares its own schedules. Other objects keep theirs.
+                is_shared = job.instances is previous.instances
+                self.scheduler.discard(job.name, job.codec.instance if is_shared else None)
         if self._broker.holder.current is not None:
             with suppress(EmbedqError):  # the scheduler retries and logs it
                 self._register(job.queue)
@@ -423,12 +425,21 @@ class Jobs:
     ) -> None:
         """Declare a schedule. See `Broker.schedule`."""
         definition = self._definition(job, timetable, args, kwargs, catch_up, overlap)
-        name = definition.job if name is None else name
+        schedule = Schedule(definition.job if name is None else name, timetable, definition)
+        if name is None and (declared := self._jobs.get(definition.job)) is not None:
+            schedule.name += class_suffix(declared, schedule.instance)
+        name = schedule.name
         check_key(name, "schedule name")
-        if self.scheduler.is_declared(name):
+        other = self.scheduler.schedules.get(name)
+        replaces = (  # as when an application factory creates another object
+            other is not None
+            and other.definition.job == definition.job
+            and other.instance != schedule.instance
+        )
+        if not replaces and self.scheduler.is_declared(name):
             hint = "give each schedule its own name=, or change it with jobs.set_schedule()"
             raise InvalidOption(f"schedule {name!r} already exists", hint=hint, argument="name")
-        self.scheduler.schedules[name] = Schedule(name, timetable, definition)
+        self.scheduler.schedules[name] = schedule
 
     def _definition(
         self,

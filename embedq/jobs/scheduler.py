@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 from embedq.broker.backend import Backend
 from embedq.broker.features import Feature
 from embedq.errors import EmbedqError, QueueFull, ScheduleNotFound
+from embedq.jobs.codec import parse_call
 from embedq.jobs.host import JobBroker
 from embedq.storage.read.jobs import ScheduleDefinition, ScheduleRecord
 from embedq.support.locks import new_lock
@@ -43,6 +44,12 @@ class Schedule:
     backend: Backend | None = None
     last_tick: int = 0
     next_tick: int | None = None
+
+    @property
+    def instance(self) -> int:
+        """Which of the objects that share the job's name runs the calls. See `codec.Call`."""
+        return parse_call(self.definition.message.body).instance
+
     blocked: bool = False
 
 
@@ -83,10 +90,13 @@ class Scheduler(ServiceFactory):
         ticks = [each.next_tick for each in list(self.schedules.values()) if not each.blocked]
         return min(filter(None, [*ticks, self._next_dynamic_tick]), default=None)
 
-    def discard(self, job: str) -> None:
-        """Stop running the schedules of a job in this process."""
-        kept = self.schedules.items()
-        self.schedules = {name: each for name, each in kept if each.definition.job != job}
+    def discard(self, job: str, instance: int | None = None) -> None:
+        """Stop running the schedules of a job, or of one of its objects, in this process."""
+        self.schedules = {
+            name: each
+            for name, each in self.schedules.items()
+            if each.definition.job != job or instance not in {None, each.instance}
+        }
 
     def is_declared(self, name: str) -> bool:
         """Return whether this process declares a schedule that has not been removed."""

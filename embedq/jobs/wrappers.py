@@ -1,52 +1,103 @@
 """The parameters that the caller of a decorated function provides.
 
 `functools.wraps` makes a wrapper report the parameters of the wrapped function, even if it passes
-some of the arguments itself. Only the wrapper's source code shows which ones.
+some of the arguments itself or consumes others.
+Only the wrapper's source code shows which ones.
 """
 
 from __future__ import annotations
 
 import ast
 import inspect
+import re
 from collections.abc import Callable
+from inspect import Parameter
+from types import FunctionType
 from typing import Any, Final, NamedTuple
 
-from embedq.jobs.annotations import closure_of
+from embedq.jobs.annotations import closure_of, resolve
 from embedq.workers.signature import inspect_signature
 
-POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+_Definition = ast.FunctionDef | ast.AsyncFunctionDef
 
 
-class Supplied(NamedTuple):
-    """The parameters that decorators supply. Unless `is_complete`, there may be others."""
+class CallerView(NamedTuple):
+    """The parameters that a caller provides. Unless `is_complete`, a decorator may change them."""
 
-    names: frozenset[str]
+    parameters: list[Parameter]
     is_complete: bool
 
 
-def supplied_parameters(function: Callable[..., object]) -> Supplied:
-    """Return the positional parameters of `function` that its decorators supply."""
+class _Changes(NamedTuple):
+    """How a wrapper changes the positional arguments."""
+
+    #: The positions in the inner call at which the wrapper passes its own values.
+    supplied: frozenset[int] = frozenset()
+    #: The position and name of each of the caller's arguments that keeps no position.
+    consumed: tuple[tuple[int, str], ...] = ()
+    #: If it consumes any, the keywords of the inner call and the source code of their values.
+    keywords: tuple[tuple[str, str], ...] = ()
+
+
+def caller_view(function: Callable[..., object]) -> CallerView:
+    """Return the parameters of `function` as its decorators change them."""
     layer: Any = getattr(function, "__func__", function)
     if not hasattr(layer, "__wrapped__") or hasattr(layer, "__signature__"):
-        return Supplied(frozenset(), is_complete=True)
-    inner = supplied_parameters(layer.__wrapped__)
-    positions = _supplied_positions(layer)
-    if positions is None or (positions and not inner.is_complete):
-        return Supplied(inner.names, is_complete=False)
-    remaining = [
-        each.name
-        for each in inspect_signature(layer.__wrapped__).parameters.values()
-        if each.kind in POSITIONAL and each.name not in inner.names
-    ]
-    names = {name for index, name in enumerate(remaining) if index in positions}
-    return Supplied(inner.names | names, inner.is_complete)
+        return CallerView([*inspect_signature(function).parameters.values()], is_complete=True)
+    view = _apply_wrapper(layer, caller_view(layer.__wrapped__))
+    parameters = view.parameters
+    if layer is not function and parameters and parameters[0].kind in POSITIONAL:
+        return view._replace(parameters=parameters[1:])  # a bound method
+    return view
 
 
-def _supplied_positions(wrapper: Any) -> frozenset[int] | None:  # noqa: ANN401
-    """Return the positions at which a wrapper passes its own values, or None if unknown."""
+def _apply_wrapper(wrapper: Any, inner: CallerView) -> CallerView:  # noqa: ANN401
     definition = _definition(wrapper)
-    if definition is None:
-        return None
+    changes = None if definition is None else _changes(wrapper, definition)
+    if definition is None or changes is None or (changes.supplied and not inner.is_complete):
+        return inner._replace(is_complete=False)
+    parameters = [
+        each
+        for index, each in enumerate(inner.parameters)
+        if each.kind not in POSITIONAL or index not in changes.supplied
+    ]
+    keywords = dict(changes.keywords)
+    parameters = [  # the wrapper passes these itself
+        each.replace(default=None)
+        if each.name in keywords and each.default is each.empty
+        else each
+        for each in parameters
+    ]
+    for index, name in changes.consumed:
+        own = _own_parameter(wrapper, definition, index, name)
+        targets = [each for each in inner.parameters if keywords.get(each.name) == name]
+        targets += [each for each in inner.parameters[index : index + 1] if each.name in keywords]
+        if targets:  # the wrapper passes it on as a keyword
+            own = own.replace(annotation=targets[0].annotation)
+            parameters = [each for each in parameters if each.name != targets[0].name]
+        if any(each.name == name for each in parameters):
+            own = own.replace(name=f"{name}_{len(parameters)}")
+        parameters.insert(min(index, sum(each.kind in POSITIONAL for each in parameters)), own)
+    return inner._replace(parameters=parameters)
+
+
+def _own_parameter(wrapper: Any, definition: _Definition, index: int, name: str) -> Parameter:  # noqa: ANN401
+    """Return a wrapper's positional parameter, whose annotation `functools.wraps` has replaced."""
+    named = [*definition.args.posonlyargs, *definition.args.args]
+    if index >= len(named):
+        return Parameter(name, Parameter.POSITIONAL_ONLY)
+    plain = FunctionType(
+        wrapper.__code__, wrapper.__globals__, None, wrapper.__defaults__, wrapper.__closure__
+    )
+    annotation = named[index].annotation
+    resolved = annotation and resolve(ast.unparse(annotation), plain, search=False)
+    parameter = inspect.signature(plain).parameters[named[index].arg]
+    return parameter.replace(annotation=resolved.hint if resolved else Parameter.empty)
+
+
+def _changes(wrapper: Any, definition: _Definition) -> _Changes | None:  # noqa: ANN401
+    """Return how a wrapper changes the positional arguments, or None if that is unknown."""
     names = {name for name, value in closure_of(wrapper).items() if value is wrapper.__wrapped__}
     nodes = list(ast.walk(definition))
     calls = [
@@ -54,37 +105,76 @@ def _supplied_positions(wrapper: Any) -> frozenset[int] | None:  # noqa: ANN401
         for node in nodes
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in names
     ]
-    found = {_positions_in(call, definition.args) for call in calls}
-    if len(found) != 1:
+    found = {_changes_in(call, definition) for call in calls}
+    if len(found) != 1 or (changes := found.pop()) is None:
         return None
-    positions = found.pop()
     variadic = {each.arg for each in (definition.args.vararg, definition.args.kwarg) if each}
     uses = [node for node in nodes if isinstance(node, ast.Name) and node.id in variadic]
     if any(isinstance(node.ctx, ast.Store) for node in uses):
         return None
-    if positions and len(uses) > len(variadic) * len(calls):
+    if changes.supplied and len(uses) > len(variadic) * len(calls):
         return None  # the values may come from the caller, as in `kwargs.pop("session")`
-    return positions
+    return changes
 
 
-def _positions_in(call: ast.Call, parameters: ast.arguments) -> frozenset[int] | None:
-    """Return the other positions if `call` passes on the positional parameters in order."""
-    expected = [each.arg for each in (*parameters.posonlyargs, *parameters.args)]
+def _changes_in(call: ast.Call, definition: _Definition) -> _Changes | None:
+    """Return the changes in one call, if it keeps the order of the arguments that it passes on."""
+    parameters = definition.args
+    named = [each.arg for each in (*parameters.posonlyargs, *parameters.args)]
+    arguments = list(call.args)
     if parameters.vararg is not None:
-        expected.append(f"*{parameters.vararg.arg}")
-    passed = list(map(ast.unparse, call.args))
-    if [each for each in passed if each in expected or each.startswith("*")] != expected:
+        last = arguments.pop() if arguments else None
+        skipped = _skipped(last, parameters.vararg.arg, definition)
+        if skipped is None:
+            return None
+        named += skipped
+    passed = list(map(ast.unparse, arguments))
+    kept = [each for each in passed if each in named or each.startswith("*")]
+    if kept != [each for each in named if each in passed]:
         return None
-    if parameters.vararg is not None and passed[-1] != expected[-1]:
+    used = {getattr(node, "id", None) for each in arguments for node in ast.walk(each)}
+    if used & {each.arg for each in parameters.kwonlyargs}:
         return None
-    keywords = {each.arg for each in parameters.kwonlyargs}
-    used = {getattr(node, "id", None) for each in call.args for node in ast.walk(each)}
-    if keywords & used:
-        return None
-    return frozenset(index for index, each in enumerate(passed) if each not in expected)
+    supplied = frozenset(index for index, each in enumerate(passed) if each not in named)
+    consumed = tuple((index, each) for index, each in enumerate(named) if each not in passed)
+    if supplied and len(supplied) == len(consumed):
+        return None  # probably converted, so the function's annotations apply
+    if not consumed:
+        return _Changes(supplied)
+    keywords = tuple((each.arg, ast.unparse(each.value)) for each in call.keywords if each.arg)
+    return None if _adds_keywords(call, definition) else _Changes(supplied, consumed, keywords)
 
 
-def _definition(function: object) -> ast.FunctionDef | ast.AsyncFunctionDef | None:
+def _adds_keywords(call: ast.Call, definition: _Definition) -> bool:
+    """Return whether a `**` argument may hold other keywords than those of the caller."""
+    variadic = definition.args.kwarg and definition.args.kwarg.arg
+    unpacked = {ast.unparse(each.value) for each in call.keywords if each.arg is None}
+    change = rf"\b{variadic}(\[.*\] = |\.update\(|\.setdefault\()"
+    return bool(unpacked - {variadic} or re.search(change, ast.unparse(definition)))
+
+
+def _skipped(
+    argument: ast.expr | None, variadic: str, definition: _Definition
+) -> list[str] | None:
+    """Return names for the leading items of `*variadic` that a starred argument omits.
+
+    The argument can be `*args`, `*args[1:]`, or `*rest` after `tenant, *rest = args`.
+    """
+    if not isinstance(argument, ast.Starred):
+        return None
+    text = ast.unparse(argument.value)
+    if found := re.fullmatch(rf"{variadic}(?:\[(\d):\])?", text):
+        return [f"{variadic}_{index}" for index in range(int(found[1] or 0))]
+    nodes = ast.walk(definition)
+    if sum(isinstance(node, ast.Name) and node.id == text for node in nodes) == 2:  # noqa: PLR2004
+        for statement in map(ast.unparse, definition.body):
+            pattern = rf"\(?((?:\w+, )+)\*{re.escape(text)}\)? = {variadic}"
+            if found := re.fullmatch(pattern, statement):
+                return found[1].split(", ")[:-1]
+    return None
+
+
+def _definition(function: object) -> _Definition | None:
     if not inspect.isfunction(function):
         return None
     try:

@@ -1,9 +1,11 @@
 """The call that was enqueued is the call that runs, however the job is declared."""
 
 import functools
+import itertools
 import sys
 from dataclasses import dataclass
 from datetime import date
+from pathlib import PurePath
 
 import pytest
 
@@ -159,6 +161,158 @@ def test_arguments_after_supplied_ones_are_typed(broker):
 def test_decorator_that_supplies_nothing_keeps_the_conversions(broker, decorate):
     handle = broker.job(decorate(book)).enqueue("acme", "ann", "0001-01-01")
     assert handle.result(TIMEOUT_S) == book("acme", "ann", date.min)
+
+
+def consume_first(function):
+    @functools.wraps(function)
+    def wrapper(tenant, *args):
+        return function(*args)
+
+    return wrapper
+
+
+def consume_typed(function):
+    @functools.wraps(function)
+    def wrapper(tenant: date, *args, **kwargs):
+        assert tenant == date.min
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+def consume_second(function):
+    @functools.wraps(function)
+    def wrapper(address, tenant, *args):
+        return function(address, *args)
+
+    return wrapper
+
+
+def consume_by_slicing(function):
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs):
+        return function(*args[1:], **kwargs)
+
+    return wrapper
+
+
+def consume_by_unpacking(function):
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs):
+        _tenant, *rest = args
+        return function(*rest, **kwargs)
+
+    return wrapper
+
+
+def combine_two(function):
+    @functools.wraps(function)
+    def wrapper(host, name, *args):
+        return function(host + name, *args)
+
+    return wrapper
+
+
+def pass_as_keyword(function):
+    @functools.wraps(function)
+    def wrapper(folder, *args):
+        return function(*args, folder=folder)
+
+    return wrapper
+
+
+def rename(function):
+    @functools.wraps(function)
+    def wrapper(url, target):
+        return function(address=url.lower(), folder=target)
+
+    return wrapper
+
+
+def add_to_keywords(function):
+    @functools.wraps(function)
+    def wrapper(url, target, **kwargs):
+        kwargs["folder"] = target
+        return function(url, **kwargs)
+
+    return wrapper
+
+
+INBOX = PurePath("in")
+
+
+def download(address: str, folder: PurePath = INBOX) -> str:
+    return repr((address, folder))
+
+
+@pytest.mark.parametrize("outer", [lambda function: function, pass_through], ids=["one", "two"])
+@pytest.mark.parametrize(
+    ("decorate", "args"),
+    [
+        (consume_first, ("acme", "a//b/")),
+        (consume_first, (7, "a//b/", PurePath("out"))),
+        (consume_typed, (date.min, "a//b/")),
+        (consume_second, ("a//b/", 7, PurePath("out"))),
+        (consume_by_slicing, ("acme", "a//b/")),
+        (consume_by_unpacking, ("acme", "a//b/")),
+        (rename, ("a//b/", PurePath("out"))),
+        (add_to_keywords, ("a//b/", PurePath("out"))),
+        (combine_two, ("a//", "b/")),
+        (pass_as_keyword, (PurePath("out"), "a//b/")),
+        (lambda function: consume_first(consume_first(function)), (1, 2, "a//b/")),
+        (lambda function: consume_first(supply("a//b/")(function)), (1, PurePath("out"))),
+        (lambda function: supply(1)(consume_first(function)), ("a//b/", PurePath("out"))),
+    ],
+    ids=itertools.count(),
+)
+def test_consumed_argument_does_not_shift_the_annotations(
+    embedq_sandbox, idle, outer, decorate, args
+):
+    job = idle.job(outer(decorate(download)))
+    assert job.enqueue(*args).result() == job(*args)
+
+
+@pytest.mark.parametrize(
+    "limit_key",
+    [lambda tenant, address: tenant, lambda tenant, address, folder: tenant],
+    ids=["2", "3"],
+)
+def test_limit_key_of_a_job_whose_decorator_consumes_an_argument(idle, limit_key):
+    job = idle.job(consume_first(download), concurrency_per_key=1, limit_key=limit_key)
+    assert job.enqueue("acme", "a").status().headers["limit-key"] == "acme"
+
+
+class Table:
+    @classmethod
+    def prune(cls) -> str:
+        return cls.__name__
+
+
+class Carts(Table):
+    pass
+
+
+class Visits(Table):
+    pass
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+@pytest.mark.parametrize("has_own_queue", [False, True])
+def test_inherited_class_method_keeps_the_schedule_of_each_class(
+    embedq_sandbox, idle, is_named, has_own_queue
+):
+    for table in (Carts, Visits, Carts, Visits):  # repeated, as by an application factory
+        job = idle.job(table.prune, **({"queue": table.__name__} if has_own_queue else {}))
+        idle.schedule(every="1h", name=table.__name__ if is_named else None)(job)
+    handles = [idle.jobs.run_schedule(each.name) for each in idle.jobs.schedules()]
+    assert sorted(handle.result() for handle in handles) == ["Carts", "Visits"]
+
+
+def test_schedule_of_a_new_object_replaces_only_one_with_its_name(embedq_sandbox, idle):
+    for region, name in [("old", None), ("new", None), ("east", "east"), ("west", "west")]:
+        idle.schedule(every="1h", name=name, args=[1])(idle.job(Account(region).charge))
+    handles = [idle.jobs.run_schedule(each.name) for each in idle.jobs.schedules()]
+    assert sorted(handle.result() for handle in handles) == ["east:1", "new:1", "west:1"]
 
 
 SCRIPT = """
