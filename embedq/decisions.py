@@ -32,7 +32,3 @@ class Reject(DeliveryOutcome):
     def __init__(self, reason: str = "") -> None:
         super().__init__(reason)
         self.reason = reason
-
-
-class PermanentFailure(Reject):
-    """Raised by embedq for an error that every retry would repeat. It is logged as an ERROR."""

@@ -22,7 +22,6 @@ from django.utils import timezone
 
 from embedq.contrib.django.conf import get_broker
 from embedq.contrib.django.task_values import TaskCodec, from_json, to_json
-from embedq.decisions import PermanentFailure
 from embedq.errors import InvalidOption, InvalidPayload, JobNotFound
 from embedq.ids import OUTBOX_ID_HEADER
 from embedq.jobs.context import current_job
@@ -32,6 +31,7 @@ from embedq.jobs.values import UNTYPED
 from embedq.message import ErrorInfo
 from embedq.policy import RetryPolicy
 from embedq.support.locks import new_rlock
+from embedq.workers.outcomes import PermanentFailure
 from embedq.workers.signature import inspect_signature
 
 _USES_BACKPORT: Final = django.VERSION < (6,) or (

@@ -17,7 +17,6 @@ from embedq.broker.encoding import truncate_text
 from embedq.broker.features import Feature
 from embedq.broker.jobs.schedules import TICK_HEADER
 from embedq.clock import SystemClock
-from embedq.decisions import PermanentFailure
 from embedq.errors import (
     EmbedqError,
     InvalidOption,
@@ -32,6 +31,7 @@ from embedq.jobs.values import step_codec
 from embedq.jobs.waits import Waits
 from embedq.names import check_key
 from embedq.storage.read.jobs import JobProgress
+from embedq.workers.outcomes import PermanentFailure
 
 if TYPE_CHECKING:
     from asyncio import Task

@@ -8,12 +8,13 @@ from typing import Any, Final
 
 from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import AckWithResult
-from embedq.decisions import DeliveryOutcome, PermanentFailure, Reject, Retry
+from embedq.decisions import DeliveryOutcome, Reject, Retry
 from embedq.errors import InvalidPayload, StaleLease, UnknownJob, short_repr
 from embedq.jobs.codec import Call, parse_call
 from embedq.jobs.context import CURRENT_JOB, JobContext
 from embedq.jobs.job import AnyJob
 from embedq.jobs.naming import is_same_function
+from embedq.workers.outcomes import PermanentFailure
 
 #: The delay before an unknown job is tried again, which gives a deploy time to finish.
 UNKNOWN_JOB_DELAY_S: Final = 60.0

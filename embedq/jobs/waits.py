@@ -9,12 +9,12 @@ from typing import Any, TypeVar
 from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import RELEASED, SUSPENDED
 from embedq.broker.jobs.suspension import Children, WaitRequest
-from embedq.decisions import PermanentFailure
 from embedq.errors import QueueNotFound, StaleLease, UsageError
 from embedq.jobs.attempt import check_running, check_timeout, write_fenced
 from embedq.jobs.call_digest import calls_differ
 from embedq.names import check_key
 from embedq.storage.read.workflows import WaitRecord
+from embedq.workers.outcomes import PermanentFailure
 
 E = TypeVar("E", bound=Exception)
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from embedq.broker.dispositions import ACK, Disposition, Nack, Rejected
 from embedq.clock import parse_duration
-from embedq.decisions import DeliveryOutcome, PermanentFailure, Reject, Retry
+from embedq.decisions import DeliveryOutcome, Reject, Retry
 from embedq.errors import InvalidOption, InvalidPayload, short_repr
 from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS
@@ -20,6 +20,10 @@ from embedq.policy import RetryPolicy, Rng
 _DETAIL_CHARS: Final = 500
 #: The component that dead letters name as having rejected the message.
 REJECTED_BY: Final = "consumer"
+
+
+class PermanentFailure(Reject):
+    """Raised by embedq for an error that every retry would repeat. It is logged as an ERROR."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -151,6 +151,29 @@ def worker(request, path):
         yield broker
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("attempts", [1, 2])
+def test_abandoned_thread_stores_its_step_for_a_redrive_or_a_retry(worker, attempts):
+    payments, abandoned = [], threading.Event()
+
+    def pay_once():
+        abandoned.wait(TIMEOUT_S)
+        payments.append(1)
+        return "receipt"
+
+    @worker.job(timeout=LIMIT_S, retry=RetryPolicy(attempts, base="1d", cap="1d", jitter="none"))
+    def checkout():
+        return step("pay", pay_once)
+
+    handle = checkout.enqueue()
+    worker.start()
+    wait_until(lambda: handle.status().failures)
+    abandoned.set()
+    wait_until(lambda: handle.status().steps)
+    assert handle.run_now() or worker.jobs.redrive([handle.id])
+    assert (handle.result(TIMEOUT_S), payments) == ("receipt", [1])
+
+
 def suspend(queue):
     delivery = queue.get(TIMEOUT_S)
     with suppress(BaseException):

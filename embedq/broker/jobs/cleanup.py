@@ -68,7 +68,7 @@ class JobCleanup:
         while calls := query(partial(job_failures.expired_calls, after=after, limit=_BATCH_SIZE)):
             rules = [r for r in engine.reader.redaction_rules() if r[0] in {"name", "position"}]
             redactor = Redactor(rules).with_signatures(engine.reader)
-            errors = {}
+            errors: dict[int, bytes] = {}
             for seq, body in calls:
                 if (hide := redactor.for_body(body)) is not redactor:
                     stored = query(partial(job_failures.stored_errors, seq=seq))
