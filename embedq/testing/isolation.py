@@ -10,6 +10,7 @@ from embedq.app.backend import BackendHolder
 from embedq.app.broker import all_brokers
 from embedq.app.runtime import Runtime
 from embedq.app.settings import TEST_DIRECTORY
+from embedq.workers import django_databases
 
 
 @contextmanager
@@ -38,6 +39,7 @@ def redirect(runtime: Runtime) -> Iterator[Path]:
         stack.callback(_activate, os.environ.get(TEST_DIRECTORY), BackendHolder.runtime)
         stack.callback(_reset_brokers)
         _activate(directory, runtime)
+        django_databases.save(directory)
         yield Path(directory)
 
 

@@ -34,6 +34,7 @@ from embedq.support.locks import new_lock
 from embedq.support.log_entries import LogEntry
 from embedq.support.processes import python_executable
 from embedq.support.standard_descriptors import open_descriptor, reserve_standard_descriptors
+from embedq.workers import django_databases
 from embedq.workers.attempt_log import logs_info
 from embedq.workers.console_log import ConsoleHandler
 from embedq.workers.main_module import MainModule
@@ -266,6 +267,7 @@ class ProcessPool:
             hooks=hooks.references(),
             modules=spec.modules,
             main=MainModule.of_this_process(),
+            test_databases=django_databases.of_current_test(),
             logs_info=logs_info(),
             console=ConsoleHandler.installed,
         )

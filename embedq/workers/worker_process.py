@@ -33,6 +33,7 @@ from embedq.broker.state import Lease, Waiter
 from embedq.errors import EmbedqError
 from embedq.ipc.client.engine import Fetch, RemoteEngine
 from embedq.ipc.keys import client_keys
+from embedq.workers import django_databases
 from embedq.workers.claims import Claimer
 from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
 from embedq.workers.hook_loading import load_hooks
@@ -94,6 +95,7 @@ class WorkerConfig(NamedTuple):
     factory: Origin | None = None
     hooks: tuple[HookReference, ...] = ()
     main: MainModule | None = None
+    test_databases: django_databases.Databases | None = None
 
 
 class WorkerChannels(NamedTuple):
@@ -304,6 +306,7 @@ class LoadedConsumer(NamedTuple):
 
 def _load_application(config: WorkerConfig) -> LoadedConsumer:
     """Run the application code that registers the worker's consumer."""
+    django_databases.use(config.test_databases or {})
     if config.main is not None and "__main__" in (config.reference.module, *config.modules):
         config.main.load(required=config.reference.module == "__main__")
     for name in config.setup:

@@ -6,6 +6,7 @@ from django.utils.module_loading import autodiscover_modules
 from embedq.app.broker import configure_brokers
 from embedq.contrib.django.conf import get_broker
 from embedq.contrib.django.startup import install_hooks
+from embedq.workers.django_databases import record_real_names
 
 
 class EmbedqConfig(AppConfig):  # type: ignore[misc]
@@ -16,6 +17,7 @@ class EmbedqConfig(AppConfig):  # type: ignore[misc]
 
     def ready(self) -> None:
         """Install the hooks, and import each application's `queues` and `tasks` modules."""
+        record_real_names()
         configure_brokers(install_hooks)
         get_broker()
         autodiscover_modules("queues", "tasks")

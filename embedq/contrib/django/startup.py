@@ -11,8 +11,10 @@ import django
 from django.utils.autoreload import DJANGO_AUTORELOAD_ENV
 
 from embedq.app.broker import Broker, configure_brokers
+from embedq.app.settings import TEST_DIRECTORY
 from embedq.contrib.django.conf import get_broker
 from embedq.contrib.django.connections import ConnectionCleanup
+from embedq.workers import django_databases
 from embedq.workers.worker_context import is_worker
 
 _log = logging.getLogger("embedq")
@@ -32,6 +34,13 @@ def install_hooks(broker: Broker) -> None:
     broker.consumers.hooks.worker_setup.append(f"{__name__}:setup")
     broker.around_handler(ConnectionCleanup)
     broker.on_worker_start(_warn_in_reloader)
+    broker.on_worker_start(_use_test_databases)
+
+
+def _use_test_databases() -> None:
+    """Use a test's databases in a subprocess that consumes its queues, such as `runconsumers`."""
+    if directory := os.environ.get(TEST_DIRECTORY):
+        django_databases.use_saved(directory)
 
 
 def start(broker: Broker | None = None) -> None:

@@ -1,0 +1,141 @@
+"""The consumer processes of a Django test never use the project's real databases."""
+
+import sqlite3
+import sys
+from contextlib import closing
+
+import pytest
+
+from tests.processes import TIMEOUT_S, run
+
+pytestmark = pytest.mark.slow
+
+RUNNER = "--testrunner=embedq.contrib.django.test.DiscoverRunner"
+FILES = {
+    "manage.py": """
+import os, sys
+if __name__ == "__main__":
+    os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+    from django.core.management import execute_from_command_line
+    execute_from_command_line(sys.argv)
+""",
+    "settings.py": """
+import os
+SECRET_KEY = "test"
+DATABASES = {
+    alias: {"ENGINE": "django.db.backends.sqlite3", "NAME": "real.db", "TEST": test}
+    for alias, test in {
+        "default": {"NAME": "test.db"},
+        "second": {"NAME": "second.db"},
+        "replica": {"MIRROR": "default"},
+        "memory": {},
+        "unused": {"NAME": "unused.db"},
+    }.items()
+}
+DATABASES["default"]["NAME"] = os.environ.get("SHOP_DATABASE", "real.db")
+INSTALLED_APPS = ["shop", "embedq.contrib.django"]
+EMBEDQ = {"PATH": "q.db", "DURABILITY": "normal"}
+""",
+    "shop/__init__.py": "",
+    "shop/tasks.py": """
+import os
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
+from embedq.contrib.django import broker
+
+def files():
+    found = {}
+    for alias in connections:
+        try:
+            with connections[alias].cursor() as cursor:
+                file = cursor.execute("PRAGMA database_list").fetchone()[2]
+                found[alias] = os.path.basename(file)
+        except ImproperlyConfigured as error:
+            found[alias] = str(error)
+    return found
+
+in_process = broker.job(files, name="in_process", pool="process", concurrency=1)
+in_thread = broker.job(files, name="in_thread")
+""",
+    "shop/tests.py": f"""
+import os, subprocess, sys
+from django.core.management import call_command
+from django.db import connections
+from django.test import TransactionTestCase
+from shop.tasks import broker, in_process, in_thread
+
+class Base(TransactionTestCase):
+    databases = {{"default", "second", "replica", "memory"}}
+
+    def check(self, handle):
+        files = handle.result({TIMEOUT_S})
+        for alias in ("default", "second", "replica"):
+            self.assertEqual(files[alias], connections[alias].settings_dict["NAME"])
+        self.assertIn("is in memory", files["memory"])
+        self.assertIn("had no test database", files["unused"])
+
+class Pool(Base):
+    def test(self):
+        print("queues:", broker.settings.path, flush=True)
+        with broker:
+            self.check(in_process.enqueue())
+
+class OtherPool(Pool): pass
+
+class Subprocess(Base):
+    def consume(self, *arguments, **variables):
+        command = [sys.executable, "manage.py", "runconsumers", "--burst", *arguments]
+        subprocess.run(command, check=True, env=os.environ | variables)
+
+    def test_project(self):
+        handles = [in_thread.enqueue(), in_process.enqueue()]
+        self.consume()
+        for handle in handles:
+            self.check(handle)
+
+    def test_database_that_the_test_has_chosen(self):
+        handle = in_thread.enqueue()
+        self.consume("--queues=in_thread", SHOP_DATABASE="chosen.db")
+        self.assertEqual(handle.result(0)["default"], "chosen.db")
+""",
+}
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    (tmp_path / "shop").mkdir()
+    for name, text in FILES.items():
+        (tmp_path / name).write_text(text)
+    with closing(sqlite3.connect(tmp_path / "real.db")) as database:
+        database.execute("CREATE TABLE orders (id)")
+    monkeypatch.chdir(tmp_path)
+    return tmp_path
+
+
+def run_tests(*arguments):
+    command = [sys.executable, "manage.py", "test", "--noinput", *arguments]
+    done = run(command, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "Ran 0 tests" not in done.stderr
+    return done.stdout
+
+
+def test_pool_under_the_default_runner():
+    run_tests("shop.tests.Pool")
+
+
+def test_pool_of_a_project_without_the_embedq_application(project):
+    settings, tasks = project / "settings.py", project / "shop/tasks.py"
+    settings.write_text(settings.read_text().replace(', "embedq.contrib.django"', ""))
+    own = "import django, embedq; django.setup(); broker = embedq.Broker('q.db')"
+    tasks.write_text(tasks.read_text().replace("from embedq.contrib.django import broker", own))
+    run_tests("shop.tests.Pool")
+
+
+def test_parallel_tests_have_their_own_databases_and_queues():
+    output = run_tests(RUNNER, "--parallel=2", "shop.tests.Pool", "shop.tests.OtherPool")
+    assert len({line for line in output.splitlines() if line.startswith("queues:")}) == 2
+
+
+def test_consumers_in_a_subprocess():
+    run_tests(RUNNER, "shop.tests.Subprocess")
