@@ -2,11 +2,13 @@
 
 from asgiref.sync import sync_to_async
 from django.apps import AppConfig
+from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, router
 
 from embedq.app.outbox.sources import in_django_transaction
 from embedq.contrib.django.conf import get_broker
+from embedq.contrib.django.outbox.checks import check_transaction_mode
 from embedq.errors import InvalidOption
 
 
@@ -32,7 +34,7 @@ class OutboxConfig(AppConfig):  # type: ignore[misc]
 
     def ready(self) -> None:
         """Declare the outbox in the database that the routers choose for this application."""
-        alias = router.db_for_write(self.get_model("Row"))
+        alias = self.alias = router.db_for_write(self.get_model("Row"))
         broker = get_broker()
         try:
             #: The project's `Outbox`.
@@ -41,3 +43,4 @@ class OutboxConfig(AppConfig):  # type: ignore[misc]
             raise ImproperlyConfigured(f"invalid DATABASES[{alias!r}]: {error}") from error
         if (outboxes := broker.holder.outboxes) is not None:
             outboxes.current = _CurrentTransaction(alias)
+        checks.register(check_transaction_mode)
