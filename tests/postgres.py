@@ -1,11 +1,13 @@
-"""A private PostgreSQL server that listens only on a Unix socket."""
+"""A private PostgreSQL server and PgBouncer, which listen only on Unix sockets."""
 
 import os
 import pwd
+import re
 import shutil
 import signal
 import subprocess
 import tempfile
+from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
 
@@ -56,14 +58,14 @@ class Server:
         command = [self._programs / "postgres", "-D", "data", "-h", "", "-k", self.folder]
         with (self.folder / "log").open("a") as log:
             self._process = subprocess.Popen([*command, "-p", "5432"], stderr=log, **self._options)
-        wait_until(self._accepts_connections)
+        wait_until(lambda: self._accepts_connections(self._process, self.url("postgres")))
 
-    def _accepts_connections(self):
+    def _accepts_connections(self, process, url):
         import psycopg
 
-        assert self._process.poll() is None, (self.folder / "log").read_text()
+        assert process.poll() is None, (self.folder / "log").read_text()
         try:
-            psycopg.connect(self.url("postgres")).close()
+            psycopg.connect(url).close()
         except psycopg.OperationalError:
             return False
         return True
@@ -78,11 +80,43 @@ class Server:
     def url(self, database):
         return f"postgresql://test@/{database}?host={self.folder}&port=5432"
 
-    def create_database(self):
+    def create_database(self, encoding="UTF8"):
         """Return the URL of a new, empty database."""
         import psycopg
 
         name = f"test{next(self._numbers)}"
         with psycopg.connect(self.url("postgres"), autocommit=True) as connection:
-            connection.execute(f"CREATE DATABASE {name}")
+            connection.execute(f"CREATE DATABASE {name} TEMPLATE template0 ENCODING {encoding!r}")
         return self.url(name)
+
+    @contextmanager
+    def pgbouncer(self, program):
+        """Run PgBouncer in transaction mode, and yield a function that converts a URL for it."""
+        settings = {
+            "unix_socket_dir": self.folder,
+            "listen_port": 6432,
+            "auth_type": "any",
+            "pool_mode": "transaction",
+            "server_round_robin": 1,
+        }
+        version = re.findall(r"\d+", run([program, "-V"], capture_output=True, text=True).stdout)
+        if (int(version[0]), int(version[1])) >= (1, 21):
+            settings["max_prepared_statements"] = 0
+        lines = ["[databases]", f"* = host={self.folder} port=5432 user=test", "[pgbouncer]"]
+        lines += [f"{name} = {value}" for name, value in settings.items()]
+        file = self.folder / "pgbouncer.ini"
+        file.write_text("\n".join(lines) + "\n")
+        file.chmod(0o644)
+
+        def convert(url):
+            return url.replace("port=5432", "port=6432")
+
+        program = shutil.copy(program, self.folder)  # the server's user may not reach the original
+        with (self.folder / "log").open("a") as log:
+            process = subprocess.Popen([program, file], stderr=log, **self._options)
+        try:
+            wait_until(lambda: self._accepts_connections(process, convert(self.url("postgres"))))
+            yield convert
+        finally:
+            process.kill()
+            process.wait(TIMEOUT_S)

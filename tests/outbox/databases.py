@@ -29,6 +29,13 @@ class Database:
             cursor = connection.execute(statement)
             return cursor.fetchall() if cursor.description else None
 
+    @contextmanager
+    def locked(self):
+        """Keep other connections from reading the outbox. SQLite must not be in WAL mode."""
+        with closing(self.connect()) as connection:
+            connection.execute("BEGIN EXCLUSIVE" if self.is_sqlite else "LOCK TABLE embedq_outbox")
+            yield
+
     def rows(self):
         """Return the number of rows in the outbox."""
         return self.execute("SELECT count(*) FROM embedq_outbox")[0][0]

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.outbox.test_relay import only_postgresql
 from tests.processes import TIMEOUT_S, run
 
 pytestmark = pytest.mark.slow
@@ -184,6 +185,60 @@ assert events.stats().length == 1
 assert "embedq.app.outbox" not in sys.modules
 """
     python("-c", code)
+
+
+def test_system_check_asks_for_immediate_transactions_on_sqlite(project, database):
+    project("embedq.contrib.django.outbox")
+    code = """
+import django
+django.setup()
+from django.core import checks
+from django.db import connection
+for mode in (None, "DEFERRED", "immediate", "EXCLUSIVE"):
+    connection.settings_dict["OPTIONS"]["transaction_mode"] = mode
+    print([(each.id, each.is_serious()) for each in checks.run_checks()])
+"""
+    warning = "[('embedq_outbox.W001', False)]" if database.is_sqlite else "[]"
+    assert python("-c", code).splitlines() == [warning, warning, "[]", "[]"]
+
+
+@only_postgresql
+def test_pooled_connection_and_worker_process_on_postgresql(project, tmp_path):
+    project("embedq.contrib.django.outbox")
+    with (tmp_path / "settings.py").open("a") as settings:
+        settings.write('DATABASES["default"]["OPTIONS"] = {"pool": {"min_size": 1}}\n')
+    with (tmp_path / "shop/tasks.py").open("a") as tasks:
+        tasks.write("""
+@broker.job(pool="process", concurrency=1)
+def database_name():
+    return django.db.connection.cursor().execute("SELECT current_database()").fetchone()[0]
+""")
+    (tmp_path / "shop/tests.py").write_text(f"""
+from django.apps import apps
+from django.db import connection, transaction
+from django.test import TransactionTestCase
+from shop.tasks import broker, database_name
+
+def state():
+    raw = connection.connection
+    return raw, raw.autocommit, raw.prepare_threshold, raw.info.transaction_status
+
+class Tests(TransactionTestCase):
+    def test(self):
+        outbox = apps.get_app_config("embedq_outbox").outbox
+        connection.ensure_connection()
+        before = state()
+        outbox.create_table()
+        handle = transaction.atomic(database_name.enqueue)()
+        self.assertEqual((outbox.status().pending, handle.status().state), (1, "queued"))
+        with broker:
+            self.assertRegex(handle.result({TIMEOUT_S}), "^test_")
+            broker.join({TIMEOUT_S})
+        self.assertEqual(state(), before)
+        self.assertEqual(connection.pool.get_stats()["pool_size"], 1)
+""")
+    runner = "--testrunner=embedq.contrib.django.test.DiscoverRunner"
+    assert "Ran 1 test" in python("-m", "django", "test", "--noinput", runner, "shop")
 
 
 def test_wheel_contains_the_migration(tmp_path):

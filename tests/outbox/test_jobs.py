@@ -323,3 +323,21 @@ def test_job_in_a_worker_process_enqueues_in_its_transaction(database, path, tmp
     (tmp_path / "shop.py").write_text(textwrap.dedent(source))
     done = run([sys.executable, tmp_path / "shop.py"], capture_output=True, text=True)
     assert done.stdout == "42\n", done.stderr
+
+
+def test_call_that_another_broker_has_received_is_explained(brokers, database, tmp_path):
+    first, second = brokers(), brokers(tmp_path / "second.db")
+    outbox_of(first).attach()
+    handle = enqueue(database, second.job(lambda: 1, name="job"))
+    relay(first)
+    for method in (
+        handle.status,
+        handle.result,
+        handle.cancel,
+        handle.run_now,
+        lambda: asyncio.run(handle.aresult()),
+        lambda: second.jobs.cancel([handle.id]),
+    ):
+        with pytest.raises(JobNotFound, match=r"(?s)another embedq database.*q\.db.*tcp://"):
+            method()
+    assert first.get_job(handle.id).status().state == "queued"

@@ -28,6 +28,6 @@ def is_missing_table(error: BaseException) -> bool:
     cause = error.__cause__
     return (
         "no such table: embedq_outbox" in str(error)
-        or getattr(error, "sqlstate", None) == "42P01"
+        or "42P01" in (getattr(error, "sqlstate", None), getattr(error, "pgcode", None))
         or (cause is not None and is_missing_table(cause))
     )
