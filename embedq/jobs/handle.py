@@ -223,7 +223,8 @@ class JobHandle(Serializable, Generic[R]):
     arun_now = async_variant(run_now)
 
     def _record(self, deadline: float | None = None) -> JobRecord:
-        outboxes, record = self._broker.holder.outboxes, None
+        outboxes = self._broker.holder.outboxes
+        record: JobRecord | None = None
         if self._is_in_outbox():
             query = partial(outboxes.pending_job, self.id)
             is_needed = self._is_in_outbox
@@ -234,11 +235,12 @@ class JobHandle(Serializable, Generic[R]):
     async def _arecord(self, deadline: float) -> JobRecord:
         import asyncio  # noqa: PLC0415  # lazy import
 
-        outboxes, record = self._broker.holder.outboxes, None
+        outboxes = self._broker.holder.outboxes
+        record: JobRecord | None = None
         if outboxes and is_outbox_id(self.id) and await asyncio.to_thread(self._is_in_outbox):
             query = partial(outboxes.pending_job, self.id)
             record = await outboxes.acall(query, deadline, self._is_in_outbox)
-        return record or await asyncio.to_thread(self._stored_record)
+        return await asyncio.to_thread(self._stored_record) if record is None else record
 
     def _stored_record(self) -> JobRecord:
         backend = self._broker.holder.reader

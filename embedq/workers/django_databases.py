@@ -109,8 +109,13 @@ def use(databases: Databases, *, only_real: bool = False) -> None:
     BaseDatabaseWrapper.connect = connect_or_refuse
     if "settings" not in vars(connections):  # a cached property
         connections.configure_settings = lambda aliases: redirect(configure(aliases))
-        return
-    redirect(connections.settings)
+    else:
+        redirect(connections.settings)
+        _disconnect(connections)
+
+
+def _disconnect(connections: Any) -> None:  # noqa: ANN401
+    """Close the connections and pools that were opened with the previous settings."""
     for connection in connections.all(initialized_only=True):
         if connection.connection is not None:
             connection.close()
@@ -126,9 +131,8 @@ def _problem(alias: str, database: Database, own: dict[str, Any]) -> str | None:
             f'it; set DATABASES[{alias!r}]["TEST"]["NAME"] to a file, or run the handler in '
             "embedq's sandbox"
         )
-    if database.has_test_name or any(
-        _text(own[key]) != database.settings[key] for key in _ADDRESS
-    ):
+    differs = any(_text(own[key]) != database.settings[key] for key in _ADDRESS)
+    if differs or database.has_test_name:
         return None
     return (
         f"alias {alias!r} had no test database when this worker process started, and a test "
