@@ -10,10 +10,10 @@ from sqlite3 import connect
 
 import pytest
 
-from embedq import Broker, JobFailed, RetryPolicy, StaleLease, astep, current_job, step
+from embedq import Broker, RetryPolicy, StaleLease, astep, current_job, step
 from embedq.broker.jobs.suspension import WaitRequest
 from embedq.jobs.context import JobContext
-from tests.jobs.deploy import declare_in_worker, deploy
+from tests.jobs.deploy import declare_in_worker, deploy, folder
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
@@ -21,6 +21,7 @@ from tests.processes import TIMEOUT_S
 def pay():
     """Return after the timeout, as a function that knows nothing about it would."""
     delivery = current_job()._delivery
+    (folder() / delivery.id).touch()
     deadline = delivery.backend.monotonic() + LIMIT_S
     wait_until(lambda: delivery.cancelled or delivery.backend.monotonic() > deadline)
     return "receipt"
@@ -123,19 +124,29 @@ def declare(broker, pool):
     }
 
 
+def time_out(job):
+    handle = job.enqueue()
+    wait_until(lambda: handle.status().failures)
+    assert handle.status().error.type == "Timeout", job
+    return handle
+
+
+def time_out_in_a_step(job):
+    """On a busy machine, an attempt can time out before its step starts."""
+    handles = (time_out(job) for _ in range(10))
+    return next(handle for handle in handles if (folder() / handle.id).exists())
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", POOLS)
 def test_every_pool_stores_finished_steps_and_no_fallbacks(job_folder, pool):
     broker, jobs = deploy(declare, pool)
     finished, interrupted = POOLS[pool]
     with broker:
-        handles = {function: jobs[function].enqueue() for function in interrupted + finished}
-        for function, handle in handles.items():
-            with pytest.raises(JobFailed) as caught:
-                handle.result(TIMEOUT_S)
-            assert caught.value.details["error_type"] == "Timeout", function
+        handles = {function: time_out(jobs[function]) for function in interrupted}
         for function in finished:
-            wait_until(lambda: handles[function].status().steps)  # noqa: B023
+            handle = time_out_in_a_step(jobs[function])
+            wait_until(lambda: handle.status().steps)  # noqa: B023
         assert [each for each in interrupted if handles[each].status().steps] == []
 
 
@@ -152,11 +163,13 @@ def worker(request, path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("job_folder")
 @pytest.mark.parametrize("attempts", [1, 2])
 def test_abandoned_thread_stores_its_step_for_a_redrive_or_a_retry(worker, attempts):
     payments, abandoned = [], threading.Event()
 
     def pay_once():
+        (folder() / current_job().id).touch()
         abandoned.wait(TIMEOUT_S)
         payments.append(1)
         return "receipt"
@@ -165,9 +178,8 @@ def test_abandoned_thread_stores_its_step_for_a_redrive_or_a_retry(worker, attem
     def checkout():
         return step("pay", pay_once)
 
-    handle = checkout.enqueue()
     worker.start()
-    wait_until(lambda: handle.status().failures)
+    handle = time_out_in_a_step(checkout)
     abandoned.set()
     wait_until(lambda: handle.status().steps)
     assert handle.run_now() or worker.jobs.redrive([handle.id])
