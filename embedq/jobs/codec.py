@@ -101,6 +101,15 @@ class CallCodec:
                 pass
         return self.signature
 
+    def inject(self, value: object, args: list[Any], kwargs: dict[str, Any]) -> None:
+        """Add the value of the injected parameter to the arguments of a call."""
+        for index, each in enumerate(self._view.parameters):
+            if each.name == self._injected:
+                if each.kind in POSITIONAL and index <= len(args):
+                    args.insert(index, value)
+                else:
+                    kwargs[each.name] = value
+
     def _signature_of(self, parameters: Iterable[inspect.Parameter]) -> inspect.Signature:
         kept = [each for each in parameters if each.name != self._injected]
         # A wrapper's parameter with a default can precede required ones.

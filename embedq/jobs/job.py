@@ -139,8 +139,8 @@ class Job(Generic[P, C, R]):
         self._options = _default_put_options(options)
         #: The `transaction` option of `using`.
         self.transaction: object = None
-        self._signature = inspect_signature(function)
-        self.takes_spark = _SPARK in self.consumer_options and _SPARK in self._signature.parameters
+        parameters = inspect_signature(function).parameters
+        self.takes_spark = _SPARK in self.consumer_options and _SPARK in parameters
         self.codec = CallCodec(self.name, function, _SPARK if self.takes_spark else None)
         self.codec.imported_as = "" if "name" in options else name_when_imported(function)
         #: The functions that share this job's name. See `methods.number_instances`.
@@ -253,12 +253,7 @@ class Job(Generic[P, C, R]):
 
     def bind_spark(self, session: object, args: list[Any], kwargs: dict[str, Any]) -> None:
         """Add the Spark session to the arguments of a call."""
-        parameter = self._signature.parameters[_SPARK]
-        index = list(self._signature.parameters).index(_SPARK)
-        if parameter.kind is not parameter.KEYWORD_ONLY and index <= len(args):
-            args.insert(index, session)
-        else:
-            kwargs[_SPARK] = session
+        self.codec.inject(session, args, kwargs)
 
     def __copy__(self) -> Self:
         clone = object.__new__(type(self))

@@ -44,13 +44,12 @@ class Schedule:
     backend: Backend | None = None
     last_tick: int = 0
     next_tick: int | None = None
+    blocked: bool = False
 
     @property
     def instance(self) -> int:
         """Which of the objects that share the job's name runs the calls. See `codec.Call`."""
         return parse_call(self.definition.message.body).instance
-
-    blocked: bool = False
 
 
 class Scheduler(ServiceFactory):

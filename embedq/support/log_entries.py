@@ -52,9 +52,8 @@ class LogEntry(msgspec.Struct, frozen=True):
         if self.error is not None:  # Formatters print this instead of formatting the exception.
             record.exc_text = escape_controls(format_error(*self.error), keep="\n\t")
         if self.event and self.logger == "embedq" and self.error is None:
-            write_selectively(
-                logger, record, prints_attempts
-            )  # The others get the event's record.
+            # The other handlers get the event's record.
+            write_selectively(logger, record, prints_attempts)
         elif logger.hasHandlers() or logger.isEnabledFor(logging.WARNING):
             logger.handle(record)
         elif logger.filter(record):

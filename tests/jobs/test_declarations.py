@@ -282,6 +282,20 @@ def test_limit_key_of_a_job_whose_decorator_consumes_an_argument(idle, limit_key
     assert job.enqueue("acme", "a").status().headers["limit-key"] == "acme"
 
 
+@pytest.mark.slow
+@pytest.mark.spark
+@pytest.mark.parametrize(
+    ("decorate", "args"),
+    [(lambda function: function, ["db", 1]), (supply("db"), [1]), (consume_first, ["a", "db", 1])],
+    ids=["plain", "supplied", "consumed"],
+)
+def test_spark_session_reaches_its_parameter_through_a_decorator(idle, decorate, args):
+    job = idle.job(decorate(lambda db, spark, day: (db, spark, day)), name="job", spark=object)
+    args, kwargs = list(args), {}
+    job.bind_spark("session", args, kwargs)
+    assert job.function(*args, **kwargs) == ("db", "session", 1)
+
+
 class Table:
     @classmethod
     def prune(cls) -> str:
