@@ -290,7 +290,8 @@ def test_limit_key_of_a_job_whose_decorator_consumes_an_argument(idle, limit_key
     ids=["plain", "supplied", "consumed"],
 )
 def test_spark_session_reaches_its_parameter_through_a_decorator(idle, decorate, args):
-    job = idle.job(decorate(lambda db, spark, day: (db, spark, day)), name="job", spark=object)
+    function = decorate(lambda db, spark, day: (db, spark, day))
+    job = idle.job(function, name="job", spark=lambda: None)
     args, kwargs = list(args), {}
     job.bind_spark("session", args, kwargs)
     assert job.function(*args, **kwargs) == ("db", "session", 1)
