@@ -7,13 +7,18 @@ Tests that use the `spark` fixture are marked automatically; other tests that ne
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import sys
 from collections.abc import Iterator
+from contextlib import nullcontext
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
+
+from tests.spark import fork_server
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -25,6 +30,21 @@ QUICK_JAVA = (
     "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:MetaspaceSize=256m "
     "-XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote"
 )
+#: Spark's libraries for Hive, machine learning and cluster managers, and their dependencies.
+UNUSED_JARS = re.compile(
+    "spark-(graphx|hive|kubernetes|mllib|repl|yarn)|HikariCP|JLargeArrays|JTransforms|algebra|"
+    "arpack|blas|breeze|cats|curator|datanucleus|derby|hive|javolution|jdo|jline|kubernetes|"
+    "lapack|libfb303|libthrift|netty-tcnative|scala-compiler|spire|vertx|volcano|zookeeper"
+)
+#: Settings for the shared session only, so that the other JVMs test Spark's defaults.
+SHARED_SETTINGS = {
+    # Otherwise each streaming query has its own class loader, and compiles its code again.
+    "spark.sql.artifact.isolation.enabled": "false",
+    "spark.sql.codegen.cache.maxEntries": "2000",
+    # Plan descriptions for the web UI, and Python call sites for error messages.
+    "spark.sql.ui.explainMode": "simple",
+    "spark.python.sql.dataFrameDebugging.enabled": "false",
+}
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -35,7 +55,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.spark)
             # Older PySpark releases do not close the socket of collect().
             item.add_marker(pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning"))
-        if "spark_java" in getattr(item, "fixturenames", ()):
+        if "spark_env" in getattr(item, "fixturenames", ()):
             # Any of these tests may start a JVM, which takes minutes on an overloaded machine.
             item.add_marker(pytest.mark.timeout(900))  # a mark of the test takes precedence
         if item.get_closest_marker("spark"):
@@ -61,8 +81,7 @@ def spark_settings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     }
 
 
-@pytest.fixture(scope="session")
-def spark_java() -> str:
+def packaged_java() -> str:
     """The packaged Java with its shim or, if this PySpark cannot use it, the system's Java."""
     from embedq.spark import java
 
@@ -72,32 +91,57 @@ def spark_java() -> str:
 
 
 @pytest.fixture(scope="session")
-def spark_python(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """A PYSPARK_PYTHON whose workers import the installed PySpark instead of Spark's archives.
+def spark_python(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """A PYSPARK_PYTHON whose workers start quickly.
 
-    The archives contain no bytecode, and a worker reads their directories again for every task.
+    They import the installed PySpark instead of Spark's archives, which contain no bytecode and
+    whose directories a worker reads again for every task. On Linux they come from a fork server.
     """
-    script = tmp_path_factory.mktemp("python") / "python"
-    script.write_text(
-        "#!/bin/sh\n"
-        "PYTHONPATH=$(echo \"$PYTHONPATH\" | sed -E 's/[^:]*[.](zip|jar)(:|$)//g')\n"
-        f'exec {shlex.quote(sys.executable)} "$@"\n'
-    )
-    script.chmod(0o755)
-    return str(script)
+    plain = [sys.executable]
+    with fork_server.running() if sys.platform == "linux" else nullcontext(plain) as forked:
+        script = tmp_path_factory.mktemp("python") / "python"
+        script.write_text(
+            "#!/bin/sh\n"
+            'export PYTHONPATH="$(echo "$PYTHONPATH" | sed -E \'s/[^:]*[.](zip|jar)(:|$)//g\')"\n'
+            f'[ "$1" = -m ] && exec {shlex.join(forked)} "$@"\n'
+            f'exec {shlex.join(plain)} "$@"\n'
+        )
+        script.chmod(0o755)
+        yield str(script)
+
+
+def create_spark_home(home: Path) -> str:
+    """Fill a SPARK_HOME with symlinks, except to unused jars, which slow down each class lookup.
+
+    The workers of a cluster write to this directory instead of site-packages.
+    """
+    installed = Path(find_spec("pyspark").origin).parent
+    (home / "jars").mkdir()
+    for each in [*installed.iterdir(), *(installed / "jars").iterdir()]:
+        if each.name not in ("jars", "work") and not UNUSED_JARS.match(each.name):
+            (home / each.relative_to(installed)).symlink_to(each)
+    return str(home)
 
 
 @pytest.fixture(scope="session")
-def spark(
-    spark_settings: dict[str, str], spark_java: str, spark_python: str
-) -> Iterator[SparkSession]:
+def spark_env(tmp_path_factory: pytest.TempPathFactory, spark_python: str) -> dict[str, str]:
+    """The variables to add to the environment of a process that starts a JVM."""
+    return {
+        "JAVA_HOME": packaged_java(),
+        "PYSPARK_PYTHON": spark_python,
+        "SPARK_HOME": create_spark_home(tmp_path_factory.mktemp("spark-home")),
+        "SPARK_LAUNCHER_OPTS": QUICK_JAVA,
+    }
+
+
+@pytest.fixture(scope="session")
+def spark(spark_settings: dict[str, str], spark_env: dict[str, str]) -> Iterator[SparkSession]:
     """The shared session. Tests must not stop it or leave settings, views or queries."""
     from embedq.spark import session
 
     before = dict(os.environ)
-    os.environ["JAVA_HOME"] = spark_java
-    os.environ["PYSPARK_PYTHON"] = spark_python
-    running = session("embedq-tests", master="local[2,2]", **spark_settings)
+    os.environ.update(spark_env)
+    running = session("embedq-tests", master="local[2,2]", **spark_settings, **SHARED_SETTINGS)
     # Only the JVM needs these variables.
     os.environ.clear()
     os.environ.update(before)

@@ -6,12 +6,9 @@ Spark never starts a speculative attempt on the host of the first attempt, and t
 
 from __future__ import annotations
 
-import os
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
@@ -31,29 +28,6 @@ appender.console.layout.type = PatternLayout
 appender.console.layout.pattern = %m%n
 """
 _TIMEOUT_S: Final = 240.0
-
-
-def home_in(folder: Path) -> Path:
-    """Create a SPARK_HOME of symlinks, so that workers do not write to site-packages."""
-    spec = find_spec("pyspark")
-    assert spec is not None
-    assert spec.origin is not None
-    home = folder / "home"
-    home.mkdir()
-    for each in Path(spec.origin).parent.iterdir():
-        if each.name != "work":
-            (home / each.name).symlink_to(each)
-    return home
-
-
-def environment_in(folder: Path, java: str) -> dict[str, str]:
-    """Return the environment for the processes of a cluster and for its driver."""
-    return {
-        **os.environ,
-        "JAVA_HOME": java,
-        "PYSPARK_PYTHON": sys.executable,
-        "SPARK_HOME": str(home_in(folder)),
-    }
 
 
 @contextmanager

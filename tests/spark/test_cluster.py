@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -11,7 +12,6 @@ import pytest
 
 from tests.processes import kill
 from tests.spark.conftest import QUICK_JAVA
-from tests.spark.standalone import environment_in
 
 ROOT = Path(__file__).parents[2]
 
@@ -19,14 +19,14 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.spark
 @pytest.mark.timeout(900)
 def test_executors_of_a_cluster_write_and_read_over_tcp_with_keys(
-    spark_settings: dict[str, str], spark_java: str, spark_python: str, tmp_path: Path
+    spark_settings: dict[str, str], spark_env: dict[str, str], tmp_path: Path
 ) -> None:
     settings = {
         **spark_settings,
         "spark.executor.memory": "512m",
         "spark.executor.extraJavaOptions": QUICK_JAVA,
     }
-    environment = environment_in(tmp_path, spark_java) | {"PYSPARK_PYTHON": spark_python}
+    environment = {**os.environ, **spark_env, "FRESH_EMBEDQ": "1"}
     command = [sys.executable, "-m", "tests.spark.cluster", str(tmp_path), json.dumps(settings)]
     with subprocess.Popen(
         command,
@@ -50,4 +50,4 @@ def test_executors_of_a_cluster_write_and_read_over_tcp_with_keys(
     assert process.pid not in result["executors"]
     assert "KeyRefused" in result["unauthorized"]
     assert "not-there" in result["elsewhere"]
-    assert any((tmp_path / "home" / "work").iterdir())
+    assert any(Path(spark_env["SPARK_HOME"], "work").iterdir())

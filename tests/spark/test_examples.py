@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from tests import processes, released
+from tests import released
 from tests.docs import transcript
 from tests.docs.markdown import ROOT
-from tests.spark.conftest import QUICK_JAVA
+from tests.spark import attached
 
 FOLDER = ROOT / "examples"
 EXAMPLES = [
@@ -38,10 +38,11 @@ def test_example_output(version, name, spark, tmp_path, monkeypatch, capsys):
     monkeypatch.syspath_prepend(folder)
     if "sample" in step.command:
         transcript.make_sample(tmp_path / "sample")
-    for each in killed:  # a step that ends in SIGKILL needs its own process and JVM
-        done = processes.run(
-            [sys.executable, str(path), *each.command.split()[1:]],
-            env={**os.environ, "TMPDIR": str(tmp_path), "JAVA_TOOL_OPTIONS": QUICK_JAVA},
+    for each in killed:  # a step that ends in SIGKILL needs its own process
+        done = attached.run(
+            spark,
+            [path, *each.command.split()[1:]],
+            env={**os.environ, "TMPDIR": str(tmp_path)},
             capture_output=True,
             text=True,
             check=False,

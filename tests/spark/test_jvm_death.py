@@ -17,11 +17,11 @@ PROGRAM = Path(__file__).with_name("jvm_death.py")
 @pytest.mark.spark
 @pytest.mark.timeout(900)  # two JVMs start, on a machine that may be busy
 def test_jobs_restart_on_one_new_jvm_without_counting_an_attempt(
-    tmp_path, spark_settings, spark_java, spark_python
+    tmp_path, spark_settings, spark_env
 ):
     done = processes.run(
         [sys.executable, str(PROGRAM), str(tmp_path / "q.db"), json.dumps(spark_settings)],
-        env={**os.environ, "JAVA_HOME": spark_java, "PYSPARK_PYTHON": spark_python},
+        env={**os.environ, **spark_env},
         capture_output=True,
         text=True,
         timeout=840,

@@ -39,11 +39,11 @@ if LONG:
 class Scenario:
     """The host and the streaming driver of one scenario."""
 
-    def __init__(self, folder: Path, settings: dict[str, str], java: str, python: str) -> None:
+    def __init__(self, folder: Path, settings: dict[str, str], env: dict[str, str]) -> None:
         self.path = str(folder / "q.db")
         self.folder = folder
         self._settings = settings
-        self._env = {**os.environ, "JAVA_HOME": java, "PYSPARK_PYTHON": python}
+        self._env = {**os.environ, **env}
         self._started: list[subprocess.Popen[str]] = []
         self.jvm = 0
         #: The sequence number of each message. They have a gap after a kill of the host.
@@ -110,10 +110,10 @@ def wait_for_end(pid: int) -> None:
 @pytest.mark.timeout(1200)  # two JVMs start, on a machine that may be busy
 @pytest.mark.parametrize(("killed", "seed"), SCENARIOS)
 def test_every_message_is_in_the_files_once_after_a_kill(
-    spark, spark_settings, spark_java, spark_python, tmp_path, *, killed, seed
+    spark, spark_settings, spark_env, tmp_path, *, killed, seed
 ):
     rng = random.Random(seed)
-    scenario = Scenario(tmp_path, spark_settings, spark_java, spark_python)
+    scenario = Scenario(tmp_path, spark_settings, spark_env)
     with ExitStack() as stack:
         stack.callback(scenario.end)
         host = scenario.host()

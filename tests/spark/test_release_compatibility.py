@@ -1,21 +1,22 @@
 """Checkpoints, archives and replay progress written by each release remain usable."""
 
 import json
-import sys
+from pathlib import Path
 from unittest.mock import ANY
 
 import pytest
 
 from embedq import Broker
-from tests import processes, released
+from tests import released
+from tests.spark import attached
 
 RELEASED = """
-import json, sys
 from embedq import Broker
-from embedq.spark import session
+from embedq.spark import register, session
 from embedq.spark.pipelines import archive, replay
 
-spark = session(**json.loads(sys.argv[1]))
+spark = session()
+register(spark)  # the JVM has discovered the current data source
 with Broker("q.db") as broker:
     orders = broker.queue("orders", bytes, retain="1d")
     orders.put_many([b"1", b"2"])
@@ -23,28 +24,31 @@ with Broker("q.db") as broker:
     archive(spark, orders.spark_options(), "archive")
     archive(spark, orders.spark_options(include="messages", group="lake"), "archive")
     replay(spark, "archive", broker.queue("copies").spark_options())
-spark.stop()
+task = spark.sparkContext.parallelize(["embedq"], 1)
+print(*task.map(lambda name: __import__(name).__file__).collect())
 """
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("release", released.COMMITS)
-def test_released_archive_resumes_and_replays(  # noqa: PLR0917
-    spark, spark_settings, spark_java, spark_python, release_envs, release, tmp_path
-):
+def test_released_archive_resumes_and_replays(spark, release_envs, release, tmp_path):
     from pyarrow import parquet
 
     from embedq.spark.pipelines import archive, replay, report
 
-    done = processes.run(
-        [sys.executable, "-c", RELEASED, json.dumps(spark_settings)],
-        env={**release_envs[release], "JAVA_HOME": spark_java, "PYSPARK_PYTHON": spark_python},
+    (tmp_path / "program.py").write_text(RELEASED)
+    done = attached.run(
+        spark,
+        ["program.py"],
+        env=release_envs[release],
         cwd=tmp_path,
         capture_output=True,
         text=True,
         timeout=600,
     )
     assert done.returncode == 0, done.stderr[-3000:]
+    imported_by_workers = Path(done.stdout.strip())
+    assert release_envs[release]["PYTHONPATH"].startswith(f"{imported_by_workers.parents[1]}:")
     folder = tmp_path / "archive"
     offset = (folder / "_checkpoint/messages/offsets/0").read_text().splitlines()[-1]
     assert json.loads(offset) == {"v": 1, "seq": 2, **({"db": ANY} if release > "0.1.0" else {})}

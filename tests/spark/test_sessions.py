@@ -51,16 +51,14 @@ with Broker("q.db") as broker:
 
 
 @pytest.mark.spark
-def test_own_session_works_in_an_unactivated_venv(spark_settings, spark_java, tmp_path):
+def test_own_session_works_in_an_unactivated_venv(spark_settings, spark_env, tmp_path):
     python3 = tmp_path / "python3"  # an interpreter without the venv's packages
     python3.write_text(f'#!/bin/sh\nexec "{sys.executable}" -S "$@"\n')
     python3.chmod(0o755)
-    env = {name: value for name, value in os.environ.items() if "PYSPARK" not in name}
-    env |= {
-        "PATH": f"{tmp_path}:{os.defpath}",
-        "JAVA_HOME": spark_java,
-        "SPARK_LOCAL_IP": "127.0.0.1",
+    env = {
+        name: value for name, value in (os.environ | spark_env).items() if "PYSPARK" not in name
     }
+    env |= {"PATH": f"{tmp_path}:{os.defpath}", "SPARK_LOCAL_IP": "127.0.0.1"}
     done = processes.run(
         [sys.executable, "-c", OWN_SESSION, json.dumps(spark_settings)],
         env=env,

@@ -16,7 +16,7 @@ import pytest
 from tests import processes
 from tests.spark import speculation_driver
 from tests.spark.conftest import QUICK_JAVA
-from tests.spark.standalone import cluster, environment_in
+from tests.spark.standalone import cluster
 
 ROOT = Path(__file__).parents[2]
 LONG = os.environ.get("EMBEDQ_TEST_LONG") == "1"
@@ -28,9 +28,9 @@ if LONG:
     @pytest.mark.spark
     @pytest.mark.timeout(1500)
     def test_speculative_attempt_does_not_duplicate_atomic_writes(
-        spark_settings: dict[str, str], spark_java: str, tmp_path: Path
+        spark_settings: dict[str, str], spark_env: dict[str, str], tmp_path: Path
     ) -> None:
-        environment = environment_in(tmp_path, spark_java)
+        environment = {**os.environ, **spark_env}
         settings = {
             **spark_settings,
             "spark.driver.host": HOSTS[0],

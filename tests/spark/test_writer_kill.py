@@ -21,7 +21,7 @@ BATCHES, ROWS = 4, 50
 @pytest.mark.spark
 @pytest.mark.timeout(900)
 def test_batch_published_before_the_kill_is_not_published_again(
-    tmp_path, spark, spark_settings, spark_java, spark_python
+    tmp_path, spark, spark_settings, spark_env
 ):
     from tests.spark import writer_kill_driver
 
@@ -37,12 +37,7 @@ def test_batch_published_before_the_kill_is_not_published_again(
         queue.put("before")
         died = processes.run(
             [sys.executable, str(PROGRAM), str(tmp_path), json.dumps(spark_settings)],
-            env={
-                **os.environ,
-                "JAVA_HOME": spark_java,
-                "PYSPARK_PYTHON": spark_python,
-                "PYTHONPATH": str(PROGRAM.parents[2]),
-            },
+            env={**os.environ, **spark_env, "PYTHONPATH": str(PROGRAM.parents[2])},
             capture_output=True,
             text=True,
             timeout=400,
