@@ -292,6 +292,7 @@ def test_pgbouncer_in_transaction_mode(database, pgbouncer, driver, path, monkey
     pooled, arguments = Database(pgbouncer(database.url)), {}
     if driver == "asyncpg":
         arguments["prepared_statement_name_func"] = lambda: uuid.uuid4().hex
+        arguments["statement_cache_size"] = 0
     before = states()
     engine = create_engine(pooled, driver, poolclass=NullPool, connect_args=arguments)
     make_every_call(engine, database, path, monkeypatch)
