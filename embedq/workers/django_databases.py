@@ -9,6 +9,7 @@ This module imports Django only during a Django test.
 
 from __future__ import annotations
 
+import inspect
 import os
 import re
 import sys
@@ -26,7 +27,8 @@ class Database(NamedTuple):
 
     #: The values of `_ADDRESS`, and the password.
     settings: dict[str, str]
-    has_test_name: bool
+    #: Whether it is a test database, or the test itself is allowed to use it.
+    is_for_tests: bool
     in_memory: bool
     #: The NAME before the test began, if it is known.
     real_name: str | None
@@ -72,7 +74,20 @@ def _describe(alias: str, values: dict[str, Any]) -> Database:
     test_name = _text(values.get("TEST", {}).get("NAME"))
     in_memory = re.search(r"^(file:)?:memory:|^file:.*mode=memory", name) is not None
     has_test_name = name == test_name or (name.startswith("test_") and name != real_name)
-    return Database(settings, has_test_name, in_memory, real_name)
+    return Database(settings, has_test_name or _test_may_use(alias), in_memory, real_name)
+
+
+def _test_may_use(alias: str) -> bool:
+    """Return whether the running test has access to an alias, even without a test database."""
+    from django.db.backends.base.base import BaseDatabaseWrapper  # noqa: PLC0415
+
+    # A Django test case and pytest-django both restrict access by replacing this method.
+    guard = BaseDatabaseWrapper.ensure_connection
+    if not inspect.isfunction(guard):
+        return False
+    if test_case := inspect.getclosurevars(guard).nonlocals.get("cls"):
+        return alias in getattr(test_case, "databases", ())
+    return "pytest_django" in sys.modules and "PYTEST_CURRENT_TEST" in os.environ
 
 
 def use(databases: Databases, *, only_real: bool = False) -> None:
@@ -132,7 +147,7 @@ def _problem(alias: str, database: Database, own: dict[str, Any]) -> str | None:
             "embedq's sandbox"
         )
     differs = any(_text(own[key]) != database.settings[key] for key in _ADDRESS)
-    if differs or database.has_test_name:
+    if differs or database.is_for_tests:
         return None
     return (
         f"alias {alias!r} had no test database when this worker process started, and a test "

@@ -139,3 +139,46 @@ def test_parallel_tests_have_their_own_databases_and_queues():
 
 def test_consumers_in_a_subprocess():
     run_tests(RUNNER, "shop.tests.Subprocess")
+
+
+PYTEST_FILE = f"""
+import pytest
+from shop.tasks import broker, in_process
+
+def files():
+    with broker:
+        return in_process.enqueue().result({TIMEOUT_S})
+"""
+WITH_TEST_DATABASES = """
+@pytest.mark.django_db(transaction=True)
+def test_marked(embedq_tmp_databases):
+    found = files()
+    assert found["default"] == "test.db" and "had no test database" in found["second"]
+"""
+WITHOUT_TEST_DATABASES = """
+@pytest.fixture(scope="session")
+def django_db_setup():
+    pass
+
+def test_blocked(embedq_tmp_databases):
+    assert "had no test database" in files()["default"]
+
+def test_unblocked(embedq_tmp_databases, django_db_blocker):
+    with django_db_blocker.unblock():
+        assert files()["default"] == "real.db"
+
+@pytest.mark.django_db
+def test_marked(embedq_tmp_databases):
+    found = files()
+    assert found["default"] == "real.db" and "had no test database" in found["second"]
+"""
+
+
+@pytest.mark.parametrize(
+    "tests", [WITH_TEST_DATABASES, WITHOUT_TEST_DATABASES], ids=["with", "without"]
+)
+def test_pytest_django_gives_workers_the_databases_that_the_test_may_use(project, tests):
+    (project / "test_shop.py").write_text(PYTEST_FILE + tests)
+    command = [sys.executable, "-m", "pytest", "--ds=settings", "test_shop.py"]
+    done = run(command, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
