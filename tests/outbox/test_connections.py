@@ -279,6 +279,43 @@ def pgbouncer(postgres):
 
 
 @only_postgresql
+@pytest.mark.parametrize("kind", ["psycopg", "async", "sqlalchemy"])
+def test_insert_prepares_no_statement_on_the_callers_connection(database, path, kind):
+    import psycopg
+
+    broker = Broker(path)
+    broker.outbox(database.connect).create_table()
+    queue = broker.queue("q")
+
+    def check(transaction, raw):
+        before = state_of(raw, database)
+        for _ in range(raw.prepare_threshold + 2):
+            queue.put(1, transaction=transaction)
+        queue.put_many([1, 2], transaction=transaction)
+        transaction.commit()
+        assert state_of(raw, database) == before
+
+    async def check_async():
+        async with await psycopg.AsyncConnection.connect(database.url) as raw:
+            threshold = raw.prepare_threshold
+            await asyncio.gather(*(queue.aput(1, transaction=raw) for _ in range(9)))
+            await queue.aput_many([1, 2], transaction=raw)
+            assert await (await raw.execute(SESSION)).fetchall() == []
+            assert raw.prepare_threshold == threshold
+
+    if kind == "async":
+        asyncio.run(check_async())
+    elif kind == "psycopg":
+        with psycopg.connect(database.url) as raw:
+            check(raw, raw)
+    else:
+        engine = create_engine(database, "psycopg")
+        with engine.connect() as connection:
+            check(connection, connection.connection.driver_connection)
+        engine.dispose()
+
+
+@only_postgresql
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg", "psycopg_async", "psycopg2"])
 def test_pgbouncer_in_transaction_mode(database, pgbouncer, driver, path, monkeypatch):
     from sqlalchemy import NullPool

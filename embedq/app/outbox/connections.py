@@ -36,6 +36,23 @@ def driver_of(raw: Any) -> Any:
 
 
 @contextmanager
+def unprepared(driver: Any) -> Iterator[None]:
+    """Keep psycopg from preparing statements, which would outlast the call on the server.
+
+    Behind PgBouncer, a later call could also reach a server connection that lacks them.
+    """
+    threshold = getattr(driver, "prepare_threshold", None)
+    if threshold is None:  # also if a concurrent call is going to restore it
+        yield
+        return
+    try:
+        driver.prepare_threshold = None
+        yield
+    finally:
+        driver.prepare_threshold = threshold
+
+
+@contextmanager
 def in_current_transaction(raw: Any, dialect: Dialect) -> Iterator[Execute]:
     """Run statements on a DB-API connection without committing them."""
     with closing(_cursor(raw)) as cursor:
@@ -78,10 +95,7 @@ def in_own_transactions(raw: Any, dialect: Dialect) -> Iterator[Execute]:
 
         if dialect == "postgresql":
             raw.commit()  # such as a SET by the function that opened the connection
-            if hasattr(driver, "prepare_threshold"):
-                # A plan for an empty table would be slow for a backlog.
-                stack.callback(setattr, driver, "prepare_threshold", driver.prepare_threshold)
-                driver.prepare_threshold = None
+            stack.enter_context(unprepared(driver))
             # A serializable read of the outbox could make the application's transactions fail.
             query = "SELECT current_setting('transaction_isolation')<>'read committed'"
             sets_isolation = not raw.autocommit and execute(query, ())[0][0]

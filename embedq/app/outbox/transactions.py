@@ -7,6 +7,7 @@ from contextlib import closing, contextmanager
 from functools import cache
 from typing import Any, Final
 
+from embedq.app.outbox.connections import unprepared
 from embedq.app.outbox.drivers import CREATE_HINT, django_alias, is_instance, is_missing_table
 from embedq.app.outbox.rows import NewRow
 from embedq.errors import InvalidOption, short_repr
@@ -24,7 +25,7 @@ def insert(transaction: Any, rows: Sequence[NewRow]) -> None:
         if is_instance(transaction, "sqlite3", "Connection"):
             transaction.executemany(_NAMED, rows).close()
         elif is_instance(transaction, "psycopg", "Connection") or django_alias(transaction):
-            with closing(transaction.cursor()) as cursor:
+            with closing(transaction.cursor()) as cursor, unprepared(cursor.connection):
                 if len(rows) == 1:
                     cursor.execute(_PYFORMAT, rows[0])
                 else:
@@ -33,7 +34,8 @@ def insert(transaction: Any, rows: Sequence[NewRow]) -> None:
             # Session.execute() would also flush the caller's pending objects.
             insert(transaction.connection(), rows)
         elif is_instance(transaction, "sqlalchemy.engine", "Connection"):
-            transaction.execute(_sqlalchemy_insert(), rows)
+            with unprepared(transaction.connection.driver_connection):
+                transaction.execute(_sqlalchemy_insert(), rows)
         else:
             raise _invalid_transaction(transaction)
 
@@ -47,7 +49,11 @@ async def ainsert(transaction: Any, rows: Sequence[NewRow]) -> None:
     elif is_instance(transaction, "psycopg", "AsyncConnection"):
         with _hint_for_missing_table():
             async with transaction.cursor() as cursor:
-                await cursor.executemany(_PYFORMAT, rows)
+                if len(rows) == 1:
+                    await cursor.execute(_PYFORMAT, rows[0], prepare=False)
+                else:
+                    with unprepared(transaction):
+                        await cursor.executemany(_PYFORMAT, rows)
     elif (alias := django_alias(transaction)) is not None:
         from asgiref.sync import sync_to_async  # noqa: PLC0415  # optional dependency
         from django.db import connections  # noqa: PLC0415
