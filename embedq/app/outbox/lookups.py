@@ -22,7 +22,8 @@ _monotonic = SystemClock.monotonic
 #: The database has at least this long to respond, so that `timeout=0` still gets an answer.
 MIN_WAIT_S: Final = 1.0
 #: For each broker. It bounds the connections of abandoned lookups while a table is locked.
-MAX_RUNNING: Final = 4
+#: Together with the relay, they must not exhaust psycopg's default pool of four.
+MAX_RUNNING: Final = 2
 _POLL_S: Final = 0.01
 _FORK_TIMEOUT_S: Final = 1.0
 
