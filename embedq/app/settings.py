@@ -327,7 +327,8 @@ def _check_conflicts(values: Mapping[str, object]) -> None:
         if keys is None:
             raise InvalidOption(
                 f"connecting to {path} requires a client key, but keys is not set",
-                hint='create a key with `embedq keys new`, then set keys="keys" or EMBEDQ_KEYS',
+                hint="create a key with `embedq keys new NAME --host KEY`, then set "
+                'keys="keys" or EMBEDQ_KEYS',
                 argument="keys",
             )
         if values["role"] == "host" or endpoint is not None:

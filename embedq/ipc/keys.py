@@ -242,7 +242,7 @@ def _check_folder(folder: Path) -> None:
     if not folder.is_dir():
         raise InvalidOption(
             f"key folder {folder} does not exist",
-            hint="create it with `embedq keys new`",
+            hint="create it with `embedq keys new NAME`",
             argument="keys",
         )
     _check_write_permissions(folder)

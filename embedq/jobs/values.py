@@ -185,7 +185,10 @@ class _UnusableCodec(ValueCodec):
 
     def __init__(self, problem: str, role: Role, *, text_is_decimal: bool = False) -> None:
         super().__init__()
-        self._remedy = f"{problem}; use JSON values, or a module-level type such as a dataclass"
+        self._remedy = (
+            f"{problem}; use JSON values, or annotate one type, such as bytes or a module-level "
+            "dataclass"
+        )
         self._role = role
         self._text_is_decimal = text_is_decimal
         if role != "argument":  # any producer can write an argument

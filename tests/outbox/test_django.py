@@ -169,6 +169,23 @@ def test_calls_inside_atomic_are_transactional(project):
 
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+def test_error_in_a_test_case_names_the_test_runner(project):
+    project("embedq.contrib.django.outbox")
+    Path("shop/tests.py").write_text("""
+from django.db import transaction
+from django.test import TestCase
+from embedq import OutboxError
+from shop.tasks import double
+
+class WithoutTheRunner(TestCase):
+    def test(self):
+        handle = transaction.atomic(double.enqueue)(21)
+        self.assertRaisesRegex(OutboxError, "TEST_RUNNER", handle.status)
+""")
+    assert "Ran 1 test" in python("-m", "django", "test", "shop")
+
+
+@pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_project_that_has_not_opted_in_is_unchanged(project):
     project()
     code = """
