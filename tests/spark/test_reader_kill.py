@@ -21,6 +21,7 @@ import pytest
 
 from embedq import Broker
 from embedq.spark import run_query
+from embedq.support.processes import has_exited
 from tests import processes
 from tests.spark import reader_kill_driver
 
@@ -102,7 +103,7 @@ class Scenario:
 def wait_for_end(pid: int) -> None:
     """Wait until a process is gone: a JVM whose driver was killed ends its jobs first."""
     until = time.monotonic() + processes.TIMEOUT_S
-    while pid and time.monotonic() < until and Path(f"/proc/{pid}").exists():
+    while pid and time.monotonic() < until and not has_exited(pid):
         time.sleep(0.05)
 
 
