@@ -6,7 +6,6 @@ from functools import partial
 from typing import Final
 
 from embedq.broker.core import Core, StoreOnlyTask
-from embedq.broker.redactor import Redactor
 from embedq.storage.ops import DeleteFailures, DeleteJobs
 from embedq.storage.ops.job_failures import DeleteArguments
 from embedq.storage.read import job_failures, jobs as job_queries
@@ -66,6 +65,8 @@ class JobCleanup:
         engine, after = self._engine, 0
         query = engine.store.query
         while calls := query(partial(job_failures.expired_calls, after=after, limit=_BATCH_SIZE)):
+            from embedq.broker.redactor import Redactor  # noqa: PLC0415  # slow to import
+
             rules = [r for r in engine.reader.redaction_rules() if r[0] in {"name", "position"}]
             redactor = Redactor(rules).with_signatures(engine.reader)
             errors: dict[int, bytes] = {}
