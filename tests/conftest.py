@@ -16,7 +16,7 @@ from embedq import Broker
 from embedq.app.broker import _brokers
 from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
-from tests import released
+from tests import processes, released
 
 IN_CI = bool(os.environ.get("CI"))
 
@@ -24,6 +24,10 @@ IN_CI = bool(os.environ.get("CI"))
 # subprocess.
 if os.environ.pop("PYTHONDONTWRITEBYTECODE", None):
     sys.dont_write_bytecode = False
+
+os.environ["PYTHONPATH"] = os.pathsep.join(
+    filter(None, [os.environ.get("PYTHONPATH"), str(processes.STARTUP)])
+)
 
 # Background jobs of a shell ignore SIGINT, and subprocesses would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

@@ -8,10 +8,15 @@ import subprocess
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any, AnyStr
 
 #: Only detects hangs, so it is generous enough for a busy machine.
 TIMEOUT_S = 60.0
+#: Every subprocess imports `sitecustomize` from here.
+STARTUP = Path(__file__).with_name("startup")
+#: For a subprocess that also imports modules of the tests.
+PYTHONPATH = f"{STARTUP.parent.parent}{os.pathsep}{STARTUP}"
 
 
 def kill(process: subprocess.Popen[Any]) -> None:

@@ -10,6 +10,8 @@ from typing import NoReturn
 
 import pytest
 
+from tests.processes import STARTUP
+
 ROOT = Path(__file__).resolve().parent.parent
 #: The commit of each release, oldest first.
 COMMITS = {
@@ -30,7 +32,8 @@ def since(version: str) -> list[str]:
 def environment(folder: Path, version: str) -> dict[str, str]:
     """Unpack a release into `folder` and return an environment that imports it."""
     extract(folder, version, "embedq", "pyspark_embedq", "transports")
-    return {**os.environ, "PYTHONPATH": f"{folder}{os.pathsep}{folder / 'transports'}"}
+    paths = (folder, folder / "transports", STARTUP)
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, paths))}
 
 
 def examples(folder: Path, version: str) -> Path:

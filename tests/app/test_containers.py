@@ -17,7 +17,7 @@ import pytest
 from embedq import Broker
 from embedq.storage.disk.lockfile import owner_of
 from tests.app.harness import wait_until
-from tests.app.web_server import ROOT
+from tests.processes import PYTHONPATH
 from tests.storage.mounts import mounted
 
 #: Separate pid, network, IPC and mount namespaces. The started program has pid 1.
@@ -77,7 +77,7 @@ class Volume:
         self.path = folder / "shop.db"
         self.program = folder / "program.py"
         self.program.write_text(PROGRAM)
-        self.env = {**os.environ, "EMBEDQ_PATH": str(self.path), "PYTHONPATH": str(ROOT)}
+        self.env = {**os.environ, "EMBEDQ_PATH": str(self.path), "PYTHONPATH": PYTHONPATH}
 
     def command(self, *arguments: str) -> list[str]:
         """Return the command that runs the program in a container with a read-only root."""

@@ -18,7 +18,7 @@ from typing import Any
 from embedq import Broker
 from embedq.storage.disk.lockfile import owner_of
 from tests.app.harness import all_messages, wait_until
-from tests.processes import TIMEOUT_S
+from tests.processes import PYTHONPATH, TIMEOUT_S
 
 ROOT = Path(__file__).parents[2]
 HOOKS = ROOT / "examples" / "wsgi" / "gunicorn.conf.py"
@@ -190,7 +190,7 @@ def session_pids(session: int) -> list[int]:
 def environment(folder: Path) -> dict[str, str]:
     """Return the server's environment. HOME is set because gunicorn creates a socket there."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith("EMBEDQ_")}
-    own = {"EMBEDQ_PATH": str(folder / "shop.db"), "HOME": str(folder), "PYTHONPATH": str(ROOT)}
+    own = {"EMBEDQ_PATH": str(folder / "shop.db"), "HOME": str(folder), "PYTHONPATH": PYTHONPATH}
     # The bytecode cache cannot distinguish two versions written in the same second.
     return kept | own | {"PYTHONDONTWRITEBYTECODE": "1"}
 

@@ -10,8 +10,7 @@ from time import monotonic, sleep
 
 import pytest
 
-from tests.processes import TIMEOUT_S, kill, line_of
-from tests.released import ROOT
+from tests.processes import PYTHONPATH, TIMEOUT_S, kill, line_of
 
 pytestmark = pytest.mark.slow
 
@@ -72,7 +71,7 @@ def start(tmp_path):
     with ExitStack() as stack:
 
         def start(env=None, **options):
-            env = env or {**os.environ, "PYTHONPATH": str(ROOT)}
+            env = env or {**os.environ, "PYTHONPATH": PYTHONPATH}
             process = Application(
                 [sys.executable, "-c", "import application; application.main()"],
                 cwd=tmp_path,

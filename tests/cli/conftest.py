@@ -13,7 +13,7 @@ from embedq.cli import database
 from embedq.cli.program import program
 from embedq.message import ErrorInfo
 from embedq.storage.sqlite import SqliteStore
-from tests.app.harness import ROOT
+from tests.processes import PYTHONPATH
 
 
 @dataclass
@@ -75,4 +75,4 @@ def embedq(tmp_path, monkeypatch):
 def env():
     """The environment for subprocesses, without any embedq settings."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith("EMBEDQ_")}
-    return {**kept, "PYTHONPATH": str(ROOT)}
+    return {**kept, "PYTHONPATH": PYTHONPATH}

@@ -22,7 +22,7 @@ from embedq.storage.sqlite import SqliteStore
 from embedq.workers.reload import SourceTree
 from tests.app.harness import ROOT, wait_until
 from tests.ipc.tcp import free_port
-from tests.processes import TIMEOUT_S
+from tests.processes import PYTHONPATH, TIMEOUT_S
 
 pytestmark = pytest.mark.slow
 
@@ -74,7 +74,7 @@ class Project:
             self.process = subprocess.Popen(
                 [sys.executable, "-W", "error", "-m", "embedq", "dev", "shop:broker"],
                 cwd=self.folder,
-                env={**env, "PYTHONPATH": str(ROOT)},
+                env={**env, "PYTHONPATH": PYTHONPATH},
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,

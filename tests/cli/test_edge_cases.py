@@ -11,8 +11,7 @@ import pytest
 from embedq.cli.program import COMMANDS, LazyGroup, program
 from embedq.net import auth
 from tests import processes
-from tests.app.harness import ROOT
-from tests.processes import TIMEOUT_S
+from tests.processes import PYTHONPATH, TIMEOUT_S
 
 #: Valid and invalid arguments for each command.
 ARGUMENTS = {
@@ -150,7 +149,7 @@ def unprivileged(tmp_path, embedq):
     def run(*args):
         return processes.run(
             [*prefix, sys.executable, "-m", "embedq", *args],
-            env={**kept, "PYTHONPATH": str(ROOT), "EMBEDQ_PATH": str(tmp_path / "in" / "q.db")},
+            env={**kept, "PYTHONPATH": PYTHONPATH, "EMBEDQ_PATH": str(tmp_path / "in" / "q.db")},
             cwd=tmp_path,
             capture_output=True,
             text=True,
@@ -199,7 +198,7 @@ def shell(tmp_path, line):
         ["sh", "-c", line],
         env={
             **kept,
-            "PYTHONPATH": str(ROOT),
+            "PYTHONPATH": PYTHONPATH,
             "EMBEDQ_PATH": str(tmp_path / "q.db"),
             "E": f"{sys.executable} -m embedq",
         },

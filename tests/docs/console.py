@@ -13,7 +13,8 @@ from typing import NamedTuple
 
 from tests import processes
 from tests.docs import transcript
-from tests.docs.markdown import ROOT, Block
+from tests.docs.markdown import Block
+from tests.processes import PYTHONPATH
 
 PROMPT = "$ "
 # A control character marks the end of a command, because no command prints it.
@@ -70,7 +71,7 @@ def run(steps: list[Typed], folder: Path) -> list[Ran]:
     environment = {n: v for n, v in os.environ.items() if not n.startswith("EMBEDQ_")}
     environment |= {
         "PATH": f"{programs}{os.pathsep}{os.environ.get('PATH', os.defpath)}",
-        "PYTHONPATH": str(ROOT),
+        "PYTHONPATH": PYTHONPATH,
         "COLUMNS": "100",
     }
     session = "".join(f"{step.command}\nprintf '{MARK}%d{MARK}' $?\n" for step in steps)

@@ -17,7 +17,7 @@ from embedq.limits import LIMITS, MIB
 from embedq.storage.disk.files import prepare
 from embedq.storage.disk.space import DiskSpace
 from tests.docs.markdown import ROOT, blocks
-from tests.processes import lines_until
+from tests.processes import PYTHONPATH, lines_until
 
 PAGE = (ROOT / "docs" / "operations.md").read_text(encoding="utf-8")
 PAGE += (ROOT / "docs" / "monitoring.md").read_text(encoding="utf-8")
@@ -39,7 +39,7 @@ def service(path):
     (source,) = [block.text for block in blocks(PAGE) if block.info == "python no-run"]
     with subprocess.Popen(
         [sys.executable, "-W", "error", "-c", source],
-        env={**os.environ, "PYTHONPATH": str(ROOT), "EMBEDQ_PATH": str(path)},
+        env={**os.environ, "PYTHONPATH": PYTHONPATH, "EMBEDQ_PATH": str(path)},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,

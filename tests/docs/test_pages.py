@@ -10,6 +10,7 @@ import pytest
 import dev
 from tests import processes
 from tests.docs.markdown import ROOT, Block, anchors, blocks, links, pages
+from tests.processes import PYTHONPATH
 
 pytestmark = pytest.mark.slow
 
@@ -40,7 +41,7 @@ def run_page(text: str, folder: Path) -> tuple[int, str, str]:
     done = processes.run(
         [sys.executable, "-W", "error", "page.py"],
         cwd=folder,
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        env={**os.environ, "PYTHONPATH": PYTHONPATH},
         capture_output=True,
         text=True,
         check=False,

@@ -11,8 +11,8 @@ import pytest
 
 from embedq.broker.host import open_engine
 from tests.polling import wait_until
-from tests.processes import line_of
-from tests.released import COMMITS, ROOT, since
+from tests.processes import PYTHONPATH, line_of
+from tests.released import COMMITS, since
 
 pytestmark = pytest.mark.slow
 
@@ -42,7 +42,7 @@ class Process(subprocess.Popen):
 @pytest.fixture(params=COMMITS)
 def start(tmp_path, release_envs, request):
     released_env = release_envs[request.param]
-    environments = {"old": released_env, "new": {**os.environ, "PYTHONPATH": str(ROOT)}}
+    environments = {"old": released_env, "new": {**os.environ, "PYTHONPATH": PYTHONPATH}}
     with ExitStack() as stack:
 
         def start_process(version, role, path="q.db"):

@@ -20,12 +20,12 @@ from embedq.broker.monitoring.durations import bucket_of, percentile
 from embedq.cli.program import program
 from embedq.storage.ops import history as history_ops
 from embedq.storage.read.history import JOB_NAMES_MAX, OTHER_JOBS, PERIODS
-from tests.app.harness import ROOT
 from tests.ipc.tcp import free_port, make_keys
 from tests.polling import wait_until
+from tests.processes import PYTHONPATH
 from tests.released import since
 
-ENV = {**os.environ, "PYTHONPATH": str(ROOT)}
+ENV = {**os.environ, "PYTHONPATH": PYTHONPATH}
 
 
 def start(engine, *names):

@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
+from tests.processes import PYTHONPATH
+
 pytestmark = pytest.mark.slow
 
-ROOT = Path(__file__).resolve().parents[2]
 
 PROGRAM = """
 import os, signal, socket, sys
@@ -45,7 +45,7 @@ print("fine")
 
 
 def test_forked_child_closes_inherited_sockets(tmp_path):
-    env = {**os.environ, "PYTHONPATH": str(ROOT)}
+    env = {**os.environ, "PYTHONPATH": PYTHONPATH}
     done = subprocess.run(
         [sys.executable, "-W", "ignore", "-c", PROGRAM, tmp_path / "q.db"],
         env=env,

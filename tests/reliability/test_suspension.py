@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from embedq import Broker
-from tests.processes import kill, line_of
+from tests.processes import PYTHONPATH, kill, line_of
 from tests.reliability.harness.engine_kills import ROOT
 from tests.reliability.harness.suspended_host import HANDLERS, LEASE_S, PULLED
 
@@ -28,7 +28,7 @@ ONCE = dict.fromkeys(HANDLERS, 1)
 def suspend_and_resume(path: Path, *more: str) -> dict[str, Any]:
     """Suspend a host for three lease periods and return its results."""
     command = [sys.executable, "-m", "tests.reliability.harness.suspended_host", str(path), *more]
-    environment = {**os.environ, "PYTHONPATH": ROOT}
+    environment = {**os.environ, "PYTHONPATH": PYTHONPATH}
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment, cwd=ROOT
     ) as host:

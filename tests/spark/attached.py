@@ -39,7 +39,8 @@ def attach():
     shared = gateway.jvm.SparkSession.getDefaultSession().get()
     running = gateway.jvm.JavaSparkContext(shared.sparkContext())
     context = SparkContext(gateway=gateway, jsc=running, conf=SparkConf(_jconf=running.getConf()))
-    if path := os.environ.get("PYTHONPATH"):
+    path = os.environ.get("PYTHONPATH", "")
+    if any(Path(each, "embedq").is_dir() for each in filter(None, path.split(os.pathsep))):
         # Workers start in the directory of the JVM, which contains the current embedq.
         context.environment |= {"PYTHONPATH": path, "PYTHONSAFEPATH": "1", "FRESH_EMBEDQ": "1"}
     SparkSession(context, shared.newSession())

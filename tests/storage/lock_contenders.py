@@ -6,12 +6,8 @@ import signal
 import subprocess
 import sys
 from contextlib import contextmanager
-from pathlib import Path
 
-import embedq
-from tests.processes import line_of
-
-ROOT = str(Path(embedq.__file__).parents[1])
+from tests.processes import PYTHONPATH, line_of
 
 # A prelude for subprocess programs. sys.argv[1] is the database path.
 OWNER = """
@@ -52,7 +48,7 @@ def program(code, *arguments):
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
-        env={**os.environ, "PYTHONPATH": ROOT},
+        env={**os.environ, "PYTHONPATH": PYTHONPATH},
         start_new_session=True,
     ) as process:
         try:

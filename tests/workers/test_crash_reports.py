@@ -9,6 +9,7 @@ import pytest
 from embedq.broker.host import open_engine
 from embedq.message import ErrorInfo
 from tests import processes
+from tests.processes import PYTHONPATH
 
 PROGRAM = Path(__file__).with_name("crash_report_program.py")
 pytestmark = pytest.mark.reliability
@@ -31,7 +32,7 @@ class Scenario:
         """Run the program and return its exit code and standard error."""
         ended = processes.run(
             [sys.executable, str(PROGRAM), str(self.path), kind, how, variant],
-            env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
+            env={**os.environ, "PYTHONPATH": PYTHONPATH},
             timeout=60,
             check=False,
             capture_output=True,

@@ -12,6 +12,7 @@ from embedq.broker.host import open_engine
 from embedq.lifecycle import Reason
 from embedq.storage.rows import DeadRow
 from tests import processes
+from tests.processes import PYTHONPATH
 
 PROGRAM = Path(__file__).with_name("crash_program.py")
 pytestmark = pytest.mark.reliability
@@ -37,7 +38,7 @@ class Scenario:
         command = [sys.executable, str(PROGRAM), str(self.path), str(self.log), kind, how]
         environment = {
             **os.environ,
-            "PYTHONPATH": os.pathsep.join(sys.path),
+            "PYTHONPATH": PYTHONPATH,
             **self.policy,
         }
         while len(self.codes) < 30:

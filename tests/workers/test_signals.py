@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from embedq.workers.shutdown import Signals, drain_on_signal
+from tests.processes import PYTHONPATH
 
 PROGRAM = """
 import os, signal, sys, threading
@@ -57,7 +58,7 @@ class Program:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
+            env={**os.environ, "PYTHONPATH": PYTHONPATH},
         )
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()

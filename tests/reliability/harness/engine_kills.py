@@ -21,7 +21,7 @@ import msgspec
 import embedq
 from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
-from tests.processes import kill
+from tests.processes import PYTHONPATH, kill
 from tests.reliability.harness.engine_workload import MAX_ATTEMPTS, RecordedCalls, count_problems
 from tests.reliability.harness.events import Closed, Died, Elapsed, Event, Result
 from tests.reliability.harness.fork_server import Ended, Job, Started
@@ -128,7 +128,7 @@ def fork_server(*under: str) -> Iterator[ForkServer]:
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         cwd=ROOT,
-        env={**os.environ, "PYTHONPATH": ROOT},
+        env={**os.environ, "PYTHONPATH": PYTHONPATH},
         start_new_session=True,  # killing strace alone would leave its child running
     ) as process:
         try:

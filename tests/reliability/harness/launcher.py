@@ -25,7 +25,7 @@ from functools import cache
 from pathlib import Path
 from typing import IO, Self
 
-from tests.processes import TIMEOUT_S
+from tests.processes import PYTHONPATH, TIMEOUT_S
 
 ROOT = Path(__file__).parents[3]
 
@@ -121,7 +121,7 @@ def _server() -> tuple[subprocess.Popen[bytes], socket.socket]:
         process = subprocess.Popen(
             [sys.executable, "-P", "-m", __name__],
             stdin=theirs,
-            env={**os.environ, "PYTHONPATH": str(ROOT)},
+            env={**os.environ, "PYTHONPATH": PYTHONPATH},
         )
     return process, ours
 

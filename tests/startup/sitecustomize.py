@@ -1,0 +1,12 @@
+"""Shortens the exit of the tests' subprocesses, which have this directory in PYTHONPATH.
+
+The garbage collections at exit take a quarter of the CPU time of a short program. They still run
+under `-W error`, so that such a program reports every resource that it has left open.
+"""
+
+import atexit
+import gc
+import sys
+
+if "error" not in sys.warnoptions:
+    atexit.register(gc.freeze)
