@@ -83,7 +83,8 @@ class Interruption:
         # own lock held, so fill the caches first.
         for name, level in product(LOGGERS, logging.getLevelNamesMapping().values()):
             logging.getLogger(name).isEnabledFor(level)
-        before = sys.gettrace()
+        before, profile = sys.gettrace(), sys.getprofile()
+        sys.setprofile(None)  # it would receive the exception just before a lock's `__exit__`
         handler = signal.signal(signal.SIGINT, self._raise)
         gc.disable()  # finalizers of unrelated objects would add interruption points
         sys.settrace(self._trace)
@@ -94,6 +95,7 @@ class Interruption:
                 raise
         finally:
             sys.settrace(before)
+            sys.setprofile(profile)
             gc.enable()
             signal.signal(signal.SIGINT, handler)
         return self.where is not None

@@ -286,8 +286,17 @@ def test_message_is_settled_when_the_replacement_thread_cannot_start(env, monkey
     release.set()
 
 
-def test_thread_is_replaced_after_an_injected_exception(env):
-    sys.setprofile(None)  # CPython 3.11 spins in a profiled thread while the exception is pending.
+@pytest.fixture
+def unprofiled_threads():
+    """On CPython 3.11, every profiled thread spins while an injected exception is pending."""
+    profile = threading.getprofile()
+    threading.setprofile(None)
+    yield
+    threading.setprofile(profile)
+
+
+def test_thread_is_replaced_after_an_injected_exception(unprofiled_threads, env):
+    sys.setprofile(None)
 
     def handle(order: int):
         env.seen.append((order, threading.get_ident()))
