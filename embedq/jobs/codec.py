@@ -74,7 +74,12 @@ class CallCodec:
 
     @cached_property
     def _view(self) -> CallerView:
-        return caller_view(self._function)
+        view = caller_view(self._function)
+        if self._injected is None or any(each.name == self._injected for each in view.parameters):
+            return view
+        # A wrapper has renamed the injected parameter, so only its position identifies it.
+        parameters = inspect_signature(self._function).parameters.values()
+        return CallerView(list(parameters), is_complete=False)
 
     @cached_property
     def signature(self) -> inspect.Signature:

@@ -297,6 +297,23 @@ def test_spark_session_reaches_its_parameter_through_a_decorator(idle, decorate,
     assert job.function(*args, **kwargs) == ("db", "session", 1)
 
 
+@pytest.mark.slow
+@pytest.mark.spark
+def test_spark_session_reaches_a_wrapper_that_gives_it_another_name(idle):
+    def load(spark, day=0):
+        return spark, day
+
+    @functools.wraps(load)
+    def wrapper(session, **kwargs):
+        return load(spark=session, **kwargs)
+
+    job = idle.job(wrapper, name="job", spark=lambda: None)
+    assert job.enqueue(day=1).status().kwargs == {"day": 1}
+    args, kwargs = [], {"day": 1}
+    job.bind_spark("session", args, kwargs)
+    assert job.function(*args, **kwargs) == ("session", 1)
+
+
 class Table:
     @classmethod
     def prune(cls) -> str:
