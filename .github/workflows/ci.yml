@@ -25,7 +25,7 @@ jobs:
         with:
           fetch-depth: 0 # The compatibility tests run earlier releases from the history.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - if: matrix.stage == 'remaining' || matrix.stage == 'newest'
+      - if: matrix.stage != 'default' && matrix.stage != 'static'
         uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
