@@ -35,6 +35,7 @@ class Workload:
         self.confirmed: set[int] = set()
         self.handled: set[int] = set()
         self.stopping = False
+        self.interrupted_at: list[str | None] = []
 
     def put(self, **options: object) -> None:
         number = next(self.numbers)
@@ -62,8 +63,11 @@ class Workload:
 
 
 def interrupt_by_trace(workload: Workload) -> None:
-    while not Interruption(workload.random.randint(1, MAX_POINT)).during(workload.next_call()):
-        pass
+    while True:
+        interruption = Interruption(workload.random.randint(1, MAX_POINT))
+        if interruption.during(workload.next_call()):
+            workload.interrupted_at.append(interruption.where)
+            return
 
 
 def interrupt_by_timer(workload: Workload) -> None:
@@ -113,8 +117,9 @@ def main(path: str, role: str, source: str, seed: str, interruptions: str) -> No
             thread.join()
         try:
             workload.queue.join(HANG_S / 2)
-        except EmbedqError as error:
+        except (EmbedqError, TimeoutError) as error:
             error.add_note(describe(host))
+            error.add_note(f"traced interruptions: {workload.interrupted_at}")
             raise
         assert workload.confirmed <= workload.handled, "a confirmed message was lost"
         assert broker.stats().trouble is None
