@@ -505,10 +505,10 @@ class Connection:
                 dealer.receive()
             except BaseException:
                 # pyzmq runs signal handlers after it dequeues a message, so one may be lost.
-                if len(self._requests) == 1:
+                if len(self._requests) == 1 and not self._requests.abandoned:
                     self._requests.outbox.appendleft(pending.frame)
                 else:
-                    dealer.disconnected = True  # reconnecting resends all requests
+                    dealer.disconnected = True  # the reconnect recovers any lost response
                 raise
         return bool(dealer.inbox)
 

@@ -170,7 +170,7 @@ class RequestHandler:
         def begin(session: Session, request: Any) -> None:  # noqa: ANN401
             n = request.n
             if session.is_in_flight(n):
-                return  # resent after a reconnect; the running task will respond
+                return  # resent after a reconnect; the first copy provides the response
             if len(session.tasks) >= _MAX_IN_FLIGHT:
                 refusal = InvalidOption(f"too many concurrent requests (limit: {_MAX_IN_FLIGHT})")
                 self.respond(session, error_to_wire(n, refusal))

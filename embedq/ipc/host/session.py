@@ -88,6 +88,7 @@ class Session:
         self.tasks: dict[int, asyncio.Task[None]] = {}
         self.waiters: dict[int, LoopWaiter] = {}
         self.committing: set[int] = set()
+        self._in_flight_at_reconnect: set[int] = set()
         self._cached_results: OrderedDict[int, object] = OrderedDict()
         self._watermark = 0
         #: Request numbers of the latest settlements recorded in `request_log`.
@@ -277,8 +278,17 @@ class Session:
             self._words = []
 
     def is_in_flight(self, n: int) -> bool:
-        """Return whether request `n` is being processed."""
-        return n in self.tasks or n in self.committing
+        """Return whether request `n` is running, or was when the client last reconnected.
+
+        In both cases, its response is sent on the current connection, so a resent copy must not
+        run. The client reads only the first response, and would never settle a second claim.
+        """
+        return n in self.tasks or n in self.committing or n in self._in_flight_at_reconnect
+
+    def begin_connection(self) -> None:
+        """Discard the responses for the previous connection, and record the running requests."""
+        self.clear_outbox()
+        self._in_flight_at_reconnect = {*self.tasks, *self.committing}
 
     def cache_result(self, n: int, result: object) -> None:
         """Cache a result in case the client resends the request."""

@@ -174,7 +174,7 @@ class SessionManager:
             self.connections.release(session.address)
             self.connections.claim(fd, address)
         self._stop_timer(session)
-        session.clear_outbox()
+        session.begin_connection()
         session.update(hello)
         session.address, session.connection_closed = address, False
         self.by_address[address] = session

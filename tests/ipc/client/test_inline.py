@@ -3,11 +3,13 @@
 import select
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from itertools import takewhile
 
 import pytest
 
-from embedq.broker.dispositions import ACK
-from embedq.errors import StoreClosed, UsageError
+from embedq.broker.dispositions import ACK, RELEASED
+from embedq.errors import NoHost, StoreClosed, UsageError
 from embedq.ipc.client.connection import Connection
 from embedq.ipc.client.dealer import DealerSocket
 from embedq.message import Draft
@@ -131,6 +133,27 @@ def test_interruption_inside_zmq_stores_the_put_once(
     assert stored_bodies(client) == sent
 
 
+def test_interruption_that_loses_a_late_claim_releases_its_lease(client, pool, monkeypatch):
+    def lose_the_claim(dealer):
+        client.host.engine.put(client.host.queue, b"late")
+        while not any(b"late" in message for message in dealer.inbox):
+            wait_until(dealer.is_ready)
+            dealer.receive()
+        dealer.inbox.clear()
+        raise KeyboardInterrupt
+
+    engine, other = client.engine, client.engine.declare("other", {})
+    claim = pool.submit(engine.settle_and_claim, client.group, timeout=None, auto_renew=True)
+    wait_until(lambda: client.host.group.waiters)
+    engine._connection._fail_all(NoHost("the host did not respond"))
+    assert isinstance(claim.exception(20), NoHost)
+    inject(monkeypatch, "receive", lose_the_claim)
+    with pytest.raises(KeyboardInterrupt):  # noqa: PT012
+        for _ in range(100):
+            engine.put(other, b"x")
+    assert [lease.attempt for lease in engine.wait_claim(client.group, timeout=20)] == [1]
+
+
 def test_reentrant_call_raises_instead_of_deadlocking(client, monkeypatch):
     inject(monkeypatch, "send", lambda _: client.engine.put(client.queue, b"nested"))
     with pytest.raises(UsageError):  # noqa: PT012
@@ -155,3 +178,56 @@ def test_put_interrupted_at_any_point_is_stored_at_most_once(client):
     bodies = stored_bodies(client)
     assert len(bodies) == len(set(bodies))
     assert {"Connection._send_inline", "Connection._end_inline"} <= functions
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("responds_first", [False, True])
+@pytest.mark.parametrize("call", ["put", "ack", "get_many"])
+def test_interruption_at_any_point_gives_a_waiting_consumer_one_message(
+    client, pool, monkeypatch, call, responds_first
+):
+    """An interrupted read reconnects. The claim completes before or after it is resent."""
+    monkeypatch.setattr("embedq.ipc.client.connection._RECONNECT_INTERVAL_S", 0)
+    engine, host, connection = client.engine, client.host, client.engine._connection
+    (session,) = host.server._sessions.by_token.values()
+    other = engine.declare("other", {})
+    group = engine.group(other)
+    on_welcome, reconnects = connection._on_welcome, []
+
+    def before_resend(welcome):
+        reconnects.append(welcome)
+        if responds_first:
+            host.engine.put(host.queue, b"x")
+            wait_until(lambda: not session.tasks)
+        on_welcome(welcome)
+
+    def next_call():
+        if call == "put":
+            return partial(engine.put, other, b"x")
+        engine.put_many(other, [b"x"] * 2)
+        if call == "get_many":
+            return partial(engine.wait_claim, group, 2, 0)
+        return partial(engine.settle, [(engine.wait_claim(group)[0], ACK)])
+
+    def interrupt(interruption):
+        action, before = next_call(), len(reconnects)
+        claim = pool.submit(engine.settle_and_claim, client.group, timeout=None, auto_renew=True)
+        wait_until(lambda: host.group.waiters)
+        wait_until_idle(client)
+        interrupted = interruption.during(action)
+        engine.settle([(lease, RELEASED) for lease in list(group.leases.values())])
+        engine.admin.queues()  # waits for a reconnect
+        if not (responds_first and len(reconnects) > before):
+            host.engine.put(host.queue, b"x")
+        assert engine.settle([(lease, ACK) for lease in claim.result(20).leases]) == []
+        wait_until(lambda: not connection._requests)  # the interrupted request may still run
+        assert not session.tasks, interruption.where
+        assert not host.group.leases, interruption.where
+        return interrupted
+
+    monkeypatch.setattr(connection, "_on_welcome", before_resend)
+    for _ in range(10):  # the points depend on the timing, so one pass may miss the read
+        assert sum(1 for _ in takewhile(interrupt, interruptions())) > 30
+        if reconnects or call == "get_many":  # a claim never borrows the socket
+            return
+    pytest.fail("no interruption caused a reconnect")

@@ -12,6 +12,7 @@ from embedq.ipc import protocol
 from embedq.ipc.host.server import Server
 from embedq.ipc.rows import Row
 from embedq.ipc.runtime_dir import find_host
+from embedq.policy import QueuePolicy
 from tests.ipc.conftest import Host
 from tests.ipc.peer import Peer, done, released
 from tests.polling import wait_until
@@ -241,6 +242,68 @@ def test_resent_settlement_gets_the_same_result(host: Host) -> None:
     assert isinstance(response, protocol.SettleAndClaimResult)
     assert response.stale == []
     assert reconnected.settle_and_claim(done(second, host.group_id)).stale == []
+
+
+def reconnect(host: Host, peer: Peer) -> Peer:
+    peer.close()
+    reconnected = host.peer(session=peer.token, numbers=peer.numbers, hello=False)
+    reconnected.hello(epoch=host.engine.store.epoch)
+    return reconnected
+
+
+def running_requests(host: Host, peer: Peer) -> list[int]:
+    """Wait until the host has read all frames, and return the requests that it still runs."""
+    peer.settle_and_claim()
+    return list(host.server._sessions.by_token[peer.token].tasks)
+
+
+@pytest.mark.parametrize("responds_first", [False, True])
+def test_claim_that_is_running_during_a_reconnect_runs_once(host: Host, responds_first) -> None:
+    peer = host.peer()
+    claim = protocol.SettleAndClaim(peer.n(), [], host.group_id, 1, wait_ms=None, keep=True)
+    peer.send(claim)
+    wait_until(lambda: host.group.waiters)
+    peer = reconnect(host, peer)
+    if not responds_first:
+        peer.send(claim)
+        assert running_requests(host, peer) == [claim.n]
+    host.engine.put_many(host.queue, [b"a", b"b"])
+    (lease,) = peer.response_to(claim.n).leases
+    if responds_first:
+        peer.send(claim)
+    assert running_requests(host, peer) == []
+    assert list(host.group.leases) == [lease.message.seq]
+
+
+def test_claim_runs_again_if_a_second_reconnect_loses_its_response(host: Host) -> None:
+    peer = host.peer()
+    claim = protocol.SettleAndClaim(peer.n(), [], host.group_id, 1, wait_ms=None, keep=True)
+    peer.send(claim)
+    wait_until(lambda: host.group.waiters)
+    peer = reconnect(host, peer)
+    host.engine.put(host.queue, b"a")
+    peer.response_to(claim.n)
+    peer = reconnect(host, peer)
+    peer.send(claim)
+    (lease,) = peer.response_to(claim.n).leases
+    assert (lease.message.body, lease.attempt) == (b"a", 1)
+
+
+def test_put_that_fails_during_a_reconnect_is_not_stored_when_resent(host: Host) -> None:
+    host.engine.queue("orders", QueuePolicy(max_length=1))
+    first = host.engine.put(host.queue, b"first")
+    peer = host.peer()
+    row = Row(0, 0, 0, None, None, None, None, None, b"second")
+    put = protocol.PutRows(peer.n(), host.queue_id, [row], wait_ms=None)
+    peer.send(put)
+    wait_until(lambda: host.queue.blocked_puts)
+    peer = reconnect(host, peer)
+    peer.send(protocol.Cancel(put.n))  # ends the wait as a timeout does
+    assert isinstance(peer.response_to(put.n), protocol.ErrorResponse)
+    host.engine.cancel(host.queue, first)
+    peer.send(put)
+    assert running_requests(host, peer) == []
+    assert host.queue.stored == 0
 
 
 def test_request_before_hello_is_refused(host: Host) -> None:
