@@ -28,6 +28,7 @@ from embedq.broker.features import Feature
 from embedq.broker.idle import IdleState, IdleWait, Target
 from embedq.broker.imported import ImportedLetter, import_dead_letters
 from embedq.broker.jobs import schedules, suspension, tasks as job_tasks
+from embedq.broker.jobs.declarations import Declarations
 from embedq.broker.jobs.run_now import run_now
 from embedq.broker.jobs.waiting import await_job, wait_for_job
 from embedq.broker.limits import keys as limit_keys
@@ -142,6 +143,8 @@ class Admin:
 
     def __init__(self, engine: Core) -> None:
         self._engine = engine
+        self._declarations = Declarations(engine)
+        self._clock_watch = schedules.ClockWatch(engine)
 
     def _queue(self, name: str) -> QueueState:
         return get_queue(self._engine, name)
@@ -592,16 +595,29 @@ class Admin:
         A new schedule, or one whose timing has changed, starts at `now`. A removed schedule is
         restored, and one that was set at run time is not changed.
         """
-        engine = self._engine
-        return schedules.declare_schedule(engine, name, definition, now, next_tick, restore=True)
+        return self._declarations.declare(name, definition, now, next_tick, restore=True)
 
     @requires(Feature.RUNTIME_SCHEDULES)
     def schedule_redeclare(
         self, name: str, definition: ScheduleDefinition, now: int, next_tick: int | None
     ) -> int:
         """Like `schedule_declare`, but a removed schedule remains removed."""
-        engine = self._engine
-        return schedules.declare_schedule(engine, name, definition, now, next_tick, restore=False)
+        return self._declarations.declare(name, definition, now, next_tick, restore=False)
+
+    @requires(Feature.SCHEDULE_DECLARATIONS)
+    def schedule_renew(
+        self, name: str, definition: ScheduleDefinition, declared_at: int
+    ) -> int | None:
+        """Repeat a declaration after a reconnect or a clock correction. Later ones still prevail.
+
+        Returns the same time as `schedule_declare`, or None if the schedule is not stored.
+        """
+        return self._declarations.renew(name, definition, declared_at)
+
+    @requires(Feature.SCHEDULE_DECLARATIONS)
+    def schedule_withdraw(self) -> None:
+        """End the caller's declarations, so that those of other processes take effect."""
+        self._declarations.withdraw()
 
     @requires(Feature.RUNTIME_SCHEDULES)
     def schedule_get(self, name: str) -> ScheduleRecord | None:
@@ -618,6 +634,7 @@ class Admin:
         """Create or change a schedule that no process needs to declare, and return it."""
         from embedq.broker.jobs import dynamic_schedules  # noqa: PLC0415  # loads cronsim
 
+        self._clock_watch.check()
         return self._with_last_state(
             dynamic_schedules.set_schedule(self._engine, name, definition)
         )
@@ -625,8 +642,10 @@ class Admin:
     @requires(Feature.RUNTIME_SCHEDULES)
     def schedule_run_due(self) -> tuple[int, int | None]:
         """Enqueue the due ticks of `schedule_set`. Return their number and the next due time."""
+        self._declarations.update()
         if self._engine.store.query(lambda db: job_queries.next_dynamic_tick(db, -1)) is None:
             return 0, None
+        self._clock_watch.check()
         from embedq.broker.jobs import dynamic_schedules  # noqa: PLC0415  # loads cronsim
 
         return dynamic_schedules.run_due(self._engine)
@@ -634,11 +653,13 @@ class Admin:
     @requires(Feature.JOBS)
     def schedule_tick(self, name: str, tick: int, next_tick: int | None, *, skip: bool) -> bool:
         """Enqueue or skip a tick unless it was already handled. Return whether it was enqueued."""
+        self._declarations.update()
         return schedules.handle_tick(self._engine, name, tick, next_tick, skip=skip)
 
     @requires(Feature.JOBS)
     def schedule_run(self, name: str, request_id: str) -> int:
         """Enqueue a schedule's job now and return its seq. `request_id` makes a retry safe."""
+        self._declarations.update()
         return schedules.run_schedule(self._engine, name, request_id)
 
     @requires(Feature.JOBS)

@@ -108,6 +108,10 @@ class Backend(Protocol):
         """The host's process id, or None while a client is disconnected."""
 
     @property
+    def handshakes(self) -> int:
+        """How often a client has connected or reconnected. Always 0 in the host."""
+
+    @property
     def failure(self) -> Exception | None:
         """The error that has permanently stopped this backend, if any."""
 

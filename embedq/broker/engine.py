@@ -89,6 +89,7 @@ class Engine:
         self.store = store
         self.limits = limits
         self.key_file = None
+        self.handshakes = 0
         self.clock = clock or SystemClock()
         self.monotonic = self.clock.monotonic
         self._time = self.clock.time

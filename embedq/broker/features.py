@@ -34,6 +34,7 @@ class Feature(Enum):
     REMOTE_LISTING = "listing queues and messages over TCP"
     RUN_NOW = "running a delayed or retrying job now"
     RUNTIME_SCHEDULES = "schedules that are set at run time"
+    SCHEDULE_DECLARATIONS = "tracking which processes declare a schedule"
     SEEK = "reading or moving a group's position"
     SPARK_QUERIES = "start offsets and query ids of Spark streams"
     STEP_HISTORY = "recording the history of steps"

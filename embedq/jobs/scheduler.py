@@ -3,6 +3,7 @@
 Every running process proposes each tick of the schedules that it declares. The host stores the job
 together with the schedule's last tick and ignores ticks that are not later, so no leader election
 is needed. Every running process also asks the host to run the schedules that were set at run time.
+If declarations differ, the host chooses the job; see `embedq.broker.jobs.declarations`.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ from typing import TYPE_CHECKING, Final
 
 from embedq.broker.backend import Backend
 from embedq.broker.features import Feature
+from embedq.broker.jobs.schedules import CLOCK_CORRECTION_MS
 from embedq.errors import EmbedqError, QueueFull, ScheduleNotFound
+from embedq.jobs import schedule_fallback
 from embedq.jobs.codec import parse_call
 from embedq.jobs.host import JobBroker
 from embedq.storage.read.jobs import ScheduleDefinition, ScheduleRecord
@@ -45,6 +48,13 @@ class Schedule:
     last_tick: int = 0
     next_tick: int | None = None
     blocked: bool = False
+    #: When the current run declared the schedule, and `backend.handshakes` when it was last sent.
+    declared_at: int | None = None
+    handshakes: int = 0
+    #: For `schedule_fallback`: the definition that this one replaced, and the monotonic time since
+    #: which the stored one appears to belong to a stopped process.
+    replaced: ScheduleDefinition | None = None
+    outdated_since: float | None = None
 
     @property
     def instance(self) -> int:
@@ -64,6 +74,8 @@ class Scheduler(ServiceFactory):
 
     def create_service(self, backend: Backend) -> ServiceThread:
         """Enqueue missed ticks now, so that a burst run includes them, and return the thread."""
+        for schedule in list(self.schedules.values()):
+            schedule.declared_at = None  # an earlier run has withdrawn the declaration
         with suppress(EmbedqError):  # the thread retries and logs it
             self.run_due(backend)
         run = partial(self._run, backend)
@@ -75,6 +87,8 @@ class Scheduler(ServiceFactory):
             sleep = _SLEEP_MAX_S
             try:
                 self.run_due(backend)
+                if schedule_fallback.is_needed(backend):
+                    schedule_fallback.restore_own(backend, list(self.schedules.values()))
                 reported = None
                 if (due := self.next_due()) is not None:
                     sleep = min(sleep, max(1, due - backend.now_ms()) / 1000)
@@ -83,6 +97,17 @@ class Scheduler(ServiceFactory):
                     _log.warning("cannot register jobs or run schedules; retrying: %s", error)
                 reported = error.code
             thread.sleep(sleep)
+        with suppress(EmbedqError):  # the end of the session also withdraws the declarations
+            self._withdraw(backend)
+
+    def _withdraw(self, backend: Backend) -> None:
+        """Let the declarations of other processes take effect while this one drains."""
+        if not self.schedules or backend.host_pid is None:
+            return
+        if backend.supports(Feature.SCHEDULE_DECLARATIONS):
+            backend.admin.schedule_withdraw()
+        elif schedule_fallback.is_needed(backend):
+            schedule_fallback.restore_replaced(backend, list(self.schedules.values()))
 
     def next_due(self) -> int | None:
         """Return the time of the next tick in Unix milliseconds, as of the last `run_due`."""
@@ -116,9 +141,15 @@ class Scheduler(ServiceFactory):
         backend = backend or self._broker.backend
         with self._lock:
             self._register_queues()
+            now = backend.now_ms()
             for schedule in list(self.schedules.values()):
-                if schedule.backend is not backend:
+                if schedule.backend is not backend or schedule.declared_at is None:
                     _declare(schedule, backend, backend.now_ms())
+                elif schedule.next_tick is not None and (
+                    schedule.handshakes != backend.handshakes
+                    or schedule.last_tick > now + CLOCK_CORRECTION_MS
+                ):
+                    _renew(schedule, backend, now)
         return backend
 
     def run_due(self, backend: Backend | None = None) -> int:
@@ -144,12 +175,33 @@ def find_schedule(backend: Backend, name: str) -> ScheduleRecord | None:
 
 
 def _declare(schedule: Schedule, backend: Backend, now: int) -> None:
-    declare = backend.admin.schedule_declare
+    if _renew(schedule, backend, now):
+        return
+    declare, handshakes = backend.admin.schedule_declare, backend.handshakes
+    if schedule_fallback.is_needed(backend):
+        stored = schedule_fallback.stored_definition(backend, schedule.name)
+        if stored != schedule.definition:
+            schedule.replaced = stored
     if schedule.backend is not None and backend.supports(Feature.RUNTIME_SCHEDULES):
         declare = backend.admin.schedule_redeclare  # a failover must not undo a removal
     last = declare(schedule.name, schedule.definition, now, schedule.timetable.next(now))
     schedule.last_tick, schedule.next_tick = last, schedule.timetable.next(last)
+    schedule.backend, schedule.handshakes, schedule.declared_at = backend, handshakes, now
+
+
+def _renew(schedule: Schedule, backend: Backend, now: int) -> bool:
+    """Repeat an earlier declaration. Return False if there is none or the host cannot renew it."""
+    if schedule.declared_at is None or not backend.supports(Feature.SCHEDULE_DECLARATIONS):
+        return False
+    handshakes, schedule.declared_at = backend.handshakes, min(schedule.declared_at, now)
+    last = backend.admin.schedule_renew(schedule.name, schedule.definition, schedule.declared_at)
+    schedule.handshakes = handshakes
+    if last is None:
+        schedule.last_tick = min(schedule.last_tick, now)
+        return False
+    schedule.last_tick, schedule.next_tick = last, schedule.timetable.next(last)
     schedule.backend = backend
+    return True
 
 
 def _enqueue_ticks(schedule: Schedule, backend: Backend, now: int) -> int:

@@ -253,6 +253,7 @@ class RemoteEngine:
         self.clock = clock or SystemClock()
         self.monotonic = self.clock.monotonic
         self.limits = limits
+        self.handshakes = 0
         self.queues: dict[str, RemoteQueue] = {}
         self.redact: Redact | None = None
         self.token = session or os.urandom(16)
@@ -353,6 +354,7 @@ class RemoteEngine:
             if self._progress is not None:
                 self._progress.rewrite(welcome.epoch, self.held_leases.progress_words())
         self.session = welcome.session
+        self.handshakes += 1
         if self._epoch not in {0, welcome.epoch}:
             self._resend_max_attempts()
         self._epoch = welcome.epoch

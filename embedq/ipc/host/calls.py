@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, Protocol, cast
 
 import msgspec
 
+from embedq.broker.jobs.declarations import call_as
 from embedq.errors import EmbedqError, InvalidPayload
 from embedq.events import FAILURE_RECORDS, Notice
 from embedq.ipc import protocol
@@ -79,7 +80,7 @@ class CallHandler:
                 frame = protocol.CallProgress(n, done, total)
                 _call_soon(loop, self._respond, session, frame)
 
-            response = await self._run(handler, bytes(request.args), progress)
+            response = await self._run(session, handler, bytes(request.args), progress)
             if request.verb in {"job_register", "declare"}:
                 await self._keep_job_queue(session, request)
             if len(response) <= _MAX_CACHED_BYTES or not is_idempotent(handler):
@@ -96,11 +97,15 @@ class CallHandler:
                 self._executor, self._engine.admin.job_register, queue
             )
 
-    async def _run(self, handler: Handler, args: bytes, progress: OnProgress) -> bytes:
+    async def _run(
+        self, session: Session, handler: Handler, args: bytes, progress: OnProgress
+    ) -> bytes:
         if hasattr(handler, "acall"):
             return cast("bytes", await handler.acall(args, progress))
         executor = self._executor_for(handler)
-        return await self._loop.run_in_executor(executor, handler, args, progress)
+        return await self._loop.run_in_executor(
+            executor, call_as, session, handler, args, progress
+        )
 
     def _handler(self, request: protocol.Call) -> Handler:
         if request.verb == WORKER_DIED:
