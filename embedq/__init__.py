@@ -81,7 +81,16 @@ if TYPE_CHECKING:
     from embedq.jobs.handle import JobHandle
     from embedq.jobs.job import Job
     from embedq.jobs.status import JobStatus
-    from embedq.jobs.workflow import agather, asleep, await_for, gather, sleep, wait_for
+    from embedq.jobs.workflow import (
+        acontinue_as,
+        agather,
+        asleep,
+        await_for,
+        continue_as,
+        gather,
+        sleep,
+        wait_for,
+    )
     from embedq.storage.read.outbox import OutboxStatus
     from embedq.workers.batches import Batch
 
@@ -166,10 +175,12 @@ __all__ = [
     "WatchedFile",
     "WrongVersion",
     "__version__",
+    "acontinue_as",
     "agather",
     "asleep",
     "astep",
     "await_for",
+    "continue_as",
     "current_job",
     "gather",
     "sleep",
@@ -192,6 +203,8 @@ _LAZY = {
     "astep": "embedq.jobs.context",
     "current_job": "embedq.jobs.context",
     "step": "embedq.jobs.context",
+    "acontinue_as": "embedq.jobs.workflow",
+    "continue_as": "embedq.jobs.workflow",
     "agather": "embedq.jobs.workflow",
     "asleep": "embedq.jobs.workflow",
     "await_for": "embedq.jobs.workflow",

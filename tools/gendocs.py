@@ -36,7 +36,7 @@ API: Final = """
     embedq.broker.monitoring.history:JobStats
     embedq:Job embedq:JobCall embedq:JobHandle embedq:JobStatus embedq.jobs.registry:Jobs
     embedq.jobs.status:ScheduleStatus embedq:step embedq:current_job
-    embedq:gather embedq:wait_for embedq:sleep
+    embedq:gather embedq:wait_for embedq:sleep embedq:continue_as
     embedq.jobs.context:JobContext embedq:Outbox embedq:OutboxStatus
     embedq.testing:Sandbox embedq.web:app embedq.web:wsgi_app
 """.split()
@@ -45,8 +45,8 @@ _INTERNAL: Final = """
     Outbox.connect Outbox.shares_connection Outbox.transfer
     add_consumer bind_spark close_at_exit count dispositions index open_node override put_options
     stored_max_attempts forked_in_child Job.encode Job.limit_key_of Jobs.add Jobs.add_schedule
-    Jobs.child_drafts Jobs.compute_keys Jobs.put Job.result_codec JobContext.is_suspending
-    JobContext.waits Broker.loop
+    Jobs.child_drafts Jobs.compute_keys Jobs.put Job.result_codec Job.overridden_options
+    JobContext.is_suspending JobContext.waits Broker.loop
 """.split()
 
 

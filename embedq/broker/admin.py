@@ -66,10 +66,12 @@ from embedq.errors import InvalidOption
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import EndStep, MarkJobQueue, SaveJobSignatures, SaveProgress, SaveStep
 from embedq.storage.ops.jobs import SaveLateStep
+from embedq.storage.ops.journal import SaveCause
 from embedq.storage.ops.redaction import AddRedactionRules, ClearRedactionRules
 from embedq.storage.read import (
     browse,
     jobs as job_queries,
+    journal,
     outbox as outbox_queries,
     scan,
     workflows,
@@ -512,6 +514,46 @@ class Admin:
         """Cancel a waiting job, or with `force` a running one, and return its record."""
         return job_tasks.cancel_job(self._engine, seq, force=force)
 
+    @requires(Feature.JOURNAL)
+    def job_cancel_with_cleanup(self, seq: int) -> bool | None:
+        """Return whether a job is cancelled or will compensate, or None without the job."""
+        record = job_tasks.cancel_job(self._engine, seq, cleanup=True)
+        return None if record is None else record.state not in {"succeeded", "failed"}
+
+    @requires(Feature.JOURNAL)
+    def job_finish_cleanup(self, queue: str, seq: int, token: int) -> None:
+        """Cancel a job that has compensated. Raises StaleLease."""
+        job_tasks.finish_cleanup(self._engine, queue, seq, token)
+
+    @requires(Feature.JOURNAL)
+    def job_first_seq(self, seq: int) -> int:
+        """Return the seq that a job had before its redrives."""
+        return self._engine.reader.read(job_queries.first_seq, seq)
+
+    @requires(Feature.JOURNAL)
+    def job_journal(self, seq: int) -> journal.StoredJournal:
+        """Return the stored outcomes of a job's steps and waits."""
+        return self._engine.reader.read(journal.load, seq, self._engine.now_ms())
+
+    @requires(Feature.JOURNAL)
+    def job_save_step_errors(
+        self, queue: str, seq: int, token: int, errors: list[journal.StepError]
+    ) -> None:
+        """Store errors of steps. Raises StaleLease."""
+        job_tasks.save_step_errors(self._engine, queue, seq, token, errors)
+
+    @requires(Feature.JOURNAL)
+    def job_save_cause(self, queue: str, seq: int, token: int, cause: journal.Cause) -> None:
+        """Record the entries of the journal that fail the current attempt. Raises StaleLease."""
+        job_tasks.commit_fenced(self._engine, queue, seq, token, SaveCause(seq, cause))
+
+    @requires(Feature.JOURNAL)
+    def job_continue(
+        self, queue: str, seq: int, token: int, body: bytes, headers: dict[str, str]
+    ) -> None:
+        """Start a job again with another call and an empty journal. Raises StaleLease."""
+        suspension.continue_as(self._engine, queue, seq, token, body, headers)
+
     @requires(Feature.JOBS)
     def job_steps(self, seq: int) -> list[str]:
         """Return the names of a job's finished steps."""
@@ -531,9 +573,13 @@ class Admin:
         job_tasks.commit_fenced(self._engine, queue, seq, token, op)
 
     @requires(Feature.LATE_STEPS)
-    def job_save_late_step(self, seq: int, attempt: int, name: str, result: bytes) -> None:
+    def job_save_late_step(
+        self, seq: int, attempt: int, name: str, result: bytes, continuations: int = 0
+    ) -> None:
         """Store the result of a timed-out attempt's step, unless another attempt has started."""
-        op = SaveLateStep(SaveStep(seq, name, self._engine.now_ms(), result), attempt)
+        op = SaveLateStep(
+            SaveStep(seq, name, self._engine.now_ms(), result), attempt, continuations
+        )
         self._engine.writer.run(StoreOnlyTask(op))
 
     @requires(Feature.STEP_HISTORY)

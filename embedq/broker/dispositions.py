@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Literal
 
 from embedq.errors import InvalidOption, short_repr
 from embedq.lifecycle import Outcome, Reason
@@ -101,7 +101,9 @@ class Released:
 
 @dataclass(frozen=True, slots=True)
 class Suspended(Released):
-    """A job was suspended by `Admin.job_suspend`, which has ended its lease."""
+    """A run of a job has ended its own lease, as with `Admin.job_suspend`."""
+
+    outcome: Literal["suspended", "continued", "cancelled"] = "suspended"
 
 
 Disposition = Ack | Nack | Rejected | Released
@@ -109,7 +111,6 @@ ACK: Final = Ack()
 RELEASED: Final = Released()
 RELEASED_TO_TAIL: Final = Released(tail=True)
 UNSTARTED: Final = Released(unstarted=True)
-SUSPENDED: Final = Suspended()
 
 
 def parse_disposition(how: object, reason: str = "", by: str = BY_ID) -> Disposition:

@@ -21,6 +21,7 @@ class Feature(Enum):
     JOB_SEARCH = "searching and counting jobs"
     JOBS = "jobs and schedules"
     JOIN = "join()"
+    JOURNAL = "step retries, continue_as() and cancelling with cleanup"
     LATE_STEPS = "storing a step that finishes after its attempt has timed out"
     LIMITS = "rate and concurrency limits"
     LIMIT_KEYS = "limit keys that workers compute"

@@ -7,6 +7,8 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Final
 
+import msgspec
+
 from embedq.errors import InvalidOption, short_repr
 from embedq.message import ErrorInfo
 
@@ -72,3 +74,19 @@ def encode_error(error: ErrorInfo | None, redact: Redact | None) -> bytes | None
     """Redact an error and encode it for storage."""
     redacted = redact_error(error, redact)
     return None if redacted is None else redacted.encode()
+
+
+def redact_json(data: bytes, redact: Redact | None) -> bytes:
+    """Redact the strings in the stored error of a step, except for the names of its classes."""
+    if redact is None:
+        return data
+    hide = safe_redactor(redact)
+
+    def walk(value: object) -> object:
+        if isinstance(value, dict):
+            return {key: each if key == "class" else walk(each) for key, each in value.items()}
+        if isinstance(value, list):
+            return list(map(walk, value))
+        return hide(value) if isinstance(value, str) else value
+
+    return msgspec.json.encode(walk(msgspec.json.decode(data)))

@@ -41,7 +41,7 @@ def check_uninterrupted(delivery: Delivery[Any], task: Task[Any] | None = None) 
         check_timeout(delivery)
 
 
-def save_step(delivery: Delivery[Any], name: str, result: bytes) -> None:
+def save_step(delivery: Delivery[Any], name: str, result: bytes, continuations: int) -> None:
     """Store a finished step. Raises StaleLease if the attempt has ended or timed out.
 
     After a timeout, the step is still stored unless another attempt has started.
@@ -51,7 +51,9 @@ def save_step(delivery: Delivery[Any], name: str, result: bytes) -> None:
         write_fenced(delivery, backend.admin.job_save_step, name, result)
     except StaleLease:
         if delivery.cancelled.reason == "timeout" and backend.supports(Feature.LATE_STEPS):
-            backend.admin.job_save_late_step(delivery.seq, delivery.attempt, name, result)
+            backend.admin.job_save_late_step(
+                delivery.seq, delivery.attempt, name, result, continuations
+            )
         raise
     check_timeout(delivery)
 

@@ -1,41 +1,128 @@
-"""Detect that a resumed job passes other calls to a gather than it did in an earlier run."""
+"""Detect that a resumed job passes other calls to a gather than it did in an earlier run.
+
+A digest has one checksum for each parameter of each job, over the values of all calls. That allows
+a deployment to rename a job, or to add or remove an argument in all of its calls, while workflows
+are in progress. Any other difference means that the stored results belong to other calls.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from typing import Final
+from contextlib import suppress
+from typing import Final, NamedTuple
 from zlib import crc32
 
-from embedq.jobs.codec import parse_call
+import msgspec
+
+from embedq.jobs.codec import Call, parse_call
 
 _split_items: Final = re.compile(rb"[][{},]").split
+#: A digest with more parameters has a single checksum.
+_PARAMETERS_MAX: Final = 200
+
+
+class _Argument(NamedTuple):
+    checksum: int
+    #: Whether all calls of the job have it.
+    is_uniform: bool
+
+
+class _Digest(msgspec.Struct, array_like=True):
+    """The checksum of the order of the jobs, and their arguments by position or keyword."""
+
+    order: int
+    jobs: dict[str, dict[str, _Argument]]
 
 
 def digest_calls(bodies: Iterable[bytes]) -> str:
-    """Return a checksum of the calls' signatures, a colon, and a checksum of the ordered calls.
+    """Return the digest of calls."""
+    indexes: dict[str, int] = {}
+    order: list[int] = []
+    values: list[dict[int | str, list[bytes]]] = []
+    for position, call in enumerate(map(parse_call, bodies)):
+        order.append(index := indexes.setdefault(call.job, len(indexes)))
+        if index == len(values):
+            values.append({})
+        for key, value in (*enumerate(call.args), *call.kwargs.items()):
+            values[index].setdefault(key, []).append(b"%d %b" % (position, _unordered(value)))
+    counts = [0] * len(values)
+    for index in order:
+        counts[index] += 1
+    jobs = {
+        job: {
+            str(key): _Argument(crc32(b"\n".join(each)), len(each) == counts[index])
+            for key, each in values[index].items()
+        }
+        for job, index in indexes.items()
+    }
+    digest = _Digest(crc32(msgspec.json.encode(order)), jobs)
+    if len(jobs) + sum(map(len, values)) > _PARAMETERS_MAX:
+        digest = _Digest(crc32(msgspec.json.encode(digest, order="sorted")), {})
+    return msgspec.json.encode(digest).decode()
 
-    The order of the items inside an argument is ignored, because that of a set differs between
-    processes.
-    """
+
+def _unordered(value: msgspec.Raw) -> bytes:
+    """Sort the items of a value, because the order of a set differs between processes."""
+    data = bytes(value)
+    if data[0] in b"[{":
+        with suppress(ValueError, RecursionError):
+            return _sorted_json(data)
+    return data
+
+
+def _sorted_json(data: bytes) -> bytes:
+    if data[:1] == b"[":
+        items = msgspec.json.decode(data, type=list[msgspec.Raw])
+        return b"[%b]" % b",".join(sorted(map(_sorted_json, map(bytes, items))))
+    if data[:1] == b"{":
+        fields = msgspec.json.decode(data, type=dict[str, msgspec.Raw]).items()
+        return b"{%b}" % b",".join(
+            sorted(b"%a:%b" % (key, _sorted_json(bytes(each))) for key, each in fields)
+        )
+    return data
+
+
+def calls_differ(stored: str, current: str, bodies: Iterable[bytes]) -> bool:
+    """Return whether the calls `bodies`, whose digest is `current`, differ from stored ones."""
+    if stored == current:
+        return False
+    try:
+        old, new = (msgspec.json.decode(each, type=_Digest) for each in (stored, current))
+    except msgspec.DecodeError:
+        return _differ_from_0_3_0(stored, map(parse_call, bodies))
+    if old.order != new.order or len(old.jobs) != len(new.jobs):
+        return True
+    for (was, before), (name, after) in zip(old.jobs.items(), new.jobs.items(), strict=True):
+        if (was != name and (was in new.jobs or name in old.jobs)) or _differ(before, after):
+            return True
+    return False
+
+
+def _differ(before: dict[str, _Argument], after: dict[str, _Argument]) -> bool:
+    if before.keys() == after.keys():
+        return before != after
+    if any(before[key] != after[key] for key in before.keys() & after.keys() if not key.isdigit()):
+        return True
+    # An argument may have another keyword or position now.
+    fewer, more = sorted(([*before.values()], [*after.values()]), key=len)
+    for argument in fewer:
+        if argument not in more:
+            return True
+        more.remove(argument)
+    return not all(argument.is_uniform for argument in more)
+
+
+def _differ_from_0_3_0(stored: str, calls: Iterable[Call]) -> bool:
+    """Compare with a digest of release 0.3.0, which is possible only for the same signatures."""
     signatures, checksum = set(), 0
-    for call in map(parse_call, bodies):
+    for call in calls:
         keywords = sorted(call.kwargs)
         signatures.add((call.job, len(call.args), *keywords))
         values = map(bytes, (*call.args, *map(call.kwargs.__getitem__, keywords)))
-        parts = [call.job.encode(), *map(_without_order, values)]
+        items = (b",".join(sorted(_split_items(v))) if v[0] in b"[{" else v for v in values)
+        parts = [call.job.encode(), *items]
         checksum = crc32(b"\n".join(parts) + b"\0", checksum)
-    return f"{crc32(ascii(sorted(signatures)).encode()):x}:{checksum:x}"
-
-
-def _without_order(value: bytes) -> bytes:
-    return b",".join(sorted(_split_items(value))) if value[0] in b"[{" else value
-
-
-def calls_differ(stored: str, current: str) -> bool:
-    """Return whether two digests have the same signatures, but other calls.
-
-    Other signatures mean that a deployment has renamed a job or changed its parameters. The calls
-    cannot be compared then, and the workflows that are in progress must continue.
-    """
-    return stored != current and stored.partition(":")[0] == current.partition(":")[0]
+    expected, _, stored_checksum = stored.partition(":")
+    is_comparable = expected == f"{crc32(ascii(sorted(signatures)).encode()):x}"
+    return is_comparable and stored_checksum != f"{checksum:x}"

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import inspect
 import math
-import threading
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from contextvars import ContextVar, copy_context
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, cast
 
 from embedq.broker.async_variant import async_variant
 from embedq.broker.delivery import CancelToken, Delivery
@@ -17,28 +16,21 @@ from embedq.broker.encoding import truncate_text
 from embedq.broker.features import Feature
 from embedq.broker.jobs.schedules import TICK_HEADER
 from embedq.clock import SystemClock
-from embedq.errors import (
-    EmbedqError,
-    InvalidOption,
-    InvalidPayload,
-    StaleLease,
-    UsageError,
-    short_repr,
-)
-from embedq.jobs.attempt import check_running, check_uninterrupted, save_step, write_fenced
+from embedq.errors import InvalidOption, StaleLease, short_repr
+from embedq.jobs.attempt import write_fenced
 from embedq.jobs.status import to_datetime
+from embedq.jobs.steps import MISSING, StepCall, check_result, replay_step
 from embedq.jobs.values import step_codec
-from embedq.jobs.waits import Waits
-from embedq.names import check_key
+from embedq.jobs.waits import Waits, reserve_name
+from embedq.policy import RetryPolicy
 from embedq.storage.read.jobs import JobProgress
-from embedq.workers.outcomes import PermanentFailure
+from embedq.storage.rows import REDRIVEN_FROM
 
 if TYPE_CHECKING:
     from asyncio import Task
 
 P = ParamSpec("P")
 R = TypeVar("R")
-_MISSING: Final = object()
 _LEASE_CHECK_S: Final = 0.1
 
 
@@ -73,32 +65,41 @@ class _LeaseCancelToken(CancelToken):
 class JobContext:
     """The running attempt of a job. Outside a job, it has no id and stores nothing."""
 
-    __slots__ = ("_delivery", "_has_history", "_stored", "_used", "_waits")
+    __slots__ = ("_delivery", "_id", "_used", "job", "task", "used_waits")
 
-    def __init__(self, delivery: Delivery[Any] | None) -> None:
+    def __init__(self, delivery: Delivery[Any] | None, job: object = None) -> None:
         self._delivery = delivery
-        self._stored: set[str] | None = None  # steps that earlier attempts finished
+        self._id: str | None = None
         self._used: set[str] = set()
-        self._has_history: bool | None = None  # unknown until the first step runs
-        self._waits: Waits | None = None
+        # These attributes are not a public API.
+        self.job = job
+        self.task: Task[Any] | None = None
+        self.used_waits: Waits | None = None
 
     @property
     def waits(self) -> Waits:
-        """The state of `gather`, `wait_for` and `sleep` in this run. It is not a public API."""
+        """The state of the steps and waits in this run. It is not a public API."""
         assert self._delivery is not None  # noqa: S101  # `CURRENT_JOB` has only running jobs
-        if self._waits is None:
-            self._waits = Waits(self._delivery, self._reserve_name)
-        return self._waits
+        if self.used_waits is None:
+            waits = Waits(self._delivery, self._used)
+            self.used_waits = self.used_waits or waits  # another thread may have been first
+        return self.used_waits
 
     @property
     def is_suspending(self) -> bool:
         """Whether this run has reached a wait that suspends the job when the function exits."""
-        return self._waits is not None and self._waits.is_suspending
+        return self.used_waits is not None and self.used_waits.ending is not None
 
     @property
     def id(self) -> str | None:
-        """The job id, or None outside a job."""
-        return None if self._delivery is None else self._delivery.id
+        """The job id, which a redrive does not change, or None outside a job."""
+        delivery = self._delivery
+        if self._id is None and delivery is not None:
+            backend, seq = delivery.backend, delivery.seq
+            if REDRIVEN_FROM in delivery.headers and backend.supports(Feature.JOURNAL):
+                seq = backend.admin.job_first_seq(seq)
+            self._id = backend.ids.encode(seq)
+        return self._id
 
     @property
     def attempt(self) -> int:
@@ -139,133 +140,73 @@ class JobContext:
 
     def step(self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Like `embedq.step`, but also usable from threads that the job starts."""
-        self._reserve(name, function)
-        try:
-            value = self._load(name, function)
-            if value is _MISSING:
-                value = function(*args, **kwargs)
-                self._check_result(name, value)
-                value = self._save(name, function, value)
-        except BaseException as error:
-            self._abort(name, threading.current_thread())
-            if self._is_step_failure(error):
-                self._record_failure(name)
-            raise
-        return cast("R", value)
+        return cast("R", _step(self, None, name, function, args, kwargs))
 
     async def astep(
         self, name: str, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
     ) -> R:
         """Async variant of `step`."""
-        import asyncio  # noqa: PLC0415  # lazy import
+        return cast("R", await _astep(self, None, name, function, args, kwargs))
 
-        task = asyncio.current_task()
-        self._reserve(name, function)
-        try:
-            value = await asyncio.to_thread(self._load, name, function)
-            if value is _MISSING:
-                value = function(*args, **kwargs)
-                if inspect.isawaitable(value):  # A plain function has already done its work.
-                    value = await value
-                self._check_result(name, value, task)
-                value = await self._asave(name, function, value)
-        except BaseException as error:
-            self._abort(name, task)
-            if self._is_step_failure(error):
-                await asyncio.to_thread(self._record_failure, name)
-            raise
-        return cast("R", value)
 
-    def _reserve(self, name: str, function: object) -> None:
-        if not callable(function):
-            raise InvalidOption(
-                f"step {name!r} expects a function, got {short_repr(function)}",
-                hint=f"pass the function and its arguments: step({name!r}, function, argument)",
-                argument="function",
-            )
-        self._reserve_name(name)
+def _step(
+    context: JobContext,
+    policy: RetryPolicy | None,
+    name: str,
+    function: Callable[..., Any],
+    args: tuple[object, ...],
+    kwargs: dict[str, object],
+) -> Any:  # noqa: ANN401
+    _check_function(name, function)
+    if context._delivery is not None:  # noqa: SLF001
+        return StepCall(context.waits, name, function, policy).run(args, kwargs)
+    with _outside_a_job(context, name):
+        return _as_stored(name, function, function(*args, **kwargs))
 
-    def _reserve_name(self, name: str) -> None:
-        check_key(name, "step name")
-        if self._waits is not None:
-            self._waits.check_active()
-        if name in self._used:
-            raise UsageError(
-                f"step name {name!r} is used twice in this job",
-                hint=f'in a loop, include the item in the name: f"{name}-{{index}}"',
-            )
-        self._used.add(name)
 
-    def _load(self, name: str, function: Callable[..., object]) -> object:
-        """Return the stored result of a step, or record its start and return `_MISSING`."""
-        delivery = self._delivery
-        if delivery is None:
-            return _MISSING
-        check_running(delivery)
-        admin = delivery.backend.admin
-        if self._stored is None:
-            self._stored = set(admin.job_steps(delivery.seq))
-        if name not in self._stored:
-            if self._has_history is not False and delivery.backend.supports(Feature.STEP_HISTORY):
-                self._has_history = write_fenced(delivery, admin.job_start_step, name)
-            return _MISSING
-        data = admin.job_step_result(delivery.seq, name)
-        return step_codec(function).decode(data, f"the result of step {name!r}")
+async def _astep(
+    context: JobContext,
+    policy: RetryPolicy | None,
+    name: str,
+    function: Callable[..., Any],
+    args: tuple[object, ...],
+    kwargs: dict[str, object],
+) -> Any:  # noqa: ANN401
+    _check_function(name, function)
+    if context._delivery is not None:  # noqa: SLF001
+        if policy is None and (value := replay_step(context.waits, name, function)) is not MISSING:
+            return value
+        return await StepCall(context.waits, name, function, policy).arun(args, kwargs)
+    with _outside_a_job(context, name):
+        value = function(*args, **kwargs)
+        return _as_stored(name, function, await value if inspect.isawaitable(value) else value)
 
-    def _abort(self, name: str, caller: object) -> None:
-        """End a step that raises. An outer step in the thread or task `caller` may catch it."""
-        self._used.discard(name)
-        if self._delivery is not None and self._delivery.cancelled:
-            self._delivery.cancelled.note_interruption(caller)
 
-    def _is_step_failure(self, error: BaseException) -> bool:
-        """Return whether the history should show the step as failed instead of interrupted."""
-        if self._delivery is None or not self._has_history or self.is_suspending:
-            return False
-        return not (self._delivery.cancelled or isinstance(error, GeneratorExit))
+def _check_function(name: str, function: object) -> None:
+    if not callable(function):
+        raise InvalidOption(
+            f"step {name!r} expects a function, got {short_repr(function)}",
+            hint=f"pass the function and its arguments: step({name!r}, function, argument)",
+            argument="function",
+        )
 
-    def _record_failure(self, name: str) -> None:
-        if self._delivery is not None:
-            with suppress(EmbedqError):  # the job must see the step's own exception
-                write_fenced(self._delivery, self._delivery.backend.admin.job_fail_step, name)
 
-    def _check_result(self, name: str, value: object, task: Task[Any] | None = None) -> None:
-        """Raise unless `value` is the result of a finished step."""
-        if inspect.iscoroutine(value):
-            value.close()
-            raise UsageError(
-                f"step {name!r} returned a coroutine", hint="use `await embedq.astep(...)`"
-            )
-        if self._delivery is not None:
-            check_uninterrupted(self._delivery, task)
+@contextmanager
+def _outside_a_job(context: JobContext, name: str) -> Iterator[None]:
+    used = context._used  # noqa: SLF001
+    reserve_name(used, name)
+    try:
+        yield
+    except BaseException:
+        used.discard(name)
+        raise
 
-    async def _asave(self, name: str, function: Callable[..., object], value: object) -> object:
-        """Call `_save` in a thread, and let it finish even if the task is cancelled."""
-        import asyncio  # noqa: PLC0415  # lazy import
 
-        loop = asyncio.get_running_loop()
-        saved = loop.run_in_executor(None, copy_context().run, self._save, name, function, value)
-        try:
-            return await asyncio.shield(saved)
-        except asyncio.CancelledError:
-            with suppress(Exception):
-                await asyncio.shield(saved)
-            raise
-
-    def _save(self, name: str, function: Callable[..., object], value: object) -> object:
-        codec, what = step_codec(function), f"the result of step {name!r}"
-        try:
-            data = codec.encode_result(value, what)
-        except InvalidPayload as error:
-            if self._delivery is None:
-                raise
-            # A retry would repeat the step and fail in the same way.
-            raise PermanentFailure(
-                f"step {name!r} ran, but its result cannot be stored"
-            ) from error
-        if self._delivery is not None:
-            save_step(self._delivery, name, data)
-        return codec.decode(data, what)  # every attempt must see the same value
+def _as_stored(name: str, function: Callable[..., object], value: object) -> object:
+    """Return the result that a step would have in a job."""
+    check_result(name, value)
+    codec, what = step_codec(function), f"the result of step {name!r}"
+    return codec.decode(codec.encode_result(value, what), what)
 
 
 def _number(argument: str, value: float) -> float:
@@ -295,10 +236,79 @@ def current_job() -> JobContext:
     return CURRENT_JOB.get() or JobContext(None)
 
 
+class StepFunction(Protocol):
+    """The type of `step`."""
+
+    def __call__(
+        self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R:
+        """Run the step."""
+
+    def using(self, *, retry: RetryPolicy | None) -> StepFunction:
+        """Return a `step` function whose steps are retried by their own policy."""
+
+
+class AsyncStepFunction(Protocol):
+    """The type of `astep`."""
+
+    async def __call__(
+        self, name: str, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R:
+        """Run the step."""
+
+    def using(self, *, retry: RetryPolicy | None) -> AsyncStepFunction:
+        """Return an `astep` function whose steps are retried by their own policy."""
+
+
+def _checked_policy(retry: object) -> RetryPolicy | None:
+    if retry is None or isinstance(retry, RetryPolicy):
+        return retry
+    raise InvalidOption(
+        f"retry must be a RetryPolicy, got {short_repr(retry)}",
+        hint="write step.using(retry=RetryPolicy(max_attempts=3))",
+        argument="retry",
+    )
+
+
+def _configurable(plain: Callable[..., object]) -> StepFunction:
+    def using(*, retry: RetryPolicy | None) -> StepFunction:
+        policy = _checked_policy(retry)
+
+        @_configurable
+        def step(name: str, function: Callable[..., R], /, *args: object, **kwargs: object) -> R:
+            return cast("R", _step(current_job(), policy, name, function, args, kwargs))
+
+        return step
+
+    vars(plain)["using"] = using
+    return cast("StepFunction", plain)
+
+
+def _async_configurable(plain: Callable[..., object]) -> AsyncStepFunction:
+    def using(*, retry: RetryPolicy | None) -> AsyncStepFunction:
+        policy = _checked_policy(retry)
+
+        @_async_configurable
+        async def astep(
+            name: str, function: Callable[..., Awaitable[R]], /, *args: object, **kwargs: object
+        ) -> R:
+            return cast("R", await _astep(current_job(), policy, name, function, args, kwargs))
+
+        return astep
+
+    vars(plain)["using"] = using
+    return cast("AsyncStepFunction", plain)
+
+
+@_configurable
 def step(name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
     """Call a function and store its result, so that later attempts of the job skip the call.
 
-    A step that did not finish runs again. Outside a job, the function is always called.
+    A step that did not finish runs again. Outside a job, the function is always called. An error
+    that the job catches before a wait is stored too, and is raised again in later runs.
+
+    `step.using(retry=RetryPolicy(...))` returns a `step` function whose steps are retried by that
+    policy, without using the job's attempts. Their final failure is stored.
 
     Args:
         name: Identifies the step within the job.
@@ -315,9 +325,15 @@ def step(name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwar
         StaleLease: This attempt was cancelled or has timed out.
         UsageError: The job has already used this name.
     """
-    return current_job().step(name, function, *args, **kwargs)
+    context = CURRENT_JOB.get() or JobContext(None)
+    if (waits := context.used_waits) is not None and callable(function):
+        value: Any = replay_step(waits, name, function)
+        if value is not MISSING:
+            return value  # type: ignore[no-any-return]  # `cast` would add a call
+    return context.step(name, function, *args, **kwargs)
 
 
+@_async_configurable
 async def astep(
     name: str, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
 ) -> R:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from types import CoroutineType
 from typing import Any, Final
 
@@ -44,21 +44,25 @@ def _run(
         job.bind_spark(spark, args, kwargs)
     backend = delivery.backend
     started_ms, started = backend.now_ms(), backend.monotonic()
-    context, value = JobContext(delivery), None
+    context, value = JobContext(delivery, job), None
     token = CURRENT_JOB.set(context)
     try:
         value = function(*args, **kwargs)
         if isinstance(value, CoroutineType):
             import asyncio  # noqa: PLC0415  # lazy import
 
-            value = asyncio.run(value)
+            value = asyncio.run(_as_main_task(context, value))
     except BaseException as error:
-        if not context.waits.handle(error):
+        if (waits := context.used_waits) is None:
+            raise
+        if not waits.is_ending(error):
+            if isinstance(error, Exception):
+                waits.fail(error)
             raise
     finally:
         CURRENT_JOB.reset(token)
-    if context.is_suspending:
-        context.waits.suspend()
+    if (waits := context.used_waits) is not None and waits.ends_delivery:
+        waits.end_delivery()
         return None
     return _disposition(job, delivery, value, started_ms, backend.monotonic() - started)
 
@@ -71,17 +75,29 @@ async def _arun(jobs: Mapping[str, AnyJob], body: bytes, delivery: Delivery[byte
         return await asyncio.to_thread(_run, jobs, body, delivery)
     backend = delivery.backend
     started_ms, started = backend.now_ms(), backend.monotonic()
-    context, value = JobContext(delivery), None
+    context, value = JobContext(delivery, job), None
     CURRENT_JOB.set(context)  # the task has its own context
+    context.task = asyncio.current_task()
     try:
         value = await function(*args, **kwargs)
     except BaseException as error:
-        if not context.waits.handle(error):
+        if (waits := context.used_waits) is None:
             raise
-    if context.is_suspending:
-        await asyncio.to_thread(context.waits.suspend)
+        if not waits.is_ending(error):
+            if isinstance(error, Exception):
+                await asyncio.to_thread(waits.fail, error)
+            raise
+    if (waits := context.used_waits) is not None and waits.ends_delivery:
+        await asyncio.to_thread(waits.end_delivery)
         return None
     return _disposition(job, delivery, value, started_ms, backend.monotonic() - started)
+
+
+async def _as_main_task(context: JobContext, call: Awaitable[object]) -> object:
+    import asyncio  # noqa: PLC0415  # lazy import
+
+    context.task = asyncio.current_task()
+    return await call
 
 
 def _decode(

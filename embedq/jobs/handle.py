@@ -18,6 +18,7 @@ from embedq.broker.jobs.suspension import check_signal
 from embedq.broker.jobs.waiting import WAIT_MAX_S
 from embedq.clock import SystemClock, parse_duration
 from embedq.errors import (
+    InvalidOption,
     InvalidPayload,
     JobNotFound,
     UnknownMessage,
@@ -155,21 +156,37 @@ class JobHandle(Serializable, Generic[R]):
         while _monotonic() < until and await asyncio.to_thread(self._is_in_outbox):  # noqa: ASYNC110
             await asyncio.sleep(_RELAY_POLL_S)
 
-    def cancel(self, *, force: bool = False) -> bool:
+    def cancel(self, *, force: bool = False, cleanup: bool = False) -> bool:
         """Cancel the job if it is waiting.
 
         Args:
             force: Also cancel a running job. Its function is not interrupted, but
                 `current_job().cancelled` becomes true, its next step raises `StaleLease`, and its
                 result is discarded.
+            cleanup: Let a job that has started compensate. Its current or next wait raises
+                `JobCancelled`, and it is cancelled when it returns or raises that error.
 
         Returns:
-            Whether the job is now cancelled.
+            Whether the job is now cancelled, or with `cleanup`, has been asked to stop.
+
+        Raises:
+            UnsupportedOption: `cleanup` is set, and the host runs an older version of embedq.
         """
+        if force and cleanup:
+            raise InvalidOption(
+                "force and cleanup cannot be used together",
+                hint="pass only cleanup=True, which also accepts a running job",
+                argument="cleanup",
+            )
         backend = self._broker.backend
         if self._is_in_outbox():
             self._broker.holder.outboxes.cancel(self.id)
         seq = job_seq(backend.ids, self.id, backend.admin.outbox_job)
+        if cleanup:
+            accepted = backend.admin.job_cancel_with_cleanup(seq)
+            if accepted is None:
+                existing(None, self.id)
+            return bool(accepted)
         record = backend.admin.job_cancel(seq, force=force)
         return existing(record, self.id).state == "cancelled"
 
@@ -202,7 +219,8 @@ class JobHandle(Serializable, Generic[R]):
 
         Returns:
             True once the signal is durable. False if the job has succeeded or was cancelled, the
-                wait has timed out, or the job already has another value.
+                wait has timed out, the job already has another value, or it has used the name for
+                a step, a sleep or a gather.
 
         Raises:
             InvalidPayload: The value cannot be encoded.

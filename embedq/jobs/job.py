@@ -243,6 +243,12 @@ class Job(Generic[P, C, R]):
             headers[KEY_HEADER] = key
         return {**self._options, "headers": headers}
 
+    def overridden_options(self) -> list[str]:
+        """Return the options of `using` that differ from the declaration, except `limit_key`."""
+        declared = _default_put_options(self.declared_options)
+        names = [name for name, value in self._options.items() if declared.get(name) != value]
+        return names + ["transaction"] * (self.transaction is not None)
+
     def limit_key_of(self, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
         """Return the limit key of a call, or None if the job has no `limit_key`."""
         if self._limit_key is None:

@@ -236,7 +236,7 @@ class Jobs:
         return changed + [id for id in pending if self._handle(id).cancel(force=force)]
 
     def redrive(self, ids: Iterable[str]) -> builtins.list[str]:
-        """Redrive the failed jobs among `ids` and return those ids, which remain valid for a week.
+        """Redrive the failed jobs among `ids` and return those ids, which remain valid.
 
         A job is skipped while an unfinished call holds its unique key.
         """
@@ -641,7 +641,8 @@ class Jobs:
     def _new_handles(
         self, receipts: Sequence[Receipt], options: Sequence[Mapping[str, Any]]
     ) -> builtins.list[JobHandle[Any]]:
-        if (running := CURRENT_JOB.get()) is not None:
+        if (context := CURRENT_JOB.get()) is not None:
+            running = context.waits.delivery
             for receipt, each in zip(receipts, options, strict=True):
                 if receipt.duplicate and "unique_key" in each and receipt.id == running.id:
                     _log.warning(

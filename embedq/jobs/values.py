@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from decimal import Decimal
 from functools import cached_property, lru_cache, partial
-from types import NoneType
+from types import BuiltinFunctionType, FunctionType, MethodType, NoneType
 from typing import Any, Final, Literal
 
 import msgspec
@@ -292,8 +292,25 @@ def type_codec(hint: object) -> ValueCodec:
     return codec
 
 
+_SIMPLE_CODECS: Final[dict[object, ValueCodec]] = {Any: UNTYPED} | {
+    annotation: ValueCodec(cls)
+    for cls in (NoneType, bool, int, float, str)
+    for annotation in ((None, "None") if cls is NoneType else (cls, cls.__name__))
+}
+_SIMPLE_ANNOTATIONS: Final = frozenset(map(type, _SIMPLE_CODECS))
+
+
 def step_codec(function: Callable[..., object]) -> ValueCodec:
     """Return the codec for the result of a step."""
+    # Each run replays all steps, often with new closures, and `inspect.signature` is slow.
+    if type(function) is MethodType:
+        function = function.__func__
+    if type(function) is FunctionType and not function.__dict__:
+        annotation = function.__annotations__.get("return", Any)
+        if type(annotation) in _SIMPLE_ANNOTATIONS and (codec := _SIMPLE_CODECS.get(annotation)):
+            return codec
+    elif type(function) is BuiltinFunctionType:
+        return UNTYPED
     function = getattr(function, "__func__", function)
     # Caching a closure or a partial would keep the objects that it refers to alive.
     if inspect.isfunction(function) and function.__closure__ is None:

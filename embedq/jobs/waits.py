@@ -1,116 +1,283 @@
-"""The waits of one run of a job, and the suspension that ends the run."""
+"""The waits of one run of a job, and the ways in which they end the run."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from itertools import islice
+from typing import Any, Final, Literal, NamedTuple, NoReturn, TypeVar
+
+from msgspec.structs import replace
 
 from embedq.broker.delivery import Delivery
-from embedq.broker.dispositions import RELEASED, SUSPENDED
+from embedq.broker.dispositions import RELEASED, Suspended
 from embedq.broker.jobs.suspension import Children, WaitRequest
-from embedq.errors import QueueNotFound, StaleLease, UsageError
+from embedq.decisions import Reject
+from embedq.errors import EmbedqError, JobCancelled, QueueNotFound, StaleLease, UsageError
 from embedq.jobs.attempt import check_running, check_timeout, write_fenced
 from embedq.jobs.call_digest import calls_differ
+from embedq.jobs.concurrency import RunningStep
+from embedq.jobs.journal import Journal, related_errors
 from embedq.names import check_key
 from embedq.storage.read.workflows import WaitRecord
 from embedq.workers.outcomes import PermanentFailure
 
 E = TypeVar("E", bound=Exception)
 
+#: A job fails at this many names in a row for one gather with the same calls, and with any calls.
+#: The latter allows a job that reads the next batch of work in each run.
+_NAMES_FOR_SAME_CALLS: Final = 3
+_NAMES_FOR_ANY_CALLS: Final = 100
+
 
 class JobSuspended(BaseException):
     """Ends a run of a job at a wait. `except Exception` does not catch it."""
 
 
+class Suspension(NamedTuple):
+    """A wait that has not ended."""
+
+    request: WaitRequest
+    children: Children
+
+
+class Continuation(NamedTuple):
+    """The message body and the new headers of `continue_as`."""
+
+    body: bytes
+    headers: dict[str, str]
+
+
+def reserve_name(used: set[str], name: str) -> None:
+    """Add the name of a step or wait to those of a run, or raise UsageError."""
+    check_key(name, "step name")
+    if name in used:
+        raise UsageError(
+            f"step name {name!r} is used twice in this job",
+            hint=f'in a loop, include the item in the name: f"{name}-{{index}}"',
+        )
+    used.add(name)
+
+
 class Waits:
-    """The calls of `gather`, `wait_for` and `sleep` in one run of a job.
+    """The calls of `gather`, `wait_for`, `sleep` and `continue_as` in one run of a job.
 
     A wait that has not ended raises `JobSuspended`. The host learns of it only after the function
     has exited, so the next run cannot overlap with this run's `finally` blocks.
     """
 
-    def __init__(self, delivery: Delivery[Any], reserve_name: Callable[[str], None]) -> None:
+    def __init__(self, delivery: Delivery[Any], used: set[str]) -> None:
         self.delivery = delivery
-        self._reserve_name = reserve_name
-        self._suspension: tuple[WaitRequest, Children] | None = None
-        self._permanent: list[Exception] = []
+        self.used = used
+        self.running: set[RunningStep] = set()
+        #: None until a step or wait needs it.
+        self.loaded: Journal | None = None
+        #: What ends the run when the function exits. An error is a refusal that fails the job.
+        self.ending: Suspension | Continuation | UsageError | None = None
+        self.cancellation: JobCancelled | None = None
+        #: Whether the queue records the runs of steps. It is unknown until the first one.
+        self.has_history: bool | None = None
+        self._permanent: list[BaseException] = []
         self._signals: set[str] = set()
 
     @property
-    def is_suspending(self) -> bool:
-        """Whether the run has reached a wait that has not ended."""
-        return self._suspension is not None
+    def journal(self) -> Journal:
+        """The journal, which the first access loads."""
+        if self.loaded is None:
+            check_running(self.delivery)
+            journal = Journal(self.delivery)
+            self.loaded = self.loaded or journal  # another thread may have been first
+        return self.loaded
 
     def check_active(self) -> None:
         """Raise `JobSuspended` again if the job has caught it."""
-        if self._suspension is not None:
-            raise JobSuspended(self._suspension[0].name)
+        if self.ending is not None:
+            raise JobSuspended
+
+    def end_run(self, ending: Suspension | Continuation) -> NoReturn:
+        """Raise `JobSuspended`, and remember why."""
+        self.ending = self.ending or ending  # a concurrent task may have been first
+        raise JobSuspended
+
+    def refuse(self, error: UsageError) -> NoReturn:
+        """Fail the job with `error` when the function exits, whatever it catches."""
+        self.ending = error
+        raise JobSuspended
+
+    def replay_sleep(self, name: str) -> bool:
+        """Pass a sleep that has ended, if that needs no request. This is a fast path."""
+        journal = self.loaded
+        if journal is None or self.ending is not None or journal.unsaved or self.running:
+            return False
+        if type(name) is not str or name not in journal.sleeps or name in self.used:
+            return False
+        self.used.add(name)
+        journal.wait_count += 1
+        return True
 
     def enter(
-        self, request: WaitRequest, children: Callable[[], Children] = Children
+        self,
+        request: WaitRequest,
+        children: Callable[[], Children] = Children,
+        bodies: Sequence[bytes] = (),
     ) -> WaitRecord:
-        """Return a wait that has ended, or raise `JobSuspended`."""
-        delivery = self.delivery
-        check_key(request.name, "step name")
-        if request.kind == "signal" and request.name in self._signals:
-            self.check_active()
+        """Return a wait that has ended, or raise `JobSuspended` or the job's cancellation."""
+        delivery, name = self.delivery, check_key(request.name, "step name")
+        self.check_active()
+        if request.kind == "signal" and name in self._signals:
             raise UsageError(
-                f"this job has already waited for the signal {request.name!r}",
+                f"this job has already waited for the signal {name!r}",
                 hint="a job receives one value per signal name; wait once with the whole timeout, "
-                f'or wait for f"{request.name}-{{index}}" and send the signal with that name',
+                f'or wait for f"{name}-{{index}}" and send the signal with that name',
             )
-        self._reserve_name(request.name)
+        request = replace(request, position=len(self.used))
+        reserve_name(self.used, name)
         if request.kind == "signal":
-            self._signals.add(request.name)
+            self._signals.add(name)
         check_running(delivery)
-        wait = write_fenced(delivery, delivery.backend.admin.job_enter_wait, request)
-        if wait is not None and (error := _mismatch(request, wait)):
+        journal = self.journal
+        journal.wait_count += 1
+        journal.action_count += request.kind != "sleep"
+        wait = journal.waits.get(name)
+        if name in journal.sleeps:
+            wait = WaitRecord(0, name, "sleep", "done", 0, None, None, 0, 0, 0)
+        wait = wait or write_fenced(delivery, delivery.backend.admin.job_enter_wait, request)
+        if wait is not None and wait.state == "interrupted":
+            journal.save_caught_errors()
+            raise self.cancelled()
+        error = _mismatch(request, wait, bodies) if wait else self._changing_name(request)
+        if error is not None:
             raise self.permanent(error)
-        if wait is not None and wait.state in {"done", "timeout"}:
-            return wait
-        suspension = (request, children())
-        self._suspension = self._suspension or suspension  # a concurrent task may have been first
-        raise JobSuspended(request.name)
+        if name not in journal.sleeps and name not in journal.waits:
+            journal.note_entries()
+        if wait is None or wait.state not in {"done", "timeout"}:
+            self.end_run(Suspension(request, children()))
+        journal.save_caught_errors()
+        return wait
+
+    def _changing_name(self, request: WaitRequest) -> UsageError | None:
+        """Return an error if the latest runs have each begun another gather at this point."""
+        if request.kind != "gather" or self.delivery.attempt > 1:
+            return None
+        earlier: list[WaitRecord] = []
+        for wait in islice(reversed(self.journal.waits.values()), _NAMES_FOR_ANY_CALLS - 1):
+            if (wait.kind, wait.position) != (
+                "gather",
+                request.position,
+            ) or wait.name in self.used:
+                break
+            earlier.append(wait)
+        same = sum(wait.digest == request.digest for wait in earlier)
+        if same + 1 < _NAMES_FOR_SAME_CALLS and len(earlier) + 1 < _NAMES_FOR_ANY_CALLS:
+            return None
+        return UsageError(
+            f"gather {request.name!r} was named {earlier[0].name!r} and {earlier[1].name!r} in "
+            "the previous runs of this job, so each resumption enqueues its children again",
+            hint="use the same name in every run, or compute the name in embedq.step; then "
+            "redrive the job",
+        )
+
+    def cancelled(self) -> JobCancelled:
+        """Return the error that a wait raises after `cancel(cleanup=True)`."""
+        self.cancellation = JobCancelled(
+            f"job {self.delivery.id} was cancelled with cleanup",
+            hint="undo the job's work in steps, then raise this error again",
+            id=self.delivery.id,
+        )
+        return self.cancellation
 
     def permanent(self, error: E) -> E:
         """Record that every attempt would raise `error`, and return it."""
         self._permanent.append(error)
         return error
 
-    def handle(self, error: BaseException) -> bool:
-        """Return whether the exception that ended the run is its suspension.
+    def is_permanent(self, error: BaseException) -> bool:
+        """Return whether every attempt would raise `error`."""
+        return any(error is each for each in self._permanent)
+
+    def is_cancellation(self, error: BaseException) -> bool:
+        """Return whether `error` is the job's own cancellation, or was raised from it."""
+        return any(each is self.cancellation for each in related_errors(error))
+
+    # The end of the run
+
+    def is_ending(self, error: BaseException) -> bool:
+        """Return whether an exception of the job function ends the run without a failure."""
+        if isinstance(error, BaseExceptionGroup):
+            return all(map(self.is_ending, error.exceptions))
+        if isinstance(self.ending, UsageError) and isinstance(error, Exception):
+            return True
+        if isinstance(error, JobSuspended):
+            return self.ending is not None
+        return self.is_cancellation(error)
+
+    def fail(self, error: Exception) -> None:
+        """Store why the attempt fails.
 
         Raises:
             Reject: A retry would raise the same exception.
         """
-        if any(error is each for each in self._permanent):
+        journal = self.loaded
+        causes = [] if journal is None else journal.causes(error)
+        diverged = next((each for each in causes if journal and journal.has_diverged(each)), None)
+        if journal is not None and journal.is_supported:
+            unsaved = {id(each) for each, _ in journal.unsaved}
+            if any(id(each) not in unsaved for each in journal.failures):
+                with suppress(EmbedqError):  # the attempt must fail with its own exception
+                    journal.save_cause([] if diverged else causes)
+        if diverged is not None:
+            raise PermanentFailure(
+                f"the job did not handle the stored error of step {diverged.name!r} as it had in "
+                "an earlier run; make it handle that error, then redrive it"
+            ) from error
+        if self.is_permanent(error) and not isinstance(error, Reject):
             raise PermanentFailure(f"every attempt would raise {type(error).__name__}") from error
-        if isinstance(error, BaseExceptionGroup):
-            return self.is_suspending and error.split(JobSuspended)[1] is None
-        return self.is_suspending and isinstance(error, JobSuspended)
 
-    def suspend(self) -> None:
-        """Store the wait and its children, which ends the delivery."""
-        assert self._suspension is not None  # noqa: S101  # see `is_suspending`
-        delivery, backend = self.delivery, self.delivery.backend
+    @property
+    def ends_delivery(self) -> bool:
+        """Whether the job is suspended, continued or cancelled instead of having a result."""
+        return self.ending is not None or self._has_compensated()
+
+    def _has_compensated(self) -> bool:
+        if self.cancellation is not None:
+            return True
+        return self.loaded is not None and self.loaded.state.cleanup not in {None, "requested"}
+
+    def end_delivery(self) -> None:
+        """Tell the host how the run has ended. Call it if `ends_delivery` is true."""
+        delivery, backend, ending = self.delivery, self.delivery.backend, self.ending
+        if isinstance(ending, UsageError):
+            raise PermanentFailure(
+                f"every attempt would raise {type(ending).__name__}"
+            ) from ending
         check_timeout(delivery)
+        outcome: Literal["suspended", "continued", "cancelled"] = "suspended"
         try:
             # A stale lease means that the job was cancelled, or that the previous host stored the
             # suspension and exited before it could respond. After the deletion of a child's queue,
             # the release below starts another run, which declares the queue again.
             with suppress(StaleLease, QueueNotFound):
-                write_fenced(delivery, backend.admin.job_suspend, *self._suspension)
+                self.journal.save_caught_errors()
+                if isinstance(ending, Suspension):
+                    write_fenced(delivery, backend.admin.job_suspend, *ending)
+                elif ending is None or self._has_compensated():
+                    outcome = "cancelled"
+                    write_fenced(delivery, backend.admin.job_finish_cleanup)
+                else:
+                    outcome = "continued"
+                    write_fenced(delivery, backend.admin.job_continue, *ending)
         except UsageError as error:
             if type(error) is not UsageError:
                 raise
             raise PermanentFailure("the children of a gather could never run") from error
         if backend.local_engine is None or delivery.lease.is_held:
             backend.settle([(delivery.lease, RELEASED)])  # a client's session forgets the lease
-        delivery.disposition = SUSPENDED
+        delivery.disposition = Suspended(outcome=outcome)
 
 
-def _mismatch(request: WaitRequest, wait: WaitRecord) -> UsageError | None:
+def _mismatch(
+    request: WaitRequest, wait: WaitRecord, bodies: Sequence[bytes]
+) -> UsageError | None:
     """Return an error if the stored wait is not the one that the job has reached."""
     hint = (
         "compute the arguments in embedq.step, and build the calls from its result; to repair "
@@ -122,7 +289,7 @@ def _mismatch(request: WaitRequest, wait: WaitRecord) -> UsageError | None:
             "in an earlier run of this job",
             hint=hint if wait.kind == request.kind else "rename the step, then redrive the job",
         )
-    if calls_differ(wait.digest, request.digest):
+    if calls_differ(wait.digest, request.digest, bodies):
         return UsageError(
             f"gather {request.name!r} has calls with other arguments or in another order than in "
             "an earlier run of this job, so the stored results do not belong to them",

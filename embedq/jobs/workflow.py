@@ -1,14 +1,16 @@
-"""Steps that suspend a job: `gather`, `wait_for` and `sleep`."""
+"""Steps that suspend a job: `gather`, `wait_for`, `sleep` and `continue_as`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from datetime import timedelta
+from collections.abc import Callable, Iterable
+from datetime import datetime, timedelta
+from functools import partial
 from itertools import islice
-from typing import Any, Literal, TypeVar, overload
+from typing import Any, Literal, NoReturn, TypeVar, overload
 
 import msgspec
 
+from embedq.broker.features import Feature
 from embedq.broker.jobs.suspension import Children, WaitRequest, check_child_count
 from embedq.clock import parse_duration, to_ms
 from embedq.errors import (
@@ -22,14 +24,16 @@ from embedq.errors import (
 )
 from embedq.jobs.call import JobCall, Producer
 from embedq.jobs.call_digest import digest_calls
-from embedq.jobs.context import CURRENT_JOB
+from embedq.jobs.concurrency import afinish_steps, finish_steps, racing_function
+from embedq.jobs.context import CURRENT_JOB, current_job
+from embedq.jobs.continuation import continuation
 from embedq.jobs.failures import job_error
 from embedq.jobs.handle import JobHandle
 from embedq.jobs.values import ValueCodec, type_codec
-from embedq.jobs.waits import Waits
+from embedq.jobs.waits import JobSuspended, Waits
 from embedq.limits import LIMITS
 from embedq.policy import Duration
-from embedq.storage.read.workflows import ChildFailure, WaitRecord
+from embedq.storage.read.workflows import ChildFailure, ChildPage, WaitRecord
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -73,7 +77,7 @@ def gather(
 
     Raises:
         JobFailed: A child failed, expired or was removed.
-        JobCancelled: A child was cancelled.
+        JobCancelled: A child was cancelled, or this job was cancelled with cleanup.
         TimeoutError: Some children had not ended after `timeout`.
         LimitExceeded: The calls exceed `gather_children` or `batch_bytes`.
         UsageError: No job is running, the job has already used this name, or the calls differ
@@ -81,17 +85,33 @@ def gather(
     """
     waits = _current_waits("gather")
     found = _checked_calls(waits, calls)
-    digest = digest_calls(call.body for call in found)
-    request = WaitRequest(name, "gather", _timeout_ms(timeout), len(found), digest)
-    wait = waits.enter(request, lambda: _children(waits, name, found))
+    return _run(waits, partial(_gather, waits, name, found, timeout, return_exceptions))
+
+
+def _gather(
+    waits: Waits,
+    name: str,
+    calls: list[JobCall[Any]],
+    timeout: Duration | None,
+    return_exceptions: bool,  # noqa: FBT001
+) -> list[Any]:
+    bodies = [call.body for call in calls]
+    request = WaitRequest(name, "gather", _timeout_ms(timeout), len(calls), digest_calls(bodies))
+    wait = waits.enter(request, lambda: _children(waits, name, calls), bodies)
     if wait.state == "timeout":
         message = f"gather {name!r} timed out before its {wait.total} children had ended"
-        raise waits.permanent(TimeoutError(message))
+        raise _failure(waits, wait, TimeoutError(message))
     try:
-        return _results(waits, wait, found, return_exceptions=return_exceptions)
+        return _results(waits, wait, calls, return_exceptions=return_exceptions)
     except (JobError, InvalidPayload) as error:
-        waits.permanent(error)
+        _failure(waits, wait, error)
         raise
+
+
+def _failure(waits: Waits, wait: WaitRecord, error: Exception) -> Exception:
+    """Record that `error` is the outcome of a wait, and return it."""
+    waits.journal.note_failure(error, "gather" if wait.kind == "gather" else "signal", wait.name)
+    return waits.permanent(error)
 
 
 @overload
@@ -116,31 +136,95 @@ def wait_for(name: str, type: object = Any, *, timeout: Duration | None = None) 
         InvalidPayload: The value does not match `type`.
         UsageError: No job is running, or the job has already used this name.
     """
-    waits, codec = _current_waits("wait_for"), type_codec(type)
+    waits = _current_waits("wait_for")
+    return _run(waits, partial(_wait_for, waits, name, type, timeout))
+
+
+def _wait_for(waits: Waits, name: str, type: object, timeout: Duration | None) -> object:
+    codec = type_codec(type)
     wait = waits.enter(WaitRequest(name, "signal", _timeout_ms(timeout)))
     if wait.state == "timeout":
-        raise waits.permanent(TimeoutError(f"signal {name!r} did not arrive before the timeout"))
+        error = TimeoutError(f"signal {name!r} did not arrive before the timeout")
+        raise _failure(waits, wait, error)
     try:
         return codec.decode(wait.value or b"", f"signal {name!r}")
     except InvalidPayload as error:
         error.hint = "send a valid signal to the failed job, then redrive it"
-        waits.permanent(error)
+        _failure(waits, wait, error)
         raise
 
 
-def sleep(name: str, duration: Duration) -> None:
-    """Suspend the running job for a time, which is measured from the first call.
+def sleep(name: str, duration: Duration | None = None, *, until: datetime | None = None) -> None:
+    """Suspend the running job for a duration, measured from the first call, or until a time.
 
     Args:
         name: Identifies the step within the job.
         duration: Seconds, a `timedelta`, or a string such as "1h". A negative number or
             `timedelta` counts as zero.
+        until: A timezone-aware `datetime`, instead of `duration`. It can be in the past.
 
     Raises:
         UsageError: No job is running, or the job has already used this name.
     """
-    waits = _current_waits("sleep")
-    waits.enter(WaitRequest(name, "sleep", _duration_ms(duration, "duration")))
+    context = CURRENT_JOB.get()
+    waits = context and context.used_waits
+    if waits is None or not waits.replay_sleep(name):
+        waits = _current_waits("sleep")
+        _run(waits, partial(_sleep, waits, name, duration, until))
+
+
+def _sleep(waits: Waits, name: str, duration: Duration | None, until: datetime | None) -> None:
+    if duration is not None and until is None:
+        waits.enter(WaitRequest(name, "sleep", _duration_ms(duration, "duration")))
+        return
+    if (duration is None) == (until is None):
+        raise InvalidOption(
+            f"sleep expects either a duration or until=, got {'both' if until else 'neither'}",
+            hint='write sleep("name", "1h") or sleep("name", until=renews_at)',
+            argument="duration",
+        )
+    if not isinstance(until, datetime) or until.utcoffset() is None:
+        found = "one without a time zone" if isinstance(until, datetime) else short_repr(until)
+        raise InvalidOption(
+            f"until must be a timezone-aware datetime, got {found}",
+            hint="for example, datetime(2030, 1, 1, tzinfo=UTC)",
+            argument="until",
+        )
+    deadline = max(0, to_ms(until.timestamp()))
+    remaining = max(0, deadline - waits.delivery.backend.now_ms())  # for a host of release 0.3.0
+    waits.enter(WaitRequest(name, "sleep", remaining, until=deadline))
+
+
+def continue_as(call: JobCall[Any]) -> NoReturn:
+    """End this run, and start the job again with other arguments and an empty journal.
+
+    The job keeps its id, its parent, its options and the signals that it has not read.
+
+    Args:
+        call: The result of `Job.call` for the running job, without options from `Job.using`.
+
+    Raises:
+        JobCancelled: The job was cancelled with cleanup.
+        UnsupportedOption: The host runs an older version of embedq.
+        UsageError: No job is running, or `call` is not a plain call of the running job.
+    """
+    waits = _current_waits("continue_as")
+    _run(waits, partial(_continue_as, waits, call))
+
+
+def _continue_as(waits: Waits, call: JobCall[Any]) -> NoReturn:
+    waits.check_active()
+    waits.delivery.backend.require(Feature.JOURNAL)
+    try:
+        ending = continuation(waits.delivery, current_job().job, call)
+    except UsageError as error:
+        waits.permanent(error)
+        raise
+    journal = waits.journal
+    journal.wait_count += 1
+    if journal.state.cleanup == "continuation" and waits.cancellation is None:
+        raise waits.cancelled()
+    waits.end_run(ending)
 
 
 @overload
@@ -167,13 +251,10 @@ async def agather(
     return_exceptions: bool = False,
 ) -> list[Any]:
     """Async variant of `gather`."""
-    import asyncio  # noqa: PLC0415  # lazy import
-
-    # A generator of the application must run on its own thread.
-    found = _checked_calls(_current_waits("gather"), calls)
-    return await asyncio.to_thread(
-        lambda: gather(name, found, timeout=timeout, return_exceptions=return_exceptions)
-    )
+    waits = _current_waits("gather")
+    found = _checked_calls(waits, calls)  # a generator of the application needs its own thread
+    wait = partial(_gather, waits, name, found, timeout, return_exceptions)
+    return await _arun(waits, wait, name, is_gather=True)
 
 
 @overload
@@ -182,16 +263,57 @@ async def await_for(name: str, type: type[T], *, timeout: Duration | None = None
 async def await_for(name: str, type: object = ..., *, timeout: Duration | None = None) -> Any: ...  # noqa: ANN401
 async def await_for(name: str, type: object = Any, *, timeout: Duration | None = None) -> Any:
     """Async variant of `wait_for`."""
-    import asyncio  # noqa: PLC0415  # lazy import
+    waits = _current_waits("wait_for")
+    return await _arun(waits, partial(_wait_for, waits, name, type, timeout), name)
 
-    return await asyncio.to_thread(lambda: wait_for(name, type, timeout=timeout))
 
-
-async def asleep(name: str, duration: Duration) -> None:
+async def asleep(
+    name: str, duration: Duration | None = None, *, until: datetime | None = None
+) -> None:
     """Async variant of `sleep`."""
+    waits = _current_waits("sleep")
+    _refuse_race(waits, name)
+    if not waits.replay_sleep(name):
+        await _arun(waits, partial(_sleep, waits, name, duration, until), name)
+
+
+async def acontinue_as(call: JobCall[Any]) -> NoReturn:
+    """Async variant of `continue_as`."""
+    waits = _current_waits("continue_as")
+    await _arun(waits, partial(_continue_as, waits, call), "continue_as")
+
+
+def _run(waits: Waits, wait: Callable[[], T]) -> T:
+    """Call `wait`. If it suspends the job, let the concurrent steps finish first."""
+    try:
+        return wait()
+    except JobSuspended:
+        finish_steps(waits.running)
+        raise
+
+
+async def _arun(waits: Waits, wait: Callable[[], T], name: str, *, is_gather: bool = False) -> T:
+    """Async variant of `_run`."""
     import asyncio  # noqa: PLC0415  # lazy import
 
-    await asyncio.to_thread(sleep, name, duration)
+    try:
+        _refuse_race(waits, name, is_gather=is_gather)
+        return await asyncio.to_thread(wait)
+    except JobSuspended:
+        await afinish_steps(waits.running)
+        raise
+
+
+def _refuse_race(waits: Waits, name: str, *, is_gather: bool = False) -> None:
+    if function := racing_function(current_job().task, is_gather=is_gather):
+        error = UsageError(
+            f"{function} cannot tell whether the wait {name!r} ends before another task, because "
+            "a suspended job has only one open wait",
+            hint='to limit a wait, pass timeout=, as in await_for("approved", timeout="1d"), and '
+            "catch TimeoutError; to wait for one of several events, send them as values of one "
+            "signal; to wait for all, use asyncio.gather",
+        )
+        waits.refuse(error)
 
 
 def _current_waits(function: str) -> Waits:
@@ -293,7 +415,8 @@ def _results(
         decoders[id(job)] = (job.result_codec, what)
     values: list[Any] = []
     while (start := len(values)) < len(calls):
-        page = backend.admin.job_child_results(wait.id, start)
+        loaded = None if start else waits.journal.child_results.get(wait.id)
+        page = ChildPage(loaded, {}) if loaded else backend.admin.job_child_results(wait.id, start)
         for index, data in enumerate(page.results):
             job = calls[start + index].job
             if index not in page.failed:
@@ -311,5 +434,6 @@ def _results(
                 )
             if not return_exceptions:
                 raise error
+            waits.journal.note_failure(error, "returned", wait.name)
             values.append(error)
     return values

@@ -11,6 +11,9 @@ from embedq.policy import QueuePolicy
 REDRIVEN_FROM = "redriven-from"
 #: The due time in the latest delivery of a suspended job.
 SUSPENDED = 1 << 60
+#: When the attempts of a job start again, retained deliveries move to a negative `attempt` whose
+#: bits under this mask are unchanged.
+ATTEMPT_MASK = (1 << 32) - 1
 
 
 class Stored(NamedTuple):

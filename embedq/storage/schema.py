@@ -218,8 +218,7 @@ CREATE TABLE job_key (
 );
 """
 
-#: The additions of release 0.3.0. A file of version 3 that lacks some of them gains them when it
-#: is opened.
+#: The additions of release 0.3.0.
 _VERSION_3 = """
 -- 1: the messages are job calls.
 ALTER TABLE queue ADD COLUMN is_job INTEGER NOT NULL DEFAULT 0;
@@ -402,6 +401,40 @@ CREATE TABLE job_signature (
 ) WITHOUT ROWID;
 """
 
+#: The additions of release 0.4.0. A file of version 3 or 4 gains all additions that it lacks.
+_VERSION_4 = """
+-- The number of steps and waits that the run had reached before this wait.
+ALTER TABLE job_wait ADD COLUMN position INTEGER;
+-- The number of stored steps when the wait began.
+ALTER TABLE job_wait ADD COLUMN steps INTEGER;
+-- 1: a job that has started can compensate first.
+ALTER TABLE job_cancellation ADD COLUMN cleanup INTEGER NOT NULL DEFAULT 0;
+
+-- The calls of steps that have failed, and that later runs of the job must not simply repeat.
+CREATE TABLE job_step_error (
+  id           INTEGER PRIMARY KEY,
+  seq          INTEGER NOT NULL,
+  name         TEXT NOT NULL,
+  number       INTEGER NOT NULL,           -- orders the calls with the same name
+  state        TEXT NOT NULL,              -- caught, retrying, final or interrupted
+  attempts     INTEGER NOT NULL,
+  first_failed INTEGER NOT NULL,           -- ms
+  due          INTEGER NOT NULL,           -- ms: the next attempt may start
+  crc          INTEGER NOT NULL,           -- CRC-32 of the result
+  result       BLOB NOT NULL,              -- JSON: the exception
+  UNIQUE (seq, name, number)
+);
+
+-- Jobs that were redriven, continued, cancelled with cleanup, or failed by a step or wait.
+CREATE TABLE job_state (
+  seq           INTEGER PRIMARY KEY,
+  origin        INTEGER,                   -- the seq before the first redrive
+  continuations INTEGER NOT NULL DEFAULT 0,
+  cleanup       TEXT,                      -- requested, raised, continuation or finished
+  cause         BLOB                       -- JSON: what failed the latest attempt
+);
+"""
+
 
 class Script:
     """A migration in plain SQL.
@@ -445,15 +478,24 @@ class Addition(NamedTuple):
         return cls(statement, words[2], words[4 if words[1] == "INDEX" else 2], column)
 
 
-class _Version3(Script):
-    """Adds the objects that a file lacks. Messages, results and steps are not rewritten."""
+class _Additions(Script):
+    """Adds those of its objects that a file lacks."""
+
+    def run(self, connection: sqlite3.Connection) -> None:
+        own = set(self.statements())
+        for addition in missing_additions(connection):
+            if addition.statement in own:
+                connection.execute(addition.statement)
+
+
+class _Version3(_Additions):
+    """Also converts the state of release 0.2.0. Messages, results and steps are not rewritten."""
 
     def run(self, connection: sqlite3.Connection) -> None:
         has_keys = "job_key" in definitions(connection)
         if has_keys:  # SQLite cannot drop a UNIQUE constraint
             connection.execute("ALTER TABLE job_key RENAME TO latest_job_key")
-        for addition in missing_additions(connection):
-            connection.execute(addition.statement)
+        super().run(connection)
         if has_keys:
             connection.execute(
                 "INSERT INTO job_key(seq,queue,key) "
@@ -467,11 +509,12 @@ class _Version3(Script):
 #: An SQL script, or a function that rebuilds tables with sqlite-utils.
 Migration = Script | Callable[["sqlite_utils.Database"], None]
 
-_LATEST = _Version3(_JOBS + _VERSION_3)
+_THIRD = _Version3(_JOBS + _VERSION_3)
+_LATEST = _Additions(_JOBS + _VERSION_3 + _VERSION_4)
 _ADDITIONS = tuple(map(Addition.parse, _LATEST.statements()))
 
 #: Entry n migrates from version n to n + 1. Never edit a released migration.
-MIGRATIONS: tuple[Migration, ...] = (Script(_VERSION_1), Script(_VERSION_2), _LATEST)
+MIGRATIONS: tuple[Migration, ...] = (Script(_VERSION_1), Script(_VERSION_2), _THIRD, _LATEST)
 
 #: The current format version.
 VERSION = len(MIGRATIONS)
@@ -494,14 +537,17 @@ JOB_TABLES = (
     "job_child",
     "job_signal",
     "job_cancellation",
+    "job_step_error",
+    "job_state",
 )
 #: The job tables that have a result and its checksum.
-RESULT_TABLES = ("job", "job_step", "job_child", "job_signal")
+RESULT_TABLES = ("job", "job_step", "job_child", "job_signal", "job_step_error")
 
 
 def tables_of(version: int) -> tuple[str, ...]:
     """Return the tables that every file of a version has."""
-    return {1: FIRST_TABLES, 2: _SECOND_TABLES}.get(version, TABLES)
+    third = tuple(each for each in TABLES if f"CREATE TABLE {each} " not in _VERSION_4)
+    return {1: FIRST_TABLES, 2: _SECOND_TABLES, 3: third}.get(version, TABLES)
 
 
 def definitions(connection: sqlite3.Connection) -> dict[str, str]:

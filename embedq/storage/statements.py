@@ -181,8 +181,9 @@ def touched_in(size: int) -> str:
 DELIVERY_COLUMNS = (
     "seq,grp,attempt,epoch,counter,crashes,session,started,ended,outcome,due,closed,error"
 )
-DELIVERIES = f"SELECT {DELIVERY_COLUMNS} FROM delivery WHERE seq=? ORDER BY grp,attempt"
-DELIVERIES_OF = f"SELECT {DELIVERY_COLUMNS} FROM delivery WHERE seq=? AND grp=? ORDER BY attempt"
+_DELIVERIES = f"SELECT {DELIVERY_COLUMNS} FROM delivery WHERE seq=? AND +attempt>=0"
+DELIVERIES = f"{_DELIVERIES} ORDER BY grp,attempt"
+DELIVERIES_OF = f"{_DELIVERIES} AND grp=? ORDER BY attempt"
 #: Like UNSETTLED, but ignoring offset groups.
 _AWAITED = f"{UNSETTLED[:-1]} AND NOT EXISTS (SELECT 1 FROM meta WHERE key='held:'||g.id))"
 #: Uses msg_expires.

@@ -14,47 +14,46 @@ from zlib import crc32
 import msgspec
 
 from embedq.clock import SystemClock, to_ms
-from embedq.storage.read import jobs as job_queries
+from embedq.storage import descendants
+from embedq.storage.read import jobs as job_queries, journal
 from embedq.storage.read.workflows import ChildFailure
-from embedq.storage.rows import SUSPENDED
+from embedq.storage.rows import ATTEMPT_MASK, SUSPENDED
 
 #: The deadlines that one commit handles.
 _EXPIRY_BATCH: Final = 1_000
 _REMOVED: Final = ChildFailure(
     "failed", "removed: it was purged, dropped, or acknowledged without a result"
 )
-_UNFINISHED_WAIT: Final = "(w.state IN ('open','repeat') OR w.succeeded+w.failed<w.total)"
+#: A gather that has ended can still have unfinished descendants.
+_AFFECTED_WAIT: Final = "(w.state='open' OR w.kind='gather')"
+#: The `attempt` of the first retained deliveries that precede a restart of the attempts.
+_FIRST_ROUND: Final = -(1 << 62)
 #: Returns (wait, whether they succeeded, seqs) for children, and a wait of NULL for parents.
 _AFFECTED: Final = f"""
 SELECT c.wait, j.state IS 'succeeded', json_group_array(c.seq)
 FROM json_each(:seqs) e CROSS JOIN job_child c ON c.seq=e.value LEFT JOIN job j ON j.seq=c.seq
 WHERE c.state IS NULL GROUP BY 1,2
-UNION ALL SELECT NULL, 0, json_array(w.seq)
-FROM json_each(:seqs) e CROSS JOIN job_wait w ON w.seq=e.value WHERE {_UNFINISHED_WAIT}
+UNION ALL SELECT DISTINCT NULL, 0, json_array(w.seq)
+FROM json_each(:seqs) e CROSS JOIN job_wait w ON w.seq=e.value WHERE {_AFFECTED_WAIT}
 """
 _AFFECTED_BETWEEN: Final = f"""
 SELECT seq FROM job_child WHERE seq>:after AND seq<=:upto AND state IS NULL
-UNION ALL SELECT seq FROM job_wait w WHERE seq>:after AND seq<=:upto AND {_UNFINISHED_WAIT}
+UNION ALL SELECT seq FROM job_wait w WHERE seq>:after AND seq<=:upto AND {_AFFECTED_WAIT}
 """
 _COPY_RESULTS: Final = """
 UPDATE job_child INDEXED BY job_child_seq
 SET (state,crc,result)=(SELECT state,crc,result FROM job WHERE seq=job_child.seq)
 WHERE seq IN (SELECT value FROM json_each(?)) AND wait=? AND state IS NULL
 """
-#: A child that another job also waits for continues.
-_CANCEL_CHILDREN: Final = """
-INSERT OR IGNORE INTO job_cancellation SELECT c.seq
-FROM job_wait w CROSS JOIN job_child c ON c.wait=w.id WHERE w.seq=? AND c.state IS NULL AND c.owned
-AND NOT EXISTS (SELECT 1 FROM job_child o CROSS JOIN job_wait other ON other.id=o.wait
-  WHERE o.seq=c.seq AND other.state='open')
-"""
-#: The jobs that still wait for such a child become its owners, so the last of them cancels it.
-_TRANSFER_CHILDREN: Final = """
-UPDATE job_child INDEXED BY job_child_seq SET owned=1
-WHERE NOT owned AND seq IN (SELECT c.seq FROM job_wait w CROSS JOIN job_child c ON c.wait=w.id
-  WHERE w.seq=? AND c.state IS NULL AND c.owned)
-AND (SELECT state FROM job_wait WHERE id=wait)='open'
-"""
+
+
+def set_state(db: sqlite3.Connection, seq: int, column: str, value: object) -> None:
+    """Set one column of a job's row in `job_state`."""
+    db.execute(
+        f"INSERT INTO job_state(seq,{column}) VALUES (?,?) "
+        f"ON CONFLICT(seq) DO UPDATE SET {column}=excluded.{column}",
+        (seq, value),
+    )
 
 
 class Resumed(NamedTuple):
@@ -161,7 +160,7 @@ class WorkflowTracker:
         self.finish_if_complete(wait)
 
     def _end_parent(self, seq: int) -> None:
-        """Cancel the children of a job that was cancelled or removed.
+        """Cancel the descendants of a job that was cancelled or removed.
 
         The waits of a failed job continue, so that a redrive finds their outcomes.
         """
@@ -172,9 +171,13 @@ class WorkflowTracker:
                 "UPDATE job_wait SET state='cancelled' WHERE seq=? AND state IN ('open','repeat')",
                 (seq,),
             )
-            if self._db.execute(_CANCEL_CHILDREN, (seq,)).rowcount:
-                self.next_due = 0
-            self._db.execute(_TRANSFER_CHILDREN, (seq,))
+            cleanup = journal.get_state(self._db, seq).cleanup == "finished"
+            self.cancel_descendants(seq, cleanup=cleanup)
+
+    def cancel_descendants(self, seq: int, *, cleanup: bool) -> None:
+        """Have the host cancel the unfinished descendants of a job."""
+        if descendants.cancel(self._db, seq, cleanup=cleanup):
+            self.next_due = 0
 
     # Waits
 
@@ -189,7 +192,19 @@ class WorkflowTracker:
         self._db.execute(
             "UPDATE job_wait SET state=?,finished=? WHERE id=?", (state, self.now_ms(), wait)
         )
-        self.resume(seq)
+        query = "DELETE FROM job_wait WHERE id=? AND kind='backoff'"
+        self.resume(seq, restart=not self._db.execute(query, (wait,)).rowcount)
+
+    def interrupt(self, wait: int, seq: int) -> None:
+        """End an open wait with the cancellation of a job that can compensate."""
+        self._db.execute(
+            "UPDATE job_step_error SET state='interrupted' WHERE seq=? AND state='retrying' "
+            "AND name=(SELECT name FROM job_wait WHERE id=?)",
+            (seq, wait),
+        )
+        set_state(self._db, seq, "cleanup", "raised")
+        self.finish(wait, seq, "interrupted")
+        self.cancel_descendants(seq, cleanup=True)
 
     def expire(self) -> None:
         """End the next waits whose deadline has passed, and update `next_due`."""
@@ -201,9 +216,11 @@ class WorkflowTracker:
             self.finish(wait, seq, "done" if kind == "sleep" else "timeout")
         self._find_next_due()
 
-    def resume(self, seq: int) -> None:
-        """Make a job ready if it is suspended."""
+    def resume(self, seq: int, *, restart: bool = False) -> None:
+        """Make a job ready if it is suspended. With `restart`, its attempts start again."""
         now = self.now_ms()
+        if restart:
+            self._restart_attempts(seq)
         rows = self._db.execute(
             "SELECT d.seq,d.grp,q.name,?,m.priority,d.attempt,d.crashes,m.okey,m.max_attempts "
             "FROM delivery d CROSS JOIN msg m ON m.seq=d.seq CROSS JOIN queue q ON q.id=m.queue "
@@ -219,3 +236,29 @@ class WorkflowTracker:
             self._db.execute(update, {"now": now, "seq": seq, "suspended": SUSPENDED})
             self.resumed += map(Resumed._make, rows)
             self.version += 1
+
+    def _restart_attempts(self, seq: int) -> None:
+        """Replace the deliveries of a suspended job with a row for attempt 0."""
+        execute = self._db.execute
+        for group, attempt, epoch, closed in execute(
+            "SELECT grp,attempt,epoch,closed FROM delivery WHERE seq=? AND attempt>0 AND +due=?",
+            (seq, SUSPENDED),
+        ).fetchall():
+            own = f"WHERE seq={seq:d} AND grp={group:d}"
+            if closed is None:
+                execute(f"DELETE FROM delivery {own}")
+            else:  # the history keeps them
+                (last,) = execute(
+                    f"SELECT max(attempt) FROM delivery {own} AND attempt<0"
+                ).fetchone()
+                base = _FIRST_ROUND if last is None else (last | ATTEMPT_MASK) + 1
+                for table, due in (("delivery", ",due=NULL"), ("step_run", "")):
+                    update = f"UPDATE {table} SET attempt=attempt+?{due} {own}"
+                    execute(f"{update} AND attempt BETWEEN 0 AND ?", (base, attempt))
+            execute(f"UPDATE step_run SET attempt=1 {own} AND attempt>0")  # the suspended run's
+            execute(
+                "INSERT INTO delivery(seq,grp,attempt,epoch,counter,started,ended,due) "
+                "VALUES (:seq,:grp,0,:epoch,0,:now-1,:now,:due)",
+                {"seq": seq, "grp": group, "epoch": epoch, "now": self.now_ms(), "due": SUSPENDED},
+            )
+            execute("UPDATE job_state SET cause=NULL WHERE seq=?", (seq,))

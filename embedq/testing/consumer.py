@@ -169,5 +169,5 @@ def _outcome(lease: Lease, disposition: Disposition | None) -> AttemptOutcome:
     if isinstance(disposition, Rejected):
         return "dead"
     if isinstance(disposition, Suspended):
-        return "suspended"
+        return "acked" if disposition.outcome == "cancelled" else "suspended"
     return "released" if isinstance(disposition, Released) else "acked"

@@ -251,7 +251,7 @@ def _summary(error: tuple[str, str, str] | None) -> str:
 
 def _outcome_name(outcome: Disposition) -> str:
     if isinstance(outcome, Suspended):
-        return "suspended"
+        return outcome.outcome
     return "succeeded" if isinstance(outcome, Ack) else "released"
 
 

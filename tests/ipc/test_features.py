@@ -19,7 +19,11 @@ from tests.polling import wait_until
 from tests.processes import line_of
 
 #: Subtract each feature that is added later.
-FEATURES_OF_0_3_0 = set(Feature) - {Feature.LATE_STEPS, Feature.SCHEDULE_DECLARATIONS}
+FEATURES_OF_0_3_0 = set(Feature) - {
+    Feature.JOURNAL,
+    Feature.LATE_STEPS,
+    Feature.SCHEDULE_DECLARATIONS,
+}
 HOST = """
 import sys, embedq
 with embedq.Broker(sys.argv[1], role="host") as broker:

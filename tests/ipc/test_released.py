@@ -195,7 +195,7 @@ def await_refused_takeover(process, host, number=signal.SIGKILL):
     """Kill the host, and wait until the released process has tried to replace it."""
     process("broker.on('not_hosted', events.put)")
     host.send_signal(number)
-    assert "schema version 3" in process("events.get(timeout=60).fields['detail']")
+    assert "schema version 4" in process("events.get(timeout=60).fields['detail']")
 
 
 @EARLIER_FORMAT

@@ -190,7 +190,7 @@ def suspend(queue):
     delivery = queue.get(TIMEOUT_S)
     with suppress(BaseException):
         (waits := JobContext(delivery).waits).enter(WaitRequest("go", "signal", None))
-    waits.suspend()
+    waits.end_delivery()
 
 
 #: What happens between the timeout and the end of the step, and whether the step is stored.

@@ -50,6 +50,9 @@ def populate(path, backup=None):
         parent = broker.job(lambda: gather("all", [child.call()]), name="parent").enqueue()
         parent.result(TIMEOUT_S)
         broker.job(lambda: None, name="late").using(delay="1h").enqueue().signal("early", 1)
+        once = step.using(retry=RetryPolicy(max_attempts=1))
+        broker.job(lambda: once("parse", int, "x"), name="failing").enqueue()
+        broker.join(TIMEOUT_S)
         if backup:
             broker.backend.backup(backup)
     return [handle.id for handle in handles]

@@ -154,7 +154,7 @@ def test_format_1_reader_rejects_a_migrated_file(
 ) -> None:
     open_store(old).close(clean=True)
     monkeypatch.setattr(schema, "VERSION", 1)
-    with pytest.raises(SchemaTooNew, match="schema version 3; this embedq reads versions up to 1"):
+    with pytest.raises(SchemaTooNew, match="schema version 4; this embedq reads versions up to 1"):
         open_store(old)
 
 

@@ -15,9 +15,11 @@ from typing import Literal
 from benchmarks.jobs import identity
 from benchmarks.jobs_taskito import BATCH_SIZES, taskito_queue
 from benchmarks.measure import TIMEOUT_S, Case, Run
+import embedq
 from embedq import Broker, gather, wait_for
 
 _BATCH = 10_000
+_LOOPS = ("host", "client", "continue_as")
 
 
 def plain_jobs(broker: Broker, total: int) -> float:
@@ -139,6 +141,36 @@ def suspended(run: Run) -> dict[str, float]:
         }
 
 
+def loop_seconds(broker: Broker, total: int, *, continues: bool) -> float:
+    """Run one job whose iterations each have a step and a sleep of one millisecond."""
+
+    @broker.job(name=f"loop-{total}-{continues}")
+    def loop(start: int) -> None:
+        for n in range(start, total):
+            embedq.step(f"step-{n}", identity, n)
+            embedq.sleep(f"sleep-{n}", 0.001)
+            if continues:
+                embedq.continue_as(loop.call(n + 1))
+
+    with broker:
+        loop.enqueue(total - 1).result(TIMEOUT_S)  # excludes the worker's start-up
+        started = perf_counter()
+        loop.enqueue(0).result(TIMEOUT_S)
+        return perf_counter() - started
+
+
+def loops(label: str, run: Run) -> dict[str, float]:
+    """The seconds of a short and a long loop. A client's host is a sidecar process."""
+    return {
+        f"seconds for {total:,} iterations, {label}": loop_seconds(
+            Broker(run.folder / f"{total}.db", sidecar=label == "client"),
+            run.count(total),
+            continues=label == "continue_as",
+        )
+        for total in (100, 1000)
+    }
+
+
 CASES: dict[str, Case] = {
     "10,000 plain jobs": plain,
     "gather of 10,000": partial(gather_rate, 10_000),
@@ -147,6 +179,7 @@ CASES: dict[str, Case] = {
     "gather of 10,000, normal durability": partial(gather_rate, 10_000, durability="normal"),
     "taskito chord, tuned scheduler": taskito_best_chord,
     "suspended jobs": suspended,
+    **{f"loops, {label}": partial(loops, label) for label in _LOOPS},
 }
 RATIOS = [
     ("gather of 10,000", "10,000 plain jobs"),
@@ -154,4 +187,8 @@ RATIOS = [
     ("gather of 10,000", "DBOS child workflows"),
     ("gather of 10,000, normal durability", "taskito chord, tuned scheduler"),
     ("jobs beside 100,000 suspended jobs", "jobs before the suspensions"),
+    *[
+        (f"seconds for 1,000 iterations, {label}", f"seconds for 100 iterations, {label}")
+        for label in _LOOPS
+    ],
 ]

@@ -8,6 +8,7 @@ from typing import Final
 from embedq.broker.core import Core, StoreOnlyTask
 from embedq.storage.ops import DeleteFailures, DeleteJobs
 from embedq.storage.ops.job_failures import DeleteArguments
+from embedq.storage.ops.jobs import ExpireJobs
 from embedq.storage.read import job_failures, jobs as job_queries
 
 _BATCH_SIZE: Final = 1_000
@@ -52,7 +53,7 @@ class JobCleanup:
             if not seqs:
                 break
             self._has_arguments = True
-            engine.writer.run(StoreOnlyTask(DeleteJobs(seqs)))
+            engine.writer.run(StoreOnlyTask(ExpireJobs(seqs, engine.now_ms())))
         if self._has_arguments:
             self._delete_arguments()
             self._has_arguments = False

@@ -10,7 +10,8 @@ from embedq.broker.purge import PurgeTask
 from embedq.broker.ready import Entry
 from embedq.broker.state import QueueState
 from embedq.storage.ops import ExpireWaits, ForgetCancellations, Op, SaveCancellation
-from embedq.storage.read import jobs as job_queries, workflows as workflow_queries
+from embedq.storage.ops.journal import RequestCleanup
+from embedq.storage.read import jobs as job_queries, journal, workflows as workflow_queries
 
 #: The children that one commit cancels.
 _CANCEL_BATCH: Final = 500
@@ -59,8 +60,18 @@ def run_due(engine: Core) -> None:
         pass
 
 
+def can_compensate(engine: Core, queue: QueueState, seq: int) -> bool:
+    """Return whether an unfinished job may have work to undo. Requires the writer lock."""
+    read = engine.reader.read
+    return (
+        any(seq in group.leases for group in queue.groups)
+        or read(journal.has_entries, seq)
+        or read(journal.get_state, seq).continuations > 0
+    )
+
+
 class _CancelChildrenTask(PurgeTask):
-    """Cancel jobs, whether they are waiting, running or suspended."""
+    """Cancel jobs, whether they are waiting, running or suspended, or request their cleanup."""
 
     __slots__ = ("_listed",)
 
@@ -69,11 +80,18 @@ class _CancelChildrenTask(PurgeTask):
         self._listed = seqs
 
     def prepare(self) -> Sequence[Op]:
-        now = self._engine.now_ms()
-        pending = self._engine.reader.read(job_queries.pending_attempts, self._listed)
-        self._seqs = [seq for seq, _, _ in pending]
-        saves = [SaveCancellation(seq, now, started, count) for seq, started, count in pending]
-        return (*saves, *super().prepare(), ForgetCancellations(self._listed))
+        engine, now = self._engine, self._engine.now_ms()
+        pending = engine.reader.read(job_queries.pending_attempts, self._listed)
+        with_cleanup = engine.reader.read(workflow_queries.cancelled_with_cleanup, self._listed)
+        ops: list[Op] = [ForgetCancellations(self._listed)]
+        self._seqs = []
+        for seq, started, attempts in pending:
+            if seq in with_cleanup and can_compensate(engine, self._queue, seq):
+                ops.append(RequestCleanup(seq))
+            else:
+                ops.append(SaveCancellation(seq, now, started, attempts))
+                self._seqs.append(seq)
+        return (*ops, *super().prepare())
 
     def apply(self) -> None:
         super().apply()

@@ -4,19 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from embedq.broker.core import Core, StoreOnlyTask
-from embedq.broker.jobs.resumption import run_due
+from embedq.broker.jobs.resumption import can_compensate, run_due
 from embedq.broker.purge import PurgeTask
+from embedq.broker.redaction import redact_json
 from embedq.broker.registry import get_group, get_queue
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import StaleLease
 from embedq.storage.ops import Op, SaveCancellation, StartStep
+from embedq.storage.ops.journal import FinishCleanup, RequestCleanup, SaveStepErrors
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.jobs import (
     FINAL_STATES,
     JOB_GROUP,
     JobRecord,
 )
+from embedq.storage.read.journal import StepError
 
 
 def get_job(engine: Core, seq: int) -> JobRecord | None:
@@ -33,16 +38,32 @@ def observe_job(engine: Core, seq: int) -> JobRecord | None:
         return get_job(engine, seq)
 
 
-def cancel_job(engine: Core, seq: int, *, force: bool) -> JobRecord | None:
-    """Implement `Admin.job_cancel`."""
+def cancel_job(
+    engine: Core, seq: int, *, force: bool = False, cleanup: bool = False
+) -> JobRecord | None:
+    """Implement `Admin.job_cancel` and `Admin.job_cancel_with_cleanup`."""
     record = get_job(engine, seq)
     if record is None or record.state in FINAL_STATES:
         return record
     queue = get_queue(engine, record.queue)
     with engine.prefetched.recalled(queue, [record.seq]):
-        engine.writer.run(CancelJobTask(engine, queue, record.seq, force=force))
+        engine.writer.run(CancelJobTask(engine, queue, record.seq, force=force, cleanup=cleanup))
     run_due(engine)  # cancels its descendants
     return get_job(engine, seq)
+
+
+def finish_cleanup(engine: Core, queue: str, seq: int, token: int) -> None:
+    """Implement `Admin.job_finish_cleanup`."""
+    commit_fenced(engine, queue, seq, token, FinishCleanup(seq))
+    cancel_job(engine, seq, force=True)
+
+
+def save_step_errors(
+    engine: Core, queue: str, seq: int, token: int, errors: list[StepError]
+) -> None:
+    """Implement `Admin.job_save_step_errors`."""
+    errors = [replace(each, error=redact_json(each.error, engine.redact)) for each in errors]
+    commit_fenced(engine, queue, seq, token, SaveStepErrors(seq, errors))
 
 
 def commit_fenced(engine: Core, queue: str, seq: int, token: int, *ops: Op) -> None:
@@ -91,12 +112,18 @@ class FencedTask(StoreOnlyTask):
 
 
 class CancelJobTask(PurgeTask):
-    """Delete an unfinished job's message and record its cancellation in one commit."""
+    """Delete an unfinished job's message and record its cancellation in one commit.
 
-    __slots__ = ("_cancels", "_force")
+    With `cleanup`, a job that may have work to undo is only asked to stop.
+    """
 
-    def __init__(self, engine: Core, queue: QueueState, seq: int, *, force: bool) -> None:
+    __slots__ = ("_cancels", "_cleanup", "_force")
+
+    def __init__(
+        self, engine: Core, queue: QueueState, seq: int, *, force: bool, cleanup: bool = False
+    ) -> None:
         super().__init__(engine, queue, [seq])
+        self._cleanup = cleanup
         self._force = force
 
     def prepare(self) -> Sequence[Op]:
@@ -107,7 +134,10 @@ class CancelJobTask(PurgeTask):
         if record is None or record.seq != seq or record.state in FINAL_STATES:
             return ()
         leased = any(seq in group.leases for group in self._queue.groups)
-        if (leased or record.state == "running") and not self._force:
+        running = leased or record.state == "running"
+        if self._cleanup and (running or can_compensate(self._engine, self._queue, seq)):
+            return (RequestCleanup(seq),)
+        if running and not self._force:
             return ()
         self._cancels = True
         save = SaveCancellation(seq, self._engine.now_ms(), record.started, record.attempts)

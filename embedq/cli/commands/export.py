@@ -35,6 +35,7 @@ from embedq.storage.read.queries import call_body
 from embedq.storage.read.reader import StoredQueue
 from embedq.storage.read.readonly import ReadOnlyStore
 from embedq.storage.read.settled import settled_from
+from embedq.storage.rows import ATTEMPT_MASK
 from embedq.storage.schema import APPLICATION_ID
 from embedq.support.printable import escape_controls
 
@@ -244,7 +245,7 @@ def _history(
                 "seq": row.seq,
                 "queue": queue.name,
                 "group": row.group,
-                "attempt": row.attempt,
+                "attempt": row.attempt & ATTEMPT_MASK,
                 "outcome": _OUTCOMES.get(row.outcome),
                 "put_at": iso(row.put_at),
                 "started_at": iso(row.started),

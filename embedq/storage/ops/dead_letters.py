@@ -308,8 +308,7 @@ class Redrive(Op, msgspec.Struct):
             resume = self.body is None  # step results are not valid for edited arguments
             if record_redrive(tx.connection, letter.seq, seq, self.put_at, resume=resume):
                 move_failures(tx, letter, seq)
-                if self.queue in tx.workflows.queues:
-                    redrive_workflow(tx.connection, letter, seq)
+                redrive_workflow(tx.connection, letter, seq)
             self.seqs.append(seq)
 
 

@@ -12,14 +12,15 @@ from zlib import crc32
 
 import msgspec
 
-from embedq.storage import statements as sql
+from embedq.storage import descendants, statements as sql
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.job_failures import delete_orphaned_failures, keep_failed_calls
 from embedq.storage.ops.step_runs import EndStep, delete_orphaned_step_runs
-from embedq.storage.read import jobs as job_queries
+from embedq.storage.read import jobs as job_queries, journal
 from embedq.storage.read.jobs import DETAIL_TABLES, JOB_NAME
+from embedq.storage.workflow_tracker import set_state
 
-#: How long the id of a cancelled or redriven job remains valid: one week.
+#: How long a cancelled job is kept, and how often the old id of a redriven job is checked: a week.
 RECORD_TTL_MS: Final = 7 * 24 * 3600 * 1000
 _INSERT: Final = (
     "INSERT OR REPLACE INTO job(state,finished,seq,name,started,expires,attempts,crc,result,"
@@ -119,9 +120,12 @@ class SaveLateStep(Op, msgspec.Struct):
 
     step: SaveStep
     attempt: int
+    continuations: int
 
     def execute(self, tx: Transaction) -> None:
         step = self.step
+        if journal.get_state(tx.connection, step.seq).continuations != self.continuations:
+            return
         if job_queries.last_failed_attempt(tx.connection, step.seq) == self.attempt:
             step.execute(tx)
             tx.execute(
@@ -151,6 +155,7 @@ class DeleteJobs(Op, msgspec.Struct):
     seqs: list[int]
 
     def execute(self, tx: Transaction) -> None:
+        descendants.pass_to_parents(tx.connection, self.seqs)
         keep_failed_calls(tx, self.seqs)
         _keep_schedule_outcomes(tx, "seq IN (SELECT value FROM json_each(?))", str(self.seqs))
         for size, part in sql.in_chunks(self.seqs):
@@ -162,6 +167,23 @@ class DeleteJobs(Op, msgspec.Struct):
             tx.execute(f"DELETE FROM outbox_key {among} AND relayed IS NULL", part)
             tx.execute(f"UPDATE outbox_key SET seq=NULL {among}", part)  # until it is released
         delete_orphaned_failures(tx, self.seqs)
+
+
+class ExpireJobs(Op, msgspec.Struct):
+    """Delete expired jobs, but keep the earlier ids of a redriven job that is still stored."""
+
+    seqs: list[int]
+    now: int
+
+    def execute(self, tx: Transaction) -> None:
+        db, expired = tx.connection, set(self.seqs)
+        query = "SELECT seq FROM json_each(?) CROSS JOIN job ON seq=value WHERE state='redriven'"
+        for (seq,) in tx.execute(query, (str(self.seqs),)).fetchall():
+            job = job_queries.locate(db, seq, self.now)
+            if job is not None and job.seq not in expired:
+                tx.execute("UPDATE job SET expires=? WHERE seq=?", (self.now + RECORD_TTL_MS, seq))
+                expired.remove(seq)
+        DeleteJobs(sorted(expired)).execute(tx)
 
 
 def _keep_schedule_outcomes(tx: Transaction, condition: str, value: str) -> None:
@@ -230,7 +252,9 @@ def record_redrive(db: sqlite3.Connection, old: int, new: int, now: int, *, resu
     ).rowcount
     if is_job:
         db.execute("UPDATE outbox_key SET seq=? WHERE seq=?", (new, old))
+        origin = journal.get_state(db, old).origin or old
         for table in DETAIL_TABLES if resume else ("job_key",):
             db.execute(f"UPDATE {table} SET seq=? WHERE seq=?", (new, old))
+        set_state(db, new, "origin", origin)
         db.execute("UPDATE schedule SET last_seq=? WHERE last_seq=?", (new, old))
     return bool(is_job)

@@ -7,28 +7,23 @@ Resuming a job too early is harmless: it runs up to its open wait and is suspend
 from __future__ import annotations
 
 import sqlite3
-from contextlib import suppress
-from typing import Final
 from zlib import crc32
 
 import msgspec
 
 from embedq.errors import UsageError
-from embedq.message import AttemptRecord
 from embedq.storage import statements as sql
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.deliveries import postpone
 from embedq.storage.ops.messages import PutRows
-from embedq.storage.read import jobs as job_queries, queries, workflows as workflow_queries
-from embedq.storage.read.workflows import WaitKind, WaitRecord, WaitState
+from embedq.storage.read import (
+    jobs as job_queries,
+    journal,
+    reopening,
+    workflows as workflow_queries,
+)
+from embedq.storage.read.workflows import StoredWaitKind
 from embedq.storage.rows import SUSPENDED, DeadRow
-
-#: The state of a wait that raises each error.
-_STATE_BY_ERROR: Final[dict[str | None, WaitState]] = {
-    "embedq.errors.JobFailed": "done",
-    "embedq.errors.JobCancelled": "done",
-    "TimeoutError": "timeout",
-}
 
 
 class OpenWait(Op, msgspec.Struct):
@@ -39,12 +34,13 @@ class OpenWait(Op, msgspec.Struct):
 
     seq: int
     name: str
-    kind: WaitKind
+    kind: StoredWaitKind
     now: int
     deadline: int | None
     total: int
     digest: str
     queues: list[int]
+    position: int | None = None
     id: int = 0
 
     def execute(self, tx: Transaction) -> None:
@@ -52,11 +48,13 @@ class OpenWait(Op, msgspec.Struct):
         for queue in self.queues:  # the next host finds the queues by this flag
             tx.execute("UPDATE queue SET is_job=1 WHERE id=? AND NOT is_job", (queue,))
         tx.execute(
-            "INSERT INTO job_wait(seq,name,kind,state,started,deadline,total,digest) "
-            "VALUES (?,?,?,'open',?,?,?,?) ON CONFLICT(seq,name) DO UPDATE SET state='open',"
-            "finished=NULL,deadline=ifnull(deadline,excluded.deadline) "
-            "WHERE state IN ('repeat','cancelled')",
-            (self.seq, self.name, self.kind, self.now, self.deadline, self.total, self.digest),
+            "INSERT INTO job_wait"
+            "(seq,name,kind,state,started,deadline,total,digest,position,steps) "
+            "VALUES (:seq,:name,:kind,'open',:now,:deadline,:total,:digest,:position,"
+            "(SELECT count(*) FROM job_step WHERE seq=:seq)) "
+            "ON CONFLICT(seq,name) DO UPDATE SET state='open',finished=NULL,steps=excluded.steps,"
+            "deadline=ifnull(deadline,excluded.deadline) WHERE state IN ('repeat','cancelled')",
+            msgspec.structs.asdict(self),
         )
         query = "SELECT id FROM job_wait WHERE seq=? AND name=?"
         (self.id,) = tx.execute(query, (self.seq, self.name)).fetchone()
@@ -73,6 +71,8 @@ class CheckWait(Op, msgspec.Struct):
         wait = workflow_queries.get_wait(tx.connection, seq, name)
         if wait is None or wait.state != "open":
             tracker.resume(seq)
+        elif journal.get_state(tx.connection, seq).cleanup == "requested":
+            tracker.interrupt(wait.id, seq)
         elif (wait.kind == "gather" and wait.succeeded + wait.failed >= wait.total) or (
             wait.kind == "signal" and workflow_queries.get_signal(tx.connection, seq, name)
         ):
@@ -179,10 +179,13 @@ class SaveSignal(Op, msgspec.Struct):
             return
         wait = workflow_queries.get_wait(db, job.seq, self.name)
         stored = workflow_queries.get_signal(db, job.seq, self.name)
-        last = workflow_queries.last_wait(db, job.seq)
+        query = "SELECT 1 FROM job_step WHERE seq=? AND name=?"
+        is_step = wait is None and tx.execute(query, (job.seq, self.name)).fetchone()
+        if is_step or (wait is not None and wait.kind != "signal"):
+            return  # the job has used this name, so it can never read the signal
         # A failed job may need a correct or a late signal before it is redriven.
         replaces = job.state == "failed" and (
-            wait is None or (last and last.id) == wait.id or _has_failed_at(db, job.seq, wait.id)
+            wait is None or reopening.accepts_correction(db, job.seq, wait)
         )
         is_late = wait is not None and (
             wait.state != "open" or (wait.deadline is not None and wait.deadline <= self.now)
@@ -195,7 +198,7 @@ class SaveSignal(Op, msgspec.Struct):
             (job.seq, self.name, self.now, crc32(self.value), self.value),
         )
         self.accepted = True
-        if wait is not None and wait.kind == "signal" and wait.state == "open":
+        if wait is not None and wait.state == "open":
             tx.workflows.finish(wait.id, job.seq, "done")
 
 
@@ -219,58 +222,28 @@ class ForgetCancellations(Op, msgspec.Struct):
 
 
 def redrive_workflow(db: sqlite3.Connection, letter: DeadRow, seq: int) -> None:
-    """Update the parents and the failed wait of a dead letter that is now the message `seq`."""
+    """Update the parents and the journal of a dead letter that is now the message `seq`."""
     for wait, parent, state, position in db.execute(
         "SELECT w.id,w.seq,w.state,c.position FROM job_child c CROSS JOIN job_wait w "
         "ON w.id=c.wait WHERE c.seq=? AND c.state='failed'",
         (letter.seq,),
     ).fetchall():
         # A parent that has continued past the failure must see it again when it is resumed.
-        if state in {"open", "repeat"} or _has_failed_at(db, parent, wait):
+        if state in {"open", "repeat"} or reopening.reopens(db, parent, wait):
             db.execute(
                 "UPDATE job_child SET state=NULL,crc=0,result=x'' WHERE wait=? AND position=?",
                 (wait, position),
             )
             db.execute("UPDATE job_wait SET failed=failed-1 WHERE id=?", (wait,))
     db.execute("UPDATE job_child SET seq=? WHERE seq=?", (seq, letter.seq))
-    failed = _failed_wait(db, seq, letter)
-    if failed is not None and failed.kind == "gather":
-        db.execute("UPDATE job_wait SET state='repeat',deadline=NULL WHERE id=?", (failed.id,))
-    elif failed is not None:
-        db.execute("DELETE FROM job_wait WHERE id=?", (failed.id,))
-
-
-def _failed_wait(db: sqlite3.Connection, seq: int, letter: DeadRow) -> WaitRecord | None:
-    """Return the wait that a redrive of the job `seq` repeats."""
-    last, error = workflow_queries.last_wait(db, seq), _last_error_type(letter)
-    if last is None:
-        return None
-    if last.state == "timeout":
-        # A timeout that the job has handled stands, unless the job has accepted a signal since.
-        has_signal = last.kind == "signal" and workflow_queries.get_signal(db, seq, last.name)
-        if error == "TimeoutError" or has_signal:
-            return last
-    elif last.succeeded < last.total:
-        return last
-    # The job may have waited again before it re-raised the error of a wait. Such a timeout
-    # rejects the job, whereas a TimeoutError of the application is retried.
-    if error not in _STATE_BY_ERROR or (error == "TimeoutError" and letter.reason != "rejected"):
-        return None
-    return workflow_queries.last_unsuccessful_wait(db, seq, _STATE_BY_ERROR[error])
-
-
-def _has_failed_at(db: sqlite3.Connection, seq: int, wait: int) -> bool:
-    """Return whether a job is a dead letter whose redrive repeats `wait`."""
-    group = job_queries.failed_group(db, seq)
-    letter = None if group is None else queries.dead_letter(db, seq, group)
-    failed = None if letter is None else _failed_wait(db, seq, letter)
-    return failed is not None and failed.id == wait
-
-
-def _last_error_type(letter: DeadRow) -> str | None:
-    """Return the type of the exception that ended a job's last attempt."""
-    with suppress(msgspec.DecodeError, UnicodeError):
-        attempts = msgspec.msgpack.decode(letter.attempts or b"", type=list[AttemptRecord])
-        if attempts and (error := attempts[-1].error):
-            return error.type
-    return None
+    waits, steps = reopening.plan(db, seq, letter)
+    for each in waits:
+        if each.kind == "gather":
+            db.execute("UPDATE job_wait SET state='repeat',deadline=NULL WHERE id=?", (each.id,))
+        else:
+            db.execute("DELETE FROM job_wait WHERE id=?", (each.id,))
+    for step in steps:
+        db.execute("DELETE FROM job_step_error WHERE seq=? AND name=? AND number=?", (seq, *step))
+    db.execute("UPDATE job_state SET cause=NULL WHERE seq=?", (seq,))
+    # A job that was stopped for the changing names of a gather can continue with another name.
+    db.execute("UPDATE job_wait SET position=NULL WHERE seq=? AND kind='gather'", (seq,))

@@ -16,7 +16,7 @@ import msgspec
 
 from embedq.errors import InvalidOption, InvalidPayload, short_repr
 from embedq.message import AttemptRecord, Draft, ErrorInfo
-from embedq.storage.read import ranges, workflows
+from embedq.storage.read import journal, ranges, workflows
 from embedq.storage.read.job_failures import FailureRecord, failures_of
 from embedq.storage.rows import SUSPENDED
 from embedq.support.serializable import Serializable
@@ -29,7 +29,15 @@ FINAL_STATES: Final = frozenset({"succeeded", "failed", "cancelled"})
 #: The consumer group that runs jobs.
 JOB_GROUP: Final = "default"
 #: Tables whose rows belong to the job in their `seq` column.
-DETAIL_TABLES: Final = ("job_step", "job_progress", "job_key", "job_wait", "job_signal")
+DETAIL_TABLES: Final = (
+    "job_step",
+    "job_step_error",
+    "job_progress",
+    "job_key",
+    "job_wait",
+    "job_signal",
+    "job_state",
+)
 _JOB_OWNERS: Final = ("job", "msg", "dead", "expired_job")
 #: A tick of a schedule that is later than this counts as missed.
 MISSED_AFTER_MS: Final = 60_000
@@ -70,7 +78,7 @@ SELECT m.seq AS seq, {JOB_NAME} AS name, q.name AS queue,
     WHEN m.due>:now THEN 'delayed' ELSE 'queued' END AS state,
   {_CALL}, ifnull(d.attempt,0), m.put_at, CASE WHEN d.due>0 THEN d.due ELSE m.due END,
   CASE WHEN d.attempt THEN d.started END, NULL, '',
-  (SELECT error FROM delivery WHERE seq=m.seq AND grp=g.id AND error IS NOT NULL
+  (SELECT error FROM delivery WHERE seq=m.seq AND grp=g.id AND attempt>0 AND error IS NOT NULL
     ORDER BY attempt DESC LIMIT 1)
 FROM msg m CROSS JOIN queue q ON q.id=m.queue {_JOIN_GROUP}
 LEFT JOIN delivery d ON d.seq=m.seq AND d.grp=g.id
@@ -213,7 +221,7 @@ def pending_attempts(db: sqlite3.Connection, seqs: list[int]) -> list[tuple[int,
     return db.execute(
         "SELECT m.seq,max(d.started),ifnull(max(d.attempt),0) FROM json_each(?) "
         f"CROSS JOIN msg m ON m.seq=value {_JOIN_GROUP} LEFT JOIN delivery d "
-        f"ON d.seq=m.seq AND d.grp=g.id AND d.attempt WHERE {_UNSETTLED} GROUP BY m.seq",
+        f"ON d.seq=m.seq AND d.grp=g.id AND d.attempt>0 WHERE {_UNSETTLED} GROUP BY m.seq",
         (str(seqs),),
     ).fetchall()
 
@@ -251,7 +259,7 @@ def unique_holder(
     `prefetched` maps the seqs of leased jobs that are not running to whether they have finished.
     """
     row = db.execute(
-        "SELECT m.seq,k.until_start AND EXISTS "
+        "SELECT m.seq,k.until_start,k.until_start AND EXISTS "
         "(SELECT 1 FROM delivery WHERE seq=m.seq AND grp=g.id AND ended IS NULL) "
         "FROM (SELECT seq,until_start FROM job_key WHERE queue=? AND key=? "
         f"ORDER BY seq DESC LIMIT 1) k CROSS JOIN msg m ON m.seq=k.seq {_JOIN_GROUP} "
@@ -260,7 +268,9 @@ def unique_holder(
     ).fetchone()
     if row is None:
         return None
-    seq, is_free = row
+    seq, until_start, is_free = row
+    if until_start and journal.has_entries(db, seq):  # the job would not read its input again
+        return None
     return None if (prefetched or {}).get(seq, is_free) else int(seq)
 
 
@@ -313,6 +323,11 @@ def current_seq(db: sqlite3.Connection, seq: int) -> int:
     while row := db.execute(find, (seq,)).fetchone():
         seq = row[0]
     return seq
+
+
+def first_seq(db: sqlite3.Connection, seq: int) -> int:
+    """Return the seq that a job had before its redrives."""
+    return journal.get_state(db, current_seq(db, seq)).origin or seq
 
 
 def locate(db: sqlite3.Connection, seq: int, now: int) -> JobLocation | None:

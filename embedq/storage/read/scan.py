@@ -20,6 +20,7 @@ import msgspec
 from embedq.errors import MessagesGone, StoreCorrupt
 from embedq.storage import statements as sql
 from embedq.storage.read.jobs import JOB_NAME
+from embedq.storage.rows import ATTEMPT_MASK
 from embedq.storage.statements import META_RANGE
 
 ScanSource = Literal["messages", "history", "dead"]
@@ -39,8 +40,8 @@ _STEP_RUNS: Final = (
 )
 #: When a job was last resumed before its first attempt ended, or NULL.
 _RESUMED: Final = (
-    "(SELECT r.ended FROM delivery r WHERE r.seq=d.seq AND r.grp=d.grp AND r.attempt=0 "
-    "AND r.outcome IS NULL AND r.ended>r.started)"
+    "(SELECT r.ended FROM delivery r WHERE r.seq=d.seq AND r.grp=d.grp "
+    f"AND r.attempt=d.attempt&~{ATTEMPT_MASK} AND r.outcome IS NULL AND r.ended>r.started)"
 )
 
 #: The position column, FROM clause and owner (queue or group) column of each source.
@@ -68,7 +69,7 @@ NUMBERS: Final[dict[ScanSource, dict[str, str]]] = {
         "closed": "d.closed",
         "seq": "d.seq",
         "group": "d.grp",
-        "attempt": "d.attempt",
+        "attempt": f"(d.attempt&{ATTEMPT_MASK})",
         "started_at": "d.started",
         "ended_at": "d.ended",
         "outcome": "d.outcome",

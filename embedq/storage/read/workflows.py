@@ -16,9 +16,15 @@ from embedq.storage.rows import SUSPENDED
 
 WaitKind = Literal["gather", "signal", "sleep"]
 #: "repeat" marks a gather whose unsuccessful children run again when the job next reaches it.
-WaitState = Literal["open", "done", "timeout", "cancelled", "repeat"]
+#: An "interrupted" wait raises the cancellation of a job that can compensate.
+WaitState = Literal["open", "done", "timeout", "cancelled", "repeat", "interrupted"]
+#: A "backoff" precedes the retry of a step. It is read as a sleep, and deleted when it ends.
+StoredWaitKind = Literal[WaitKind, "backoff"]
 
-_WAIT_COLUMNS: Final = "id,name,kind,state,started,deadline,finished,total,succeeded,failed,digest"
+WAIT_COLUMNS: Final = (
+    "id,name,CASE kind WHEN 'backoff' THEN 'sleep' ELSE kind END,state,started,deadline,finished,"
+    "total,succeeded,failed,digest,position"
+)
 #: The children and result bytes of one `ChildPage`.
 _PAGE_CHILDREN: Final = 20_000
 _PAGE_BYTES: Final = 4 << 20
@@ -43,6 +49,7 @@ class WaitRecord(msgspec.Struct):
     succeeded: int
     failed: int
     digest: str = ""
+    position: int | None = None
     value: bytes | None = None
 
 
@@ -74,7 +81,7 @@ class ChildPage(msgspec.Struct, frozen=True):
 
 def get_wait(db: sqlite3.Connection, seq: int, name: str) -> WaitRecord | None:
     """Return a wait with its signal, or None if the job has not reached it."""
-    query = f"SELECT {_WAIT_COLUMNS} FROM job_wait WHERE seq=? AND name=?"
+    query = f"SELECT {WAIT_COLUMNS} FROM job_wait WHERE seq=? AND name=?"
     row = db.execute(query, (seq, name)).fetchone()
     if row is None:
         return None
@@ -86,9 +93,18 @@ def get_wait(db: sqlite3.Connection, seq: int, name: str) -> WaitRecord | None:
 
 def last_wait(db: sqlite3.Connection, seq: int) -> WaitRecord | None:
     """Return the wait that a job reached last. A redrive can reopen an earlier one."""
-    query = f"SELECT {_WAIT_COLUMNS} FROM job_wait WHERE seq=? ORDER BY state='open' DESC,id DESC"
-    row = db.execute(f"{query} LIMIT 1", (seq,)).fetchone()
+    query = f"SELECT {WAIT_COLUMNS} FROM job_wait WHERE seq=? AND name<>''"
+    row = db.execute(f"{query} ORDER BY state='open' DESC,id DESC LIMIT 1", (seq,)).fetchone()
     return None if row is None else WaitRecord(*row)
+
+
+def has_step_after(db: sqlite3.Connection, wait: int) -> bool:
+    """Return whether a job has stored a step since it began a wait."""
+    query = (
+        "SELECT ifnull(count(*)>w.steps,max(s.finished)>=w.finished) "  # 0.3.0 stored no count
+        "FROM job_wait w CROSS JOIN job_step s ON s.seq=w.seq WHERE w.id=?"
+    )
+    return bool(db.execute(query, (wait,)).fetchone()[0])
 
 
 def last_unsuccessful_wait(
@@ -96,7 +112,7 @@ def last_unsuccessful_wait(
 ) -> WaitRecord | None:
     """Return a job's last wait that timed out, or that is done but has an unsuccessful child."""
     query = (
-        f"SELECT {_WAIT_COLUMNS} FROM job_wait WHERE seq=? AND state=? "
+        f"SELECT {WAIT_COLUMNS} FROM job_wait WHERE seq=? AND state=? "
         "AND (state='timeout' OR succeeded<total) ORDER BY id DESC LIMIT 1"
     )
     row = db.execute(query, (seq, state)).fetchone()
@@ -213,3 +229,9 @@ def next_cancellations(db: sqlite3.Connection, limit: int) -> list[tuple[int, st
         "LEFT JOIN queue q ON q.id=m.queue ORDER BY seq LIMIT ?",
         (limit,),
     ).fetchall()
+
+
+def cancelled_with_cleanup(db: sqlite3.Connection, seqs: list[int]) -> set[int]:
+    """Return those of the children to cancel that may compensate first."""
+    query = "SELECT seq FROM json_each(?) CROSS JOIN job_cancellation ON seq=value WHERE cleanup"
+    return {seq for (seq,) in db.execute(query, (str(seqs),))}

@@ -55,6 +55,8 @@ _CONSEQUENCES: Final = {
     "sink": "a repeated Spark batch may be stored twice",
     "job": "some job results are lost",
     "job_step": "some finished steps will run again",
+    "job_step_error": "some failed steps will run again",
+    "job_state": "some jobs will get another id, or continue although they were cancelled",
     "job_key": "a unique job may be enqueued twice",
     "job_failure": "some earlier errors of jobs are lost",
     "expired_job": "some jobs that had errors are no longer listed",

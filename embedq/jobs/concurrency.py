@@ -1,0 +1,105 @@
+"""The steps and waits that one run of a job has in several tasks or threads."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextvars import ContextVar
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Final, Self
+
+if TYPE_CHECKING:
+    from asyncio import Task
+
+_INNERMOST: Final[ContextVar[RunningStep | None]] = ContextVar("embedq_step", default=None)
+
+
+class RunningStep:
+    """A context manager for a step in progress, which a suspension of the job would abandon."""
+
+    __slots__ = ("_running", "_token", "ended", "nested", "outer", "thread")
+
+    def __init__(self, running: set[RunningStep], name: str) -> None:
+        self._running = running
+        self.thread = threading.current_thread()
+        self.ended: Future[None] = Future()
+        #: The names of the steps that have started inside this one.
+        self.nested: list[str] = []
+        #: The steps of the same run that contain this one.
+        self.outer = _enclosing(running)
+        for step in self.outer:
+            step.nested.append(name)
+
+    def __enter__(self) -> Self:
+        self._token = _INNERMOST.set(self)
+        self._running.add(self)
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self.release()
+        if kind is not GeneratorExit:  # the garbage collector closes it in another context
+            _INNERMOST.reset(self._token)
+
+    def release(self) -> None:
+        """Stop a suspension from waiting for this step."""
+        try:
+            self._running.remove(self)
+        except KeyError:
+            return
+        self.ended.set_result(None)
+
+
+def _enclosing(running: set[RunningStep]) -> tuple[RunningStep, ...]:
+    step = _INNERMOST.get()
+    return () if step is None else tuple(each for each in (*step.outer, step) if each in running)
+
+
+def _other_steps(running: set[RunningStep]) -> list[RunningStep]:
+    """Return the steps that can finish, which those that contain the caller cannot."""
+    for step in _enclosing(running):
+        step.release()
+    return list(running)
+
+
+def finish_steps(running: set[RunningStep]) -> None:
+    """Block until the steps of other threads have ended."""
+    for step in _other_steps(running):
+        if step.thread is not threading.current_thread():
+            step.ended.result()
+
+
+async def afinish_steps(running: set[RunningStep]) -> None:
+    """Wait until the steps of other tasks and threads have ended."""
+    import asyncio  # noqa: PLC0415  # lazy import
+
+    if steps := _other_steps(running):
+        await asyncio.wait([asyncio.wrap_future(step.ended) for step in steps])
+
+
+def racing_function(main: Task[Any] | None, *, is_gather: bool) -> str | None:
+    """Return the asyncio function that selects among the current task and others, if any.
+
+    It would take a suspended wait for a finished one. `main` is the task of the job.
+    """
+    import asyncio  # noqa: PLC0415  # lazy import
+
+    current = asyncio.current_task()
+    for task in () if current is main else asyncio.all_tasks():
+        for frame in _awaiting_frames(task):
+            if frame.f_code is asyncio.wait.__code__:
+                tasks, return_when = frame.f_locals["fs"], frame.f_locals["return_when"]
+                is_race = return_when == asyncio.FIRST_COMPLETED and len(tasks) > 1
+                if is_race and (task is main or current in tasks):
+                    return "asyncio.wait"
+            # Programs also use `as_completed` to collect the results of all gathers.
+            elif frame.f_code.co_name == "_wait_for_one" and task is main and not is_gather:
+                return "asyncio.as_completed"
+    return None
+
+
+def _awaiting_frames(task: Task[Any]) -> Iterator[FrameType]:
+    coroutine: object = task.get_coro()
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        yield frame
+        coroutine = getattr(coroutine, "cr_await", None)

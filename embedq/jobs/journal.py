@@ -1,0 +1,177 @@
+"""The journal of a job as one run sees it: what it replays, and the errors that it meets."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Iterator
+from typing import Any, Final, Literal, NamedTuple
+
+from msgspec.structs import replace
+
+from embedq.broker.delivery import Delivery
+from embedq.broker.features import Feature
+from embedq.broker.redaction import redact_json
+from embedq.jobs.attempt import write_fenced
+from embedq.jobs.concurrency import RunningStep
+from embedq.jobs.stored_errors import encode_error
+from embedq.storage.read.journal import Cause, StepError, StoredJournal
+
+_log = logging.getLogger("embedq.jobs")
+
+#: A warning is logged when a journal reaches this number of entries.
+LONG_JOURNAL: Final = 1_000
+
+
+class Failure(NamedTuple):
+    """An unsuccessful outcome that a run has met.
+
+    `kind` is that of the wait, the state of a step's error, or "returned" for an error that a
+    gather has returned. `actions` and `waits` are the journal's counters at that time.
+    """
+
+    error: BaseException
+    kind: Literal["gather", "signal", "returned", "caught", "final"]
+    name: str
+    number: int
+    actions: int
+    waits: int
+    #: For a replayed error: whether its class was found. It is None for any other.
+    is_exact: bool | None
+
+
+class Journal:
+    """The stored outcomes of a job, which one request loads for the whole run."""
+
+    def __init__(self, delivery: Delivery[Any]) -> None:
+        self._delivery = delivery
+        backend = delivery.backend
+        self.is_supported = backend.supports(Feature.JOURNAL)
+        if self.is_supported:
+            stored = backend.admin.job_journal(delivery.seq)
+        else:
+            names = backend.admin.job_steps(delivery.seq)
+            stored = StoredJournal(backend.now_ms(), steps=names, results=[b""] * len(names))
+        self._clock_offset = stored.now - backend.now_ms()
+        self.state = stored.state
+        #: The result of each finished step. An empty one must be read from the host.
+        self.results = dict(zip(stored.steps, stored.results, strict=True))
+        self.sleeps = set(stored.sleeps)
+        self.waits = {wait.name: wait for wait in stored.waits}
+        self.child_results = stored.child_results
+        #: The stored errors that the run has not reached yet, by step.
+        self.errors: dict[str, deque[StepError]] = {}
+        self._last_numbers: dict[str, int] = {}
+        for error in stored.errors:
+            self.errors.setdefault(error.name, deque()).append(error)
+            self._last_numbers[error.name] = error.number
+        self._length = sum(map(len, (stored.steps, stored.sleeps, stored.waits, stored.errors)))
+        #: How many steps, gathers and waits for signals the run has reached.
+        self.action_count = 0
+        #: How many waits, and steps that can wait for a backoff, the run has reached.
+        self.wait_count = 0
+        #: The errors of steps since the last wait, and the steps that contain them.
+        self.unsaved: list[tuple[Failure, tuple[RunningStep, ...]]] = []
+        self.failures: list[Failure] = []
+
+    def now_ms(self) -> int:
+        """Return the host's time, which decides when a wait ends."""
+        return self._delivery.backend.now_ms() + self._clock_offset
+
+    def next_number(self, name: str) -> int:
+        """Return the number for a new error of a step."""
+        self._last_numbers[name] = number = self._last_numbers.get(name, 0) + 1
+        return number
+
+    def note_entries(self, count: int = 1) -> None:
+        """Count new entries, and warn if they make the journal long."""
+        self._length += count
+        if self._length - count < LONG_JOURNAL <= self._length:
+            _log.warning(
+                "job %s has stored %d steps and waits, which each resumption replays; if it "
+                "keeps running, start it again with embedq.continue_as()",
+                self._delivery.id,
+                LONG_JOURNAL,
+            )
+
+    # Errors
+
+    def note_failure(
+        self,
+        error: BaseException,
+        kind: Literal["gather", "signal", "returned", "caught", "final"],
+        name: str,
+        number: int = 0,
+        *,
+        is_exact: bool | None = None,
+    ) -> Failure:
+        """Record that a step or wait raises or returns `error`."""
+        failure = Failure(error, kind, name, number, self.action_count, self.wait_count, is_exact)
+        self.failures.append(failure)
+        return failure
+
+    def discard_nested_errors(self, step: RunningStep) -> None:
+        """Forget the errors inside a step that has ended, because its own outcome is replayed."""
+        for entry in [each for each in self.unsaved if step in each[1]]:
+            self.unsaved.remove(entry)
+
+    def save_caught_errors(self) -> None:
+        """Store the errors of the steps since the last wait."""
+        unsaved, self.unsaved = self.unsaved, []
+        if unsaved and self.is_supported:
+            errors = [
+                StepError(each.name, each.number, "caught", encode_error(each.error))
+                for each, _ in unsaved
+            ]
+            self.save_errors(errors)
+            self.note_entries(len(errors))
+
+    def save_errors(self, errors: list[StepError]) -> None:
+        """Store errors of steps, in commits of a size that every host accepts."""
+        backend = self._delivery.backend
+        if backend.local_engine is None:  # the host applies its own redaction
+            errors = [replace(e, error=redact_json(e.error, backend.redact)) for e in errors]
+        for start in range(0, len(errors), 100):
+            part = errors[start : start + 100]
+            write_fenced(self._delivery, backend.admin.job_save_step_errors, part)
+
+    def causes(self, error: BaseException) -> list[Failure]:
+        """Return the outcomes that have made the run end with `error`."""
+        explicit = {id(each) for each in related_errors(error)}
+        if found := [each for each in self.failures if id(each.error) in explicit]:
+            return found
+        # The job's own exception follows from an outcome only if it has done nothing else since.
+        handling = {id(each) for each in related_errors(error, context=True)}
+        return [
+            each
+            for each in self.failures
+            if each.actions == self.action_count
+            and each.kind != "signal"
+            and (each.kind == "returned" or id(each.error) in handling)
+        ]
+
+    def has_diverged(self, failure: Failure) -> bool:
+        """Return whether a replayed error has ended the run, though an earlier run handled it."""
+        if failure.is_exact is None:
+            return False
+        is_before_its_wait = failure.kind == "caught" and failure.waits == self.wait_count
+        return is_before_its_wait or not failure.is_exact
+
+    def save_cause(self, failures: list[Failure]) -> None:
+        """Tell the host what a retry or a redrive must reopen, even if that is nothing."""
+        steps = [(each.name, each.number) for each in failures if each.number]
+        waits = list({each.name: None for each in failures if not each.number})
+        cause = Cause(self._delivery.attempt, waits, steps)
+        write_fenced(self._delivery, self._delivery.backend.admin.job_save_cause, cause)
+
+
+def related_errors(error: BaseException, *, context: bool = False) -> Iterator[BaseException]:
+    """Yield an exception, its causes and its members, and with `context` those being handled."""
+    seen: set[int] = set()
+    remaining: list[BaseException | None] = [error]
+    while remaining:
+        if (each := remaining.pop()) is not None and id(each) not in seen:
+            seen.add(id(each))
+            yield each
+            remaining += (each.__cause__, each.__context__ if context else None)
+            remaining += each.exceptions if isinstance(each, BaseExceptionGroup) else ()

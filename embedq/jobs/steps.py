@@ -1,0 +1,286 @@
+"""One call of a step: replay its outcome, or run the function and store the outcome."""
+
+from __future__ import annotations
+
+import inspect
+import random
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import copy_context
+from typing import TYPE_CHECKING, Any, Final
+
+from embedq.broker.features import Feature
+from embedq.broker.jobs.suspension import Children, WaitRequest
+from embedq.clock import to_ms
+from embedq.decisions import Reject, Retry
+from embedq.errors import EmbedqError, InvalidPayload, UsageError
+from embedq.jobs.attempt import check_running, check_uninterrupted, save_step, write_fenced
+from embedq.jobs.concurrency import RunningStep, afinish_steps, finish_steps
+from embedq.jobs.stored_errors import decode_error, encode_error
+from embedq.jobs.values import step_codec
+from embedq.jobs.waits import JobSuspended, Suspension, Waits, reserve_name
+from embedq.policy import RetryPolicy
+from embedq.storage.read.journal import StepError
+from embedq.workers.outcomes import PermanentFailure, check_delay
+
+if TYPE_CHECKING:
+    from asyncio import Task
+
+MISSING: Final = object()
+_RNG: Final = random.SystemRandom()
+#: A run keeps results up to this size, in case an outer step is retried.
+_KEPT_BYTES: Final = 256
+
+
+def replay_step(waits: Waits, name: str, function: Callable[..., object]) -> object:
+    """Return the result of a step if that needs no request, or `MISSING`. This is a fast path."""
+    journal = waits.loaded
+    if journal is None or waits.ending is not None or waits.running or type(name) is not str:
+        return MISSING
+    data, delivery = journal.results.get(name), waits.delivery
+    if not data or name in waits.used or name in journal.errors:
+        return MISSING
+    if delivery.cancelled.reason or not delivery.lease.is_held:
+        return MISSING
+    try:
+        value = step_codec(function).decode(data, "")
+    except InvalidPayload:
+        return MISSING
+    waits.used.add(name)
+    journal.action_count += 1
+    return value
+
+
+def check_result(name: str, value: object) -> None:
+    """Raise UsageError if a step's function was a coroutine function."""
+    if inspect.iscoroutine(value):
+        value.close()
+        raise UsageError(
+            f"step {name!r} returned a coroutine", hint="use `await embedq.astep(...)`"
+        )
+
+
+class StepCall:
+    """A step of a running job. `policy` is the step's own retry policy."""
+
+    def __init__(
+        self, waits: Waits, name: str, function: Callable[..., Any], policy: RetryPolicy | None
+    ) -> None:
+        self._waits = waits
+        self._delivery = waits.delivery
+        self._name = name
+        self._what = f"the result of step {name!r}"
+        self._function = function
+        self._policy = policy
+        self._running = RunningStep(waits.running, name)
+        #: The stored state of a step that is being retried.
+        self._retrying: StepError | None = None
+        self._is_in_history = False
+
+    def run(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
+        """Return the result of the step."""
+        try:
+            with self._running:
+                self._reserve()
+                try:
+                    value = self._begin()
+                    if value is MISSING:
+                        value = self._save(self._call(args, kwargs))
+                except BaseException as error:
+                    self._abort(threading.current_thread())
+                    self._end_history(error)
+                    raise
+        except JobSuspended:
+            finish_steps(self._waits.running)
+            raise
+        return value
+
+    async def arun(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
+        """Async variant of `run`."""
+        import asyncio  # noqa: PLC0415  # lazy import
+
+        task = asyncio.current_task()
+        try:
+            with self._running:
+                self._reserve()
+                try:
+                    value = await asyncio.to_thread(self._begin)
+                    if value is MISSING:
+                        value = await self._asave(await self._acall(args, kwargs, task))
+                except BaseException as error:
+                    self._abort(task)
+                    if self._is_history_failure(error):
+                        await asyncio.to_thread(self._end_history, error)
+                    raise
+        except JobSuspended:
+            await afinish_steps(self._waits.running)
+            raise
+        return value
+
+    def _reserve(self) -> None:
+        self._waits.check_active()
+        reserve_name(self._waits.used, self._name)
+
+    def _begin(self) -> object:
+        """Return or raise the stored outcome, or record the start and return `MISSING`."""
+        waits, delivery, name = self._waits, self._delivery, self._name
+        check_running(delivery)
+        if self._policy is not None:
+            delivery.backend.require(Feature.JOURNAL)
+        journal, admin = waits.journal, delivery.backend.admin
+        journal.action_count += 1
+        journal.wait_count += self._policy is not None
+        stored = errors.popleft() if (errors := journal.errors.get(name)) else None
+        if stored is not None and stored.state != "retrying":
+            raise self._replayed(stored)
+        if name in journal.results:
+            data = journal.results[name] or admin.job_step_result(delivery.seq, name)
+            return step_codec(self._function).decode(data, self._what)
+        self._retrying = stored
+        if stored is not None and stored.due > journal.now_ms():
+            self._back_off(stored.due)
+        if waits.has_history is not False and delivery.backend.supports(Feature.STEP_HISTORY):
+            waits.has_history = write_fenced(delivery, admin.job_start_step, name)
+            self._is_in_history = waits.has_history
+        return MISSING
+
+    def _replayed(self, stored: StepError) -> Exception:
+        if stored.state == "interrupted":
+            self._waits.journal.save_caught_errors()
+            return self._waits.cancelled()
+        try:
+            error, is_exact = decode_error(stored.error)
+        except (ValueError, LookupError, TypeError):
+            self._waits.refuse(
+                InvalidPayload(
+                    f"the stored error of step {self._name!r} is damaged",
+                    hint="run `embedq check`, and enqueue the job again",
+                )
+            )
+        kind: Any = stored.state
+        self._waits.journal.note_failure(error, kind, self._name, stored.number, is_exact=is_exact)
+        return self._waits.permanent(error) if kind == "final" else error
+
+    def _call(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
+        try:
+            value = self._function(*args, **kwargs)
+        except Exception as error:
+            self._fail(error)
+            raise
+        check_result(self._name, value)
+        check_uninterrupted(self._delivery)
+        return value
+
+    async def _acall(
+        self, args: tuple[object, ...], kwargs: dict[str, object], task: Task[Any] | None
+    ) -> object:
+        import asyncio  # noqa: PLC0415  # lazy import
+
+        try:
+            value = self._function(*args, **kwargs)
+            if inspect.isawaitable(value):  # A plain function has already done its work.
+                value = await value
+        except Exception as error:
+            if self._policy is None:
+                self._fail(error)
+            else:
+                await asyncio.to_thread(self._fail, error)
+            raise
+        check_result(self._name, value)
+        check_uninterrupted(self._delivery, task)
+        return value
+
+    def _fail(self, error: Exception) -> None:
+        """Record an error of the function. Raises `JobSuspended` if the step is retried."""
+        waits, journal, name = self._waits, self._waits.journal, self._name
+        # These errors end the attempt or the job, and say nothing about the step.
+        if self._delivery.cancelled or not self._delivery.lease.is_held:
+            return
+        if isinstance(error, PermanentFailure) or waits.is_cancellation(error):
+            return
+        journal.discard_nested_errors(self._running)
+        earlier = self._retrying
+        number = journal.next_number(name) if earlier is None else earlier.number
+        if self._policy is None:
+            failure = journal.note_failure(error, "caught", name, number)
+            journal.unsaved.append((failure, self._running.outer))
+            return
+        self._end_history(error)
+        now = journal.now_ms()
+        attempts, since = (
+            (1, now) if earlier is None else (earlier.attempts + 1, earlier.first_failed)
+        )
+        delay = self._delay(self._policy, error, attempts, (now - since) / 1000)
+        state: Any = "final" if delay is None else "retrying"
+        due = now + to_ms(delay or 0)
+        stored = StepError(name, number, state, encode_error(error), attempts, since, due)
+        journal.save_errors([stored])
+        journal.note_entries(earlier is None)
+        if delay is not None:
+            self._back_off(due)
+        journal.note_failure(waits.permanent(error), "final", name, number)
+
+    def _delay(
+        self, policy: RetryPolicy, error: Exception, attempts: int, age_s: float
+    ) -> float | None:
+        """Return the seconds until the next attempt of the step, or None to give up."""
+        if attempts >= (policy.max_attempts or attempts + 1) or policy.too_old(age_s):
+            return None
+        if isinstance(error, Reject) or self._waits.is_permanent(error):
+            return None
+        if not isinstance(error, Retry):
+            return None if policy.gives_up(error) else policy.delay(attempts, _RNG)
+        if error.delay is None:
+            return policy.delay(attempts, _RNG)
+        return check_delay(error.delay, "Retry(delay)")
+
+    def _back_off(self, due: int) -> None:
+        self._waits.end_run(Suspension(WaitRequest(self._name, "backoff", until=due), Children()))
+
+    def _abort(self, caller: object) -> None:
+        """End a step that raises. An outer step in the thread or task `caller` may catch it."""
+        self._waits.used.difference_update((self._name, *self._running.nested))
+        if self._delivery.cancelled:
+            self._delivery.cancelled.note_interruption(caller)
+
+    def _is_history_failure(self, error: BaseException) -> bool:
+        """Return whether the history should show the step as failed instead of interrupted."""
+        if not self._is_in_history or self._delivery.cancelled:
+            return False
+        return not isinstance(error, GeneratorExit | JobSuspended)
+
+    def _end_history(self, error: BaseException) -> None:
+        if self._is_history_failure(error):
+            self._is_in_history = False
+            with suppress(EmbedqError):  # the job must see the step's own exception
+                admin = self._delivery.backend.admin
+                write_fenced(self._delivery, admin.job_fail_step, self._name)
+
+    async def _asave(self, value: object) -> object:
+        """Call `_save` in a thread, and let it finish even if the task is cancelled."""
+        import asyncio  # noqa: PLC0415  # lazy import
+
+        loop = asyncio.get_running_loop()
+        saved = loop.run_in_executor(None, copy_context().run, self._save, value)
+        try:
+            return await asyncio.shield(saved)
+        except asyncio.CancelledError:
+            with suppress(Exception):
+                await asyncio.shield(saved)
+            raise
+
+    def _save(self, value: object) -> object:
+        codec, name, journal = step_codec(self._function), self._name, self._waits.journal
+        try:
+            data = codec.encode_result(value, self._what)
+        except InvalidPayload as error:
+            # A retry would repeat the step and fail in the same way.
+            raise PermanentFailure(
+                f"step {name!r} ran, but its result cannot be stored"
+            ) from error
+        save_step(self._delivery, name, data, journal.state.continuations)
+        journal.results[name] = data if len(data) <= _KEPT_BYTES else b""
+        journal.discard_nested_errors(self._running)
+        journal.note_entries()
+        return codec.decode(data, self._what)  # every attempt must see the same value

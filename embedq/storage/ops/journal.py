@@ -1,0 +1,118 @@
+"""Operations on the step errors of a job, its cancellation with cleanup, and `continue_as`."""
+
+from __future__ import annotations
+
+from zlib import crc32
+
+import msgspec
+
+from embedq.storage import descendants
+from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.read import journal
+from embedq.storage.read.journal import Cause, StepError
+from embedq.storage.workflow_tracker import set_state
+
+
+class SaveStepErrors(Op, msgspec.Struct):
+    """Store errors of steps, replacing those with the same name and number."""
+
+    seq: int
+    errors: list[StepError]
+
+    def execute(self, tx: Transaction) -> None:
+        for each in self.errors:
+            tx.execute(
+                "INSERT OR REPLACE INTO job_step_error"
+                "(seq,name,number,state,result,attempts,first_failed,due,crc) "
+                "VALUES (?,?,?,?,?,?,?,?,?)",
+                (self.seq, *msgspec.structs.astuple(each), crc32(each.error)),
+            )
+
+
+class SaveCause(Op, msgspec.Struct):
+    """Record why an attempt fails. A caught error among the causes is deleted for the retry."""
+
+    seq: int
+    cause: Cause
+
+    def execute(self, tx: Transaction) -> None:
+        for name, number in self.cause.steps:
+            tx.execute(
+                "DELETE FROM job_step_error "
+                "WHERE seq=? AND name=? AND number=? AND state='caught'",
+                (self.seq, name, number),
+            )
+        set_state(tx.connection, self.seq, "cause", msgspec.json.encode(self.cause))
+
+
+class RequestCleanup(Op, msgspec.Struct):
+    """Have the current or next wait of a job raise its cancellation, unless one already has."""
+
+    seq: int
+
+    def execute(self, tx: Transaction) -> None:
+        if journal.get_state(tx.connection, self.seq).cleanup is None:
+            set_state(tx.connection, self.seq, "cleanup", "requested")
+            query = "SELECT id FROM job_wait WHERE seq=? AND state='open' ORDER BY id DESC LIMIT 1"
+            for (wait,) in tx.execute(query, (self.seq,)).fetchall():
+                tx.workflows.interrupt(wait, self.seq)
+
+
+class FinishCleanup(Op, msgspec.Struct):
+    """Record that a job is cancelled after its cleanup, so that its descendants get one too."""
+
+    seq: int
+
+    def execute(self, tx: Transaction) -> None:
+        set_state(tx.connection, self.seq, "cleanup", "finished")
+
+
+class Continue(Op, msgspec.Struct):
+    """Resume a job that the commit has suspended, with a new call and an empty journal.
+
+    `headers` are added to those of the message. If a cleanup was requested, the job keeps its call
+    and its journal, and `continue_as` raises the cancellation in the next run.
+    """
+
+    seq: int
+    attempt: int
+    body: bytes
+    headers: dict[str, str]
+
+    def execute(self, tx: Transaction) -> None:
+        db, seq = tx.connection, self.seq
+        state = journal.get_state(db, seq)
+        if state.cleanup == "requested":
+            set_state(db, seq, "cleanup", "continuation")
+            tx.workflows.cancel_descendants(seq, cleanup=True)
+        else:
+            self._replace_call(tx)
+            self._delete_journal(tx)
+            set_state(db, seq, "continuations", state.continuations + 1)
+        tx.workflows.resume(seq, restart=True)
+
+    def _replace_call(self, tx: Transaction) -> None:
+        (headers,) = tx.execute("SELECT headers FROM msg WHERE seq=?", (self.seq,)).fetchone()
+        if self.headers:
+            stored = msgspec.msgpack.decode(headers) if headers else {}
+            headers = msgspec.msgpack.encode(stored | self.headers)
+        crc = crc32(self.body, crc32(headers or b""))
+        tx.execute(
+            "UPDATE msg SET headers=?,body=?,crc=? WHERE seq=?",
+            (headers, self.body, crc, self.seq),
+        )
+
+    def _delete_journal(self, tx: Transaction) -> None:
+        tx.workflows.flush()
+        children = descendants.unfinished(tx.connection, self.seq)
+        read = "SELECT name FROM job_wait WHERE seq=:seq AND kind='signal'"
+        for rows in (
+            f"job_signal WHERE seq=:seq AND name IN ({read})",
+            "job_child WHERE wait IN (SELECT id FROM job_wait WHERE seq=:seq)",
+            "job_wait WHERE seq=:seq",
+            "job_step WHERE seq=:seq",
+            "job_step_error WHERE seq=:seq",
+            "step_run WHERE seq=:seq AND attempt=:attempt",  # this run has no row in the history
+        ):
+            tx.execute(f"DELETE FROM {rows}", {"seq": self.seq, "attempt": self.attempt})
+        descendants.adopt(tx.connection, self.seq, children)

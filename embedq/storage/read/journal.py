@@ -1,0 +1,165 @@
+"""Read the journal of a job: the stored outcomes of its steps and waits."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import suppress
+from typing import Final, Literal
+from zlib import crc32
+
+import msgspec
+
+from embedq.errors import InvalidPayload
+from embedq.storage.read import workflows
+from embedq.storage.read.workflows import WaitRecord
+
+#: A "caught" error was followed by a wait. The other states belong to steps with a retry policy.
+StepErrorState = Literal["caught", "retrying", "final", "interrupted"]
+#: "continuation" means that `continue_as` raises the cancellation instead of a wait.
+CleanupState = Literal["requested", "raised", "continuation", "finished"]
+
+#: A journal includes small values, up to a total for steps and for waits. Others are read singly.
+_VALUE_BYTES: Final = 16 << 10
+_TOTAL_BYTES: Final = 8 << 20
+#: Neither a name nor JSON can contain this character.
+_SEPARATOR: Final = b"\x1f"
+
+
+class StepError(msgspec.Struct, frozen=True):
+    """A call of a step that has failed. `number` orders the calls with the same name.
+
+    A step with a retry policy has made `attempts` since `first_failed`. The next one is `due`.
+    `error` is the output of `jobs.stored_errors`, and is empty if it is damaged.
+    """
+
+    name: str
+    number: int
+    state: StepErrorState
+    error: bytes
+    attempts: int = 1
+    first_failed: int = 0
+    due: int = 0
+
+
+class Cause(msgspec.Struct, frozen=True):
+    """The waits and the step errors, by name and number, that made an attempt fail."""
+
+    attempt: int
+    waits: list[str] = []
+    steps: list[tuple[str, int]] = []
+
+
+class WorkflowState(msgspec.Struct, frozen=True):
+    """A row of `job_state`."""
+
+    origin: int | None = None
+    continuations: int = 0
+    cleanup: CleanupState | None = None
+    cause: Cause | None = None
+
+
+class StoredJournal(msgspec.Struct, frozen=True):
+    """All that a run of a job replays, at the host's time `now`.
+
+    `results` has the result of each of `steps`, and is empty where that must be read singly.
+    `sleeps` and `waits` have ended. `child_results` is indexed by the id of a successful gather.
+    """
+
+    now: int
+    state: WorkflowState = WorkflowState()
+    steps: list[str] = []
+    results: list[bytes] = []
+    errors: list[StepError] = []
+    sleeps: list[str] = []
+    waits: list[WaitRecord] = []
+    child_results: dict[int, list[bytes]] = {}
+
+
+def get_state(db: sqlite3.Connection, seq: int) -> WorkflowState:
+    """Return the state of a job, which has default values if none is stored."""
+    query = "SELECT origin,continuations,cleanup,cause FROM job_state WHERE seq=?"
+    row = db.execute(query, (seq,)).fetchone()
+    if row is None:
+        return WorkflowState()
+    origin, continuations, cleanup, data = row
+    cause = None
+    with suppress(ValueError):
+        cause = msgspec.json.decode(data, type=Cause) if data else None
+    return WorkflowState(origin, continuations, cleanup, cause)
+
+
+def has_entries(db: sqlite3.Connection, seq: int) -> bool:
+    """Return whether a job has stored a step, the error of a step, or a wait."""
+    tables = ("job_step", "job_step_error", "job_wait")
+    query = " OR ".join(f"EXISTS (SELECT 1 FROM {table} WHERE seq=:seq)" for table in tables)
+    return bool(db.execute(f"SELECT {query}", {"seq": seq}).fetchone()[0])
+
+
+def load(db: sqlite3.Connection, seq: int, now: int) -> StoredJournal:
+    """Return the journal of a job."""
+    state = get_state(db, seq)
+    if not has_entries(db, seq):
+        return StoredJournal(now, state)
+    (sleeps,) = db.execute(
+        "SELECT group_concat(name,char(31)) FROM job_wait "
+        "WHERE seq=? AND kind='sleep' AND state='done'",
+        (seq,),
+    ).fetchone()
+    rows = db.execute(
+        "SELECT name,number,state,result,attempts,first_failed,due,crc FROM job_step_error "
+        "WHERE seq=? ORDER BY name,number",
+        (seq,),
+    )
+    errors = [
+        StepError(name, number, kind, data if crc32(data) == crc else b"", *retries)
+        for name, number, kind, data, *retries, crc in rows
+    ]
+    return StoredJournal(now, state, *_steps(db, seq), errors, _names(sleeps), *_waits(db, seq))
+
+
+def _names(joined: str | None) -> list[str]:
+    return joined.split(_SEPARATOR.decode()) if joined else []
+
+
+def _steps(db: sqlite3.Connection, seq: int) -> tuple[list[str], list[bytes]]:
+    # The query returns one row, because sqlite3 releases the GIL for every row.
+    joined, data, crcs = db.execute(
+        "SELECT group_concat(name,char(31)),CAST(group_concat(CASE WHEN length(result)<="
+        "(SELECT min(:value,:total/count(*)) FROM job_step WHERE seq=:seq) THEN result ELSE '0' "
+        "END,char(31)) AS BLOB),json_group_array(crc) FROM job_step WHERE seq=:seq",
+        {"seq": seq, "value": _VALUE_BYTES, "total": _TOTAL_BYTES},
+    ).fetchone()
+    names, results = _names(joined), (data or b"").split(_SEPARATOR)
+    if len(results) != len(names):
+        return names, [b""] * len(names)
+    # The placeholder of a large result fails this check, as does a damaged result.
+    if (found := list(map(crc32, results))) != (expected := msgspec.json.decode(crcs)):
+        results = [r if a == b else b"" for r, a, b in zip(results, found, expected, strict=True)]
+    return names, results
+
+
+def _waits(db: sqlite3.Connection, seq: int) -> tuple[list[WaitRecord], dict[int, list[bytes]]]:
+    waits: list[WaitRecord] = []
+    child_results: dict[int, list[bytes]] = {}
+    remaining = _TOTAL_BYTES
+    for *columns, crc, value, size in db.execute(
+        f"SELECT w.*,s.crc,CASE WHEN length(s.result)<=:value THEN s.result END,"
+        "CASE WHEN total BETWEEN 1 AND 1000 AND succeeded=total THEN "
+        "(SELECT sum(length(result)) FROM job_child WHERE wait=w.id) END "
+        f"FROM (SELECT {workflows.WAIT_COLUMNS} FROM job_wait WHERE seq=:seq AND kind<>'sleep' "
+        "AND state IN ('done','timeout')) w "
+        "LEFT JOIN job_signal s ON s.seq=:seq AND s.name=w.name ORDER BY w.id",
+        {"seq": seq, "value": _VALUE_BYTES},
+    ).fetchall():
+        wait = WaitRecord(*columns)
+        if wait.kind == "signal" and wait.state == "done":
+            if remaining < 0 or not isinstance(value, bytes) or crc32(value) != crc:
+                continue
+            wait.value = value
+            remaining -= len(value)
+        elif size is not None and size <= min(_VALUE_BYTES, remaining):
+            with suppress(InvalidPayload):  # the gather reports it
+                child_results[wait.id] = workflows.child_page(db, wait.id, 0).results
+            remaining -= size
+        waits.append(wait)
+    return waits, child_results
