@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextvars import ContextVar
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 if TYPE_CHECKING:
     from asyncio import Task
+
+T = TypeVar("T")
 
 _INNERMOST: Final[ContextVar[RunningStep | None]] = ContextVar("embedq_step", default=None)
 
@@ -75,6 +77,30 @@ async def afinish_steps(running: set[RunningStep]) -> None:
 
     if steps := _other_steps(running):
         await asyncio.wait([asyncio.wrap_future(step.ended) for step in steps])
+
+
+async def call_in_thread(function: Callable[[], T]) -> T:
+    """Like `asyncio.to_thread`, which can raise a copy of an exception without its attributes."""
+    import asyncio  # noqa: PLC0415  # lazy import
+
+    def call() -> tuple[T] | Exception:
+        try:
+            return (function(),)
+        except Exception as error:  # noqa: BLE001
+            return error
+
+    outcome = await asyncio.to_thread(call)
+    if isinstance(outcome, Exception):
+        raise outcome
+    return outcome[0]
+
+
+def error_identity(error: BaseException) -> int:
+    """Like `id`, but equal for a TimeoutError and the copy that `asyncio.to_thread` raises.
+
+    The copy has the same tuple of arguments. The empty tuple identifies nothing.
+    """
+    return id(error.args if type(error) is TimeoutError and error.args else error)
 
 
 def racing_function(main: Task[Any] | None, *, is_gather: bool) -> str | None:

@@ -13,7 +13,7 @@ from embedq.broker.delivery import Delivery
 from embedq.broker.features import Feature
 from embedq.broker.redaction import redact_json
 from embedq.jobs.attempt import write_fenced
-from embedq.jobs.concurrency import RunningStep
+from embedq.jobs.concurrency import RunningStep, error_identity
 from embedq.jobs.stored_errors import encode_error
 from embedq.storage.read.journal import Cause, StepError, StoredJournal
 
@@ -137,17 +137,17 @@ class Journal:
 
     def causes(self, error: BaseException) -> list[Failure]:
         """Return the outcomes that have made the run end with `error`."""
-        explicit = {id(each) for each in related_errors(error)}
-        if found := [each for each in self.failures if id(each.error) in explicit]:
+        explicit = {error_identity(each) for each in related_errors(error)}
+        if found := [each for each in self.failures if error_identity(each.error) in explicit]:
             return found
         # The job's own exception follows from an outcome only if it has done nothing else since.
-        handling = {id(each) for each in related_errors(error, context=True)}
+        handling = {error_identity(each) for each in related_errors(error, context=True)}
         return [
             each
             for each in self.failures
             if each.actions == self.action_count
             and each.kind != "signal"
-            and (each.kind == "returned" or id(each.error) in handling)
+            and (each.kind == "returned" or error_identity(each.error) in handling)
         ]
 
     def has_diverged(self, failure: Failure) -> bool:

@@ -16,7 +16,7 @@ from embedq.clock import to_ms
 from embedq.decisions import Reject, Retry
 from embedq.errors import EmbedqError, InvalidPayload, UsageError
 from embedq.jobs.attempt import check_running, check_uninterrupted, save_step, write_fenced
-from embedq.jobs.concurrency import RunningStep, afinish_steps, finish_steps
+from embedq.jobs.concurrency import RunningStep, afinish_steps, call_in_thread, finish_steps
 from embedq.jobs.stored_errors import decode_error, encode_error
 from embedq.jobs.values import step_codec
 from embedq.jobs.waits import JobSuspended, Suspension, Waits, reserve_name
@@ -105,7 +105,7 @@ class StepCall:
             with self._running:
                 self._reserve()
                 try:
-                    value = await asyncio.to_thread(self._begin)
+                    value = await call_in_thread(self._begin)
                     if value is MISSING:
                         value = await self._asave(await self._acall(args, kwargs, task))
                 except BaseException as error:

@@ -16,7 +16,7 @@ from embedq.decisions import Reject
 from embedq.errors import EmbedqError, JobCancelled, QueueNotFound, StaleLease, UsageError
 from embedq.jobs.attempt import check_running, check_timeout, write_fenced
 from embedq.jobs.call_digest import calls_differ
-from embedq.jobs.concurrency import RunningStep
+from embedq.jobs.concurrency import RunningStep, error_identity
 from embedq.jobs.journal import Journal, related_errors
 from embedq.names import check_key
 from embedq.storage.read.workflows import WaitRecord
@@ -193,7 +193,7 @@ class Waits:
 
     def is_permanent(self, error: BaseException) -> bool:
         """Return whether every attempt would raise `error`."""
-        return any(error is each for each in self._permanent)
+        return error_identity(error) in map(error_identity, self._permanent)
 
     def is_cancellation(self, error: BaseException) -> bool:
         """Return whether `error` is the job's own cancellation, or was raised from it."""

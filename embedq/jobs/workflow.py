@@ -24,7 +24,7 @@ from embedq.errors import (
 )
 from embedq.jobs.call import JobCall, Producer
 from embedq.jobs.call_digest import digest_calls
-from embedq.jobs.concurrency import afinish_steps, finish_steps, racing_function
+from embedq.jobs.concurrency import afinish_steps, call_in_thread, finish_steps, racing_function
 from embedq.jobs.context import CURRENT_JOB, current_job
 from embedq.jobs.continuation import continuation
 from embedq.jobs.failures import job_error
@@ -294,11 +294,9 @@ def _run(waits: Waits, wait: Callable[[], T]) -> T:
 
 async def _arun(waits: Waits, wait: Callable[[], T], name: str, *, is_gather: bool = False) -> T:
     """Async variant of `_run`."""
-    import asyncio  # noqa: PLC0415  # lazy import
-
     try:
         _refuse_race(waits, name, is_gather=is_gather)
-        return await asyncio.to_thread(wait)
+        return await call_in_thread(wait)
     except JobSuspended:
         await afinish_steps(waits.running)
         raise

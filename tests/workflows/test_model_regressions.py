@@ -1,0 +1,67 @@
+"""Small workflows on which embedq has disagreed with the interpreter of the model test."""
+
+import asyncio
+from functools import partial
+
+import pytest
+
+import embedq
+from embedq import RetryPolicy
+
+
+def failing(calls, error_type=ValueError, times=1):
+    """Return a function for a step, which appends to `calls` and fails the first `times` calls."""
+
+    def function() -> None:
+        calls.append("step")
+        if calls.count("step") <= times:
+            error = error_type("failed")
+            error.host = "mail"
+            raise error
+
+    return function
+
+
+# asyncio replaces a TimeoutError that leaves a thread with a copy.
+
+
+@pytest.mark.parametrize("wait", [embedq.await_for, partial(asyncio.to_thread, embedq.wait_for)])
+def test_uncaught_timeout_of_an_async_job_is_final_and_reopened(app, box, wait):
+    @app.job
+    async def review() -> bool:
+        return await wait("approved", bool, timeout="1h")
+
+    handle = review.enqueue()
+    assert [each.outcome for each in box.advance("2h")] == ["suspended", "dead"]
+    app.jobs.redrive([handle.id])
+    assert [each.outcome for each in box.run_until_idle()] == ["suspended"]
+
+
+def test_replayed_timeout_of_an_async_step_keeps_its_attributes(app, box):
+    @app.job
+    async def send() -> str:
+        try:
+            await embedq.astep("send", failing([], TimeoutError))
+        except TimeoutError as error:
+            await embedq.asleep("pause", "1m")
+            return error.host
+        return "sent"
+
+    assert send.enqueue().result() == "mail"
+
+
+@pytest.mark.parametrize("step", [embedq.astep, partial(asyncio.to_thread, embedq.step)])
+def test_retry_of_an_async_job_repeats_the_step_whose_timeout_it_raised(app, box, step):
+    calls = []
+
+    @app.job(retry=RetryPolicy(2))
+    async def send() -> None:
+        try:
+            await step("send", failing(calls, TimeoutError))
+        except TimeoutError:
+            await embedq.asleep("pause", "1m")
+            await embedq.astep("log", int)
+            raise
+
+    send.enqueue().result()
+    assert calls == ["step", "step"]
