@@ -4,16 +4,49 @@ docs/reference/limits.md is generated from the field comments, which have the fo
 description`.
 """
 
+import math
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Self
 
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
+_YEAR_S: Final = 365 * 24 * 3600.0
+
+#: The supported range of some fields. The file format and the protocols set most of the bounds.
+RANGES: Final[dict[str, tuple[float, float]]] = {
+    "name_bytes": (32, 255),
+    "key_bytes": (1, 255),
+    "priority_max": (0, 9),
+    "attempts_max": (1, 255),
+    "delay_max_s": (0.0, 100 * _YEAR_S),
+    "lease_min_s": (0.1, 12 * 3600.0),
+    "lease_max_s": (0.1, 12 * 3600.0),
+    "lease_default_s": (0.1, 12 * 3600.0),
+    "max_crashes": (0, 255),
+    "error_bytes": (64, MIB),
+    "attempts_kept": (1, 10_000),
+    "dedup_window_s": (0.0, _YEAR_S),
+}
+
+
+class _RecordsArguments:
+    """Records keyword arguments, to tell a default that was passed from one that was omitted."""
+
+    __slots__ = ("_given", "_problems")
+
+    def __new__(cls, *_args: object, **kwargs: object) -> Self:
+        self = super().__new__(cls)
+        object.__setattr__(self, "_given", frozenset(kwargs))
+        return self
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
-    """Size limits and tuning parameters of a broker."""
+class Limits(_RecordsArguments):
+    """Size limits and tuning parameters of a broker.
+
+    A value outside its supported range is replaced by the nearest supported one, and the
+    broker logs a warning.
+    """
 
     # Messages
 
@@ -31,10 +64,10 @@ class Limits:
     key_bytes: int = 255
     #: level: Highest priority; the lowest is 0. Each level has its own in-memory index.
     priority_max: int = 9
-    #: attempts: Largest finite `max_attempts`. Some protocols send it in one byte.
+    #: attempts: Largest finite `max_attempts` of a message or queue.
     attempts_max: int = 255
-    #: seconds: Longest delay or time to live. A larger value usually has the wrong unit.
-    delay_max_s: float = 365 * 24 * 3600.0
+    #: seconds: Longest delay or time to live of a put, and longest delay of a nack or `Retry`.
+    delay_max_s: float = _YEAR_S
 
     # Batches
 
@@ -49,15 +82,15 @@ class Limits:
     lease_min_s: float = 0.1
     #: seconds: Longest lease. This bounds how long a lost consumer can block a message.
     lease_max_s: float = 12 * 3600.0
-    #: seconds: Default lease. Leases are renewed while the worker is alive.
+    #: seconds: Default `lease` of queues. Leases are renewed while the worker is alive.
     lease_default_s: float = 30.0
-    #: crashes: Worker or host crashes during one message before it is dead-lettered.
+    #: crashes: Default `max_crashes` of queues: crashes before a message is dead-lettered.
     max_crashes: int = 3
     #: bytes: One stored error, including its traceback. Longer errors are truncated.
     error_bytes: int = 4 * KIB
     #: rows: Most recent attempts that are kept with a dead letter.
     attempts_kept: int = 100
-    #: seconds: Default period in which a repeated dedup key is treated as a duplicate.
+    #: seconds: Default `dedup_window` of queues, in which a repeated dedup key is a duplicate.
     dedup_window_s: float = 600.0
 
     # Spark sink batches, which are staged and then published in one transaction
@@ -100,5 +133,38 @@ class Limits:
     #: bytes: The JSON value of one signal.
     signal_bytes: int = 1 * MIB
 
+    def __post_init__(self) -> None:
+        problems = []
+        for name, (low, high) in RANGES.items():
+            value = getattr(self, name)
+            is_number = isinstance(value, int | float) and not math.isnan(value)
+            used = type(low)(min(max(value, low), high)) if is_number else getattr(LIMITS, name)
+            if used != value:
+                expected = f"a number from {low} to {high}"
+                problems.append(f"Limits.{name} must be {expected}, got {value!r}; using {used}")
+            object.__setattr__(self, name, used)
+        object.__setattr__(self, "_problems", tuple(problems))
+
 
 LIMITS: Final = Limits()
+
+
+def replaced_values(limits: Limits) -> tuple[str, ...]:
+    """Describe the unsupported values that were passed for `limits`."""
+    return getattr(limits, "_problems", ())
+
+
+def queue_defaults_of(limits: Limits) -> dict[str, int]:
+    """Return the `QueuePolicy` fields for which `limits` sets a default."""
+    lease_s = min(max(limits.lease_default_s, limits.lease_min_s), limits.lease_max_s)
+    given = getattr(limits, "_given", ())  # msgspec decodes a sidecar's limits without __new__
+    settings = (
+        ("max_crashes", "max_crashes", limits.max_crashes, 1),
+        ("lease_default_s", "lease_ms", lease_s, 1000),
+        ("dedup_window_s", "dedup_window_ms", limits.dedup_window_s, 1000),
+    )
+    return {
+        setting: round(value * scale)
+        for field, setting, value, scale in settings
+        if field in given or value != getattr(LIMITS, field)
+    }

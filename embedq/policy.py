@@ -240,6 +240,13 @@ class QueuePolicy(Serializable, msgspec.Struct, frozen=True, kw_only=True):
             raise StoreCorrupt(f"stored queue settings are corrupt: {error}") from error
 
 
+class QueueDefaults(msgspec.Struct, frozen=True):
+    """The settings of a new queue, and by queue id, the settings that ignore a new default."""
+
+    policy: QueuePolicy = msgspec.field(default_factory=QueuePolicy)
+    pinned: dict[int, frozenset[str]] = msgspec.field(default_factory=dict)
+
+
 def _invalid(
     argument: str, value: object, expected: str, hint: str | None = None
 ) -> InvalidOption:

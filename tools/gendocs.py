@@ -186,6 +186,8 @@ def render_limits() -> str:
         for name, comment in comments_of(module, kind).items():
             unit, _, reason = comment.partition(":")
             value = getattr(values, name)
+            if name in getattr(module, "RANGES", ()):
+                reason += " Range: {} to {}.".format(*map(_number, module.RANGES[name]))
             rows.append((f"`{name}`", _number(value), unit.strip(), reason.strip()))
         return _table(("limit", "value", "unit", "description"), rows)
 
@@ -193,7 +195,8 @@ def render_limits() -> str:
         "Limits",
         "embedq/limits.py",
         "A message or call that exceeds a limit raises `LimitExceeded`, `InvalidName` or "
-        "`InvalidOption`. Pass `Broker(limits=Limits(...))` to change limits.",
+        "`InvalidOption`. Pass `Broker(limits=Limits(...))` to change limits; see "
+        "[Configuration](../configuration.md#limits).",
         table(limits, "Limits", limits.LIMITS),
         "## Listeners",
         "These are the fields of `embedq.net.NetLimits`. A client that exceeds one affects "

@@ -24,9 +24,16 @@ from embedq.app.settings import (
 )
 from embedq.broker.features import Feature
 from embedq.clock import Clock
-from embedq.errors import ForkedBroker, InvalidOption, NotRunning, StorageError, UsageError
+from embedq.errors import (
+    ForkedBroker,
+    InvalidOption,
+    NotRunning,
+    StorageError,
+    UnsupportedOption,
+    UsageError,
+)
 from embedq.events import Events, Listener, check_listener
-from embedq.limits import Limits
+from embedq.limits import Limits, queue_defaults_of, replaced_values
 from embedq.support.fork import detect_fork, immortalise, on_fork
 from embedq.support.locks import LazyRLock, new_lock
 
@@ -59,6 +66,8 @@ class BackendHolder:
     ) -> None:
         self._arguments = check_arguments(arguments)
         check_clock_and_limits(clock, limits)
+        for problem in replaced_values(limits):
+            logging.getLogger("embedq").warning("%s", problem)
         self.clock = clock
         self.limits = limits
         self._lock = LazyRLock()
@@ -225,6 +234,7 @@ class BackendHolder:
                 backend.redact = self.settings.redact
                 self.subscriptions.attach(backend.events)  # first, to receive startup events
                 backend.announce()
+                self._store_queue_defaults(backend)
                 queues = {
                     name: (backend, self._declare(backend, name, changes))
                     for name, changes in self._declarations.items()
@@ -243,6 +253,13 @@ class BackendHolder:
             self._closed_memory = None
             self._close_when_child_exits()
             return node
+
+    def _store_queue_defaults(self, backend: Backend) -> None:
+        if defaults := queue_defaults_of(self.limits):
+            try:
+                backend.admin.set_queue_defaults(defaults)
+            except (StorageError, UnsupportedOption) as error:
+                logging.getLogger("embedq").warning("cannot store the queue defaults: %s", error)
 
     def redaction_rules(self) -> list[Rule]:
         """Return the rules for this broker's redaction settings and jobs."""

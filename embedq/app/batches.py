@@ -13,6 +13,7 @@ from embedq import tracing
 from embedq.app.backend import BackendHolder
 from embedq.app.options import PutOptions, make_draft, timeout_seconds
 from embedq.errors import QueueNotFound
+from embedq.limits import Limits
 from embedq.message import Draft, Receipt
 from embedq.payload import JSON
 from embedq.policy import Duration
@@ -105,8 +106,9 @@ class BatchProducer:
     ) -> tuple[DeclaredOutboxes, dict[str, list[Draft]]]:
         timeout_seconds(timeout)  # only validated, because an outbox never waits for space
         outboxes = cast("DeclaredOutboxes", self._holder.outboxes)
-        now = outboxes.now_ms()
-        return outboxes, {name: _make_drafts(*batch, now, 0) for name, batch in batches.items()}
+        now, limits = outboxes.now_ms(), self._holder.limits
+        drafts = {name: _make_drafts(*batch, now, 0, limits) for name, batch in batches.items()}
+        return outboxes, drafts
 
     def _forget(self, batches: Batches) -> None:
         for name in batches:
@@ -120,7 +122,7 @@ def _traced_drafts(
     """Yield the drafts of each queue and a list for all receipts, in a send span per queue."""
     now = backend.now_ms()
     drafts = [
-        (queue, _make_drafts(*batch, now, queue.policy.dedup_window_ms))
+        (queue, _make_drafts(*batch, now, queue.policy.dedup_window_ms, backend.limits))
         for queue, batch in zip(queues, batches.values(), strict=True)
     ]
     receipts: list[Receipt] = []
@@ -136,14 +138,18 @@ def _traced_drafts(
 
 
 def _make_drafts(
-    bodies: Sequence[bytes], options: Sequence[Mapping[str, Any]], now: int, window: int
+    bodies: Sequence[bytes],
+    options: Sequence[Mapping[str, Any]],
+    now: int,
+    window: int,
+    limits: Limits,
 ) -> list[Draft]:
     templates: dict[int, Draft] = {}  # the calls of one job usually share their options
     drafts = []
     for body, each in zip(bodies, options, strict=True):
         template = templates.get(id(each))
         if template is None:
-            template = make_draft(JSON, b"", now, window, cast("PutOptions", each))
+            template = make_draft(JSON, b"", now, window, cast("PutOptions", each), limits)
             templates[id(each)] = template
         drafts.append(replace(template, body=body))
     return drafts

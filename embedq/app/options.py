@@ -17,6 +17,7 @@ from embedq.errors import InvalidOption, InvalidPayload, LimitExceeded, short_re
 from embedq.ids import SEQ_MAX
 from embedq.limits import LIMITS, Limits
 from embedq.message import Draft, UniqueKey, draft
+from embedq.names import check_key
 from embedq.payload import UNSUPPORTED_TYPE_HINT, encode, unsupported_type
 from embedq.policy import Duration, QueuePolicy, RetryPolicy, WhenFull
 
@@ -100,14 +101,12 @@ def check_known(call: str, options: Mapping[str, object], known: type) -> None:
 
 
 #: Valid ranges of the duration options, for error messages.
-_DURATION_RANGES: Final = {
-    "lease": f"between {LIMITS.lease_min_s:g} and {LIMITS.lease_max_s:g} seconds",
-    "dedup_window": "at most 365 days",
-    "retain": "at most 36500 days",
-}
+_DURATION_RANGES: Final = {"dedup_window": "at most 365 days", "retain": "at most 36500 days"}
 
 
-def policy_changes(retry: RetryPolicy | None, options: QueueOptions) -> dict[str, object]:
+def policy_changes(
+    retry: RetryPolicy | None, options: QueueOptions, limits: Limits = LIMITS
+) -> dict[str, object]:
     """Validate queue options and return them as QueuePolicy fields."""
     check_known("broker.queue", options, QueueOptions)
     changes: dict[str, object] = {}
@@ -116,9 +115,9 @@ def policy_changes(retry: RetryPolicy | None, options: QueueOptions) -> dict[str
             raise invalid_value(
                 "retry", retry, "a RetryPolicy", "for example, retry=RetryPolicy(max_attempts=3)"
             )
-        changes["max_attempts"] = retry.stored_max_attempts
+        changes["max_attempts"] = _stored_attempts(retry.max_attempts, limits)
     for name, value in options.items():
-        field, stored = _policy_field(name, value)
+        field, stored = _policy_field(name, value, limits)
         try:
             QueuePolicy().changed(**{field: stored})  # validate now, before the database is opened
         except InvalidOption as error:
@@ -130,26 +129,31 @@ def policy_changes(retry: RetryPolicy | None, options: QueueOptions) -> dict[str
     return changes
 
 
-def _policy_field(name: str, value: object) -> tuple[str, object]:
+def _policy_field(name: str, value: object, limits: Limits) -> tuple[str, object]:
     """Return the QueuePolicy field name and value for a queue option."""
-    if name in {"lease", "dedup_window"}:
-        return f"{name}_ms", _to_ms(value, name)
+    if name == "lease":
+        low, high, lease_ms = limits.lease_min_s, limits.lease_max_s, _to_ms(value, name)
+        if not round(low * 1000) <= lease_ms <= round(high * 1000):
+            raise invalid_value(name, value, f"between {low:g} and {high:g} seconds")
+        return "lease_ms", lease_ms
+    if name == "dedup_window":
+        return "dedup_window_ms", _to_ms(value, name)
     if name == "retain":
         return "retain_ms", None if value is None else _to_ms(value, name)
     if name == "max_attempts":
-        return name, _stored_attempts(value)
+        return name, _stored_attempts(value, limits)
     return name, value
 
 
-def _stored_attempts(value: object) -> int:
+def _stored_attempts(value: object, limits: Limits) -> int:
     """Return `max_attempts` in its stored form, where 0 means unlimited."""
     if value is None:
         return 0
-    if type(value) is not int or not 1 <= value <= LIMITS.attempts_max:
+    if type(value) is not int or not 1 <= value <= limits.attempts_max:
         raise invalid_value(
             "max_attempts",
             value,
-            f"an integer from 1 to {LIMITS.attempts_max}",
+            f"an integer from 1 to {limits.attempts_max}",
             "use None for unlimited attempts",
         )
     return value
@@ -159,20 +163,21 @@ def _to_ms(value: object, argument: str) -> int:
     return round(parse_duration(value, argument) * 1000)  # type: ignore[arg-type]
 
 
-def _deadline_ms(value: object, argument: str, now_ms: int) -> int:
-    """Return `now_ms` plus the duration `value`, which is limited to one year."""
+def _deadline_ms(value: object, argument: str, now_ms: int, limits: Limits) -> int:
+    """Return `now_ms` plus the duration `value`, which is limited to `delay_max_s`."""
     ahead = _to_ms(value, argument)
-    if ahead > LIMITS.delay_max_s * 1000:
-        raise _too_far(argument, value)
+    if ahead > limits.delay_max_s * 1000:
+        raise _too_far(argument, value, limits)
     return now_ms + ahead
 
 
-def _too_far(argument: str, value: object) -> InvalidOption:
-    days = LIMITS.delay_max_s / 86_400
+def _too_far(argument: str, value: object, limits: Limits) -> InvalidOption:
+    seconds = limits.delay_max_s
+    longest = f"{seconds:g} seconds" if seconds < 86_400 else f"{seconds / 86_400:g} days"  # noqa: PLR2004
     return invalid_value(
         argument,
         value,
-        f"at most {days:g} days in the future",
+        f"at most {longest} in the future",
         "check the unit: numbers are seconds",
     )
 
@@ -297,19 +302,27 @@ def _accepted_classes(kind: object) -> tuple[type, ...] | None:
     return (kind,)
 
 
-def make_draft(kind: int, body: bytes, now_ms: int, window_ms: int, options: PutOptions) -> Draft:
+def make_draft(
+    kind: int,
+    body: bytes,
+    now_ms: int,
+    window_ms: int,
+    options: PutOptions,
+    limits: Limits = LIMITS,
+) -> Draft:
     """Validate put options and return the message draft.
 
     `now_ms` is the time of the put, and `window_ms` is the queue's deduplication window.
     """
     if isinstance(unique := options.get("unique_key"), UniqueKey):
         public = {name: value for name, value in options.items() if name != "unique_key"}
-        message = make_draft(kind, body, now_ms, window_ms, cast("PutOptions", public))
+        message = make_draft(kind, body, now_ms, window_ms, cast("PutOptions", public), limits)
+        check_key(unique.key, "unique_key", limits)
         return replace(message, unique_key=unique.key, unique_until_start=unique.until_start)
     check_known("put", options, PutOptions)
     ttl = options.get("ttl")
-    available = _available_at_ms(options.get("delay"), options.get("at"), now_ms)
-    expires = None if ttl is None else _deadline_ms(ttl, "ttl", now_ms)
+    available = _available_at_ms(options.get("delay"), options.get("at"), now_ms, limits)
+    expires = None if ttl is None else _deadline_ms(ttl, "ttl", now_ms, limits)
     if expires == now_ms:
         raise invalid_value(
             "ttl", ttl, "at least 1 ms", "omit ttl for a message that never expires"
@@ -330,20 +343,23 @@ def make_draft(kind: int, body: bytes, now_ms: int, window_ms: int, options: Put
         dedup_key=options.get("dedup_key"),
         dedup_window_ms=window_ms,
         ordering_key=options.get("ordering_key"),
-        max_attempts=_stored_attempts(options["max_attempts"])
+        max_attempts=_stored_attempts(options["max_attempts"], limits)
         if "max_attempts" in options
         else None,
         now_ms=now_ms,
+        limits=limits,
     )
 
 
-def _available_at_ms(delay: Duration | None, at: At | None, now_ms: int) -> int | None:
+def _available_at_ms(
+    delay: Duration | None, at: At | None, now_ms: int, limits: Limits
+) -> int | None:
     if delay is not None:
         if at is not None:
             raise InvalidOption(
                 "delay and at cannot be used together", hint="pass only one", argument="at"
             )
-        return _deadline_ms(delay, "delay", now_ms)
+        return _deadline_ms(delay, "delay", now_ms, limits)
     if at is None:
         return None
     if isinstance(at, datetime):
@@ -358,8 +374,8 @@ def _available_at_ms(delay: Duration | None, at: At | None, now_ms: int) -> int 
         seconds = at
     else:
         raise invalid_value("at", at, "a timezone-aware datetime or a Unix timestamp")
-    if seconds * 1000 > now_ms + LIMITS.delay_max_s * 1000:
-        raise _too_far("at", at)
+    if seconds * 1000 > now_ms + limits.delay_max_s * 1000:
+        raise _too_far("at", at, limits)
     return max(0, round(seconds * 1000))
 
 
@@ -391,7 +407,7 @@ def make_drafts(
                 hint="split the messages across several calls; each call is one transaction",
             )
         if options or len(data) > limits.body_bytes:
-            drafts.append(make_draft(kind, data, now_ms, window_ms, options))
+            drafts.append(make_draft(kind, data, now_ms, window_ms, options, limits))
         else:
             drafts.append(Draft(data, kind))
     return drafts

@@ -141,7 +141,9 @@ class RejectTask(SettleTask):
         super().__init__(engine, group, leases)
         self._reason = reason
         # Handlers and clients may pass arbitrary text of any length.
-        self._detail = truncate_text(safe_redactor(engine.redact)(detail))
+        self._detail = truncate_text(
+            safe_redactor(engine.redact)(detail), engine.limits.error_bytes
+        )
         self._moved_by = truncate_text(moved_by)
         self.outcome = Outcome.FAILED
         self.cause: bytes | None = None

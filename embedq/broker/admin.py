@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
+from embedq.broker import queue_defaults
 from embedq.broker.core import Core, Progress, StoreOnlyTask
 from embedq.broker.dead_letters import (
     DeadLetterFilter,
@@ -50,7 +51,7 @@ from embedq.broker.monitoring.stats import (
 )
 from embedq.broker.offsets import commit_offset, group_position, register_offset_group, seek_group
 from embedq.broker.purge import cancel_messages, purge_group, purge_queue, remove_group
-from embedq.broker.registry import declare_queue, ensure_group, get_group, get_queue, pause_queue
+from embedq.broker.registry import ensure_group, get_group, get_queue, pause_queue
 from embedq.broker.settle import settle_by_seq
 from embedq.broker.staging import (
     Published,
@@ -158,7 +159,12 @@ class Admin:
 
     def declare(self, queue: str, changes: dict[str, Any]) -> QueueInfo:
         """Create a queue if necessary and update the given `QueuePolicy` fields."""
-        return _queue_info(declare_queue(self._engine, queue, changes))
+        return _queue_info(queue_defaults.declare(self._engine, queue, changes))
+
+    @requires(Feature.QUEUE_DEFAULTS)
+    def set_queue_defaults(self, changes: dict[str, int]) -> None:
+        """Store defaults for new queues, and for existing ones without their own value."""
+        queue_defaults.set_defaults(self._engine, changes)
 
     def info(self, queue: str) -> QueueInfo:
         """Return the settings and groups of an existing queue."""

@@ -18,6 +18,7 @@ from embedq.errors import InvalidOption, short_repr
 from embedq.events import Events
 from embedq.ids import MessageIds
 from embedq.limits import Limits
+from embedq.policy import QueueDefaults
 from embedq.storage.ops import Op, PruneScanned, PruneSettled
 from embedq.storage.read.history import JobTotals
 from embedq.storage.read.reader import DatabaseReader
@@ -82,6 +83,7 @@ class Core(Protocol):
     events: Events
     ids: MessageIds
     queues: dict[str, QueueState]
+    queue_defaults: QueueDefaults
     deadlines: Deadlines
     #: Replaced by the IPC server, so it must not be cached.
     recalls: Recalls

@@ -119,7 +119,8 @@ def crash_summary(error: ErrorInfo) -> str:
 def host_crash_error(engine: Core, epoch: int) -> bytes | None:
     """Return the encoded crash report of the host of `epoch`, or None if it did not crash."""
     crash = engine.store.deaths.get(epoch)
-    return None if crash is None else encode_error(describe_crash(crash), engine.redact)
+    error = None if crash is None else describe_crash(crash)
+    return encode_error(error, engine.redact, engine.limits)
 
 
 def host_crash_summary(engine: Core, epoch: int) -> str:

@@ -25,7 +25,7 @@ from embedq.clock import parse_duration
 from embedq.decisions import DeliveryOutcome, Reject, Retry
 from embedq.errors import InvalidOption, StaleLease, short_repr
 from embedq.lifecycle import Reason
-from embedq.limits import LIMITS
+from embedq.limits import Limits
 from embedq.message import ErrorInfo
 from embedq.payload import content_type, decode
 from embedq.policy import Duration, RetryPolicy
@@ -270,7 +270,7 @@ class Delivery(Generic[T]):
         Raises:
             StaleLease: The lease has expired or the delivery is already settled.
         """
-        self._settle(_rejection(reason, error))
+        self._settle(_rejection(reason, error, self._backend.limits))
 
     def release(self) -> None:
         """Requeue the message at its original position without counting an attempt.
@@ -290,7 +290,7 @@ class Delivery(Generic[T]):
             InvalidOption: The duration is outside the allowed range.
             StaleLease: The lease has expired or the delivery is already settled.
         """
-        seconds = _lease_seconds(duration)
+        seconds = _lease_seconds(duration, self._backend.limits)
         self._check_open()
         try:
             self._backend.extend(self.lease, seconds)
@@ -309,7 +309,7 @@ class Delivery(Generic[T]):
 
     async def areject(self, reason: str = "", error: BaseException | str | None = None) -> None:
         """Async variant of `reject`."""
-        await self._asettle(_rejection(reason, error))
+        await self._asettle(_rejection(reason, error, self._backend.limits))
 
     async def arelease(self) -> None:
         """Async variant of `release`."""
@@ -319,7 +319,7 @@ class Delivery(Generic[T]):
         """Async variant of `extend`."""
         import asyncio  # noqa: PLC0415  # lazy import
 
-        seconds = _lease_seconds(duration)
+        seconds = _lease_seconds(duration, self._backend.limits)
         self._check_open()
         try:
             await asyncio.to_thread(self._backend.extend, self.lease, seconds)
@@ -359,10 +359,10 @@ class Delivery(Generic[T]):
     def _nack_disposition(
         self, delay: Duration | None, error: BaseException | str | None
     ) -> Disposition:
-        info = _error_info(error)
+        info = _error_info(error, self._backend.limits)
         policy = self.retry
         if delay is not None:
-            return Nack(info, _delay_seconds(delay))
+            return Nack(info, _delay_seconds(delay, self._backend.limits))
         if policy is None:
             return Nack(info)
         if isinstance(error, Exception) and policy.gives_up(error):
@@ -381,7 +381,8 @@ class Delivery(Generic[T]):
             case Retry():
                 return self._nack_disposition(error.delay, error.__cause__ or error.__context__)
             case Reject():
-                return _rejection(error.reason, error.__cause__ or error.__context__)
+                cause = error.__cause__ or error.__context__
+                return _rejection(error.reason, cause, self._backend.limits)
             case Exception():
                 return self._nack_disposition(None, error)
             case _:
@@ -463,9 +464,9 @@ class BatchSettlement(Generic[T]):
         reason: str,
     ) -> None:
         parse_disposition(how)
-        rejection = _rejection(reason, None)  # validates `reason` for every `how`
+        rejection = _rejection(reason, None, backend.limits)  # also validates `reason`
         if delay is not None:
-            _delay_seconds(delay)
+            _delay_seconds(delay, backend.limits)
         same: dict[str, Disposition] = {"ack": ACK, "release": RELEASED, "reject": rejection}
         self._deliveries: list[Delivery[T]] = _check_deliveries(backend, queue, deliveries)
         self._dispositions: dict[Lease, Disposition] = {}
@@ -518,45 +519,45 @@ def _check_deliveries(backend: Backend, queue: str, deliveries: Any) -> list[Any
     return list(dict.fromkeys(found))
 
 
-def _error_info(error: BaseException | str | None) -> ErrorInfo | None:
+def _error_info(error: BaseException | str | None, limits: Limits) -> ErrorInfo | None:
     if error is None:
         return None
     if isinstance(error, str):
-        return ErrorInfo.capped("nack", error)
+        return ErrorInfo.capped("nack", error, limit=limits.error_bytes)
     if not isinstance(error, BaseException):
         raise InvalidOption(
             f"error must be an exception or a str, got {short_repr(error)}",
             hint="pass the caught exception or a description",
             argument="error",
         )
-    return ErrorInfo.from_exception(error)
+    return ErrorInfo.from_exception(error, limit=limits.error_bytes)
 
 
-def _rejection(reason: str, error: BaseException | str | None) -> Rejected:
+def _rejection(reason: str, error: BaseException | str | None, limits: Limits) -> Rejected:
     if not isinstance(reason, str):
         raise InvalidOption(
             f"reason must be a str, got {short_repr(reason)}",
             hint="pass an exception as error=",
             argument="reason",
         )
-    return Rejected(Reason.REJECTED, reason, _error_info(error), "consumer")
+    return Rejected(Reason.REJECTED, reason, _error_info(error, limits), "consumer")
 
 
-def _delay_seconds(delay: Duration) -> float:
+def _delay_seconds(delay: Duration, limits: Limits) -> float:
     seconds = parse_duration(delay, "delay")
-    if seconds > LIMITS.delay_max_s:
+    if seconds > limits.delay_max_s:
         raise InvalidOption(
-            f"delay must be at most {LIMITS.delay_max_s:g} seconds, got {seconds:g}",
+            f"delay must be at most {limits.delay_max_s:g} seconds, got {seconds:g}",
             argument="delay",
         )
     return seconds
 
 
-def _lease_seconds(duration: Duration) -> float:
+def _lease_seconds(duration: Duration, limits: Limits) -> float:
     seconds = parse_duration(duration, "duration")
-    if not LIMITS.lease_min_s <= seconds <= LIMITS.lease_max_s:
+    if not limits.lease_min_s <= seconds <= limits.lease_max_s:
         raise InvalidOption(
-            f"lease duration must be between {LIMITS.lease_min_s:g} and {LIMITS.lease_max_s:g} "
+            f"lease duration must be between {limits.lease_min_s:g} and {limits.lease_max_s:g} "
             f"seconds, got {seconds:g}",
             argument="duration",
         )

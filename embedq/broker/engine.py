@@ -9,7 +9,7 @@ from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, Self
 from zlib import crc32
 
-from embedq.broker import registry
+from embedq.broker import queue_defaults, registry
 from embedq.broker.acks import AckTask, ReleaseTask
 from embedq.broker.claim import ClaimRequest, ClaimResult, abandon_claim, run_claim
 from embedq.broker.core import ExclusiveOpsTask
@@ -104,6 +104,8 @@ class Engine:
         self.events = Events(self.clock)
         self.events.add_source(self._event_counts)
         self.queues = registry.load_queues(store, limits)
+        self.queue_defaults = queue_defaults.load_defaults(store)
+        store.keep_attempts(limits.attempts_kept)
         self.counts_exact = store.clean
         self.interruptions = 0
         self.recovered_leases: RecoveredLeases | None = None
@@ -207,7 +209,7 @@ class Engine:
 
     def declare(self, name: str, changes: Mapping[str, object]) -> QueueState:
         """Return a queue, creating it if necessary, and update the given policy fields."""
-        return registry.declare_queue(self, name, changes)
+        return queue_defaults.declare(self, name, changes)
 
     def existing_queue(self, name: str) -> QueueState:
         """Return an existing queue, or raise QueueNotFound."""

@@ -30,6 +30,7 @@ class Feature(Enum):
     OUTBOX = "outboxes"
     PROTOCOL_DEFAULTS = "replaceable queue defaults of network protocols"
     PREFETCH = "prefetching"
+    QUEUE_DEFAULTS = "queue defaults from Limits"
     QUEUE_DELETION = "deleting queues"
     REDACTION_RULES = "redaction rules that are stored in the database"
     REMOTE_LISTING = "listing queues and messages over TCP"

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection
+from contextlib import suppress
 
 from embedq.broker.engine import Engine
 from embedq.broker.lease_recovery import expect_sessions
+from embedq.broker.queue_defaults import set_defaults
 from embedq.clock import Clock, SystemClock
-from embedq.limits import LIMITS, Limits
+from embedq.errors import StoreFull
+from embedq.limits import LIMITS, Limits, queue_defaults_of
 from embedq.storage.connection import Durability
 from embedq.storage.memory import MemoryStore
 from embedq.storage.sqlite import open_store
@@ -54,12 +57,15 @@ def open_engine(
         engine = Engine(MemoryStore(), clock=clock, limits=limits)
     else:
         engine = _open_file(path, durability, clock, limits)
-    if survivors is not None:
-        try:
+    try:
+        if defaults := queue_defaults_of(limits):
+            with suppress(StoreFull):  # consumers must be able to start on a full disk
+                set_defaults(engine, defaults)
+        if survivors is not None:
             expect_sessions(engine, survivors)
-        except BaseException:
-            engine.close()  # otherwise the file lock would block every other process
-            raise
+    except BaseException:
+        engine.close()  # otherwise the file lock would block every other process
+        raise
     if maintenance and upkeep:
         engine.maintenance.start()
     return engine

@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from embedq.errors import InvalidOption, short_repr
+from embedq.limits import LIMITS, Limits
 from embedq.message import ErrorInfo
 
 Redact = Callable[[str], str]
@@ -67,13 +68,22 @@ def redact_error(error: ErrorInfo | None, redact: Redact | None) -> ErrorInfo | 
     if error is None or redact is None:
         return error
     hide = safe_redactor(redact)
-    return ErrorInfo.capped(error.type, hide(error.message), hide(error.traceback))
+    limit = max(LIMITS.error_bytes, len(error.encode()))  # a broker may allow larger errors
+    return ErrorInfo.capped(error.type, hide(error.message), hide(error.traceback), limit=limit)
 
 
-def encode_error(error: ErrorInfo | None, redact: Redact | None) -> bytes | None:
-    """Redact an error and encode it for storage."""
-    redacted = redact_error(error, redact)
-    return None if redacted is None else redacted.encode()
+def encode_error(
+    error: ErrorInfo | None, redact: Redact | None, limits: Limits | None = None
+) -> bytes | None:
+    """Redact an error and encode it. The host passes its `limits`, to truncate what it stores."""
+    error = redact_error(error, redact)
+    if error is None:
+        return None
+    encoded = error.encode()
+    if limits is None or len(encoded) <= limits.error_bytes:
+        return encoded
+    limit = limits.error_bytes
+    return ErrorInfo.capped(error.type, error.message, error.traceback, limit=limit).encode()
 
 
 def redact_json(data: bytes, redact: Redact | None) -> bytes:

@@ -8,7 +8,7 @@ from contextlib import nullcontext
 from embedq.broker.core import Core, ExclusiveOpsTask
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import GroupNotFound, InvalidOption, QueueNotFound, short_repr
-from embedq.limits import Limits
+from embedq.limits import LIMITS, Limits
 from embedq.names import check_group_name, check_queue_name
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import DeclareGroup, DeclareQueue, Op, Pause
@@ -33,7 +33,7 @@ class DeclareQueueTask(Task):
 
     def prepare(self) -> Sequence[Op]:
         """Return the operation, without overwriting a concurrently created queue with defaults."""
-        self._op = DeclareQueue(self._name, self._policy or QueuePolicy())
+        self._op = DeclareQueue(self._name, self._policy or self._engine.queue_defaults.policy)
         if self._policy is None and self._name in self._engine.queues:
             return ()
         return (self._op,)
@@ -113,7 +113,7 @@ def ensure_queue(engine: Core, name: str, policy: QueuePolicy | None) -> QueueSt
     queue = engine.queues.get(name)
     if queue is not None and (policy is None or policy == queue.policy):
         return queue
-    check_queue_name(name)
+    check_queue_name(name, engine.limits if queue is None else LIMITS)
     # The new policy must apply to unstarted messages, and not to finished ones.
     with nullcontext() if queue is None else engine.prefetched.recalled(queue):
         engine.writer.run(DeclareQueueTask(engine, name, policy))
@@ -123,13 +123,14 @@ def ensure_queue(engine: Core, name: str, policy: QueuePolicy | None) -> QueueSt
 def declare_queue(engine: Core, name: str, changes: Mapping[str, object]) -> QueueState:
     """Return a queue, creating it if necessary, and update the given policy fields."""
     queue = engine.queues.get(name)
-    policy = QueuePolicy() if queue is None else queue.policy
+    defaults = engine.queue_defaults.policy
+    policy = defaults if queue is None else queue.policy
     if changes.get("protocol_defaults"):
         if queue is not None and not policy.protocol_defaults:
             return queue
-        policy = QueuePolicy()
+        policy = defaults
     elif policy.protocol_defaults:
-        policy = QueuePolicy()
+        policy = defaults
     return ensure_queue(engine, name, policy.changed(**changes) if changes else None)
 
 
@@ -193,7 +194,7 @@ def ensure_group(engine: Core, queue: QueueState, name: str, start: str) -> Grou
     group = find_group(queue, name)
     if group is None:
         queue.check_exists()
-        check_group_name(name)
+        check_group_name(name, engine.limits)
         check_start(start)
         engine.prefetched.settle_finished(queue)
         engine.writer.run(DeclareGroupTask(engine, queue, name, start))

@@ -158,7 +158,7 @@ class CrashTask(SettleTask):
     ) -> None:
         super().__init__(engine, group, leases)
         self._cause = crash_summary(cause)
-        self._error = encode_error(cause, engine.redact)
+        self._error = encode_error(cause, engine.redact, engine.limits)
         self._planned: list[tuple[Lease, Fail | MoveToDead]] = []
 
     def ops(self) -> Sequence[Op]:

@@ -90,7 +90,7 @@ def _settle_tasks(engine: Core, pairs: SettlePairs) -> list[SettleTask]:
             case Released():
                 released.setdefault((group, _release_type(lease, disposition)), []).append(lease)
             case Nack(error, delay_s, outcome, tail):
-                encoded = encode_error(error, engine.redact)
+                encoded = encode_error(error, engine.redact, engine.limits)
                 delay_ms = round(delay_s * 1000)
                 tasks.append(
                     NackTask(engine, group, [lease], outcome, encoded, delay_ms, tail=tail)
@@ -114,7 +114,7 @@ def _reject_task(engine: Core, lease: Lease, disposition: Rejected) -> RejectTas
     task = RejectTask(
         engine, group, [lease], disposition.reason, disposition.detail, disposition.by
     )
-    task.cause = encode_error(disposition.error, engine.redact)
+    task.cause = encode_error(disposition.error, engine.redact, engine.limits)
     task.outcome = disposition.outcome
     task.logged = disposition.logged
     return task
@@ -165,14 +165,14 @@ class SettleByIdTask(Task):
             case Ack():
                 return self._ack_waiting(now)
             case Rejected(reason, detail, error, by, outcome):
-                encoded = encode_error(error, self._engine.redact)
+                encoded = encode_error(error, self._engine.redact, self._engine.limits)
                 hide = safe_redactor(self._engine.redact)
                 self._dead_letter = MoveToDead(
                     group.id,
                     seq,
                     now,
                     reason,
-                    detail=truncate_text(hide(detail)),
+                    detail=truncate_text(hide(detail), self._engine.limits.error_bytes),
                     moved_by=truncate_text(by),
                     outcome=outcome,
                     error=encoded,

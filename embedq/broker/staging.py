@@ -48,7 +48,6 @@ SINGLE_USE_PREFIX: Final = "once:"
 #: How long a sink's latest batch number is kept: one year, or one day for a single-use sink.
 SINK_RETENTION_MS: Final = 365 * 24 * 3600 * 1000
 SINGLE_USE_RETENTION_MS: Final = 24 * 3600 * 1000
-_DEDUP_WINDOW_MS = round(LIMITS.dedup_window_s * 1000)
 
 
 class PlainBodies(msgspec.Struct, frozen=True, array_like=True, tag=0, gc=False):
@@ -135,17 +134,17 @@ def _check_spec(spec: MessageSpec, now: int, limits: Limits) -> None:
     )
 
 
-def _to_stored_chunk(chunk: PlainBodies | MessageSpecs) -> Chunk:
+def _to_stored_chunk(chunk: PlainBodies | MessageSpecs, window_ms: int) -> Chunk:
     """Add checksums and encode the headers of a validated chunk."""
     if isinstance(chunk, PlainBodies):
         items: list[int | bytes] = [0] * (2 * len(chunk.bodies))
         items[::2] = map(crc32, chunk.bodies)
         items[1::2] = chunk.bodies
         return PlainChunk(chunk.kind, items)
-    return RowChunk([_to_staged_row(spec) for spec in chunk.rows])
+    return RowChunk([_to_staged_row(spec, window_ms) for spec in chunk.rows])
 
 
-def _to_staged_row(spec: MessageSpec) -> StagedRow:
+def _to_staged_row(spec: MessageSpec, window_ms: int) -> StagedRow:
     headers = msgspec.msgpack.encode(spec.headers) if spec.headers else None
     return StagedRow(
         kind=spec.kind,
@@ -159,7 +158,7 @@ def _to_staged_row(spec: MessageSpec) -> StagedRow:
         headers=headers,
         body=spec.body,
         dedup_key=spec.dedup_key,
-        window=0 if spec.dedup_key is None else _DEDUP_WINDOW_MS,
+        window=0 if spec.dedup_key is None else window_ms,
     )
 
 
@@ -266,7 +265,7 @@ def stage_put(
         )
     now = engine.now_ms()
     messages, count = decode_messages(queue, data, now, engine.limits)
-    chunk = encode_chunk(_to_stored_chunk(messages))
+    chunk = encode_chunk(_to_stored_chunk(messages, queue.policy.dedup_window_ms))
     _check_stage_limits(engine, queue, sink, len(chunk))
     op = Stage(queue.id, sink, token, number, count, now, chunk)
     engine.writer.run(StoreOnlyTask(op, len(chunk)))
@@ -284,7 +283,7 @@ def put_through(
     now = engine.now_ms()
     messages, count = decode_messages(queue, data, now, engine.limits)
     record = SinkRow(queue.id, sink, number, count, now, now + SINGLE_USE_RETENTION_MS)
-    chunk = encode_chunk(_to_stored_chunk(messages))
+    chunk = encode_chunk(_to_stored_chunk(messages, queue.policy.dedup_window_ms))
     stage = Stage(queue.id, sink, token, 0, count, now, chunk)
     _recount_if_needed(engine, queue)
     check_fits(queue, count)

@@ -462,7 +462,14 @@ class Jobs:
             raise InvalidOption(message, hint="remove transaction= from using()", argument="job")
         body, options = job.encode(args, kwargs), job.put_options(args, kwargs)
         return make_definition(
-            job.name, job.queue, body, options, timetable, catch_up=catch_up, overlap=overlap
+            job.name,
+            job.queue,
+            body,
+            options,
+            timetable,
+            catch_up=catch_up,
+            overlap=overlap,
+            limits=self._broker.holder.limits,
         )
 
     # Statistics

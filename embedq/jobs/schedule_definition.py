@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from embedq.errors import InvalidOption, short_repr
+from embedq.limits import LIMITS, Limits
 from embedq.message import draft
 from embedq.payload import JSON
 from embedq.storage.read.jobs import ScheduleDefinition
@@ -23,6 +24,7 @@ def make_definition(
     *,
     catch_up: str,
     overlap: str,
+    limits: Limits = LIMITS,
 ) -> ScheduleDefinition:
     """Return the definition of a schedule that enqueues `body`. Raises InvalidOption."""
     _check_choice("catch_up", catch_up, "latest", "all", "skip")
@@ -36,7 +38,7 @@ def make_definition(
         )
     if "max_attempts" in options:
         options["max_attempts"] = options["max_attempts"] or 0
-    message = draft(body, JSON, **options)
+    message = draft(body, JSON, **options, limits=limits)
     return ScheduleDefinition(
         job, queue, timetable.expression, timetable.tz, catch_up, overlap, message
     )

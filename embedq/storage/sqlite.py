@@ -214,6 +214,10 @@ class SqlStore(ABC):
         )
         self.workflows = self._tx.workflows
 
+    def keep_attempts(self, count: int) -> None:
+        """Set the number of attempts that a new dead letter keeps."""
+        self._tx.attempts_kept = count
+
     def _meta(self, key: str) -> Any:  # noqa: ANN401
         row = self._execute(sql.META_GET, (key,)).fetchone()
         return None if row is None else row[0]

@@ -62,6 +62,10 @@ class Store(Protocol):
         """The error that stopped the store, or None."""
         ...
 
+    def keep_attempts(self, count: int) -> None:
+        """Set the number of attempts that a new dead letter keeps."""
+        ...
+
     def stop(self, reason: StorageError) -> None:
         """Make all later calls raise `reason`."""
         ...

@@ -133,7 +133,7 @@ class AttemptLog:
             return None
         if isinstance(raised, DeliveryOutcome):
             raised = raised.__cause__ or raised.__context__ or raised
-        info = describe_error(raised)
+        info = describe_error(raised, self._backend.limits)
         # A log handler may keep the record, and with it an exception of any size.
         is_small = len(info.message.encode()) < LIMITS.error_bytes // 4
         return raised if is_small and info == outcome.error else None

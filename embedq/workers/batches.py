@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar, overload
 from embedq.broker.dispositions import ACK, Disposition
 from embedq.decisions import Reject, Retry
 from embedq.errors import InvalidOption, short_repr
+from embedq.limits import LIMITS
 from embedq.workers.outcomes import AttemptInfo, OutcomePolicy, check_delay
 
 if TYPE_CHECKING:
@@ -100,7 +101,8 @@ class Batch(Sequence[T_co], Generic[T_co]):
             InvalidOption: The delay is invalid.
         """
         if delay is not None:
-            check_delay(delay, "delay")
+            limits = LIMITS if self._deliveries is None else self.deliveries[0].backend.limits
+            check_delay(delay, "delay", limits)
         self._set_outcome(index, Retry(delay))
 
     def fail(self, index: int, error: BaseException) -> None:

@@ -12,7 +12,7 @@ from embedq.clock import parse_duration
 from embedq.decisions import DeliveryOutcome, Reject, Retry
 from embedq.errors import InvalidOption, InvalidPayload, short_repr
 from embedq.lifecycle import Outcome, Reason
-from embedq.limits import LIMITS
+from embedq.limits import LIMITS, Limits
 from embedq.message import ErrorInfo
 from embedq.policy import RetryPolicy, Rng
 
@@ -41,8 +41,11 @@ class AttemptInfo:
 class OutcomePolicy:
     """Applies one retry policy. `rng` supplies the jitter."""
 
-    def __init__(self, policy: RetryPolicy, rng: Rng | None = None) -> None:
+    def __init__(
+        self, policy: RetryPolicy, rng: Rng | None = None, limits: Limits = LIMITS
+    ) -> None:
         self.policy = policy
+        self._limits = limits
         self._rng = rng or random.SystemRandom()
 
     def returned(self, value: object, attempt_info: AttemptInfo) -> Disposition:
@@ -61,7 +64,7 @@ class OutcomePolicy:
         decision = _decision_in(error)
         if decision is not None:
             return self._decided(decision, attempt_info)
-        info = describe_error(error)
+        info = describe_error(error, self._limits)
         if self.policy.gives_up(error):
             detail = f"{info.type} is not retryable: {info.message}"
             return Rejected(Reason.REJECTED, _truncate(detail), info, REJECTED_BY)
@@ -70,7 +73,10 @@ class OutcomePolicy:
     def undecodable(self, error: InvalidPayload) -> Disposition:
         """Dead-letter an undecodable body, because a retry would fail in the same way."""
         return Rejected(
-            Reason.UNDECODABLE, _truncate(error.message), describe_error(error), REJECTED_BY
+            Reason.UNDECODABLE,
+            _truncate(error.message),
+            describe_error(error, self._limits),
+            REJECTED_BY,
         )
 
     def timed_out(self, seconds: float, attempt_info: AttemptInfo) -> Disposition:
@@ -79,7 +85,7 @@ class OutcomePolicy:
         return replace(self._retry(info, attempt_info), outcome=Outcome.TIMED_OUT)
 
     def _decided(self, decision: DeliveryOutcome, attempt_info: AttemptInfo) -> Disposition:
-        info = _cause_of(decision)
+        info = _cause_of(decision, self._limits)
         if isinstance(decision, Reject):
             detail, deliberate = _truncate(decision.reason), type(decision) is not PermanentFailure
             return Rejected(Reason.REJECTED, detail, info, REJECTED_BY, deliberate=deliberate)
@@ -87,10 +93,10 @@ class OutcomePolicy:
         if delay is None:
             return self._retry(info, attempt_info)
         try:
-            seconds = check_delay(delay, "Retry(delay)")
+            seconds = check_delay(delay, "Retry(delay)", self._limits)
         except InvalidOption as invalid:
             # Record the invalid delay as the error and use the policy's delay.
-            return self._retry(describe_error(invalid), attempt_info)
+            return self._retry(describe_error(invalid, self._limits), attempt_info)
         return self._retry(info, attempt_info, seconds)
 
     def _retry(
@@ -123,31 +129,31 @@ def _decision_in(error: BaseException) -> DeliveryOutcome | None:
     return next((each for each in found if isinstance(each, Reject)), found[0])
 
 
-def describe_error(error: BaseException) -> ErrorInfo:
+def describe_error(error: BaseException, limits: Limits = LIMITS) -> ErrorInfo:
     """Return a size-limited ErrorInfo for any exception. Never raises."""
     try:
-        return ErrorInfo.from_exception(error)
+        return ErrorInfo.from_exception(error, limit=limits.error_bytes)
     except BaseException:  # noqa: BLE001 - its __str__ may raise even SystemExit
         return ErrorInfo.capped(type(error).__qualname__, "<exception str() failed>")
 
 
-def check_delay(delay: str | float | timedelta, what: str) -> float:
+def check_delay(delay: str | float | timedelta, what: str, limits: Limits) -> float:
     """Parse a delay into seconds. `what` is the argument name used in InvalidOption."""
     seconds = parse_duration(delay, what)
-    if seconds > LIMITS.delay_max_s:
+    if seconds > limits.delay_max_s:
         raise InvalidOption(
-            f"{what} must be at most {LIMITS.delay_max_s:g} seconds, got {short_repr(delay)}",
+            f"{what} must be at most {limits.delay_max_s:g} seconds, got {short_repr(delay)}",
             argument=what,
         )
     return seconds
 
 
-def _cause_of(decision: DeliveryOutcome) -> ErrorInfo | None:
+def _cause_of(decision: DeliveryOutcome, limits: Limits) -> ErrorInfo | None:
     """Describe the exception that caused a decision, or else where the decision was raised."""
     cause = decision.__cause__ or decision.__context__
     if cause is not None:
-        return describe_error(cause)
-    return describe_error(decision) if decision.__traceback__ is not None else None
+        return describe_error(cause, limits)
+    return describe_error(decision, limits) if decision.__traceback__ is not None else None
 
 
 def _truncate(text: object) -> str:

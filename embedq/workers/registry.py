@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 from embedq.broker.redaction import Redact
 from embedq.errors import DuplicateConsumer, InvalidOption
+from embedq.limits import LIMITS, Limits
 from embedq.support.locks import new_lock
 from embedq.workers.hooks import Hooks
 from embedq.workers.signature import describe_handler
@@ -37,7 +38,10 @@ class Consumers:
         redact: Callable[[], Redact | None] = lambda: None,
         get_path: Callable[[], str] = str,
         set_path: Callable[[str, str | None], object] = lambda _path, _keys: None,
+        limits: Limits = LIMITS,
     ) -> None:
+        #: The broker's limits, which its worker processes also apply.
+        self.limits = limits
         #: Returns the broker's `redact` setting.
         self.redact = redact
         #: Redacts a log line of the application.

@@ -60,7 +60,7 @@ class Runner:
         self.backend = backend
         self.group = group
         self.spec = spec
-        self.outcomes = OutcomePolicy(spec.retry or RetryPolicy(), rng)
+        self.outcomes = OutcomePolicy(spec.retry or RetryPolicy(), rng, backend.limits)
         self.hooks = hooks or Hooks()
         self.attempt_log = AttemptLog(backend, spec)
         self.metrics = ConsumerMetrics(spec.queue, spec.group)
@@ -325,7 +325,7 @@ class Runner:
         if invocation.batch is None and invocation.deliveries:
             policy = invocation.deliveries[0].retry
             if policy is not None and policy is not self.outcomes.policy:
-                return OutcomePolicy(policy, self._rng)
+                return OutcomePolicy(policy, self._rng, self.backend.limits)
         return self.outcomes
 
     def internal_error(self, leases: Sequence[Lease], error: BaseException) -> Settlements:

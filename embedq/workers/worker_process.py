@@ -192,6 +192,7 @@ class Worker:
             session=config.session,
             supervisor=config.parent_session,
             host_timeout=None,
+            limits=consumers.limits,
         )
         backend.redact = consumers.redact()
         backend.events = WorkerEvents(self._sender)

@@ -252,6 +252,18 @@ def test_dedup_keys_hold_between_batches_and_puts(engine: Engine, queue: QueueSt
     assert bodies_of(engine, queue) == [b"1"]
 
 
+def test_dedup_key_lasts_for_the_window_of_the_queue(
+    engine: Engine, queue: QueueState, clock: VirtualClock
+) -> None:
+    engine.declare(queue.name, {"dedup_window_ms": 5_000})
+    stored = []
+    for batch in range(3):
+        rows = spec(engine, MessageSpec(b"", dedup_key="a"))
+        stored.append(publish(engine, rows, batch=batch).stored)
+        clock.advance(3)
+    assert stored == [1, 0, 1]
+
+
 def test_publish_wakes_a_waiter(engine: Engine, queue: QueueState) -> None:
     group = engine.group(queue)
     got: list[bytes] = []

@@ -997,6 +997,9 @@ class OracleStore:
     def stopped(self) -> EmbedqError | None:
         return self._stopped
 
+    def keep_attempts(self, count):
+        assert count == LIMITS.attempts_kept, "the oracle models only the default"
+
     def stop(self, reason: StorageError) -> None:
         self._stopped = reason
 

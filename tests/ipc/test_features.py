@@ -22,6 +22,7 @@ from tests.processes import line_of
 FEATURES_OF_0_3_0 = set(Feature) - {
     Feature.JOURNAL,
     Feature.LATE_STEPS,
+    Feature.QUEUE_DEFAULTS,
     Feature.SCHEDULE_DECLARATIONS,
 }
 HOST = """

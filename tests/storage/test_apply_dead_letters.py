@@ -57,7 +57,9 @@ def move_to_dead(**more: object) -> MoveToDead:
 
 
 def dead_lettered(database: sqlite3.Connection, op: MoveToDead, *rows: DeliveryRow) -> DeadRow:
-    return DeadRow._make((1, *_dead_letter_values(database, op, MESSAGE, list(rows))))
+    return DeadRow._make(
+        (1, *_dead_letter_values(database, op, MESSAGE, list(rows), LIMITS.attempts_kept))
+    )
 
 
 def attempts(letter: DeadRow) -> list[AttemptRecord]:

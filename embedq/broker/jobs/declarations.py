@@ -79,7 +79,7 @@ class Declarations:
             known = self._by_process.get(_caller.get(), {}).get(name)
             self._add(name, definition, declared_at if known is None else known.at)
             record = self._store_latest(name)
-        return record and schedules.position(record, self._engine.now_ms())
+        return None if record is None else schedules.position(record, self._engine.now_ms())
 
     def withdraw(self) -> None:
         """Implement `Admin.schedule_withdraw`."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable, Iterable
 
+from embedq.limits import LIMITS
 from embedq.storage.catalogue import Catalogue
 from embedq.storage.workflow_tracker import WorkflowTracker
 
@@ -27,6 +28,8 @@ class Transaction:
         #: Reserves a number of consecutive seqs and returns the first.
         self.take_seqs = take_seqs
         self.workflows = WorkflowTracker(connection)
+        #: The number of attempts that a dead letter keeps.
+        self.attempts_kept = LIMITS.attempts_kept
         #: The value of `delivery.closed` for the current commit.
         self.closing = 0
         #: The highest session id assigned. The ids of removed sessions are not reused.

@@ -9,7 +9,6 @@ from zlib import crc32
 import msgspec
 
 from embedq.lifecycle import FINAL, Outcome, Reason
-from embedq.limits import LIMITS
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage import statements as sql
 from embedq.storage.ops.base import Op, Transaction
@@ -73,7 +72,7 @@ class MoveToDead(Op, msgspec.Struct):
             return
         message = found[0]
         open_row = rows[-1] if rows and rows[-1].ended is None else None
-        values = _dead_letter_values(tx.connection, self, message, rows)
+        values = _dead_letter_values(tx.connection, self, message, rows, tx.attempts_kept)
         if open_row is not None:
             cause = self.error or ErrorInfo.capped(self.reason, self.detail).encode()
             record_failure(tx, self.group, self.seq, self.ended, cause)
@@ -165,7 +164,11 @@ class Expire(Op, msgspec.Struct):
 
 
 def _dead_letter_values(
-    connection: sqlite3.Connection, op: MoveToDead, message: Stored, rows: list[DeliveryRow]
+    connection: sqlite3.Connection,
+    op: MoveToDead,
+    message: Stored,
+    rows: list[DeliveryRow],
+    kept: int,
 ) -> tuple[object, ...]:
     """Return the parameters of `DEAD_ADD`, given the message's deliveries to the group."""
     return (
@@ -176,7 +179,7 @@ def _dead_letter_values(
         op.reason,
         op.detail,
         op.moved_by,
-        _attempts(connection, op, [row for row in rows if row.attempt][-LIMITS.attempts_kept :]),
+        _attempts(connection, op, [row for row in rows if row.attempt][-kept:]),
         message.put_at,
         message.kind,
         message.crc,

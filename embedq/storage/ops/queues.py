@@ -46,6 +46,18 @@ class DeclareQueue(Op, msgspec.Struct):
         tx.catalogue.set_queue(row)
 
 
+QUEUE_DEFAULTS_KEY = "queue_defaults"
+
+
+class SaveQueueDefaults(Op, msgspec.Struct):
+    """Store the encoded `QueueDefaults`."""
+
+    encoded: str
+
+    def execute(self, tx: Transaction) -> None:
+        tx.execute("INSERT OR REPLACE INTO meta VALUES (?,?)", (QUEUE_DEFAULTS_KEY, self.encoded))
+
+
 QUEUE_PAUSE = "UPDATE queue SET paused=? WHERE id=?"
 
 

@@ -1,0 +1,105 @@
+"""The stored defaults of queue settings, which come from `Limits`.
+
+A queue stores every setting, whether or not it was given. A setting counts as the queue's own if
+it differs from the default or is pinned. The others change together with the default.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from typing import Final
+
+import msgspec
+
+from embedq.broker.core import Core
+from embedq.broker.registry import declare_queue, register_queue
+from embedq.broker.state import QueueState
+from embedq.errors import InvalidOption
+from embedq.policy import QueueDefaults
+from embedq.storage import statements
+from embedq.storage.ops import DeclareQueue, Op
+from embedq.storage.ops.queues import QUEUE_DEFAULTS_KEY, SaveQueueDefaults
+from embedq.storage.store import Store
+from embedq.storage.writer import Task
+
+#: The `QueuePolicy` fields whose defaults can be changed.
+SETTINGS: Final = frozenset({"max_crashes", "lease_ms", "dedup_window_ms"})
+
+
+def load_defaults(store: Store) -> QueueDefaults:
+    """Read the defaults from the store."""
+    key = (QUEUE_DEFAULTS_KEY,)
+    row = store.query(lambda db: db.execute(statements.META_GET, key).fetchone())
+    try:
+        return QueueDefaults() if row is None else msgspec.json.decode(row[0], type=QueueDefaults)
+    except (msgspec.MsgspecError, InvalidOption, TypeError, UnicodeError) as error:
+        logging.getLogger("embedq").warning("ignoring the damaged queue defaults: %s", error)
+        return QueueDefaults()
+
+
+def set_defaults(engine: Core, changes: Mapping[str, int]) -> None:
+    """Implement `Admin.set_queue_defaults`."""
+    if unknown := changes.keys() - SETTINGS:
+        raise InvalidOption(
+            f"queue setting {min(unknown)!r} has no configurable default",
+            hint=f"use one of: {', '.join(sorted(SETTINGS))}",
+        )
+    if engine.queue_defaults.policy.changed(**changes) != engine.queue_defaults.policy:
+        with ExitStack() as stack:  # as in `ensure_queue`
+            for queue in list(engine.queues.values()):
+                stack.enter_context(engine.prefetched.recalled(queue))
+            engine.writer.run(_UpdateTask(engine, changes, {}))
+
+
+def declare(engine: Core, name: str, changes: Mapping[str, object]) -> QueueState:
+    """Like `declare_queue`, but also pin the given settings that equal their default."""
+    queue = declare_queue(engine, name, changes)
+    given = frozenset(() if changes.get("protocol_defaults") else SETTINGS & changes.keys())
+    if any(_follows(engine.queue_defaults, queue, setting) for setting in given):
+        engine.writer.run(_UpdateTask(engine, {}, {queue.id: given}))
+    return queue
+
+
+def _follows(defaults: QueueDefaults, queue: QueueState, setting: str) -> bool:
+    """Return whether a queue has no value of its own for a setting."""
+    is_default = getattr(queue.policy, setting) == getattr(defaults.policy, setting)
+    return is_default and setting not in defaults.pinned.get(queue.id, ())
+
+
+class _UpdateTask(Task):
+    """Change the defaults and the queues that follow them, and add pins, in one commit."""
+
+    exclusive = True  # `prepare` reads the settings of all queues
+
+    def __init__(
+        self, engine: Core, changes: Mapping[str, int], pins: Mapping[int, frozenset[str]]
+    ) -> None:
+        super().__init__(64)
+        self._engine = engine
+        self._changes = changes
+        self._pins = pins
+
+    def prepare(self) -> Sequence[Op]:
+        """Return the operations for the affected queues and for the defaults."""
+        old, pinned = self._engine.queue_defaults, {}
+        self._ops: list[DeclareQueue] = []
+        for queue in self._engine.queues.values():
+            own = {setting for setting in SETTINGS if not _follows(old, queue, setting)}
+            own |= self._pins.get(queue.id, frozenset())
+            if own:
+                pinned[queue.id] = frozenset(own)
+            inherited = {name: value for name, value in self._changes.items() if name not in own}
+            if (policy := queue.policy.changed(**inherited)) != queue.policy:
+                self._ops.append(DeclareQueue(queue.name, policy))
+        self._defaults = QueueDefaults(old.policy.changed(**self._changes), pinned)
+        encoded = msgspec.json.encode(self._defaults)
+        return [*self._ops, SaveQueueDefaults(encoded.decode())]
+
+    def apply(self) -> None:
+        """Apply the new settings in memory."""
+        self._engine.queue_defaults = self._defaults
+        for op in self._ops:
+            if op.row is not None:
+                register_queue(self._engine, op.row)
