@@ -422,7 +422,7 @@ def _results(
                 values.append(codec.decode(data, what))
                 continue
             failure = msgspec.json.decode(data, type=ChildFailure)
-            id_ = backend.ids.encode(page.failed[index])
+            id_ = backend.ids.encode(failure.first_seq or page.failed[index])
             error = job_error(job.name, id_, failure.state, failure.reason, failure.error)
             if isinstance(error, JobFailed):
                 error.hint = (

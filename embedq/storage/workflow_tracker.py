@@ -145,7 +145,8 @@ class WorkflowTracker:
             failure = ChildFailure("failed", record.reason, error)
         else:
             return 0
-        data = msgspec.json.encode(failure)
+        first_seq = job_queries.first_seq(self._db, seq)
+        data = msgspec.json.encode(msgspec.structs.replace(failure, first_seq=first_seq))
         return self._db.execute(
             "UPDATE job_child INDEXED BY job_child_seq SET state=?,crc=?,result=? "
             "WHERE seq=? AND wait=? AND state IS NULL",

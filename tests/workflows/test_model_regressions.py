@@ -65,3 +65,25 @@ def test_retry_of_an_async_job_repeats_the_step_whose_timeout_it_raised(app, box
 
     send.enqueue().result()
     assert calls == ["step", "step"]
+
+
+def test_replayed_failure_of_a_child_keeps_its_id_after_the_child_is_redriven(app, box):
+    calls, ids = [], []
+
+    @app.job(retry=RetryPolicy(1))
+    def child() -> None:
+        failing(calls)()
+
+    @app.job
+    def parent() -> None:
+        try:
+            embedq.gather("children", [child.call()])
+        except embedq.JobFailed as error:
+            ids.append(error.details["id"])
+            embedq.sleep("pause", "30d")
+
+    handle = parent.enqueue()
+    box.run_until_idle()
+    assert app.jobs.redrive(ids)
+    handle.result()
+    assert ids == [ids[0]] * 2

@@ -67,6 +67,8 @@ class ChildFailure(msgspec.Struct, frozen=True):
     state: Literal["failed", "cancelled"]
     reason: str = ""
     error: ErrorInfo | None = None
+    #: The seq that the child had before its redrives. Release 0.3.0 did not store it.
+    first_seq: int | None = None
 
 
 class ChildPage(msgspec.Struct, frozen=True):
