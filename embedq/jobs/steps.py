@@ -233,7 +233,7 @@ class StepCall:
             return None if policy.gives_up(error) else policy.delay(attempts, _RNG)
         if error.delay is None:
             return policy.delay(attempts, _RNG)
-        return check_delay(error.delay, "Retry(delay)")
+        return check_delay(error.delay, "Retry(delay)", self._delivery.backend.limits)
 
     def _back_off(self, due: int) -> None:
         self._waits.end_run(Suspension(WaitRequest(self._name, "backoff", until=due), Children()))
