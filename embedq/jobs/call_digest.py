@@ -8,6 +8,7 @@ are in progress. Any other difference means that the stored results belong to ot
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -44,11 +45,13 @@ def digest_calls(bodies: Iterable[bytes]) -> str:
         order.append(index := indexes.setdefault(call.job, len(indexes)))
         if index == len(values):
             values.append({})
-        for key, value in (*enumerate(call.args), *call.kwargs.items()):
+        arguments: list[tuple[int | str, msgspec.Raw]] = [
+            *enumerate(call.args),
+            *call.kwargs.items(),
+        ]
+        for key, value in arguments:
             values[index].setdefault(key, []).append(b"%d %b" % (position, _unordered(value)))
-    counts = [0] * len(values)
-    for index in order:
-        counts[index] += 1
+    counts = Counter(order)
     jobs = {
         job: {
             str(key): _Argument(crc32(b"\n".join(each)), len(each) == counts[index])

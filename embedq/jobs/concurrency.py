@@ -20,18 +20,17 @@ _INNERMOST: Final[ContextVar[RunningStep | None]] = ContextVar("embedq_step", de
 class RunningStep:
     """A context manager for a step in progress, which a suspension of the job would abandon."""
 
-    __slots__ = ("_running", "_token", "ended", "nested", "outer", "thread")
+    __slots__ = ("_running", "_token", "ended", "has_nested", "outer", "thread")
 
-    def __init__(self, running: set[RunningStep], name: str) -> None:
+    def __init__(self, running: set[RunningStep]) -> None:
         self._running = running
         self.thread = threading.current_thread()
         self.ended: Future[None] = Future()
-        #: The names of the steps that have started inside this one.
-        self.nested: list[str] = []
+        self.has_nested = False
         #: The steps of the same run that contain this one.
         self.outer = _enclosing(running)
         for step in self.outer:
-            step.nested.append(name)
+            step.has_nested = True
 
     def __enter__(self) -> Self:
         self._token = _INNERMOST.set(self)

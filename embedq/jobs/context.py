@@ -82,7 +82,7 @@ class JobContext:
         assert self._delivery is not None  # noqa: S101  # `CURRENT_JOB` has only running jobs
         if self.used_waits is None:
             waits = Waits(self._delivery, self._used)
-            self.used_waits = self.used_waits or waits  # another thread may have been first
+            self.used_waits = self.used_waits or waits  # type: ignore[redundant-expr]  # threads
         return self.used_waits
 
     @property
@@ -330,7 +330,7 @@ def step(name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwar
         value: Any = replay_step(waits, name, function)
         if value is not MISSING:
             return value  # type: ignore[no-any-return]  # `cast` would add a call
-    return context.step(name, function, *args, **kwargs)
+    return cast("R", _step(context, None, name, function, args, kwargs))
 
 
 @_async_configurable
@@ -338,4 +338,4 @@ async def astep(
     name: str, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
 ) -> R:
     """Async variant of `step`, for a coroutine function."""
-    return await current_job().astep(name, function, *args, **kwargs)
+    return cast("R", await _astep(current_job(), None, name, function, args, kwargs))

@@ -65,14 +65,17 @@ class Journal:
         for error in stored.errors:
             self.errors.setdefault(error.name, deque()).append(error)
             self._last_numbers[error.name] = error.number
-        self._length = sum(map(len, (stored.steps, stored.sleeps, stored.waits, stored.errors)))
+        self._length = len(self.results) + len(self.sleeps) + len(self.waits) + len(stored.errors)
         #: How many steps, gathers and waits for signals the run has reached.
         self.action_count = 0
         #: How many waits, and steps that can wait for a backoff, the run has reached.
         self.wait_count = 0
         #: The errors of steps since the last wait, and the steps that contain them.
-        self.unsaved: list[tuple[Failure, tuple[RunningStep, ...]]] = []
+        self.unsaved: list[tuple[StepError, tuple[RunningStep, ...]]] = []
+        #: The stored outcomes that the run has met.
         self.failures: list[Failure] = []
+        # Only one unsaved exception is kept, because each refers to the variables of its frames.
+        self._last_unsaved: Failure | None = None
 
     def now_ms(self) -> int:
         """Return the host's time, which decides when a wait ends."""
@@ -104,27 +107,33 @@ class Journal:
         number: int = 0,
         *,
         is_exact: bool | None = None,
-    ) -> Failure:
-        """Record that a step or wait raises or returns `error`."""
-        failure = Failure(error, kind, name, number, self.action_count, self.wait_count, is_exact)
-        self.failures.append(failure)
-        return failure
+    ) -> None:
+        """Record that a step or wait raises or returns `error`, which is stored."""
+        counts = (self.action_count, self.wait_count)
+        self.failures.append(Failure(error, kind, name, number, *counts, is_exact))
+
+    def note_step_error(self, error: Exception, name: str, step: RunningStep) -> None:
+        """Record an error that is stored if the job reaches a wait."""
+        if self.is_supported:
+            number, counts = self.next_number(name), (self.action_count, self.wait_count)
+            self.unsaved.append(
+                (StepError(name, number, "caught", encode_error(error)), step.outer)
+            )
+            self._last_unsaved = Failure(error, "caught", name, number, *counts, None)
 
     def discard_nested_errors(self, step: RunningStep) -> None:
         """Forget the errors inside a step that has ended, because its own outcome is replayed."""
-        for entry in [each for each in self.unsaved if step in each[1]]:
+        for entry in [each for each in self.unsaved if step in each[1]] if step.has_nested else ():
             self.unsaved.remove(entry)
 
     def save_caught_errors(self) -> None:
         """Store the errors of the steps since the last wait."""
         unsaved, self.unsaved = self.unsaved, []
-        if unsaved and self.is_supported:
-            errors = [
-                StepError(each.name, each.number, "caught", encode_error(each.error))
-                for each, _ in unsaved
-            ]
-            self.save_errors(errors)
-            self.note_entries(len(errors))
+        last, self._last_unsaved = self._last_unsaved, None
+        if unsaved:
+            self.save_errors([error for error, _ in unsaved])
+            self.note_entries(len(unsaved))
+            self.failures += [last] if last else []
 
     def save_errors(self, errors: list[StepError]) -> None:
         """Store errors of steps, in commits of a size that every host accepts."""

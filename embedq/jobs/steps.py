@@ -29,8 +29,6 @@ if TYPE_CHECKING:
 
 MISSING: Final = object()
 _RNG: Final = random.SystemRandom()
-#: A run keeps results up to this size, in case an outer step is retried.
-_KEPT_BYTES: Final = 256
 
 
 def replay_step(waits: Waits, name: str, function: Callable[..., object]) -> object:
@@ -73,7 +71,7 @@ class StepCall:
         self._what = f"the result of step {name!r}"
         self._function = function
         self._policy = policy
-        self._running = RunningStep(waits.running, name)
+        self._running = RunningStep(waits.running)
         #: The stored state of a step that is being retried.
         self._retrying: StepError | None = None
         self._is_in_history = False
@@ -158,6 +156,8 @@ class StepCall:
                     hint="run `embedq check`, and enqueue the job again",
                 )
             )
+        with suppress(Exception):  # its class may forbid new attributes
+            error.add_note(f"step {self._name!r} raised this error in an earlier run of the job")
         kind: Any = stored.state
         self._waits.journal.note_failure(error, kind, self._name, stored.number, is_exact=is_exact)
         return self._waits.permanent(error) if kind == "final" else error
@@ -200,12 +200,11 @@ class StepCall:
         if isinstance(error, PermanentFailure) or waits.is_cancellation(error):
             return
         journal.discard_nested_errors(self._running)
+        if self._policy is None:
+            journal.note_step_error(error, name, self._running)
+            return
         earlier = self._retrying
         number = journal.next_number(name) if earlier is None else earlier.number
-        if self._policy is None:
-            failure = journal.note_failure(error, "caught", name, number)
-            journal.unsaved.append((failure, self._running.outer))
-            return
         self._end_history(error)
         now = journal.now_ms()
         attempts, since = (
@@ -240,7 +239,7 @@ class StepCall:
 
     def _abort(self, caller: object) -> None:
         """End a step that raises. An outer step in the thread or task `caller` may catch it."""
-        self._waits.used.difference_update((self._name, *self._running.nested))
+        self._waits.used.discard(self._name)
         if self._delivery.cancelled:
             self._delivery.cancelled.note_interruption(caller)
 
@@ -280,7 +279,6 @@ class StepCall:
                 f"step {name!r} ran, but its result cannot be stored"
             ) from error
         save_step(self._delivery, name, data, journal.state.continuations)
-        journal.results[name] = data if len(data) <= _KEPT_BYTES else b""
         journal.discard_nested_errors(self._running)
         journal.note_entries()
         return codec.decode(data, self._what)  # every attempt must see the same value

@@ -199,7 +199,7 @@ def _instance(cls: Any, stored: dict[str, Any]) -> BaseException:  # noqa: ANN40
     args = tuple(map(_value, stored["args"]))
     if issubclass(cls, BaseExceptionGroup):
         members = [_error(each) for each in stored["members"]]
-        error = BaseExceptionGroup.__new__(cls, args[0], members)  # type: ignore[call-overload]
+        error = BaseExceptionGroup.__new__(cls, str(args[0]), members)
         args = (*args, members)
     elif hasattr(cls, "from_exception_data"):  # the only constructor of pydantic's errors
         error = cls.from_exception_data(stored["text"], [])

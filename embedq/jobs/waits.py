@@ -86,7 +86,7 @@ class Waits:
         if self.loaded is None:
             check_running(self.delivery)
             journal = Journal(self.delivery)
-            self.loaded = self.loaded or journal  # another thread may have been first
+            self.loaded = self.loaded or journal  # type: ignore[redundant-expr]  # another thread
         return self.loaded
 
     def check_active(self) -> None:
@@ -220,11 +220,9 @@ class Waits:
         journal = self.loaded
         causes = [] if journal is None else journal.causes(error)
         diverged = next((each for each in causes if journal and journal.has_diverged(each)), None)
-        if journal is not None and journal.is_supported:
-            unsaved = {id(each) for each, _ in journal.unsaved}
-            if any(id(each) not in unsaved for each in journal.failures):
-                with suppress(EmbedqError):  # the attempt must fail with its own exception
-                    journal.save_cause([] if diverged else causes)
+        if journal is not None and journal.is_supported and journal.failures:
+            with suppress(EmbedqError):  # the attempt must fail with its own exception
+                journal.save_cause([] if diverged else causes)
         if diverged is not None:
             raise PermanentFailure(
                 f"the job did not handle the stored error of step {diverged.name!r} as it had in "

@@ -167,7 +167,7 @@ def sleep(name: str, duration: Duration | None = None, *, until: datetime | None
         UsageError: No job is running, or the job has already used this name.
     """
     context = CURRENT_JOB.get()
-    waits = context and context.used_waits
+    waits = None if context is None else context.used_waits
     if waits is None or not waits.replay_sleep(name):
         waits = _current_waits("sleep")
         _run(waits, partial(_sleep, waits, name, duration, until))

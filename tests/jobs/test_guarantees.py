@@ -308,7 +308,7 @@ def expected(row):
         "J3 redrive refused": row.event == "redrive" and row.unique is not None,
         "J3 held while waiting": row.unique is not None,
         "J3 held while running": row.unique == "finish",
-        "J3 held while suspended": row.waits and row.unique is not None,
+        "J3 held while suspended": row.waits and row.unique == "finish",
         "J3 held when finished": False,
         "J4 starts": RATE if row.limit == "rate" else BURST,
         "J4 overlap": False,

@@ -17,3 +17,16 @@ def app(path):
 def box(app):
     with Sandbox() as sandbox:
         yield sandbox
+
+
+class Service:
+    """A function that raises `error` in its first calls, and then returns its number of calls."""
+
+    def __init__(self, failures=0, error=ConnectionError):
+        self.calls, self._failures, self._error = 0, failures, error
+
+    def __call__(self):
+        self.calls += 1
+        if self.calls <= self._failures:
+            raise self._error(f"call {self.calls} failed")
+        return self.calls

@@ -12,10 +12,10 @@ from pathlib import Path
 from time import perf_counter, process_time, sleep
 from typing import Literal
 
+import embedq
 from benchmarks.jobs import identity
 from benchmarks.jobs_taskito import BATCH_SIZES, taskito_queue
 from benchmarks.measure import TIMEOUT_S, Case, Run
-import embedq
 from embedq import Broker, gather, wait_for
 
 _BATCH = 10_000

@@ -1,0 +1,174 @@
+"""Cancelling descendants, and cancelling with cleanup."""
+
+import contextlib
+
+import pytest
+
+from embedq import (
+    InvalidOption,
+    JobCancelled,
+    JobFailed,
+    RetryPolicy,
+    continue_as,
+    current_job,
+    gather,
+    sleep,
+    step,
+    wait_for,
+)
+from tests.workflows.conftest import Service
+
+ONCE = RetryPolicy(max_attempts=1)
+
+
+@pytest.mark.parametrize("cleanup", [False, True])
+@pytest.mark.parametrize("root_does", ["wait", "continue"])
+@pytest.mark.parametrize("ending", ["failed", "succeeded", "expired", "purged"])
+def test_cancel_reaches_descendants_below_ended_jobs(app, box, ending, root_does, cleanup):
+    leaf = app.job(lambda: wait_for("never"), name="leaf")
+
+    @app.job(result_ttl="1s" if ending == "expired" else "1d", queue="middle")
+    def middle(depth):
+        if depth == 2:
+            return gather("below", [middle.call(1)], return_exceptions=True) and None
+        with contextlib.suppress(*[TimeoutError] * (ending in {"succeeded", "expired"})):
+            return gather("below", [leaf.call()], timeout=1)
+
+    @app.job
+    def root(is_first):
+        if is_first:
+            gather("below", [middle.call(2)])
+        if is_first and root_does == "continue":
+            continue_as(root.call(False))
+        wait_for("never")
+
+    handle = root.enqueue(True)
+    box.advance("1m")
+    if ending == "purged":
+        app.queue("middle").dead.purge()
+    for _ in range(3):
+        box.advance("1h")
+    assert handle.status().waiting_for.name == "never"
+    assert handle.cancel(cleanup=cleanup)
+    box.run_until_idle()
+    assert [each.state for each in app.jobs.list(name="leaf")] == ["cancelled"]
+
+
+@pytest.mark.parametrize("when", ["suspended", "running", "exiting"])
+@pytest.mark.parametrize("wait", ["sleep", "signal", "gather", "backoff", "continue"])
+def test_current_or_next_wait_raises_and_the_job_compensates(app, box, wait, when):
+    log, child = [], app.job(lambda: sleep("long", "9d"), name="child")
+    waits = {
+        "sleep": lambda: sleep("w", "9d"),
+        "signal": lambda: wait_for("w"),
+        "gather": lambda: gather("w", [child.call()]),
+        "backoff": lambda: step.using(retry=RetryPolicy(None, base=60))("w", Service(1)),
+        "continue": lambda: continue_as(job.call(False)),
+    }
+
+    def cancel_if(moment):
+        if when == moment:
+            assert app.get_job(current_job().id).cancel(cleanup=True)
+
+    @app.job(retry=ONCE)
+    def job(is_first):
+        step("reserve", cancel_if, "running")
+        try:
+            try:
+                waits[wait if is_first else "signal"]()
+            finally:
+                cancel_if("exiting")
+        except JobCancelled:
+            step("release", log.append, "release")
+            sleep("compensation can wait", 60)
+            raise
+        finally:
+            step("notify", log.append, "notify")
+
+    handle = job.enqueue(True)
+    if when == "suspended":
+        box.run_until_idle()
+        assert handle.cancel(cleanup=True)
+    with pytest.raises(JobCancelled):
+        handle.result()
+    assert log == ["release", "notify"]
+    assert [each.state for each in app.jobs.list()][:-1] == ["cancelled"] * (
+        (wait, when) == ("gather", "suspended")
+    )
+
+
+@pytest.mark.parametrize("then", ["return", "continue", "translate"])
+def test_job_that_catches_its_cancellation_still_ends_as_cancelled(app, box, then):
+    @app.job
+    def job():
+        try:
+            wait_for("go")
+        except JobCancelled as error:
+            if then == "continue":
+                continue_as(job.call())
+            if then == "translate":
+                raise RuntimeError from error
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    handle.cancel(cleanup=True)
+    assert [each.outcome for each in box.run_until_idle()] == ["acked"]
+    assert handle.status().state == "cancelled"
+
+
+def test_failed_compensation_is_retried_and_can_be_redriven(app, box):
+    refund = Service(3)
+
+    @app.job(retry=RetryPolicy(max_attempts=2))
+    def job():
+        try:
+            wait_for("go")
+        finally:
+            step("refund", refund)
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    handle.cancel(cleanup=True)
+    with pytest.raises(JobFailed, match="call 2 failed"):
+        handle.result()
+    assert not handle.cancel(cleanup=True)
+    assert not handle.signal("go")
+    app.jobs.redrive([handle.id])
+    with pytest.raises(JobCancelled):
+        handle.result()
+    assert refund.calls == 4
+
+
+@pytest.mark.parametrize("forced", [False, True])
+def test_descendants_compensate_too_unless_the_cancellation_is_forced(app, box, forced):
+    undone = []
+
+    @app.job
+    def node(depth):
+        try:
+            if depth:
+                gather("below", [node.call(depth - 1), node.using(delay="9d").call(0)])
+            wait_for("never")
+        except JobCancelled:
+            sleep("pause", 60 * (3 - depth))  # the parent ends first
+            step("undo", undone.append, depth)
+
+    handle = node.enqueue(2)
+    box.run_until_idle()
+    assert handle.cancel(cleanup=True)
+    box.run_until_idle()
+    assert handle.cancel(force=True) if forced else handle.cancel(cleanup=True)
+    box.advance("1h")
+    assert undone == ([] if forced else [2, 1, 0])
+    assert [each.state for each in app.jobs.list()] == ["cancelled"] * 5
+
+
+def test_cleanup_of_a_job_that_has_not_started_or_never_waits(app, box):
+    job = app.job(lambda: app.get_job(current_job().id).cancel(cleanup=True), name="job")
+    unstarted, finishing = job.enqueue(), job.enqueue()
+    assert unstarted.cancel(cleanup=True)
+    assert unstarted.status().state == "cancelled"
+    assert finishing.result() is True
+    assert not finishing.cancel(cleanup=True)
+    with pytest.raises(InvalidOption, match="together"):
+        finishing.cancel(force=True, cleanup=True)

@@ -1,0 +1,607 @@
+"""A resumed, retried or redriven job keeps the branch that it took."""
+
+import asyncio
+import contextlib
+import gc
+import sqlite3
+import threading
+import weakref
+from datetime import datetime, timedelta
+
+import pytest
+
+import embedq
+from embedq import (
+    Broker,
+    InvalidOption,
+    JobFailed,
+    JobNotFound,
+    Retry,
+    RetryPolicy,
+    current_job,
+    gather,
+    sleep,
+    step,
+    wait_for,
+)
+from embedq.jobs import journal
+from embedq.storage.read import journal as journal_queries
+from embedq.testing import Crash, Sandbox
+from tests.processes import TIMEOUT_S
+from tests.workflows.conftest import Service
+from tests.workflows.test_waits import gather_in_two_runs
+
+ONCE = RetryPolicy(max_attempts=1)
+
+
+def rows(app, table):
+    return app.backend.reader.read(lambda db: db.execute(f"SELECT * FROM {table}").fetchall())
+
+
+# Errors of steps
+
+
+@pytest.mark.parametrize("wait", ["sleep", "signal", "early signal", "gather", "backoff"])
+@pytest.mark.parametrize("then", [None, OSError, Crash])
+def test_caught_error_is_raised_again_after_any_wait(app, box, wait, then):
+    card, wallet, mail, flaky = Service(1), Service(), Service(bool(then), then), Service(1)
+    child = app.job(lambda: None, name="child")
+    waits = {
+        "sleep": lambda: sleep("w", "1h"),
+        "gather": lambda: gather("w", [child.call()]),
+        "backoff": lambda: step.using(retry=RetryPolicy())("w", flaky),
+    }
+
+    @app.job
+    def order():
+        try:
+            paid = step("card", card)
+        except ConnectionError as error:
+            paid = [step("wallet", wallet), str(error)]
+        waits.get(wait, lambda: wait_for("w"))()
+        step("mail", mail)
+        return paid
+
+    handle = order.enqueue()
+    if wait == "signal":
+        box.run_until_idle()
+    handle.signal("w")
+    assert handle.result() == [1, "call 1 failed"]
+    assert (card.calls, wallet.calls) == (1, 1)
+
+
+def test_retry_repeats_the_steps_that_have_failed_since_the_last_wait(app, box):
+    before, after, mail = Service(1), Service(1), Service(1)
+
+    @app.job
+    def job():
+        with contextlib.suppress(ConnectionError):
+            step("before", before)
+        sleep("pause", 1)
+        with contextlib.suppress(ConnectionError):
+            step("after", after)
+        step("mail", mail)
+
+    job.enqueue().result()
+    assert (before.calls, after.calls) == (1, 2)
+
+
+def test_polling_loop_can_reuse_the_name_of_its_step(app, box):
+    poll = Service(3)
+
+    @app.job
+    def job():
+        errors = []
+        for n in range(9):
+            try:
+                return step("poll", poll), errors
+            except ConnectionError as error:
+                errors.append(str(error))
+            sleep(f"pause-{n}", 60)
+        return None
+
+    assert job.enqueue().result() == [4, [f"call {n} failed" for n in (1, 2, 3)]]
+
+
+@pytest.mark.parametrize("how", ["raise", "from", "context"])
+def test_stored_error_that_fails_the_attempt_is_retried(app, box, how):
+    service = Service(2)
+
+    @app.job
+    def job():
+        try:
+            return step("call", service)
+        except ConnectionError as error:
+            sleep("cool-off", 60)
+            if how == "raise":
+                raise
+            if how == "from":
+                raise Retry from error
+            raise Retry  # noqa: B904
+
+    assert job.enqueue().result() == 3
+
+
+def test_error_in_an_except_block_does_not_repeat_the_handled_step(app, box):
+    card, bug = Service(1), Service(1)
+
+    @app.job
+    def job():
+        try:
+            step("card", card)
+        except ConnectionError:
+            wait_for("paid by transfer")
+            bug()
+
+    handle = job.enqueue()
+    handle.signal("paid by transfer")
+    handle.result()
+    assert (card.calls, bug.calls) == (1, 2)
+
+
+def test_stored_error_that_the_job_no_longer_catches_is_not_reopened(app, box):
+    card, caught = Service(1), [ConnectionError]
+
+    @app.job
+    def job():
+        with contextlib.suppress(*caught):
+            step("card", card)
+        sleep("pause", "1h")
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    caught.clear()
+    with pytest.raises(JobFailed, match="did not handle the stored error of step 'card'"):
+        handle.result()
+    caught.append(ConnectionError)
+    app.jobs.redrive([handle.id])
+    handle.result()
+    assert card.calls == 1
+
+
+def test_error_inside_a_finished_step_is_not_stored(app, box):
+    def outer():
+        with contextlib.suppress(ConnectionError):
+            step("inner", Service(1))
+
+    app.job(lambda: (step("outer", outer), sleep("s", 1)), name="job").enqueue().result()
+    assert rows(app, "job_step_error") == []
+
+
+def test_job_does_not_keep_the_frames_of_all_caught_errors(app, box):
+    references = []
+
+    def fail():
+        references.append(weakref.ref(data := Service()))
+        raise ValueError(type(data))
+
+    @app.job
+    def job():
+        for n in range(5):
+            with contextlib.suppress(ValueError):
+                step(f"step-{n}", fail)
+        gc.collect(1)
+        return sum(each() is not None for each in references)
+
+    assert job.enqueue().result() <= 1
+
+
+def test_stored_error_is_redacted(path):
+    app = Broker(path, redact=[r"sk_\w+", "ValueError"])
+
+    @app.job
+    def job():
+        try:
+            step("parse", int, "sk_secret")
+        except ValueError as error:
+            sleep("pause", 1)
+            return str(error)
+
+    with Sandbox():
+        assert job.enqueue().result().endswith("'[hidden]'")
+        assert "sk_secret" not in repr(rows(app, "job_step_error"))
+
+
+# Redrives
+
+
+def handles_a_timeout(child):
+    with contextlib.suppress(TimeoutError):
+        wait_for("w", timeout=1)
+
+
+def handles_a_slow_child(child):
+    with contextlib.suppress(TimeoutError):
+        gather("w", [child.using(delay=9).call()], timeout=1)
+
+
+def handles_a_failed_child(child):
+    with contextlib.suppress(JobFailed):
+        gather("w", [child.call()])
+
+
+def gets_a_failed_child(child):
+    gather("w", [child.call()], return_exceptions=True)
+
+
+@pytest.mark.parametrize("error", [TimeoutError, JobFailed, Crash])
+@pytest.mark.parametrize(
+    "wait", [handles_a_timeout, handles_a_slow_child, handles_a_failed_child, gets_a_failed_child]
+)
+def test_redrive_does_not_reopen_a_handled_failure(app, box, wait, error):
+    work, mail = Service(1), Service(1, error)
+    child = app.job(lambda: work(), name="child", retry=ONCE)  # noqa: PLW0108
+
+    @app.job(retry=RetryPolicy(give_up_on=Exception, max_attempts=1))
+    def job():
+        wait(child)
+        step("fallback", int)
+        step("mail", mail)
+
+    handle = job.enqueue()
+    box.advance("1h")
+    assert (handle.status().state, handle.signal("w")) == ("failed", False)
+    calls = work.calls
+    app.jobs.redrive([handle.id])
+    assert [each.outcome for each in box.run_until_idle()] == ["acked"]
+    assert work.calls == calls
+
+
+@pytest.mark.parametrize("how", ["from", "context", "returned", "group"])
+def test_redrive_reopens_a_gather_that_caused_the_jobs_own_error(app, box, how):
+    work = Service(1)
+    child = app.job(lambda: work(), name="child", retry=ONCE)  # noqa: PLW0108
+
+    @app.job(retry=ONCE)
+    def job():
+        try:
+            (result,) = gather("w", [child.call()], return_exceptions=how in {"returned", "group"})
+        except JobFailed as error:
+            if how == "context":
+                raise RuntimeError  # noqa: B904
+            step("notify", int)
+            raise RuntimeError from error
+        if how == "group" and result != 2:
+            step("notify", int)
+            raise ExceptionGroup("failed", [result])
+        return 4 // result
+
+    handle = job.enqueue()
+    box.advance("1h")
+    app.jobs.redrive([handle.id])
+    assert handle.result() == 2
+
+
+def test_id_is_kept_by_redrives_and_resolves_while_the_job_is_stored(app, box):
+    service, seen = Service(2), set()
+
+    @app.job(retry=ONCE, result_ttl="30d")
+    def job():
+        seen.add(current_job().id)
+        return step("call", service), wait_for("go")
+
+    ids = [job.enqueue().id]
+    for _ in range(2):
+        box.advance("20d")
+        ids += [each.id for each in app.queue(job.queue).dead.redrive(ids[-1])]
+    box.advance("20d")
+    assert app.get_job(ids[0]).signal("go", 1)
+    box.advance("29d")
+    assert [app.get_job(each).result() for each in set(ids)] == [[3, 1]] * 3
+    assert seen == {ids[0]}
+    box.advance("2d")
+    with pytest.raises(JobNotFound):
+        app.get_job(ids[0]).status()
+    box.advance("7d")
+    assert rows(app, "job") == rows(app, "job_state") == []
+
+
+# Attempts and keys
+
+
+@pytest.mark.parametrize("retain", [None, "1d"])
+@pytest.mark.parametrize("error", [OSError, Crash])
+@pytest.mark.parametrize("wait", [lambda name: sleep(name, 1), wait_for], ids=["sleep", "signal"])
+def test_attempts_crashes_and_backoff_start_again_after_a_wait(app, box, wait, error, retain):
+    services, started = [Service(2, error) for _ in range(4)], box.now
+
+    @app.job(retry=RetryPolicy(3, base=10, jitter="none"), retain=retain)
+    def job():
+        for n, service in enumerate(services):
+            step(f"step-{n}", service)
+            wait(f"wait-{n}")
+
+    handle = job.enqueue()
+    for n in range(4):
+        handle.signal(f"wait-{n}")
+    handle.result()
+    status = handle.status()
+    assert (status.attempts, [each.attempt for each in status.failures]) == (1, [1, 2] * 4)
+    assert box.now - started <= timedelta(seconds=4 * 31)
+
+
+def test_job_that_fails_after_a_wait_has_a_limited_number_of_attempts(app, box):
+    handle = app.job(lambda: sleep("s", 1) or 1 / 0, name="job").enqueue()
+    box.advance("1h")
+    assert (handle.status().state, handle.status().attempts) == ("failed", 5)
+
+
+@pytest.mark.parametrize("state", ["suspended", "queued", "retrying"])
+def test_job_that_has_read_its_input_holds_no_key_until_start(app, box, state):
+    @app.job
+    def job():
+        step("read", int)
+        return 1 / 0 if state == "retrying" else wait_for("go")
+
+    unique = job.using(unique_key="k", unique_until="start")
+    first = unique.enqueue()
+    box.run_until_idle()
+    if state == "queued":
+        first.signal("go")
+    assert first.status().state == state
+    assert [unique.enqueue().duplicate for _ in range(2)] == [False, True]
+
+
+# Gathers, signals and sleeps
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ("f(a=1), f(a=2)", "f(a=7, b=1), f(a=8)"),
+        ("f(a=1), f(a=2)", "f(a=1, b=1), f(a=2)"),
+        ("f(a=1), f(a=2)", "f(a=7, b=1), f(a=8, b=1)"),
+        ("f(a=1, b=2),", "f(a=2, b=1, c=3),"),
+        ("f(a=1, b=1), f(a=1)", "f(a=1), f(a=1, b=1)"),
+        ("f(1),", "f(a=7),"),
+        ("f(1),", "g(2),"),
+        ("f(1), f(2)", "f(1), g(2)"),
+        ("f([[1, 2], [3]]),", "f([[1], [2, 3]]),"),
+        ("f([{'a': 1, 'b': 2}, {'a': 2, 'b': 1}]),", "f([{'a': 1, 'b': 1}, {'a': 2, 'b': 2}]),"),
+        ("[f(**{f'k{n}': 1}) for n in range(300)]", "[f(**{f'k{n}': 2}) for n in range(300)]"),
+    ],
+)
+def test_gather_does_not_return_the_results_of_other_calls(app, box, first, second):
+    jobs = {name: app.job(lambda *_, **__: 1, name=name).call for name in "fg"}
+    handle = gather_in_two_runs(app, *(eval(each, jobs) for each in (first, second)))
+    with pytest.raises(JobFailed, match="other arguments"):
+        handle.result()
+
+
+def test_gather_accepts_an_argument_that_has_become_a_keyword(app, box):
+    call = app.job(lambda a, b=0: a, name="child").call
+    handle = gather_in_two_runs(app, [call(1), call(2)], [call(a=1, b=3), call(a=2, b=4)])
+    assert handle.result() == [1, 2]
+
+
+@pytest.mark.parametrize(("same_calls", "children"), [(True, 2), (False, 99)])
+def test_gather_with_a_new_name_in_every_run_is_stopped(app, box, same_calls, children):
+    child, name = app.job(lambda n: n, name="child"), Service()
+
+    @app.job
+    def job():
+        sleep("first", 1)
+        return gather(f"all-{name()}", [child.call(0 if same_calls else name.calls)])
+
+    handle = job.enqueue()
+    with pytest.raises(JobFailed, match="use the same name in every run"):
+        handle.result()
+    assert len(box.calls(child)) == children
+    name, same_calls = str, True
+    app.jobs.redrive([handle.id])
+    assert handle.result() == [0]
+
+
+def test_gathers_inside_steps_and_added_gathers_are_not_taken_for_a_changing_name(app, box):
+    child, added = app.job(lambda: 1, name="child"), []
+
+    @app.job
+    def job():
+        for name in added:
+            gather(name, [child.call()])
+        for n in range(4):
+            step(f"step-{n}", gather, f"all-{n}", [child.call()])
+        wait_for("go")
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    added += "abcd"
+    handle.signal("go")
+    handle.result()
+    assert len(box.calls(child)) == 8
+
+
+def test_signal_with_the_name_of_another_entry_is_not_accepted(app, box):
+    @app.job
+    def job():
+        step("step", int)
+        gather("gather", [])
+        sleep("sleep", "1h")
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    assert [handle.signal(name) for name in ("step", "gather", "sleep")] == [False] * 3
+    assert handle.status().signals == []
+
+
+@pytest.mark.parametrize("days", [-1, 3, 800])
+def test_sleep_until_a_time(app, box, days):
+    start = box.now
+    app.job(lambda: sleep("s", until=start + timedelta(days)), name="job").enqueue().result()
+    assert box.now == start + timedelta(max(days, 0))
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({}, "neither"),
+        ({"duration": 1, "until": datetime.now().astimezone()}, "both"),
+        ({"until": datetime(2030, 1, 1)}, "without a time zone"),  # noqa: DTZ001
+        ({"until": "2030-01-01"}, "got '2030-01-01'"),
+    ],
+    ids=range(4),
+)
+def test_invalid_end_of_a_sleep(app, box, options, text):
+    app.job(lambda: sleep("s", **options), name="job").enqueue()
+    (attempt,) = box.run_until_idle()
+    assert isinstance(attempt.error, InvalidOption)
+    assert text in attempt.error.message
+
+
+# Concurrency
+
+
+async def first_completed(*waits):
+    tasks = list(map(asyncio.ensure_future, waits))
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def as_completed(*waits):
+    for each in asyncio.as_completed(waits):
+        with contextlib.suppress(BaseException):
+            await each
+
+
+async def nested_race(*waits):
+    await asyncio.create_task(first_completed(*waits))
+
+
+async def all_completed(*waits):
+    done, _ = await asyncio.wait(map(asyncio.ensure_future, waits))
+    return [task.exception() for task in done]
+
+
+async def gather_all(*waits):
+    await asyncio.gather(*waits, return_exceptions=True)
+
+
+@pytest.mark.parametrize("combine", [first_completed, as_completed, nested_race])
+def test_race_of_waits_is_refused(app, box, combine):
+    @app.job
+    async def job():
+        await combine(embedq.asleep("timer", "1d"), embedq.await_for("approved"))
+        await embedq.astep("act", int)
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    status = handle.status()
+    assert (status.state, status.attempts, status.steps) == ("failed", 1, [])
+    assert "pass timeout=" in status.error.message
+
+
+@pytest.mark.parametrize("combine", [all_completed, gather_all])
+def test_job_can_wait_for_all_of_several_waits(app, box, combine):
+    @app.job
+    async def job():
+        await combine(embedq.asleep("timer", "1d"), embedq.await_for("approved"))
+
+    handle = job.enqueue()
+    box.advance("1h")
+    handle.signal("approved")
+    handle.result()
+    assert {each.name for each in handle.status().steps} == {"timer", "approved"}
+
+
+@pytest.mark.parametrize("where", ["task", "thread"])
+def test_concurrent_step_finishes_before_the_suspension(app, box, where):
+    service, started = Service(), threading.Event()
+
+    def work():
+        waits = current_job().waits
+        started.set()
+        while not (service.calls or waits.ending):
+            threading.Event().wait(0.001)
+        return service()
+
+    async def pause():
+        if not service.calls:
+            await asyncio.to_thread(started.wait, TIMEOUT_S)
+        await embedq.asleep("pause", 1)
+
+    @app.job
+    async def job():
+        async with asyncio.TaskGroup() as group:
+            group.create_task(pause())
+            if where == "task":
+                return await embedq.astep("work", asyncio.to_thread, work)
+            return await asyncio.to_thread(step, "work", work)
+
+    assert job.enqueue().result() == 1
+
+
+# Size and speed
+
+
+def test_run_reads_its_journal_in_one_request(app, box, monkeypatch):
+    child = app.job(lambda: 1, name="child")
+
+    @app.job
+    def job():
+        for n in range(3):
+            step(f"step-{n}", int)
+            sleep(f"sleep-{n}", 1)
+            gather(f"gather-{n}", [child.call()])
+            wait_for(f"signal-{n}")
+
+    handle = job.enqueue()
+    for n in range(2):
+        handle.signal(f"signal-{n}")
+    box.advance("1h")
+    handle.signal("signal-2")
+    for method in ("job_step_result", "job_enter_wait", "job_child_results", "job_steps"):
+        monkeypatch.setattr(app.backend.admin, method, None)
+    assert [each.outcome for each in box.run_until_idle()] == ["acked"]
+
+
+def test_large_values_are_read_singly(app, box, monkeypatch):
+    monkeypatch.setattr(journal_queries, "_VALUE_BYTES", 10)
+    child, texts = app.job(lambda text: text, name="child"), ["0", "é" * 20]
+
+    @app.job
+    def job():
+        values = [
+            (step(f"s{t}", str, t), wait_for(t), *gather(f"g{t}", [child.call(t)])) for t in texts
+        ]
+        sleep("pause", 1)
+        return values
+
+    handle = job.enqueue()
+    for text in texts:
+        handle.signal(text, text)
+    assert handle.result() == [[text] * 3 for text in texts]
+
+
+@pytest.mark.parametrize("table", ["job_step", "job_step_error"])
+def test_damaged_entry_fails_the_job(app, box, table):
+    service = Service(1)
+
+    @app.job(retry=ONCE)
+    def job():
+        step("first", int)
+        with contextlib.suppress(Exception):
+            step("second", service)
+        sleep("pause", "1h")
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    sqlite3.Connection.execute(app.backend.store.workflows._db, f"UPDATE {table} SET result=x'37'")
+    with pytest.raises(JobFailed, match="damaged"):
+        handle.result()
+    assert service.calls == 1
+
+
+def test_long_journal_is_reported_once(app, box, monkeypatch, caplog):
+    monkeypatch.setattr(journal, "LONG_JOURNAL", 5)
+
+    @app.job
+    def job(count):
+        for n in range(count):
+            step(f"step-{n}", int)
+            sleep(f"sleep-{n}", 1)
+
+    for count, warnings in ((2, 0), (6, 1)):
+        job.enqueue(count).result()
+        assert sum("continue_as" in text for text in caplog.messages) == warnings
