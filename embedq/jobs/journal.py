@@ -62,13 +62,19 @@ class Journal:
         #: The stored errors that the run has not reached yet, by step.
         self.errors: dict[str, deque[StepError]] = {}
         self._last_numbers: dict[str, int] = {}
+        #: The steps with a discarded error, after which the job can take another branch.
+        self.reopened: set[str] = set()
         for error in stored.errors:
-            self.errors.setdefault(error.name, deque()).append(error)
+            replayed = self.errors.setdefault(error.name, deque())
+            if error.state == "discarded":
+                self.reopened.add(error.name)
+            else:
+                replayed.append(error)
             self._last_numbers[error.name] = error.number
         self._length = len(self.results) + len(self.sleeps) + len(self.waits) + len(stored.errors)
         #: How many steps, gathers and waits for signals the run has reached.
         self.action_count = 0
-        #: How many waits, and steps that can wait for a backoff, the run has reached.
+        #: How many waits, reopened steps and steps with a backoff the run has reached.
         self.wait_count = 0
         #: The errors of steps since the last wait, and the steps that contain them.
         self.unsaved: list[tuple[StepError, tuple[RunningStep, ...]]] = []

@@ -128,7 +128,7 @@ class StepCall:
             delivery.backend.require(Feature.JOURNAL)
         journal, admin = waits.journal, delivery.backend.admin
         journal.action_count += 1
-        journal.wait_count += self._policy is not None
+        journal.wait_count += self._policy is not None or name in journal.reopened
         stored = errors.popleft() if (errors := journal.errors.get(name)) else None
         if stored is not None and stored.state != "retrying":
             raise self._replayed(stored)

@@ -416,7 +416,7 @@ CREATE TABLE job_step_error (
   seq          INTEGER NOT NULL,
   name         TEXT NOT NULL,
   number       INTEGER NOT NULL,           -- orders the calls with the same name
-  state        TEXT NOT NULL,              -- caught, retrying, final or interrupted
+  state        TEXT NOT NULL,              -- caught, discarded, retrying, final or interrupted
   attempts     INTEGER NOT NULL,
   first_failed INTEGER NOT NULL,           -- ms
   due          INTEGER NOT NULL,           -- ms: the next attempt may start

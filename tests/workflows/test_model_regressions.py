@@ -87,3 +87,26 @@ def test_replayed_failure_of_a_child_keeps_its_id_after_the_child_is_redriven(ap
     assert app.jobs.redrive(ids)
     handle.result()
     assert ids == [ids[0]] * 2
+
+
+@pytest.mark.parametrize("attempts", [1, 3])
+def test_stored_error_can_be_raised_earlier_after_a_later_step_has_run_again(app, box, attempts):
+    charges, refunds = [], []
+
+    @app.job(retry=RetryPolicy(attempts))
+    def order() -> None:
+        try:
+            embedq.step("charge", failing(charges))
+        except ValueError:
+            try:
+                embedq.step("refund", failing(refunds))
+            except ValueError:
+                embedq.sleep("pause", "1m")
+                raise
+            raise  # the first run does not get here, so it has handled this error
+
+    handle = order.enqueue()
+    for _ in range(3):
+        box.advance("1h")
+        app.jobs.redrive([handle.id])
+    assert (handle.status().state, len(charges), len(refunds)) == ("succeeded", 2, 2)

@@ -30,7 +30,7 @@ class SaveStepErrors(Op, msgspec.Struct):
 
 
 class SaveCause(Op, msgspec.Struct):
-    """Record why an attempt fails. A caught error among the causes is deleted for the retry."""
+    """Record why an attempt fails. A caught error among the causes is discarded."""
 
     seq: int
     cause: Cause
@@ -38,7 +38,7 @@ class SaveCause(Op, msgspec.Struct):
     def execute(self, tx: Transaction) -> None:
         for name, number in self.cause.steps:
             tx.execute(
-                "DELETE FROM job_step_error "
+                "UPDATE job_step_error SET state='discarded' "
                 "WHERE seq=? AND name=? AND number=? AND state='caught'",
                 (self.seq, name, number),
             )

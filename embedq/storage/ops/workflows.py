@@ -243,7 +243,10 @@ def redrive_workflow(db: sqlite3.Connection, letter: DeadRow, seq: int) -> None:
         else:
             db.execute("DELETE FROM job_wait WHERE id=?", (each.id,))
     for step in steps:
-        db.execute("DELETE FROM job_step_error WHERE seq=? AND name=? AND number=?", (seq, *step))
+        db.execute(
+            "UPDATE job_step_error SET state='discarded' WHERE seq=? AND name=? AND number=?",
+            (seq, *step),
+        )
     db.execute("UPDATE job_state SET cause=NULL WHERE seq=?", (seq,))
     # A job that was stopped for the changing names of a gather can continue with another name.
     db.execute("UPDATE job_wait SET position=NULL WHERE seq=? AND kind='gather'", (seq,))

@@ -13,8 +13,9 @@ from embedq.errors import InvalidPayload
 from embedq.storage.read import workflows
 from embedq.storage.read.workflows import WaitRecord
 
-#: A "caught" error was followed by a wait. The other states belong to steps with a retry policy.
-StepErrorState = Literal["caught", "retrying", "final", "interrupted"]
+#: A "caught" error was followed by a wait, and is "discarded" if it then fails an attempt. The
+#: other states belong to steps with a retry policy.
+StepErrorState = Literal["caught", "discarded", "retrying", "final", "interrupted"]
 #: "continuation" means that `continue_as` raises the cancellation instead of a wait.
 CleanupState = Literal["requested", "raised", "continuation", "finished"]
 
