@@ -26,7 +26,8 @@ def continuation(delivery: Delivery[Any], running: object, call: object) -> Cont
         found = short_repr(call) if job is None else f"a call of {job.name!r}"
         raise InvalidOption(
             f"continue_as expects a call of the running job {running.name!r}, got {found}",
-            hint="write continue_as(job.call(...)); to start another job, enqueue it in a step",
+            hint='write continue_as(job.call(...)); to start another job, write step("name", '
+            "lambda: other.enqueue(...).id)",
             argument="call",
         )
     if options := job.overridden_options():

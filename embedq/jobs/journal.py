@@ -165,12 +165,17 @@ class Journal:
             and (each.kind == "returned" or error_identity(each.error) in handling)
         ]
 
-    def has_diverged(self, failure: Failure) -> bool:
-        """Return whether a replayed error has ended the run, though an earlier run handled it."""
+    def has_diverged(self, failure: Failure, used: set[str]) -> bool:
+        """Return whether a replayed error has ended the run, though an earlier run acted on it.
+
+        `used` has the names of the steps and waits that this run has reached.
+        """
         if failure.is_exact is None:
             return False
-        is_before_its_wait = failure.kind == "caught" and failure.waits == self.wait_count
-        return is_before_its_wait or not failure.is_exact
+        if failure.kind == "final":
+            return not failure.is_exact
+        has_acted = self.state.cleanup or not used.issuperset((*self.results, *self.waits))
+        return bool(has_acted) and (failure.waits == self.wait_count or not failure.is_exact)
 
     def save_cause(self, failures: list[Failure]) -> None:
         """Tell the host what a retry or a redrive must reopen, even if that is nothing."""

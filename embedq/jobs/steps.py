@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import random
 import threading
 from collections.abc import Callable
@@ -26,6 +27,8 @@ from embedq.workers.outcomes import PermanentFailure, check_delay
 
 if TYPE_CHECKING:
     from asyncio import Task
+
+_log = logging.getLogger("embedq.jobs")
 
 MISSING: Final = object()
 _RNG: Final = random.SystemRandom()
@@ -148,7 +151,7 @@ class StepCall:
             self._waits.journal.save_caught_errors()
             return self._waits.cancelled()
         try:
-            error, is_exact = decode_error(stored.error)
+            error, missing = decode_error(stored.error)
         except (ValueError, LookupError, TypeError):
             self._waits.refuse(
                 InvalidPayload(
@@ -156,8 +159,14 @@ class StepCall:
                     hint="run `embedq check`, and enqueue the job again",
                 )
             )
+        note, is_exact = f"step {self._name!r} raised this error in an earlier run", not missing
+        if missing:
+            note += f" as {missing}, which is not defined; keep that name as an alias of its class"
+            _log.warning(
+                "job %s gets a %s, because %s", self._delivery.id, type(error).__name__, note
+            )
         with suppress(Exception):  # its class may forbid new attributes
-            error.add_note(f"step {self._name!r} raised this error in an earlier run of the job")
+            error.add_note(note)
         kind: Any = stored.state
         self._waits.journal.note_failure(error, kind, self._name, stored.number, is_exact=is_exact)
         return self._waits.permanent(error) if kind == "final" else error
@@ -216,6 +225,11 @@ class StepCall:
         stored = StepError(name, number, state, encode_error(error), attempts, since, due)
         journal.save_errors([stored])
         journal.note_entries(earlier is None)
+        _log.warning(  # without the message, which can contain the job's secret arguments
+            "step %r of job %s failed attempt %d with %s; %s",
+            *(name, self._delivery.id, attempts, type(error).__qualname__),
+            "giving up" if delay is None else f"retrying in {delay:.1f} s",
+        )
         if delay is not None:
             self._back_off(due)
         journal.note_failure(waits.permanent(error), "final", name, number)

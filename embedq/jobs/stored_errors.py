@@ -9,17 +9,24 @@ from __future__ import annotations
 import importlib
 import math
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
 from itertools import islice
-from types import MemberDescriptorType, SimpleNamespace
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 from uuid import UUID
 
 import msgspec
+
+from embedq.jobs.stored_objects import (
+    StoredHeaders,
+    StoredObject,
+    attributes_of,
+    object_fields,
+    public_headers,
+)
 
 T = TypeVar("T")
 
@@ -49,13 +56,12 @@ def encode_error(error: BaseException) -> bytes:
     return msgspec.json.encode(_Encoder().error(error, 0))
 
 
-def decode_error(data: bytes) -> tuple[Exception, bool]:
-    """Return a stored exception, and whether its class was found. Raises ValueError if damaged."""
+def decode_error(data: bytes) -> tuple[Exception, str | None]:
+    """Return a stored exception, and the name of its class if only a base class was found."""
     stored = msgspec.json.decode(data)
-    error = _error(stored)
-    return error, bool(_classes(Exception, *stored["class"][0])) and (
-        type(error).__qualname__ == stored["class"][0][1]
-    )
+    error, (module, name) = _error(stored), stored["class"][0]
+    is_exact = isinstance(error, tuple(_classes(BaseException, module, name)))
+    return error, None if is_exact else f"{module}.{name}"
 
 
 class _Encoder:
@@ -76,7 +82,10 @@ class _Encoder:
             stored["args"] = [self._text(error.message)]
         else:
             stored["args"] = [self.value(each, depth + 1) for each in error.args[:_ITEMS]]
-        attributes = islice(_attributes(error), _ITEMS)
+        if _is_pydantic_error(type(error)):
+            details = error.errors(include_url=False)  # type: ignore[attr-defined]
+            stored["pydantic"] = self.value([getattr(error, "title", ""), details], 0)
+        attributes = islice(attributes_of(error), _ITEMS)
         stored["attributes"] = {name: self.value(value, depth + 1) for name, value in attributes}
         stored["cause"] = self.value(error.__cause__, depth + 1)
         return stored
@@ -111,10 +120,11 @@ class _Encoder:
             if isinstance(value, container):  # type: ignore[arg-type]
                 items = islice(value.items() if name == "dict" else value, _ITEMS)
                 return {name: [self.value(each, depth + (name != "dict")) for each in items]}
-        public = ((name, each) for name, each in _attributes(value) if not name.startswith("_"))
-        plain = (pair for pair in public if isinstance(pair[1], str | int | float | Enum | None))
-        found = {name: self.value(each, depth + 1) for name, each in islice(plain, _ITEMS)}
-        return {"object": found}
+        if callable(getattr(value, "items", None)):
+            pairs = islice(public_headers(value), _ITEMS)
+            return {"headers": [self.value(each, depth) for each in pairs]}
+        fields = islice(object_fields(value), _ITEMS)
+        return {"object": {name: self.value(each, depth + 1) for name, each in fields}}
 
     def _text(self, text: str) -> str:
         self._remaining -= min(len(text), _TEXT_CHARS)
@@ -131,21 +141,6 @@ def _safe_str(error: BaseException) -> str:
     return ""
 
 
-def _attributes(value: object) -> Iterator[tuple[str, object]]:
-    """Yield the instance attributes of an object, including slots such as `OSError.errno`."""
-    for name, each in getattr(value, "__dict__", {}).items():
-        if isinstance(name, str) and name.isidentifier():
-            yield name, each
-    for cls in type(value).__mro__:
-        for name, member in vars(cls).items():
-            is_slot = isinstance(member, MemberDescriptorType) and not name.startswith("__")
-            if not is_slot or cls is BaseExceptionGroup or not hasattr(value, name):
-                continue
-            # A slot of a built-in class reads as None while it is not set.
-            if (each := getattr(value, name)) is not None or cls.__module__ != "builtins":
-                yield name, each
-
-
 def _value(stored: Any) -> object:  # noqa: ANN401
     if not isinstance(stored, dict):
         return stored
@@ -154,7 +149,7 @@ def _value(stored: Any) -> object:  # noqa: ANN401
     return None
 
 
-def _typed_value(stored: dict[str, Any]) -> object:
+def _typed_value(stored: dict[str, Any]) -> object:  # noqa: PLR0911
     if "enum" in stored:
         plain = _value(stored["enum"])
         return next((cls(plain) for cls in _classes(Enum, *stored["class"][0])), plain)
@@ -165,9 +160,17 @@ def _typed_value(stored: dict[str, Any]) -> object:
         return _CONTAINERS[kind](map(_value, content))
     if kind in _CONVERTED:
         return msgspec.convert(content, _CONVERTED[kind])
+    if kind == "headers":
+        return StoredHeaders(map(_value, content))  # type: ignore[arg-type]
     if kind == "object":
-        return SimpleNamespace(**{name: _value(each) for name, each in content.items()})
+        return StoredObject({name: _value(each) for name, each in content.items()})
     return _PARSERS[kind](content)
+
+
+def _is_pydantic_error(cls: type) -> bool:
+    return any(each.__module__.startswith("pydantic_core") for each in cls.__mro__) and hasattr(
+        cls, "from_exception_data"
+    )
 
 
 def _error(stored: dict[str, Any]) -> Any:  # noqa: ANN401
@@ -201,8 +204,13 @@ def _instance(cls: Any, stored: dict[str, Any]) -> BaseException:  # noqa: ANN40
         members = [_error(each) for each in stored["members"]]
         error = BaseExceptionGroup.__new__(cls, str(args[0]), members)
         args = (*args, members)
-    elif hasattr(cls, "from_exception_data"):  # the only constructor of pydantic's errors
-        error = cls.from_exception_data(stored["text"], [])
+    elif _is_pydantic_error(cls):  # it has no other constructor
+        title, details = cast("Any", _value(stored["pydantic"]))
+        custom = sys.modules["pydantic_core"].PydanticCustomError
+        lines = [
+            each | {"type": custom(each["type"], each["msg"], each.get("ctx"))} for each in details
+        ]
+        error = cls.from_exception_data(title, lines)
     else:
         builtin = next(base for base in cls.__mro__ if base.__module__ == "builtins")
         try:

@@ -54,7 +54,8 @@ def reserve_name(used: set[str], name: str) -> None:
     if name in used:
         raise UsageError(
             f"step name {name!r} is used twice in this job",
-            hint=f'in a loop, include the item in the name: f"{name}-{{index}}"',
+            hint=f'in a loop, include the item in the name: f"{name}-{{index}}"; a renamed step '
+            "runs again if you redrive the job, so keep the old name for the first item",
         )
     used.add(name)
 
@@ -139,6 +140,8 @@ class Waits:
         journal.wait_count += 1
         journal.action_count += request.kind != "sleep"
         wait = journal.waits.get(name)
+        if wait is not None and (wait.kind, wait.state, wait.value) == ("signal", "done", None):
+            wait = None  # the journal omits a large value
         if name in journal.sleeps:
             wait = WaitRecord(0, name, "sleep", "done", 0, None, None, 0, 0, 0)
         wait = wait or write_fenced(delivery, delivery.backend.admin.job_enter_wait, request)
@@ -219,14 +222,16 @@ class Waits:
         """
         journal = self.loaded
         causes = [] if journal is None else journal.causes(error)
-        diverged = next((each for each in causes if journal and journal.has_diverged(each)), None)
+        diverged = next(
+            (each for each in causes if journal and journal.has_diverged(each, self.used)), None
+        )
         if journal is not None and journal.is_supported and journal.failures:
             with suppress(EmbedqError):  # the attempt must fail with its own exception
                 journal.save_cause([] if diverged else causes)
         if diverged is not None:
             raise PermanentFailure(
                 f"the job did not handle the stored error of step {diverged.name!r} as it had in "
-                "an earlier run; make it handle that error, then redrive it"
+                "an earlier run; see the traceback, correct the except block, and redrive the job"
             ) from error
         if self.is_permanent(error) and not isinstance(error, Reject):
             raise PermanentFailure(f"every attempt would raise {type(error).__name__}") from error

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
 from functools import partial
 from itertools import islice
-from typing import Any, Literal, NoReturn, TypeVar, overload
+from typing import Any, Literal, NoReturn, TypeVar, cast, overload
 
 import msgspec
 
@@ -174,6 +174,12 @@ def sleep(name: str, duration: Duration | None = None, *, until: datetime | None
 
 
 def _sleep(waits: Waits, name: str, duration: Duration | None, until: datetime | None) -> None:
+    if isinstance(cast("object", duration), datetime):
+        raise InvalidOption(
+            "sleep expects a duration, got a datetime",
+            hint='pass it as a keyword: sleep("name", until=renews_at)',
+            argument="duration",
+        )
     if duration is not None and until is None:
         waits.enter(WaitRequest(name, "sleep", _duration_ms(duration, "duration")))
         return

@@ -139,21 +139,49 @@ def test_error_in_an_except_block_does_not_repeat_the_handled_step(app, box):
     assert (card.calls, bug.calls) == (1, 2)
 
 
-def test_stored_error_that_the_job_no_longer_catches_is_not_reopened(app, box):
+@pytest.mark.parametrize("has_acted", [True, False])
+def test_error_that_the_job_no_longer_catches_is_reopened_only_if_nothing_depends_on_it(
+    app, box, has_acted
+):
     card, caught = Service(1), [ConnectionError]
 
     @app.job
     def job():
-        with contextlib.suppress(*caught):
-            step("card", card)
-        sleep("pause", "1h")
+        try:
+            return step("card", card)
+        except tuple(caught):
+            if has_acted:
+                step("wallet", int)
+        return sleep("pause", "1h")
 
     handle = job.enqueue()
     box.run_until_idle()
     caught.clear()
-    with pytest.raises(JobFailed, match="did not handle the stored error of step 'card'"):
+    if has_acted:
+        with pytest.raises(JobFailed, match="did not handle the stored error of step 'card'"):
+            handle.result()
+        caught.append(ConnectionError)
+        app.jobs.redrive([handle.id])
+    assert (handle.result(), card.calls) == ((None, 1) if has_acted else (2, 2))
+
+
+def test_renamed_error_class_is_reported_and_repaired_by_an_alias(app, box, monkeypatch, caplog):
+    classes = [type("OldError", (Exception,), {"__module__": __name__})]
+    card = Service(1, lambda text: classes[0](text))  # noqa: PLW0108
+
+    @app.job
+    def job():
+        with contextlib.suppress(classes[0]):
+            step.using(retry=ONCE)("card", card)
+        sleep("pause", "1h")
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    classes[0].__qualname__ = "NewError"
+    with pytest.raises(JobFailed, match="OldError, which is not defined"):
         handle.result()
-    caught.append(ConnectionError)
+    assert "keep that name as an alias" in caplog.text
+    monkeypatch.setitem(globals(), "OldError", classes[0])
     app.jobs.redrive([handle.id])
     handle.result()
     assert card.calls == 1
@@ -438,8 +466,9 @@ def test_sleep_until_a_time(app, box, days):
         ({"duration": 1, "until": datetime.now().astimezone()}, "both"),
         ({"until": datetime(2030, 1, 1)}, "without a time zone"),  # noqa: DTZ001
         ({"until": "2030-01-01"}, "got '2030-01-01'"),
+        ({"duration": datetime.now().astimezone()}, "got a datetime"),
     ],
-    ids=range(4),
+    ids=range(5),
 )
 def test_invalid_end_of_a_sleep(app, box, options, text):
     app.job(lambda: sleep("s", **options), name="job").enqueue()

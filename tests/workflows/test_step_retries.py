@@ -14,13 +14,14 @@ ONCE = RetryPolicy(max_attempts=1)
 THRICE = RetryPolicy(max_attempts=3, base="1m", jitter="none")
 
 
-def test_backoff_uses_no_attempt_and_no_worker(app, box):
+def test_backoff_uses_no_attempt_and_no_worker(app, box, caplog):
     service, started = Service(2), box.now
     job = app.job(lambda: step.using(retry=THRICE)("charge", service), name="job", retry=ONCE)
     handle = job.enqueue()
     box.run_until_idle()
     wait = handle.status().waiting_for
     assert (wait.name, wait.kind, wait.deadline) == ("charge", "sleep", started + timedelta(0, 60))
+    assert "failed attempt 1 with ConnectionError; retrying in 60.0 s" in caplog.text
     assert (handle.result(), box.now - started) == (3, timedelta(minutes=3))
     status = handle.status()
     assert (status.attempts, [each.name for each in status.steps]) == (1, ["charge"])

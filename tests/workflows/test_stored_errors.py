@@ -1,5 +1,6 @@
 """An exception that is stored as JSON and built again."""
 
+import email
 import enum
 import http
 import json
@@ -7,12 +8,13 @@ import sqlite3
 import subprocess
 import sys
 import urllib.error
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from types import SimpleNamespace
 from uuid import UUID
 
+import httpx
 import msgspec
 import pydantic
 import pytest
@@ -63,8 +65,8 @@ def raised(function, *args):
 
 
 def again(error):
-    rebuilt, is_exact = decode_error(encode_error(error))
-    assert is_exact
+    rebuilt, missing = decode_error(encode_error(error))
+    assert missing is None
     return rebuilt
 
 
@@ -109,14 +111,37 @@ def test_object_keeps_only_its_public_plain_attributes():
     assert str(rebuilt) == "payment required"
     assert vars(rebuilt.response) == {"status_code": 402, "status": 402}
     assert rebuilt.response.status is http.HTTPStatus.PAYMENT_REQUIRED
+    with pytest.raises(AttributeError, match="read the value inside the step"):
+        rebuilt.response.read()
+
+
+def test_dataclass_keeps_its_fields():
+    record = make_dataclass("Record", ["amount", "days", "inner"])
+    info = record(Decimal("1.5"), [date(2030, 1, 1)], record(1, 2, None))
+    assert again(ValueError(info)).args[0] == info
+
+
+def test_http_error_keeps_its_response_but_no_credentials():
+    url, headers = "http://localhost/", {"Retry-After": "7", "Set-Cookie": "secret"}
+    request = httpx.Request("POST", url, headers={"X-Auth": "secret"}, content=b"secret")
+    original = httpx.Response(402, json={"code": "funds"}, headers=headers, request=request)
+    error = raised(original.raise_for_status)
+    response = again(error).response
+    assert (response.status_code, response.json()) == (402, {"code": "funds"})
+    assert (response.text, response.headers["Retry-After"]) == (original.text, "7")
+    assert (again(error).request.url, response.is_client_error) == (url, True)
+    assert b"secret" not in encode_error(error)
 
 
 def test_errors_of_libraries_with_special_constructors():
-    with urllib.error.HTTPError("http://localhost/", 404, "Not Found", {}, None) as error:
+    headers = email.message_from_string("Retry-After: 7")
+    with urllib.error.HTTPError("http://localhost/", 404, "Not Found", headers, None) as error:
         rebuilt = again(error)
+    assert (rebuilt.headers.get("retry-after"), "other" in rebuilt.headers) == ("7", False)
     assert (type(rebuilt), rebuilt.code, str(rebuilt)) == (type(error), 404, str(error))
-    invalid = raised(pydantic.TypeAdapter(int).validate_python, "x")
-    assert str(invalid) in str(again(invalid))
+    invalid = raised(pydantic.TypeAdapter(list[pydantic.PositiveInt]).validate_python, ["x", 0])
+    assert again(invalid).errors(include_url=False) == invalid.errors(include_url=False)
+    assert str(invalid) == str(again(invalid))
     assert isinstance(again(invalid), pydantic.ValidationError)
 
 
@@ -144,8 +169,9 @@ def test_missing_class_becomes_its_base_and_no_unknown_package_is_imported(tmp_p
     (tmp_path / "not_imported.py").write_text("class KeywordError(Exception): pass")
     monkeypatch.syspath_prepend(tmp_path)
     error = type("KeywordError", (KeyError,), {"__module__": "elsewhere"})("text")
-    rebuilt, is_exact = decode_error(encode_error(error).replace(b"elsewhere", b"not_imported"))
-    assert (type(rebuilt), is_exact, "not_imported" in sys.modules) == (KeyError, False, False)
+    rebuilt, missing = decode_error(encode_error(error).replace(b"elsewhere", b"not_imported"))
+    assert (type(rebuilt), missing) == (KeyError, "not_imported.KeywordError")
+    assert "not_imported" not in sys.modules
 
 
 def test_stored_name_of_a_function_is_not_called():

@@ -154,10 +154,9 @@ def _waits(db: sqlite3.Connection, seq: int) -> tuple[list[WaitRecord], dict[int
     ).fetchall():
         wait = WaitRecord(*columns)
         if wait.kind == "signal" and wait.state == "done":
-            if remaining < 0 or not isinstance(value, bytes) or crc32(value) != crc:
-                continue
-            wait.value = value
-            remaining -= len(value)
+            if remaining > 0 and isinstance(value, bytes) and crc32(value) == crc:
+                wait.value = value
+                remaining -= len(value)
         elif size is not None and size <= min(_VALUE_BYTES, remaining):
             with suppress(InvalidPayload):  # the gather reports it
                 child_results[wait.id] = workflows.child_page(db, wait.id, 0).results
