@@ -147,7 +147,6 @@ class Admin:
     def __init__(self, engine: Core) -> None:
         self._engine = engine
         self._declarations = Declarations(engine)
-        self._clock_watch = schedules.ClockWatch(engine)
 
     def _queue(self, name: str) -> QueueState:
         return get_queue(self._engine, name)
@@ -660,7 +659,7 @@ class Admin:
     def schedule_renew(
         self, name: str, definition: ScheduleDefinition, declared_at: int
     ) -> int | None:
-        """Repeat a declaration after a reconnect or a clock correction. Later ones still prevail.
+        """Repeat a declaration, to register it or to read its position. Later ones still prevail.
 
         Returns the same time as `schedule_declare`, or None if the schedule is not stored.
         """
@@ -686,7 +685,6 @@ class Admin:
         """Create or change a schedule that no process needs to declare, and return it."""
         from embedq.broker.jobs import dynamic_schedules  # noqa: PLC0415  # loads cronsim
 
-        self._clock_watch.check()
         return self._with_last_state(
             dynamic_schedules.set_schedule(self._engine, name, definition)
         )
@@ -697,7 +695,6 @@ class Admin:
         self._declarations.update()
         if self._engine.store.query(lambda db: job_queries.next_dynamic_tick(db, -1)) is None:
             return 0, None
-        self._clock_watch.check()
         from embedq.broker.jobs import dynamic_schedules  # noqa: PLC0415  # loads cronsim
 
         return dynamic_schedules.run_due(self._engine)

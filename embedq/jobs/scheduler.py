@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Final
 
 from embedq.broker.backend import Backend
 from embedq.broker.features import Feature
-from embedq.broker.jobs.schedules import CLOCK_CORRECTION_MS
 from embedq.errors import EmbedqError, QueueFull, ScheduleNotFound
 from embedq.jobs import schedule_fallback
 from embedq.jobs.codec import parse_call
@@ -147,7 +146,7 @@ class Scheduler(ServiceFactory):
                     _declare(schedule, backend, backend.now_ms())
                 elif schedule.next_tick is not None and (
                     schedule.handshakes != backend.handshakes
-                    or schedule.last_tick > now + CLOCK_CORRECTION_MS
+                    or schedule.last_tick > now  # another process may have reset the schedule
                 ):
                     _renew(schedule, backend, now)
         return backend
@@ -197,7 +196,6 @@ def _renew(schedule: Schedule, backend: Backend, now: int) -> bool:
     last = backend.admin.schedule_renew(schedule.name, schedule.definition, schedule.declared_at)
     schedule.handshakes = handshakes
     if last is None:
-        schedule.last_tick = min(schedule.last_tick, now)
         return False
     schedule.last_tick, schedule.next_tick = last, schedule.timetable.next(last)
     schedule.backend = backend

@@ -37,6 +37,10 @@ class Application:
         self.clock.jump(seconds)
         self.open()
 
+    def reset(self):
+        self.broker.jobs.remove_schedule("s")
+        self.define() if self.kind == "set" else self.restart()
+
     def jump(self, seconds):
         self.clock.jump(seconds)
         return self.broker.jobs.scheduler.run_due()
@@ -54,52 +58,78 @@ def app(request, path, clock):
     application.broker.stop()
 
 
-@pytest.mark.parametrize("how", ["running", "restart", "removal"])
-def test_schedule_continues_after_each_large_correction(app, clock, how):
+@pytest.mark.parametrize("hours", [2, 300 * 24])
+@pytest.mark.parametrize("restart", [False, True])
+def test_schedule_waits_for_its_last_tick(app, hours, restart):
+    app.restart(-hours * HOUR) if restart else app.jump(-hours * HOUR)
+    assert [app.jump(HOUR), app.jump((hours - 1) * HOUR), app.jump(HOUR)] == [0, 0, 1]
+
+
+@pytest.mark.parametrize("hours", [0, 1, 300 * 24])
+def test_reset_continues_from_the_current_time(app, clock, hours):
     for _ in range(2):
-        if how == "running":
-            app.jump(-300 * DAY)
-        elif how == "restart":
-            app.restart(-300 * DAY)
-        else:
-            clock.jump(-300 * DAY)
-            app.broker.jobs.remove_schedule("s")
-            app.restart()
-            if app.kind == "set":
-                app.define()
+        clock.jump(-hours * HOUR)
+        app.reset()
         next_run = app.broker.jobs.get_schedule("s").next_run
         assert next_run.timestamp() == clock.time() + HOUR - 60
-        assert [app.jump(HOUR), app.jump(0), app.jump(HOUR)] == [1, 0, 1]
+        assert [app.jump(0), app.jump(HOUR), app.jump(0), app.jump(HOUR)] == [0, 1, 0, 1]
 
 
-def test_clock_that_returns_from_the_past_repeats_no_tick(app):
-    app.jump(5 * HOUR)
-    app.jump(-300 * DAY)
-    assert app.jump(HOUR) == 1
-    assert [app.jump(300 * DAY - HOUR), app.jump(HOUR)] == [0, 1]
-
-
-def test_schedule_does_not_pause_where_the_wrong_clock_stopped(app):
-    app.jump(-6 * HOUR)
-    assert [app.jump(HOUR) for _ in range(8)] == [1, 1, 1, 1, 1, 0, 1, 1]
-
-
-@pytest.mark.parametrize("corrected", [False, True])
-def test_small_steps_repeat_no_tick(app, clock, corrected):
+def test_clock_steps_repeat_no_tick(app, clock):
     rng = random.Random(1)
-    app.jump(-300 * DAY * corrected)
     start = latest = clock.time()
     for _ in range(40):
-        step = max(rng.uniform(-2, 2.5) * HOUR, latest - 3 * HOUR - clock.time())
+        step = rng.uniform(-6, 7) * HOUR
         app.restart(step) if rng.random() < 0.2 else app.jump(step)
         latest = max(latest, clock.time())
     ticks = app.ticks()
     assert len(ticks) == len(set(ticks)) == 1 + latest // HOUR - start // HOUR
 
 
-@pytest.mark.parametrize("app", ["declared"], indirect=True)
-def test_removal_after_a_small_step_repeats_no_tick(app):
-    app.jump(2 * HOUR)
+declared = pytest.mark.parametrize("app", ["declared"], indirect=True)
+
+
+@declared
+def test_delayed_declaration_after_a_removal_repeats_no_tick(app):
+    admin, (tick,) = app.broker.backend.admin, app.ticks()
+    definition = admin.schedule_get("s").definition
+    admin.schedule_remove("s")
+    admin.schedule_declare("s", definition, tick - 1, tick)
+    assert not admin.schedule_tick("s", tick, None, skip=False)
+
+
+@declared
+def test_setting_a_removed_declaration_resets_it(app):
+    app.jump(-300 * DAY)
+    app.kind = "set"
     app.broker.jobs.remove_schedule("s")
-    app.restart(-2 * HOUR)
-    assert [app.jump(HOUR) for _ in range(3)] == [0, 0, 1]
+    app.define()
+    assert app.jump(HOUR) == 1
+
+
+@declared
+@pytest.mark.parametrize("sees_removal", [False, True])
+def test_running_process_follows_the_reset_of_another(app, path, clock, sees_removal):
+    other = Application(path, clock, "declared")
+    try:
+        app.jump(-300 * DAY)
+        other.broker.jobs.remove_schedule("s")
+        if sees_removal:
+            assert app.jump(HOUR) == 0
+        other.restart()
+        assert [other.jump(HOUR), app.jump(0)] == [1, 0]
+    finally:
+        other.broker.stop()
+    assert app.jump(HOUR) == 1
+
+
+@declared
+def test_failover_after_a_correction_keeps_a_removal(app, path, clock):
+    other = Application(path, clock, "declared")
+    try:
+        clock.jump(-300 * DAY)
+        app.broker.jobs.remove_schedule("s")
+        app.broker.stop()
+        assert [other.jump(HOUR), other.jump(HOUR), other.broker.jobs.schedules()] == [0, 0, []]
+    finally:
+        other.broker.stop()

@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import Final
 
 from embedq.broker.core import Core, ExclusiveCompositeTask
-from embedq.broker.jobs.schedules import ScheduleTask, advance, is_rewound, redefine
+from embedq.broker.jobs.schedules import ScheduleTask, advance, redefine
 from embedq.broker.jobs.timetable import Tick, Timetable
 from embedq.broker.registry import declare_queue
 from embedq.errors import InvalidOption
@@ -37,7 +37,7 @@ def set_schedule(engine: Core, name: str, definition: ScheduleDefinition) -> Sch
     def update(record: ScheduleRecord) -> None:
         record.paused &= not record.removed
         record.dynamic = True
-        redefine(record, definition, now, first)
+        redefine(engine, record, definition, now, first)
 
     new = ScheduleRecord(name, definition, now, first)
     return ScheduleTask(engine, name, update, default=new).run()
@@ -65,7 +65,7 @@ def _ticks(record: ScheduleRecord, now: int) -> Sequence[Tick]:
     timetable = _timetable(definition.expression, definition.tz)
     if timetable is None or record.next_tick is None:
         return ()
-    after = max(0 if is_rewound(record, now) else record.last_tick, record.next_tick - 1)
+    after = max(record.last_tick, record.next_tick - 1)
     return _due_ticks(timetable, after, now, definition.catch_up)
 
 

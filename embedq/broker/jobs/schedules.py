@@ -1,15 +1,12 @@
 """Stored schedules, and the enqueueing of their ticks.
 
-`last_tick` never decreases, so a schedule waits after the clock has moved back. If the wait would
-exceed `CLOCK_CORRECTION_MS`, the schedule is rewound: `next_tick` moves before `last_tick`, and
-ticks continue from there. When the clock reaches `last_tick` again, all ticks up to it count as
-handled. A clock that was wrong only for a while therefore repeats no tick on its return.
+A schedule accepts only ticks after `last_tick`, so it waits after the clock has moved back. Only
+restoring a removed schedule can decrease `last_tick`, and never to a time before the host's clock.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
@@ -32,9 +29,6 @@ from embedq.storage.writer import Task
 SCHEDULE_HEADER: Final = "embedq-schedule"
 TICK_HEADER: Final = "embedq-tick"
 
-#: A clock that is further than this behind a schedule's last tick has been corrected.
-CLOCK_CORRECTION_MS: Final = 3 * 3_600_000
-
 
 def declare_schedule(
     engine: Core,
@@ -51,16 +45,10 @@ def declare_schedule(
         if not record.dynamic and (restore or not record.removed):
             # A process that starts with unchanged code must not resume a paused schedule.
             record.paused &= not record.removed or record.definition == definition
-            redefine(record, definition, now, next_tick)
-            _rewind(record, engine.now_ms())
+            redefine(engine, record, definition, now, next_tick)
 
     record = get_schedule(engine, name, removed=True)
-    if (
-        record is None
-        or record.removed
-        or record.definition != definition
-        or record.last_tick > now
-    ):
+    if record is None or record.removed or record.definition != definition:
         new = ScheduleRecord(name, definition, now, next_tick)
         record = ScheduleTask(engine, name, declare, default=new).run()
     return position(record, now)
@@ -71,38 +59,15 @@ def reinstate(engine: Core, name: str, definition: ScheduleDefinition) -> Schedu
 
     def update(record: ScheduleRecord) -> None:
         if not record.dynamic:
-            now = engine.now_ms()
-            after = position(record, now)
-            redefine(record, definition, after, _next_tick(definition, after))
-            _rewind(record, now)
+            after = record.last_tick
+            redefine(engine, record, definition, after, _next_tick(definition, after))
 
     return ScheduleTask(engine, name, update).run()
 
 
 def position(record: ScheduleRecord, now: int) -> int:
     """Return the time after which a declaring process must propose ticks."""
-    if record.removed or record.dynamic:
-        return now
-    if record.next_tick is not None and is_rewound(record, now):
-        return min(now, record.next_tick - 1)
-    return record.last_tick
-
-
-def is_rewound(record: ScheduleRecord, now: int) -> bool:
-    """Return whether a schedule accepts ticks before `last_tick`, after a clock correction."""
-    next_tick, last_tick = record.next_tick, record.last_tick
-    return next_tick is not None and next_tick <= last_tick and now < last_tick
-
-
-def _rewind(record: ScheduleRecord, now: int) -> None:
-    """Continue a schedule from `now` if the clock has been corrected."""
-    horizon = now + CLOCK_CORRECTION_MS
-    if record.last_tick <= horizon or record.next_tick is None:
-        return
-    # In a rewound schedule, `next_tick` shows whether a tick beyond the horizon was handled.
-    beyond = _next_tick(record.definition, horizon)
-    if beyond is not None and (not is_rewound(record, now) or record.next_tick > beyond):
-        record.next_tick = _next_tick(record.definition, now)
+    return now if record.removed or record.dynamic else record.last_tick
 
 
 def _next_tick(definition: ScheduleDefinition, after: int) -> int | None:
@@ -114,33 +79,18 @@ def _next_tick(definition: ScheduleDefinition, after: int) -> int | None:
         return None
 
 
-class ClockWatch:
-    """Rewinds the schedules that were set at run time. Declaring processes request their own."""
-
-    def __init__(self, engine: Core) -> None:
-        self._engine = engine
-        self._checked_at: int | None = None
-
-    def check(self) -> None:
-        """Scan the schedules on the first call, and whenever the clock has moved back."""
-        engine, previous = self._engine, self._checked_at
-        now = engine.now_ms()
-        if previous is None or now < previous:
-            horizon = now + CLOCK_CORRECTION_MS
-            for record in engine.store.query(lambda db: job_queries.schedules_ahead(db, horizon)):
-                with suppress(ScheduleNotFound):
-                    ScheduleTask(engine, record.name, lambda each: _rewind(each, now)).run()
-        self._checked_at = now
-
-
 def redefine(
-    record: ScheduleRecord, definition: ScheduleDefinition, now: int, next_tick: int | None
+    engine: Core,
+    record: ScheduleRecord,
+    definition: ScheduleDefinition,
+    now: int,
+    next_tick: int | None,
 ) -> None:
     """Replace a definition. A removed schedule, or one whose timing changes, starts at `now`."""
     old, record.definition = record.definition, definition
+    if record.removed:  # `now` may precede a tick that was handled while this call was waiting
+        record.last_tick = min(record.last_tick, engine.now_ms())
     if record.removed or (old.expression, old.tz) != (definition.expression, definition.tz):
-        if next_tick is not None and not is_rewound(record, now):
-            next_tick = max(next_tick, record.last_tick + 1)  # only `_rewind` may repeat ticks
         record.last_tick, record.next_tick = max(record.last_tick, now), next_tick
     record.removed = False
 
@@ -164,12 +114,9 @@ def advance(
     engine: Core, record: ScheduleRecord, tick: int, next_tick: int | None, *, skip: bool
 ) -> bool:
     """Record a tick unless it was already handled. Return whether to enqueue the job."""
-    is_new = tick > record.last_tick or (
-        is_rewound(record, engine.now_ms()) and tick >= (record.next_tick or 0)
-    )
-    if not is_new:
+    if tick <= record.last_tick:
         return False
-    record.last_tick, record.next_tick = max(tick, record.last_tick), next_tick
+    record.last_tick, record.next_tick = tick, next_tick
     return not (skip or record.paused or _overlaps(engine, record))
 
 

@@ -194,8 +194,7 @@ class ScheduleRecord(msgspec.Struct):
 
     A `dynamic` schedule was set at run time. A `removed` one is kept, so that the ticks of the
     processes that still declare it can be ignored. `last_state` is the state of the job
-    `last_seq`, or None if it is unknown. After a clock correction, `next_tick` can precede
-    `last_tick`; see `embedq.broker.jobs.schedules`.
+    `last_seq`, or None if it is unknown.
     """
 
     name: str
@@ -518,11 +517,6 @@ def with_last_state(db: sqlite3.Connection, record: ScheduleRecord, now: int) ->
 def due_schedules(db: sqlite3.Connection, now: int) -> list[ScheduleRecord]:
     """Return the dynamic schedules that have a due tick, the earliest first."""
     return _schedules(db, "dynamic AND next_tick<=? ORDER BY next_tick", now)
-
-
-def schedules_ahead(db: sqlite3.Connection, after: int) -> list[ScheduleRecord]:
-    """Return the dynamic schedules whose last tick is later than `after`."""
-    return _schedules(db, "dynamic AND last_tick>?", after)
 
 
 def next_dynamic_tick(db: sqlite3.Connection, after: int) -> int | None:
