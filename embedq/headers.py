@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 from embedq.errors import InvalidName, InvalidOption, LimitExceeded
-from embedq.limits import Limits
+from embedq.limits import LIMITS, Limits
 from embedq.names import check_header_name
 
 
@@ -32,7 +32,7 @@ def _are_short_ascii(headers: dict[str, str], limits: Limits) -> bool:
         return False
     size = len(names) + len(values)
     return (
-        len(names) <= limits.name_bytes
+        len(names) <= LIMITS.name_bytes
         and size <= limits.header_bytes
         and size <= limits.headers_bytes
         and names.isascii()
@@ -45,7 +45,7 @@ def _are_short_ascii(headers: dict[str, str], limits: Limits) -> bool:
 def _check_each(headers: dict[str, str], limits: Limits) -> None:
     total = 0
     for name, value in headers.items():
-        check_header_name(name, limits)
+        check_header_name(name)
         size = _header_size(name, value)
         if size > limits.header_bytes:
             msg = f"header {name!r} is {size} bytes; the limit is {limits.header_bytes}"

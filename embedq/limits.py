@@ -5,22 +5,27 @@ description`.
 """
 
 import math
-from dataclasses import dataclass
-from typing import Final, Self
+from dataclasses import dataclass, fields
+from functools import lru_cache
+from typing import Any, Final, Self
 
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
 _YEAR_S: Final = 365 * 24 * 3600.0
 
-#: The supported range of some fields. The file format and the protocols set most of the bounds.
+#: Fields that cannot be changed for ordinary calls.
+FIXED: Final = (
+    "name_bytes",
+    "key_bytes",
+    "priority_max",
+    "attempts_max",
+    "lease_min_s",
+    "lease_max_s",
+)
+#: Fields that can be raised, but not lowered, for ordinary calls.
+RAISE_ONLY: Final = ("headers_count", "header_bytes", "headers_bytes", "delay_max_s")
+#: The supported range of some fields. Other values are replaced by the nearest bound.
 RANGES: Final[dict[str, tuple[float, float]]] = {
-    "name_bytes": (32, 255),
-    "key_bytes": (1, 255),
-    "priority_max": (0, 9),
-    "attempts_max": (1, 255),
-    "delay_max_s": (0.0, 100 * _YEAR_S),
-    "lease_min_s": (0.1, 12 * 3600.0),
-    "lease_max_s": (0.1, 12 * 3600.0),
     "lease_default_s": (0.1, 12 * 3600.0),
     "max_crashes": (0, 255),
     "error_bytes": (64, MIB),
@@ -44,8 +49,8 @@ class _RecordsArguments:
 class Limits(_RecordsArguments):
     """Size limits and tuning parameters of a broker.
 
-    A value outside its supported range is replaced by the nearest supported one, and the
-    broker logs a warning.
+    Some fields are fixed, can only be raised, or have a range. The broker logs a warning for a
+    value that it cannot apply.
     """
 
     # Messages
@@ -66,7 +71,7 @@ class Limits(_RecordsArguments):
     priority_max: int = 9
     #: attempts: Largest finite `max_attempts` of a message or queue.
     attempts_max: int = 255
-    #: seconds: Longest delay or time to live of a put, and longest delay of a nack or `Retry`.
+    #: seconds: Longest delay or time to live of a put, nack or `Retry`, up to 100 years.
     delay_max_s: float = _YEAR_S
 
     # Batches
@@ -149,18 +154,46 @@ class Limits(_RecordsArguments):
 LIMITS: Final = Limits()
 
 
-def replaced_values(limits: Limits) -> tuple[str, ...]:
-    """Describe the unsupported values that were passed for `limits`."""
-    return getattr(limits, "_problems", ())
+def raised_only(limits: Limits) -> Limits:
+    """Return `limits` with the default in every field that is fixed or lowered."""
+    return limits if limits is LIMITS else _raised_only(limits)
+
+
+@lru_cache(maxsize=16)
+def _raised_only(limits: Limits) -> Limits:
+    raised: dict[str, Any] = {
+        field.name: getattr(limits, field.name)
+        for field in fields(Limits)
+        if field.name not in FIXED and _is_at_least_default(limits, field.name)
+    }
+    raised["delay_max_s"] = min(raised.get("delay_max_s", _YEAR_S), 100 * _YEAR_S)
+    return Limits(**raised)
+
+
+def _is_at_least_default(limits: Limits, name: str) -> bool:
+    value = getattr(limits, name)
+    return isinstance(value, int | float) and value >= getattr(LIMITS, name)
+
+
+def unsupported_values(limits: Limits) -> list[str]:
+    """Describe the values of `limits` that are replaced, or that ordinary calls ignore."""
+    problems = list(getattr(limits, "_problems", ()))
+    for name in FIXED + RAISE_ONLY:
+        value, used = getattr(limits, name), getattr(raised_only(limits), name)
+        if value != used:
+            rule = "is fixed at" if name in FIXED else "must be at least"
+            if name in RAISE_ONLY and _is_at_least_default(limits, name):
+                rule = "must be at most"
+            problems.append(f"Limits.{name} {rule} {used}, got {value!r}")
+    return problems
 
 
 def queue_defaults_of(limits: Limits) -> dict[str, int]:
     """Return the `QueuePolicy` fields for which `limits` sets a default."""
-    lease_s = min(max(limits.lease_default_s, limits.lease_min_s), limits.lease_max_s)
     given = getattr(limits, "_given", ())  # msgspec decodes a sidecar's limits without __new__
     settings = (
         ("max_crashes", "max_crashes", limits.max_crashes, 1),
-        ("lease_default_s", "lease_ms", lease_s, 1000),
+        ("lease_default_s", "lease_ms", limits.lease_default_s, 1000),
         ("dedup_window_s", "dedup_window_ms", limits.dedup_window_s, 1000),
     )
     return {

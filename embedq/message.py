@@ -86,10 +86,11 @@ def draft(
     if available_at_ms is not None or expires_at_ms is not None:
         _check_times(available_at_ms, expires_at_ms, now_ms, limits)
     if dedup_key is not None:
-        check_key(dedup_key, "dedup_key", limits)
-        _check_int(dedup_window_ms, "dedup_window_ms", 0, round(LIMITS.delay_max_s * 1000))
+        check_key(dedup_key, "dedup_key")
+        longest_s = max(limits.delay_max_s, LIMITS.delay_max_s)
+        _check_int(dedup_window_ms, "dedup_window_ms", 0, round(longest_s * 1000))
     if ordering_key is not None:
-        check_key(ordering_key, "ordering_key", limits)
+        check_key(ordering_key, "ordering_key")
     if max_attempts is not None:
         _check_int(max_attempts, "max_attempts", 0, limits.attempts_max)
     return Draft(

@@ -4,7 +4,7 @@ import re
 from typing import Final
 
 from embedq.errors import InvalidName
-from embedq.limits import LIMITS, Limits
+from embedq.limits import LIMITS
 
 # C0, DEL and C1 controls are invisible in logs and can break text protocols.
 _CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f]")
@@ -15,24 +15,24 @@ _ESCAPED: Final = re.compile(b"%([0-9A-F]{2})")
 _ZERO: Final = "%00"
 
 
-def check_queue_name(name: str, limits: Limits = LIMITS) -> str:
+def check_queue_name(name: str) -> str:
     """Return `name` if it is a valid queue name, or raise InvalidName."""
-    return _check(name, "queue name", limits.name_bytes)
+    return _check(name, "queue name", LIMITS.name_bytes)
 
 
-def check_group_name(name: str, limits: Limits = LIMITS) -> str:
+def check_group_name(name: str) -> str:
     """Return `name` if it is a valid consumer group name, or raise InvalidName."""
-    return _check(name, "group name", limits.name_bytes)
+    return _check(name, "group name", LIMITS.name_bytes)
 
 
-def check_key(key: str, what: str, limits: Limits = LIMITS) -> str:
+def check_key(key: str, what: str) -> str:
     """Return `key` if it is a valid key, or raise InvalidName for the argument `what`."""
-    return _check(key, what, limits.key_bytes)
+    return _check(key, what, LIMITS.key_bytes)
 
 
-def check_header_name(name: str, limits: Limits = LIMITS) -> str:
+def check_header_name(name: str) -> str:
     """Return `name` if it is a valid header name, or raise InvalidName."""
-    return _check(name, "header name", limits.name_bytes)
+    return _check(name, "header name", LIMITS.name_bytes)
 
 
 def from_wire(name: bytes) -> str:

@@ -188,6 +188,10 @@ def render_limits() -> str:
             value = getattr(values, name)
             if name in getattr(module, "RANGES", ()):
                 reason += " Range: {} to {}.".format(*map(_number, module.RANGES[name]))
+            elif name in getattr(module, "FIXED", ()):
+                reason += " **Fixed.**"
+            elif name in getattr(module, "RAISE_ONLY", ()):
+                reason += " **Can only be raised.**"
             rows.append((f"`{name}`", _number(value), unit.strip(), reason.strip()))
         return _table(("limit", "value", "unit", "description"), rows)
 

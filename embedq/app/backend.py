@@ -33,7 +33,7 @@ from embedq.errors import (
     UsageError,
 )
 from embedq.events import Events, Listener, check_listener
-from embedq.limits import Limits, queue_defaults_of, replaced_values
+from embedq.limits import Limits, queue_defaults_of, unsupported_values
 from embedq.support.fork import detect_fork, immortalise, on_fork
 from embedq.support.locks import LazyRLock, new_lock
 
@@ -66,8 +66,12 @@ class BackendHolder:
     ) -> None:
         self._arguments = check_arguments(arguments)
         check_clock_and_limits(clock, limits)
-        for problem in replaced_values(limits):
-            logging.getLogger("embedq").warning("%s", problem)
+        if problems := unsupported_values(limits):
+            logging.getLogger("embedq").warning(
+                "some limits do not apply as given: %s. Remove or change these values; "
+                "see docs/reference/limits.md",
+                "; ".join(problems),
+            )
         self.clock = clock
         self.limits = limits
         self._lock = LazyRLock()

@@ -26,7 +26,7 @@ from embedq.clock import Clock
 from embedq.errors import UsageError
 from embedq.events import Listener, check_listener
 from embedq.limits import LIMITS, Limits
-from embedq.names import check_group_name, check_queue_name
+from embedq.names import check_queue_name
 from embedq.policy import Duration, RetryPolicy
 from embedq.storage.disk.files import check_platform
 from embedq.support.fork import on_fork
@@ -246,8 +246,8 @@ class Broker:
             InvalidName: The name is invalid.
             InvalidOption: An option is invalid.
         """
-        check_queue_name(name, self.holder.limits)
-        changes = policy_changes(retry, options, self.holder.limits)
+        check_queue_name(name)
+        changes = policy_changes(retry, options)
         self._predecessors.stop_replaced_by(self)
         encoder = Encoder(name, type, strict=strict, sampler=self._samplers.get(type))
         queue: Queue[Any] = Queue(self, name, type, retry, encoder=encoder)
@@ -293,7 +293,6 @@ class Broker:
 
         A redefinition of the same function, as after a module reload, replaces the earlier one.
         """
-        check_group_name(spec.group, self.holder.limits)
         spec.argument_redactor = self.holder.argument_redactor
         with self.holder.lock:
             replaced = self.consumers.add(spec)

@@ -15,9 +15,8 @@ from embedq.app.body_sampler import BodySampler
 from embedq.clock import parse_duration
 from embedq.errors import InvalidOption, InvalidPayload, LimitExceeded, short_repr
 from embedq.ids import SEQ_MAX
-from embedq.limits import LIMITS, Limits
+from embedq.limits import LIMITS, Limits, raised_only
 from embedq.message import Draft, UniqueKey, draft
-from embedq.names import check_key
 from embedq.payload import UNSUPPORTED_TYPE_HINT, encode, unsupported_type
 from embedq.policy import Duration, QueuePolicy, RetryPolicy, WhenFull
 
@@ -101,12 +100,14 @@ def check_known(call: str, options: Mapping[str, object], known: type) -> None:
 
 
 #: Valid ranges of the duration options, for error messages.
-_DURATION_RANGES: Final = {"dedup_window": "at most 365 days", "retain": "at most 36500 days"}
+_DURATION_RANGES: Final = {
+    "lease": f"between {LIMITS.lease_min_s:g} and {LIMITS.lease_max_s:g} seconds",
+    "dedup_window": "at most 365 days",
+    "retain": "at most 36500 days",
+}
 
 
-def policy_changes(
-    retry: RetryPolicy | None, options: QueueOptions, limits: Limits = LIMITS
-) -> dict[str, object]:
+def policy_changes(retry: RetryPolicy | None, options: QueueOptions) -> dict[str, object]:
     """Validate queue options and return them as QueuePolicy fields."""
     check_known("broker.queue", options, QueueOptions)
     changes: dict[str, object] = {}
@@ -115,9 +116,9 @@ def policy_changes(
             raise invalid_value(
                 "retry", retry, "a RetryPolicy", "for example, retry=RetryPolicy(max_attempts=3)"
             )
-        changes["max_attempts"] = _stored_attempts(retry.max_attempts, limits)
+        changes["max_attempts"] = retry.stored_max_attempts
     for name, value in options.items():
-        field, stored = _policy_field(name, value, limits)
+        field, stored = _policy_field(name, value)
         try:
             QueuePolicy().changed(**{field: stored})  # validate now, before the database is opened
         except InvalidOption as error:
@@ -129,31 +130,26 @@ def policy_changes(
     return changes
 
 
-def _policy_field(name: str, value: object, limits: Limits) -> tuple[str, object]:
+def _policy_field(name: str, value: object) -> tuple[str, object]:
     """Return the QueuePolicy field name and value for a queue option."""
-    if name == "lease":
-        low, high, lease_ms = limits.lease_min_s, limits.lease_max_s, _to_ms(value, name)
-        if not round(low * 1000) <= lease_ms <= round(high * 1000):
-            raise invalid_value(name, value, f"between {low:g} and {high:g} seconds")
-        return "lease_ms", lease_ms
-    if name == "dedup_window":
-        return "dedup_window_ms", _to_ms(value, name)
+    if name in {"lease", "dedup_window"}:
+        return f"{name}_ms", _to_ms(value, name)
     if name == "retain":
         return "retain_ms", None if value is None else _to_ms(value, name)
     if name == "max_attempts":
-        return name, _stored_attempts(value, limits)
+        return name, _stored_attempts(value)
     return name, value
 
 
-def _stored_attempts(value: object, limits: Limits) -> int:
+def _stored_attempts(value: object) -> int:
     """Return `max_attempts` in its stored form, where 0 means unlimited."""
     if value is None:
         return 0
-    if type(value) is not int or not 1 <= value <= limits.attempts_max:
+    if type(value) is not int or not 1 <= value <= LIMITS.attempts_max:
         raise invalid_value(
             "max_attempts",
             value,
-            f"an integer from 1 to {limits.attempts_max}",
+            f"an integer from 1 to {LIMITS.attempts_max}",
             "use None for unlimited attempts",
         )
     return value
@@ -172,12 +168,11 @@ def _deadline_ms(value: object, argument: str, now_ms: int, limits: Limits) -> i
 
 
 def _too_far(argument: str, value: object, limits: Limits) -> InvalidOption:
-    seconds = limits.delay_max_s
-    longest = f"{seconds:g} seconds" if seconds < 86_400 else f"{seconds / 86_400:g} days"  # noqa: PLR2004
+    days = limits.delay_max_s / 86_400
     return invalid_value(
         argument,
         value,
-        f"at most {longest} in the future",
+        f"at most {days:g} days in the future",
         "check the unit: numbers are seconds",
     )
 
@@ -317,10 +312,9 @@ def make_draft(
     if isinstance(unique := options.get("unique_key"), UniqueKey):
         public = {name: value for name, value in options.items() if name != "unique_key"}
         message = make_draft(kind, body, now_ms, window_ms, cast("PutOptions", public), limits)
-        check_key(unique.key, "unique_key", limits)
         return replace(message, unique_key=unique.key, unique_until_start=unique.until_start)
     check_known("put", options, PutOptions)
-    ttl = options.get("ttl")
+    ttl, limits = options.get("ttl"), raised_only(limits)
     available = _available_at_ms(options.get("delay"), options.get("at"), now_ms, limits)
     expires = None if ttl is None else _deadline_ms(ttl, "ttl", now_ms, limits)
     if expires == now_ms:
@@ -343,7 +337,7 @@ def make_draft(
         dedup_key=options.get("dedup_key"),
         dedup_window_ms=window_ms,
         ordering_key=options.get("ordering_key"),
-        max_attempts=_stored_attempts(options["max_attempts"], limits)
+        max_attempts=_stored_attempts(options["max_attempts"])
         if "max_attempts" in options
         else None,
         now_ms=now_ms,

@@ -643,7 +643,7 @@ class Queue(Generic[T]):
             InvalidName: The name is invalid.
             InvalidOption: `start` is invalid.
         """
-        check_group_name(name, self._holder.limits)
+        check_group_name(name)
         if start is not None:
             check_start(start)
             backend, state = self._state()

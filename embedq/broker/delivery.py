@@ -25,7 +25,7 @@ from embedq.clock import parse_duration
 from embedq.decisions import DeliveryOutcome, Reject, Retry
 from embedq.errors import InvalidOption, StaleLease, short_repr
 from embedq.lifecycle import Reason
-from embedq.limits import Limits
+from embedq.limits import LIMITS, Limits, raised_only
 from embedq.message import ErrorInfo
 from embedq.payload import content_type, decode
 from embedq.policy import Duration, RetryPolicy
@@ -290,7 +290,7 @@ class Delivery(Generic[T]):
             InvalidOption: The duration is outside the allowed range.
             StaleLease: The lease has expired or the delivery is already settled.
         """
-        seconds = _lease_seconds(duration, self._backend.limits)
+        seconds = _lease_seconds(duration)
         self._check_open()
         try:
             self._backend.extend(self.lease, seconds)
@@ -319,7 +319,7 @@ class Delivery(Generic[T]):
         """Async variant of `extend`."""
         import asyncio  # noqa: PLC0415  # lazy import
 
-        seconds = _lease_seconds(duration, self._backend.limits)
+        seconds = _lease_seconds(duration)
         self._check_open()
         try:
             await asyncio.to_thread(self._backend.extend, self.lease, seconds)
@@ -545,19 +545,19 @@ def _rejection(reason: str, error: BaseException | str | None, limits: Limits) -
 
 def _delay_seconds(delay: Duration, limits: Limits) -> float:
     seconds = parse_duration(delay, "delay")
-    if seconds > limits.delay_max_s:
+    if seconds > (longest := raised_only(limits).delay_max_s):
         raise InvalidOption(
-            f"delay must be at most {limits.delay_max_s:g} seconds, got {seconds:g}",
+            f"delay must be at most {longest:g} seconds, got {seconds:g}",
             argument="delay",
         )
     return seconds
 
 
-def _lease_seconds(duration: Duration, limits: Limits) -> float:
+def _lease_seconds(duration: Duration) -> float:
     seconds = parse_duration(duration, "duration")
-    if not limits.lease_min_s <= seconds <= limits.lease_max_s:
+    if not LIMITS.lease_min_s <= seconds <= LIMITS.lease_max_s:
         raise InvalidOption(
-            f"lease duration must be between {limits.lease_min_s:g} and {limits.lease_max_s:g} "
+            f"lease duration must be between {LIMITS.lease_min_s:g} and {LIMITS.lease_max_s:g} "
             f"seconds, got {seconds:g}",
             argument="duration",
         )

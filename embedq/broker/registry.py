@@ -8,7 +8,7 @@ from contextlib import nullcontext
 from embedq.broker.core import Core, ExclusiveOpsTask
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import GroupNotFound, InvalidOption, QueueNotFound, short_repr
-from embedq.limits import LIMITS, Limits
+from embedq.limits import Limits
 from embedq.names import check_group_name, check_queue_name
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import DeclareGroup, DeclareQueue, Op, Pause
@@ -113,7 +113,7 @@ def ensure_queue(engine: Core, name: str, policy: QueuePolicy | None) -> QueueSt
     queue = engine.queues.get(name)
     if queue is not None and (policy is None or policy == queue.policy):
         return queue
-    check_queue_name(name, engine.limits if queue is None else LIMITS)
+    check_queue_name(name)
     # The new policy must apply to unstarted messages, and not to finished ones.
     with nullcontext() if queue is None else engine.prefetched.recalled(queue):
         engine.writer.run(DeclareQueueTask(engine, name, policy))
@@ -194,7 +194,7 @@ def ensure_group(engine: Core, queue: QueueState, name: str, start: str) -> Grou
     group = find_group(queue, name)
     if group is None:
         queue.check_exists()
-        check_group_name(name, engine.limits)
+        check_group_name(name)
         check_start(start)
         engine.prefetched.settle_finished(queue)
         engine.writer.run(DeclareGroupTask(engine, queue, name, start))

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from embedq.errors import InvalidOption, short_repr
-from embedq.limits import LIMITS, Limits
+from embedq.limits import LIMITS, Limits, raised_only
 from embedq.message import draft
 from embedq.payload import JSON
 from embedq.storage.read.jobs import ScheduleDefinition
@@ -38,7 +38,7 @@ def make_definition(
         )
     if "max_attempts" in options:
         options["max_attempts"] = options["max_attempts"] or 0
-    message = draft(body, JSON, **options, limits=limits)
+    message = draft(body, JSON, **options, limits=raised_only(limits))
     return ScheduleDefinition(
         job, queue, timetable.expression, timetable.tz, catch_up, overlap, message
     )

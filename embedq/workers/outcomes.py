@@ -12,7 +12,7 @@ from embedq.clock import parse_duration
 from embedq.decisions import DeliveryOutcome, Reject, Retry
 from embedq.errors import InvalidOption, InvalidPayload, short_repr
 from embedq.lifecycle import Outcome, Reason
-from embedq.limits import LIMITS, Limits
+from embedq.limits import LIMITS, Limits, raised_only
 from embedq.message import ErrorInfo
 from embedq.policy import RetryPolicy, Rng
 
@@ -140,9 +140,9 @@ def describe_error(error: BaseException, limits: Limits = LIMITS) -> ErrorInfo:
 def check_delay(delay: str | float | timedelta, what: str, limits: Limits) -> float:
     """Parse a delay into seconds. `what` is the argument name used in InvalidOption."""
     seconds = parse_duration(delay, what)
-    if seconds > limits.delay_max_s:
+    if seconds > (longest := raised_only(limits).delay_max_s):
         raise InvalidOption(
-            f"{what} must be at most {limits.delay_max_s:g} seconds, got {short_repr(delay)}",
+            f"{what} must be at most {longest:g} seconds, got {short_repr(delay)}",
             argument=what,
         )
     return seconds

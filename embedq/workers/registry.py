@@ -40,7 +40,7 @@ class Consumers:
         set_path: Callable[[str, str | None], object] = lambda _path, _keys: None,
         limits: Limits = LIMITS,
     ) -> None:
-        #: The broker's limits, which its worker processes also apply.
+        #: The broker's limits. Its worker processes apply the raised ones.
         self.limits = limits
         #: Returns the broker's `redact` setting.
         self.redact = redact

@@ -33,6 +33,7 @@ from embedq.broker.state import Lease, Waiter
 from embedq.errors import EmbedqError
 from embedq.ipc.client.engine import Fetch, RemoteEngine
 from embedq.ipc.keys import client_keys
+from embedq.limits import raised_only
 from embedq.workers import django_databases
 from embedq.workers.claims import Claimer
 from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
@@ -192,7 +193,7 @@ class Worker:
             session=config.session,
             supervisor=config.parent_session,
             host_timeout=None,
-            limits=consumers.limits,
+            limits=raised_only(consumers.limits),  # the host enforces lowered limits
         )
         backend.redact = consumers.redact()
         backend.events = WorkerEvents(self._sender)

@@ -1,4 +1,4 @@
-"""Every field of `Limits` takes effect."""
+"""Each field of `Limits` takes effect, or causes a warning."""
 
 import dataclasses
 import re
@@ -11,7 +11,7 @@ import pytest
 import embedq
 from embedq import Broker, EmbedqError, RetryPolicy, current_job
 from embedq.broker.host import open_engine
-from embedq.limits import LIMITS, MIB, Limits
+from embedq.limits import FIXED, LIMITS, MIB, RAISE_ONLY, Limits
 from embedq.testing import Crash, Sandbox
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
@@ -61,9 +61,13 @@ def delivered(action):
     return call
 
 
-#: A field, a value, and calls that the default accepts but that value refuses.
+#: A field, a stricter value, and calls that exceed it.
 REFUSALS = [
     ("body_bytes", 50, [lambda b: b.queue("q").put(b"x" * 51, priority=1)]),
+    ("batch_messages", 2, [lambda b: b.queue("q").put_many([b""] * 3)]),
+    ("batch_bytes", 1000, [lambda b: b.queue("q").put_many([b"x" * 600] * 2)]),
+]
+IGNORED = [
     ("headers_count", 1, [put(headers={"a": "", "b": ""})]),
     ("header_bytes", 5, [put(headers={"a": "12345"})]),
     ("headers_bytes", 5, [put(headers={"a": "12", "b": "12"})]),
@@ -108,8 +112,6 @@ REFUSALS = [
             enqueue_many(delay=61),
         ],
     ),
-    ("batch_messages", 2, [lambda b: b.queue("q").put_many([b""] * 3)]),
-    ("batch_bytes", 1000, [lambda b: b.queue("q").put_many([b"x" * 600] * 2)]),
     ("lease_min_s", 5, [lambda b: b.queue("a", lease=4), delivered(lambda d: d.extend(4))]),
     ("lease_max_s", 60, [lambda b: b.queue("a", lease=61), delivered(lambda d: d.extend(61))]),
 ]
@@ -125,9 +127,10 @@ def test_every_field_is_read_from_the_limits_of_a_broker():
     files = Path(embedq.__file__).parent.rglob("*.py")
     source = "".join(each.read_text() for each in files)
     fields = {field.name for field in dataclasses.fields(Limits)}
-    assert fields - set(re.findall(r"\b_?limits\.(\w+)", source)) == set()
+    assert fields - set(re.findall(r"\b_?limits\.(\w+)", source)) <= set(FIXED)
+    assert {case[0] for case in IGNORED} == {*FIXED, *RAISE_ONLY}
     # A field that is also read from the defaults needs a test of its behaviour in this module.
-    tested = {case[0] for case in REFUSALS + DEFAULTS} | {"error_bytes", "attempts_kept"}
+    tested = {case[0] for case in REFUSALS + IGNORED + DEFAULTS} | {"error_bytes", "attempts_kept"}
     commands = {"disk_watermark_bytes", "signal_bytes", "wal_limit_bytes"}  # they have no broker
     assert fields & set(re.findall(r"\bLIMITS\.(\w+)", source)) <= tested | commands
 
@@ -141,6 +144,23 @@ def test_stricter_limit_refuses_a_call(create, field, value, calls):
             with pytest.raises(EmbedqError) as caught:
                 call(broker)
             assert caught.type in {embedq.LimitExceeded, embedq.InvalidName, embedq.InvalidOption}
+
+
+@pytest.mark.parametrize(("field", "value", "calls"), IGNORED, ids=[c[0] for c in IGNORED])
+def test_ignored_limit_warns_and_refuses_no_call(create, caplog, field, value, calls):
+    broker = create(**{field: value})
+    (warning,) = caplog.records
+    assert f"Limits.{field} " in warning.getMessage()
+    for call in calls:
+        call(broker)
+
+
+@pytest.mark.parametrize("create", ["client"], indirect=True)
+def test_host_checks_the_puts_of_a_client(create):
+    broker = create(shared=True, priority_max=2, attempts_max=6, key_bytes=2)
+    for call in (put(priority=3), put(max_attempts=7), put(dedup_key="abc")):
+        with pytest.raises((embedq.InvalidOption, embedq.LimitExceeded)):
+            call(broker)
 
 
 def test_higher_limits_accept_a_put(create):
@@ -218,9 +238,9 @@ def test_process_that_omits_a_default_keeps_the_stored_one(path):
         assert broker.queue("q").policy.max_crashes == 10
 
 
-def test_default_lease_stays_within_the_lease_limits():
+def test_lease_range_does_not_change_the_default_lease():
     with Broker(":memory:", limits=Limits(lease_max_s=10)) as broker:
-        assert broker.queue("q").policy.lease_ms == 10_000
+        assert broker.queue("q").policy.lease_ms == 30_000
 
 
 def test_engine_applies_defaults():
@@ -247,23 +267,21 @@ def test_defaults_in_the_sandbox():
 
 WORKER_PROGRAM = """
 import os
-from embedq import Broker, InvalidOption, RetryPolicy
+from embedq import Broker, RetryPolicy
 from embedq.limits import Limits
 
-broker = Broker("q.db", limits=Limits(max_crashes=1, priority_max=2))
+broker = Broker("q.db", limits=Limits(max_crashes=1, batch_messages=2, headers_count=70))
 
 @broker.job(pool="process", concurrency=1, retry=RetryPolicy(2, base=0))
 def work(crash):
     if crash:
         os._exit(1)
-    try:
-        broker.queue("q").put(b"", priority=3)
-    except InvalidOption:
-        return "refused"
+    broker.queue("q").put(b"", headers={str(n): "" for n in range(70)})
+    return len(broker.queue("q").get_many(3, timeout=60))
 
 if __name__ == "__main__":
     with broker:
-        assert work.enqueue(False).result(60) == "refused"
+        assert work.enqueue(False).result(60) == 1
         handle = work.enqueue(True)
         broker.join(60)
         assert (handle.status().state, handle.status().attempts) == ("failed", 1)
@@ -271,7 +289,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.slow
-def test_worker_process_applies_limits(tmp_path):
+def test_worker_process_applies_only_raised_limits(tmp_path):
     (tmp_path / "app.py").write_text(WORKER_PROGRAM)
     subprocess.run([sys.executable, "app.py"], cwd=tmp_path, check=True, timeout=3 * TIMEOUT_S)
 
@@ -289,7 +307,6 @@ def test_sidecar_applies_limits(path):
 @pytest.mark.parametrize(
     ("field", "value", "used"),
     [
-        ("priority_max", 20, 9),
         ("max_crashes", 1000, 255),
         ("max_crashes", None, 3),
         ("lease_default_s", 0, 0.1),
@@ -301,3 +318,11 @@ def test_unsupported_value_is_replaced_with_a_warning(caplog, field, value, used
     with Broker(":memory:", limits=limits) as broker:
         assert (getattr(limits, field), len(caplog.records)) == (used, 1)
         broker.queue("q").put(b"")
+
+
+def test_one_warning_lists_every_unsupported_value(caplog):
+    values = {"name_bytes": 999, "headers_count": None, "delay_max_s": float("inf")}
+    with Broker(":memory:", limits=Limits(body_bytes=9, max_crashes=-1, **values)) as broker:
+        broker.queue("q").put(b"", headers={"a": ""}, delay=400 * DAY)
+    (warning,) = caplog.records
+    assert set(re.findall(r"Limits\.(\w+)", warning.getMessage())) == {"max_crashes", *values}
