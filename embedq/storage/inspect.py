@@ -24,6 +24,7 @@ from embedq.storage import schema, statements
 from embedq.storage.connection import open_immutable
 from embedq.storage.fileformat import read_wal
 from embedq.storage.read import jobs as job_queries
+from embedq.storage.rows import ATTEMPT_MASK
 from embedq.storage.verify import CHECKSUM_COLUMNS, is_intact
 from embedq.support.standard_descriptors import reserve_standard_descriptors
 
@@ -179,8 +180,8 @@ _INVARIANTS: Final[tuple[tuple[Severity, str, str, str], ...]] = (
         "deliveries have an invalid outcome",
         (
             "SELECT count(*), min(seq) FROM delivery "
-            # A row with attempt 0 and no outcome only records a tail position.
-            "WHERE (outcome IS NULL) <> (ended IS NULL) AND attempt > 0 "
+            # A row with attempt 0 and no outcome only records a tail position or a suspension.
+            f"WHERE (outcome IS NULL) <> (ended IS NULL) AND attempt & {ATTEMPT_MASK} "
             f"OR outcome NOT IN ({_OUTCOMES})"
         ),
         _SALVAGE,

@@ -11,7 +11,7 @@ from embedq.lifecycle import FINAL, Outcome
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage.read import browse
 from embedq.storage.read.reader import DatabaseReader
-from embedq.storage.rows import SUSPENDED, DeliveryRow, GroupRow
+from embedq.storage.rows import ATTEMPT_MASK, SUSPENDED, DeliveryRow, GroupRow
 from embedq.support.locks import new_lock
 
 _MIN_GAP: Final = 64
@@ -86,7 +86,9 @@ def group_statuses(
     statuses = []
     for group in groups or [GroupRow(0, record.row.queue, "", 0, 0)]:
         rows = [each for each in record.deliveries if each.group == group.id]
-        attempts = [_attempt(each, record.sessions) for each in rows if each.attempt]
+        attempts = [
+            _attempt(each, record.sessions) for each in rows if each.attempt & ATTEMPT_MASK
+        ]
         final = next((each.outcome for each in rows if (each.outcome or 0) >= FINAL), None)
         due = None
         if final is not None:
@@ -100,14 +102,14 @@ def group_statuses(
         else:
             due = rows[-1].due if rows else record.row.due
             due = due if due is not None and due > now_ms else None
-            state = "retrying" if attempts else "delayed" if due else "ready"
+            state = "retrying" if rows and rows[-1].attempt else "delayed" if due else "ready"
         statuses.append(GroupStatus(group.name, state, due, attempts))
     return statuses
 
 
 def _attempt(row: DeliveryRow, sessions: dict[int, str]) -> AttemptRecord:
     return AttemptRecord(
-        row.attempt,
+        row.attempt & ATTEMPT_MASK,
         row.started,
         row.ended,
         sessions.get(row.session or 0, ""),

@@ -27,6 +27,10 @@ HISTORY: Final = (
     "WHERE g.queue=? AND (d.seq,d.grp,d.attempt)>(?,?,?) AND d.outcome IS NOT NULL "
     "ORDER BY d.seq,d.grp,d.attempt LIMIT ?"
 )
+#: Includes the history from before the attempts of a job started again; see `ATTEMPT_MASK`.
+_DELIVERIES: Final = (
+    f"SELECT {sql.DELIVERY_COLUMNS} FROM delivery WHERE seq=? ORDER BY grp,attempt"
+)
 LAST_SEQ: Final = "SELECT max(seq) FROM msg"
 LAST_DEAD: Final = "SELECT max(id) FROM dead"
 _DEAD_BY_GROUP: Final = (
@@ -138,7 +142,7 @@ def messages(db: Connection, seqs: Sequence[int], body_bytes: int | None) -> lis
     records = []
     for seq in seqs:
         for row in queries.messages(db, [seq]):
-            deliveries = queries.deliveries(db, seq)
+            deliveries = [DeliveryRow._make(each) for each in db.execute(_DELIVERIES, (seq,))]
             sessions = queries.session_names(db, {each.session or 0 for each in deliveries})
             shortened = row._replace(body=row.body[:body_bytes])
             records.append(MessageRecord(shortened, len(row.body), deliveries, sessions))

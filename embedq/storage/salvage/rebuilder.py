@@ -18,7 +18,7 @@ from embedq.policy import QueuePolicy
 from embedq.storage import schema, statements
 from embedq.storage.fileformat import Value
 from embedq.storage.read import jobs as job_queries
-from embedq.storage.rows import SUSPENDED
+from embedq.storage.rows import ATTEMPT_MASK, SUSPENDED
 from embedq.storage.salvage.scanner import GROUP_NAMES, NUMBERS, QUEUE_NAMES, Row, Shape
 
 #: How far a seq may exceed `seq_reserved`, which may have been read from an outdated page.
@@ -265,11 +265,20 @@ class Rebuilder:
 
     def _drop_deliveries(self) -> None:
         outcomes = ",".join(str(int(outcome)) for outcome in Outcome)
+        is_suspension = f"attempt&{ATTEMPT_MASK}=0 AND outcome IS NULL AND ifnull(due,0)>=0"
         self._drop(
             "delivery",
             "seq NOT IN (SELECT seq FROM msg) OR grp NOT IN (SELECT id FROM consumer_group) "
             # An invalid outcome could mark an unprocessed message as settled.
-            f"OR outcome NOT IN ({outcomes}) OR (outcome IS NULL) <> (ended IS NULL)",
+            f"OR outcome NOT IN ({outcomes}) OR CASE WHEN {is_suspension} THEN ended IS NULL "
+            "ELSE (outcome IS NULL) <> (ended IS NULL) END",
+        )
+        # The next attempt follows the highest stored one, which must not be retained history.
+        self._execute(
+            "INSERT INTO delivery(seq,grp,attempt,epoch,counter,started,ended,due) "
+            "SELECT seq,grp,0,max(epoch),0,:now,:now,:now FROM delivery GROUP BY seq,grp "
+            "HAVING max(attempt)<0",
+            {"now": self._now},
         )
 
     def _resume_jobs(self) -> None:

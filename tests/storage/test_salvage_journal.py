@@ -1,0 +1,86 @@
+"""`check` and `salvage` on the tables and columns of format 4."""
+
+import sqlite3
+from contextlib import closing, suppress
+
+import pytest
+
+from embedq import Broker, JobCancelled, Reject, RetryPolicy, current_job, step, wait_for
+from embedq.storage.inspect import Severity, check
+from embedq.storage.salvage import salvage
+from tests.compat.old_files import dump
+from tests.polling import wait_until
+from tests.processes import TIMEOUT_S
+
+TABLES = ("job_step_error", "job_state", "job_wait", "job_cancellation")
+
+
+def application(path, clock, effects):
+    broker = Broker(path, clock=clock, durability="normal")
+
+    def decline(name):
+        effects.append(name)
+        raise ConnectionError("declined")
+
+    @broker.job(name="order")
+    def order():
+        if effects == ["new"]:
+            effects.clear()
+            raise Reject("redrive it")
+        with suppress(ConnectionError):
+            step("card", decline, "card")
+        with suppress(JobCancelled):
+            wait_for("paid")
+        with suppress(ConnectionError):
+            twice = RetryPolicy(max_attempts=2, base="1m", jitter="none")
+            step.using(retry=twice)("refund", decline, "refund")
+        effects.append(current_job().id)
+
+    return broker, order
+
+
+@pytest.fixture
+def job_id(path, clock):
+    """A redriven job with a caught error, which is in the backoff of a step of its cleanup."""
+    broker, order = application(path, clock, ["new"])
+    with broker:
+        handle = order.enqueue()
+        broker.join(TIMEOUT_S)
+        broker.queue("order").dead.redrive()
+        broker.join(TIMEOUT_S)
+        handle.cancel(cleanup=True)
+        broker.join(TIMEOUT_S)
+    return handle.id
+
+
+def execute(path, statement):
+    with closing(sqlite3.connect(path, isolation_level=None)) as db:
+        db.execute(statement)
+
+
+@pytest.mark.parametrize("has_header", [True, False])
+def test_salvaged_job_continues_with_its_journal(job_id, path, clock, has_header):
+    execute(path, "INSERT INTO job_cancellation VALUES (1,1)")
+    before, salvaged = dump(path), path.with_name("salvaged.db")
+    assert all(before[table] for table in TABLES)
+    if not has_header:
+        with path.open("r+b") as file:
+            file.write(bytes(4096))
+    assert salvage(path, salvaged, clock=clock).dropped == {}
+    after = dump(salvaged)
+    assert [after[table] for table in TABLES] == [before[table] for table in TABLES]
+
+    execute(salvaged, "DELETE FROM job_cancellation")
+    clock.advance(60)
+    broker, _ = application(salvaged, clock, effects := [])
+    with broker:
+        wait_until(lambda: broker.get_job(job_id).status().state == "cancelled")
+    assert effects == ["refund", job_id]
+
+
+@pytest.mark.usefixtures("job_id")
+def test_damaged_step_error_is_reported_and_dropped(path):
+    assert check(path).findings == []
+    execute(path, "UPDATE job_step_error SET crc=crc+1 WHERE name='card'")
+    assert [each.severity for each in check(path).findings] == [Severity.DAMAGE]
+    assert salvage(path, path.with_name("salvaged.db")).dropped == {"job_step_error": 1}
