@@ -29,7 +29,9 @@ LONG = bool(os.environ.get("EMBEDQ_TEST_LONG"))
 MAX_CALLS = 400
 
 each_kind = pytest.mark.parametrize("kind", KINDS)
-two_kinds = pytest.mark.parametrize("kind", KINDS if LONG else ["format 1", "0.2.0 killed"])
+each_format = pytest.mark.parametrize(
+    "kind", KINDS if LONG else ["format 1", "0.2.0 killed", "0.3.0 killed"]
+)
 
 
 @pytest.fixture
@@ -124,7 +126,7 @@ class Outcomes:
 
 
 @needs_strace
-@two_kinds
+@each_format
 def test_kill_at_any_write(old, path):
     outcomes = Outcomes(old, path)
     with fork_server(*at_call("pwrite64", "signal=KILL", MAX_CALLS)) as program:
@@ -154,7 +156,7 @@ def check_power_losses(old, path, trace, **options):
 
 
 @needs_strace
-@two_kinds
+@each_format
 @pytest.mark.parametrize("durability", ["full", "normal"])
 def test_power_loss(old, path, tmp_path, durability):
     formats = check_power_losses(old, path, tmp_path / "trace", durability=durability)
@@ -168,7 +170,7 @@ def test_migration_without_a_transaction_is_detected(old_file, path, tmp_path):
         check_power_losses(old_file("0.2.0"), path, tmp_path / "trace", planted="no-transaction")
 
 
-@two_kinds
+@each_format
 def test_full_disk(old, path, tmp_path):
     outcomes = Outcomes(old, path)
     with tmpfs(tmp_path / "disk", "8m") as disk:
@@ -189,7 +191,7 @@ def test_full_disk(old, path, tmp_path):
     assert outcomes.formats >= {old.format, schema.VERSION}
 
 
-@pytest.mark.parametrize("kind", ["format 1", "0.1.0", "0.2.0"])
+@pytest.mark.parametrize("kind", ["format 1", "0.1.0", "0.2.0", "0.3.0"])
 def test_earlier_version_refuses_a_migrated_file(old, path):
     migrate(old.copy_to(path))
     before = path.read_bytes()

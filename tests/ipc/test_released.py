@@ -29,8 +29,6 @@ for line in sys.stdin:
 BOTH_WAYS = pytest.mark.parametrize(("first", "second"), [("old", "new"), ("new", "old")])
 WITH_JOBS = pytest.mark.parametrize("start", since("0.2.0"), indirect=True)
 WITH_WORKFLOWS = pytest.mark.parametrize("start", since("0.3.0"), indirect=True)
-EARLIER_FORMAT = pytest.mark.parametrize("start", ["0.1.0", "0.2.0"], indirect=True)
-CURRENT_FORMAT = pytest.mark.parametrize("start", since("0.3.0"), indirect=True)
 
 
 class Process(subprocess.Popen):
@@ -180,17 +178,6 @@ def test_workflow_runs_with_a_host_of_the_other_version(start, first, second):
     assert client("h.result(60)") == host("h.result(60)") == [2, 4, 5]
 
 
-@CURRENT_FORMAT
-def test_release_with_the_same_format_takes_over_and_keeps_leases(start):
-    host, old, new = start("new", "host"), start("old", "auto"), start("new", "client")
-    host("jobs.put_many(['held', 'waiting'])")
-    new("(d := jobs.get(20)).body")
-    host.kill()
-    assert old("(d := jobs.get(60)).body, d.attempt, d.ack()") == ["waiting", 1, None]
-    new("d.ack()")
-    assert new("broker.stats().epoch, jobs.stats().stored") == [2, 0]
-
-
 def await_refused_takeover(process, host, number=signal.SIGKILL):
     """Kill the host, and wait until the released process has tried to replace it."""
     process("broker.on('not_hosted', events.put)")
@@ -198,7 +185,6 @@ def await_refused_takeover(process, host, number=signal.SIGKILL):
     assert "schema version 4" in process("events.get(timeout=60).fields['detail']")
 
 
-@EARLIER_FORMAT
 def test_refused_takeover_keeps_leases_and_messages(start):
     host, old = start("new", "host"), start("old", "auto")
     host("jobs.put_many(['held', 'waiting'])")
@@ -210,8 +196,12 @@ def test_refused_takeover_keeps_leases_and_messages(start):
     assert old("broker.stats().epoch, jobs.stats().stored") == [2, 0]
 
 
-@EARLIER_FORMAT
-def test_refused_takeover_hides_neither_the_crash_nor_a_reboot(start, tmp_path):
+@pytest.mark.parametrize(
+    ("start", "keeps_boot_id"),
+    [(release, release in since("0.3.0")) for release in COMMITS],
+    indirect=["start"],
+)
+def test_refused_takeover_hides_neither_the_crash_nor_a_reboot(start, keeps_boot_id, tmp_path):
     host, old = start("new", "host"), start("old", "auto")
     host("exec('from resource import *; setrlimit(RLIMIT_CORE, (0, 0))')")
     host("broker.backend.store.record_crashes()")
@@ -220,5 +210,6 @@ def test_refused_takeover_hides_neither_the_crash_nor_a_reboot(start, tmp_path):
     old.wait()
     with open_engine(tmp_path / "q.db", maintenance=False) as engine:
         assert "Aborted" in engine.store.deaths[1].fatal
-        # The attempt replaced the boot id in the lock file, so a power loss cannot be ruled out.
-        assert engine.maintenance.verifier is not None
+        # If the attempt replaced the boot id in the lock file, a power loss cannot be ruled out.
+        assert (engine.maintenance.verifier is None) == keeps_boot_id
+        assert engine.store.previous.pid == (host.pid if keeps_boot_id else None)
