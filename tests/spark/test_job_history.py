@@ -12,6 +12,7 @@ from tests.processes import TIMEOUT_S
 from tests.released import COMMITS, since
 from tests.spark import direct
 from tests.spark.test_report import read
+from tests.workflows.test_retained_history import HISTORY, Subscription
 
 pytestmark = pytest.mark.spark
 
@@ -166,3 +167,23 @@ def test_report_of_an_archive_has_statistics_per_job_and_step(spark, shop, tmp_p
     assert "most of their time running" in page
     assert "Steps by job" in page
     assert 'class="notice"' not in page
+
+
+def test_job_whose_attempts_start_again_is_one_call(spark, path, clock, tmp_path):
+    from embedq.spark.pipelines import archive, report
+
+    job = Subscription(path, clock)
+    with job.broker:
+        job.start()
+        job.finish()
+        plain = job.broker.queue("plain", retain="1d")
+        plain.put("x")
+        plain.get(TIMEOUT_S).ack()
+    options = {"path": str(path), "subscribe": "renew,plain", "include": "history"}
+    assert archive(spark, options, tmp_path / "archive").rows == len(HISTORY) + 1
+    reported = report(spark, tmp_path / "archive", tmp_path / "report")
+    columns = ("queue", "deliveries", "messages", "waits", "acked_at_once")
+    assert [tuple(row[name] for name in columns) for row in read(reported, "queues")] == [
+        ("renew", len(HISTORY), 1, 1, 0),
+        ("plain", 1, 1, 1, 1),
+    ]

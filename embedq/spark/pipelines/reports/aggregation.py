@@ -54,7 +54,8 @@ _DEAD_LETTER_SCHEMA: Final = (
     "queue string, id string, `group` string, died_at timestamp, reason string, detail string, "
     "error_type string, error_message string, error_traceback string"
 )
-_FAILURE_OUTCOMES: Final = ("failed", "timed_out", "crashed", "dead")
+_RETRY_OUTCOMES: Final = ("failed", "timed_out", "crashed")
+_FAILURE_OUTCOMES: Final = (*_RETRY_OUTCOMES, "dead")
 #: Options whose meaning differs between the history and dead letters.
 _UNSUPPORTED_OPTIONS: Final = ("states", "startingOffsets", "endingOffsets")
 #: Options that a report ignores.
@@ -162,9 +163,12 @@ def _describe_source(read_options: ReadOptions) -> str:
 
 def aggregate(result: ReportInput, progress: Progress) -> ReportData:
     """Compute all statistics, reading each input once."""
-    deliveries = _with_durations(result.deliveries).persist()
+    deliveries = loaded = _with_durations(result.deliveries).persist()
     try:
         progress("reading deliveries")
+        is_retried_job = f.col("job").isNotNull() & f.col("outcome").isin(*_RETRY_OUTCOMES)
+        if not loaded.where(is_retried_job).isEmpty():  # other reports avoid the shuffle
+            deliveries = _without_restarts(loaded).persist()
         total, queues = _by_queue(deliveries)
         data = ReportData(source=result.source, total=total, queues=queues)
         if queues:
@@ -172,6 +176,7 @@ def aggregate(result: ReportInput, progress: Progress) -> ReportData:
             data = replace(data, **_breakdowns(deliveries, total, queues))
     finally:
         deliveries.unpersist()
+        loaded.unpersist()
     if total.unsuccessful:
         progress("grouping failures")
         data = replace(data, failures=_failures(result.failures))
@@ -227,6 +232,7 @@ def _with_durations(history: DataFrame) -> DataFrame:
         "outcome",
         "job",
         "steps",
+        (f.col("attempt") == 1).alias("is_first"),
         lateness.isNull().alias("from_put"),
         started.alias("started"),
         ended.alias("ended"),
@@ -240,13 +246,27 @@ def _with_durations(history: DataFrame) -> DataFrame:
     )
 
 
+def _without_restarts(rows: DataFrame) -> DataFrame:
+    """Do not count a job as another call when its attempts have started again after a wait."""
+    is_retried = f.col("outcome").isin(*_RETRY_OUTCOMES)
+    call = Window.partitionBy("queue", "group", "id").orderBy(
+        "started", "ended", ~is_retried, "attempt"
+    )
+    jobs = (
+        rows.where(f.col("job").isNotNull())
+        .withColumn("is_first", f.col("is_first") & ~f.lag(is_retried, 1, False).over(call))
+        .withColumn("wait", f.when(f.col("is_first"), f.col("wait")))
+    )
+    return rows.where(f.col("job").isNull()).unionByName(jobs)
+
+
 def _aggregates() -> list[Column]:
     outcome, attempt = f.col("outcome"), f.col("attempt")
     return [
         f.count_if(attempt > 0).alias("deliveries"),
-        f.count_if(attempt == 1).alias("messages"),
+        f.count_if("is_first").alias("messages"),
         *(f.count_if(outcome == name).alias(name) for name in _OUTCOMES),
-        f.count_if((outcome == "acked") & (attempt == 1)).alias("acked_at_once"),
+        f.count_if((outcome == "acked") & f.col("is_first")).alias("acked_at_once"),
         f.count("wait").alias("waits"),
         f.count_if(f.col("wait").isNotNull() & f.col("from_put")).alias("waits_from_put"),
         *_times("wait"),
@@ -396,7 +416,7 @@ def _attempts(rows: DataFrame, queues: list[DeliveryStats]) -> list[Attempt]:
         .agg(
             f.count_if(outcome == "acked").alias("acked"),
             f.count_if(outcome == "dead").alias("dead"),
-            f.count_if(outcome.isin("failed", "timed_out", "crashed")).alias("again"),
+            f.count_if(outcome.isin(*_RETRY_OUTCOMES)).alias("again"),
         )
         .orderBy("queue", "attempt")
         .collect()
