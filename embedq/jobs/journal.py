@@ -72,7 +72,7 @@ class Journal:
                 replayed.append(error)
             self._last_numbers[error.name] = error.number
         self._length = len(self.results) + len(self.sleeps) + len(self.waits) + len(stored.errors)
-        #: How many steps, gathers and waits for signals the run has reached.
+        #: How many steps, gathers, waits for signals and cancellations the run has reached.
         self.action_count = 0
         #: How many waits, reopened steps and steps with a backoff the run has reached.
         self.wait_count = 0

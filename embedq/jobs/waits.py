@@ -182,6 +182,7 @@ class Waits:
 
     def cancelled(self) -> JobCancelled:
         """Return the error that a wait raises after `cancel(cleanup=True)`."""
+        self.journal.action_count += 1  # what the job did before cannot make its compensation fail
         self.cancellation = JobCancelled(
             f"job {self.delivery.id} was cancelled with cleanup",
             hint="undo the job's work in steps, then raise this error again",

@@ -110,3 +110,53 @@ def test_stored_error_can_be_raised_earlier_after_a_later_step_has_run_again(app
         box.advance("1h")
         app.jobs.redrive([handle.id])
     assert (handle.status().state, len(charges), len(refunds)) == ("succeeded", 2, 2)
+
+
+def test_redrive_does_not_repeat_a_redriven_child_whose_result_has_expired(app, box):
+    calls = []
+
+    @app.job(retry=RetryPolicy(1), result_ttl="1m")
+    def child() -> None:
+        failing(calls)()
+
+    @app.job(result_ttl="1m")
+    def parent() -> None:
+        try:
+            embedq.gather("children", [child.call()])
+        except embedq.JobFailed:
+            embedq.sleep("pause", "1h")
+            raise
+
+    handle = parent.enqueue()
+    box.run_until_idle()
+    ids = app.jobs.redrive([job.id for job in app.jobs.list(state="failed")])
+    for _ in range(3):
+        box.advance("8d")
+    assert app.jobs.redrive([handle.id])
+    handle.result()
+    assert calls == ["step", "step"]
+
+    box.advance("8d")
+    with pytest.raises(embedq.JobNotFound):
+        app.get_job(ids[0]).status()
+
+
+def test_failed_compensation_does_not_reopen_a_step_from_before_the_cancellation(app, box):
+    calls = []
+
+    @app.job(retry=RetryPolicy(2))
+    def order() -> None:
+        try:
+            try:
+                embedq.step("charge", failing(calls))
+            except ValueError:
+                embedq.sleep("pause", "1d")
+        except embedq.JobCancelled:
+            if embedq.current_job().attempt == 1:
+                raise RuntimeError from None
+
+    handle = order.enqueue()
+    box.run_until_idle()
+    handle.cancel(cleanup=True)
+    box.advance("1h")
+    assert (handle.status().state, calls) == ("cancelled", ["step"])

@@ -31,6 +31,11 @@ _RESULT_VALUES: Final = 8
 #: The positions of the results in `SaveResults.values`.
 _RESULTS: Final = slice(_RESULT_VALUES - 1, None, _RESULT_VALUES)
 _DELETE_CHILDREN: Final = "DELETE FROM job_child WHERE wait IN (SELECT id FROM job_wait WHERE {})"
+_NEEDED_BY_PARENTS: Final = """
+SELECT DISTINCT c.seq FROM json_each(?) e CROSS JOIN job_child c ON c.seq=e.value
+CROSS JOIN job j ON j.seq=c.seq CROSS JOIN job_wait w ON w.id=c.wait
+WHERE c.state='failed' AND j.state='succeeded' AND NOT EXISTS (SELECT 1 FROM job WHERE seq=w.seq)
+"""
 
 
 class MarkJobQueue(Op, msgspec.Struct):
@@ -170,20 +175,30 @@ class DeleteJobs(Op, msgspec.Struct):
 
 
 class ExpireJobs(Op, msgspec.Struct):
-    """Delete expired jobs, but keep the earlier ids of a redriven job that is still stored."""
+    """Delete expired jobs, but keep the earlier ids of a redriven job that is still stored.
+
+    A child that has succeeded after its parent saw it fail is kept until the parent has finished,
+    because a redrive of the parent would otherwise run it again.
+    """
 
     seqs: list[int]
     now: int
 
     def execute(self, tx: Transaction) -> None:
         db, expired = tx.connection, set(self.seqs)
+        for (seq,) in tx.execute(_NEEDED_BY_PARENTS, (str(self.seqs),)).fetchall():
+            self._keep(tx, seq)
+            expired.remove(seq)
         query = "SELECT seq FROM json_each(?) CROSS JOIN job ON seq=value WHERE state='redriven'"
         for (seq,) in tx.execute(query, (str(self.seqs),)).fetchall():
             job = job_queries.locate(db, seq, self.now)
             if job is not None and job.seq not in expired:
-                tx.execute("UPDATE job SET expires=? WHERE seq=?", (self.now + RECORD_TTL_MS, seq))
+                self._keep(tx, seq)
                 expired.remove(seq)
         DeleteJobs(sorted(expired)).execute(tx)
+
+    def _keep(self, tx: Transaction, seq: int) -> None:
+        tx.execute("UPDATE job SET expires=? WHERE seq=?", (self.now + RECORD_TTL_MS, seq))
 
 
 def _keep_schedule_outcomes(tx: Transaction, condition: str, value: str) -> None:
