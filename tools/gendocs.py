@@ -45,8 +45,8 @@ _INTERNAL: Final = """
     Outbox.connect Outbox.shares_connection Outbox.transfer
     add_consumer bind_spark close_at_exit count dispositions index open_node override put_options
     stored_max_attempts forked_in_child Job.encode Job.limit_key_of Jobs.add Jobs.add_schedule
-    Jobs.child_drafts Jobs.compute_keys Jobs.put Job.result_codec Job.overridden_options
-    JobContext.is_suspending JobContext.waits Broker.loop
+    Jobs.child_drafts Jobs.compute_keys Jobs.declared Jobs.put Job.result_codec
+    Job.overridden_options JobContext.is_suspending JobContext.waits Broker.loop
 """.split()
 
 

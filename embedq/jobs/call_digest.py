@@ -7,11 +7,12 @@ are in progress. Any other difference means that the stored results belong to ot
 
 from __future__ import annotations
 
+import inspect
 import re
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 import msgspec
@@ -68,10 +69,12 @@ def digest_calls(bodies: Iterable[bytes]) -> str:
 def _unordered(value: msgspec.Raw) -> bytes:
     """Sort the items of a value, because the order of a set differs between processes."""
     data = bytes(value)
-    if data[0] in b"[{":
+    if data[0] not in b"[{":
+        return data
+    if data.count(b"[") + data.count(b"{") > 1:
         with suppress(ValueError, RecursionError):
             return _sorted_json(data)
-    return data
+    return data[:1] + b",".join(sorted(data[1:-1].split(b",")))
 
 
 def _sorted_json(data: bytes) -> bytes:
@@ -86,10 +89,10 @@ def _sorted_json(data: bytes) -> bytes:
     return data
 
 
-def calls_differ(stored: str, current: str, bodies: Iterable[bytes]) -> bool:
-    """Return whether the calls `bodies`, whose digest is `current`, differ from stored ones."""
-    if stored == current:
-        return False
+def calls_differ(
+    stored: str, current: str, bodies: Iterable[bytes], jobs: Mapping[str, Any]
+) -> bool:
+    """Return whether the calls `bodies` of `jobs` differ from those with another digest."""
     try:
         old, new = (msgspec.json.decode(each, type=_Digest) for each in (stored, current))
     except msgspec.DecodeError:
@@ -97,9 +100,21 @@ def calls_differ(stored: str, current: str, bodies: Iterable[bytes]) -> bool:
     if old.order != new.order or len(old.jobs) != len(new.jobs):
         return True
     for (was, before), (name, after) in zip(old.jobs.items(), new.jobs.items(), strict=True):
+        job = jobs[name]
         if (was != name and (was in new.jobs or name in old.jobs)) or _differ(before, after):
             return True
+        # A name that is still declared for something else has not been renamed.
+        if was != name and (other := job.producer.declared(was)) and _code(other) != _code(job):
+            return True
+        lost, gained = before.keys() - after.keys(), after.keys() - before.keys()
+        if lost & job.codec.signature.parameters.keys() and not all(map(str.isdigit, gained)):
+            return True
     return False
+
+
+def _code(job: Any) -> object:  # noqa: ANN401
+    function = inspect.unwrap(job.function)
+    return getattr(function, "__code__", function)
 
 
 def _differ(before: dict[str, _Argument], after: dict[str, _Argument]) -> bool:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from contextvars import ContextVar
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
@@ -20,10 +21,11 @@ _INNERMOST: Final[ContextVar[RunningStep | None]] = ContextVar("embedq_step", de
 class RunningStep:
     """A context manager for a step in progress, which a suspension of the job would abandon."""
 
-    __slots__ = ("_running", "_token", "ended", "has_nested", "outer", "thread")
+    __slots__ = ("_running", "_token", "ended", "has_nested", "name", "outer", "thread")
 
-    def __init__(self, running: set[RunningStep]) -> None:
+    def __init__(self, running: set[RunningStep], name: str) -> None:
         self._running = running
+        self.name = name
         self.thread = threading.current_thread()
         self.ended: Future[None] = Future()
         self.has_nested = False
@@ -63,19 +65,33 @@ def _other_steps(running: set[RunningStep]) -> list[RunningStep]:
     return list(running)
 
 
-def finish_steps(running: set[RunningStep]) -> None:
+def finish_steps(running: set[RunningStep], timeout: float | None) -> None:
     """Block until the steps of other threads have ended."""
-    for step in _other_steps(running):
-        if step.thread is not threading.current_thread():
-            step.ended.result()
+    steps = [
+        each for each in _other_steps(running) if each.thread is not threading.current_thread()
+    ]
+    if steps and wait([step.ended for step in steps], timeout).not_done:
+        _abandon(steps)
 
 
-async def afinish_steps(running: set[RunningStep]) -> None:
+async def afinish_steps(running: set[RunningStep], timeout: float | None) -> None:
     """Wait until the steps of other tasks and threads have ended."""
     import asyncio  # noqa: PLC0415  # lazy import
 
     if steps := _other_steps(running):
-        await asyncio.wait([asyncio.wrap_future(step.ended) for step in steps])
+        await asyncio.wait([asyncio.wrap_future(step.ended) for step in steps], timeout=timeout)
+        _abandon(steps)
+
+
+def _abandon(steps: list[RunningStep]) -> None:
+    for step in steps:
+        if not step.ended.done():
+            step.release()
+            logging.getLogger("embedq.jobs").warning(
+                "step %r was still running when its job was suspended, so it will run again; let "
+                "steps finish before a wait",
+                step.name,
+            )
 
 
 async def call_in_thread(function: Callable[[], T]) -> T:

@@ -12,6 +12,8 @@ from msgspec.structs import replace
 from embedq.broker.delivery import Delivery
 from embedq.broker.features import Feature
 from embedq.broker.redaction import redact_json
+from embedq.clock import SystemClock, to_ms
+from embedq.decisions import Retry
 from embedq.jobs.attempt import write_fenced
 from embedq.jobs.concurrency import RunningStep, error_identity
 from embedq.jobs.stored_errors import encode_error
@@ -43,7 +45,8 @@ class Failure(NamedTuple):
 class Journal:
     """The stored outcomes of a job, which one request loads for the whole run."""
 
-    def __init__(self, delivery: Delivery[Any]) -> None:
+    def __init__(self, delivery: Delivery[Any], started: float) -> None:
+        self._started = started
         self._delivery = delivery
         backend = delivery.backend
         self.is_supported = backend.supports(Feature.JOURNAL)
@@ -118,13 +121,15 @@ class Journal:
         counts = (self.action_count, self.wait_count)
         self.failures.append(Failure(error, kind, name, number, *counts, is_exact))
 
-    def note_step_error(self, error: Exception, name: str, step: RunningStep) -> None:
+    def note_step_error(
+        self, error: BaseException, name: str, number: int, step: RunningStep
+    ) -> None:
         """Record an error that is stored if the job reaches a wait."""
         if self.is_supported:
-            number, counts = self.next_number(name), (self.action_count, self.wait_count)
-            self.unsaved.append(
-                (StepError(name, number, "caught", encode_error(error)), step.outer)
-            )
+            elapsed_ms = to_ms(SystemClock.monotonic() - self._started)
+            stored = StepError(name, number, "caught", encode_error(error), due=elapsed_ms)
+            self.unsaved.append((stored, step.outer))
+            counts = (self.action_count, self.wait_count)
             self._last_unsaved = Failure(error, "caught", name, number, *counts, None)
 
     def discard_nested_errors(self, step: RunningStep) -> None:
@@ -172,16 +177,24 @@ class Journal:
         """
         if failure.is_exact is None:
             return False
-        if failure.kind == "final":
-            return not failure.is_exact
         has_acted = self.state.cleanup or not used.issuperset((*self.results, *self.waits))
-        return bool(has_acted) and (failure.waits == self.wait_count or not failure.is_exact)
+        is_before_its_wait = failure.kind == "caught" and failure.waits == self.wait_count
+        return bool(has_acted) and (is_before_its_wait or not failure.is_exact)
 
-    def save_cause(self, failures: list[Failure]) -> None:
+    def is_retried(self, failure: Failure, error: BaseException) -> bool:
+        """Return whether the retry after `error` repeats a step whose error was stored.
+
+        After a compensation, that happens only if the job asks for it.
+        """
+        has_only_slept = failure.actions == self.action_count
+        return failure.kind == "caught" and (has_only_slept or isinstance(error, Retry))
+
+    def save_cause(self, failures: list[Failure], error: BaseException) -> None:
         """Tell the host what a retry or a redrive must reopen, even if that is nothing."""
         steps = [(each.name, each.number) for each in failures if each.number]
+        retried = [(each.name, each.number) for each in failures if self.is_retried(each, error)]
         waits = list({each.name: None for each in failures if not each.number})
-        cause = Cause(self._delivery.attempt, waits, steps)
+        cause = Cause(self._delivery.attempt, waits, steps, retried)
         write_fenced(self._delivery, self._delivery.backend.admin.job_save_cause, cause)
 
 

@@ -604,6 +604,10 @@ class Jobs:
         self._register(queue)
         return self._batches.templates(queue, options)
 
+    def declared(self, name: str) -> AnyJob | None:
+        """Return the job that this process has declared with a name, if any."""
+        return self._jobs.get(name)
+
     def _host(self) -> tuple[object, object]:
         backend = self._broker.backend
         return backend, backend.host_pid

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 from embedq.broker.features import Feature
 from embedq.broker.jobs.suspension import Children, WaitRequest
@@ -32,6 +32,15 @@ _log = logging.getLogger("embedq.jobs")
 
 MISSING: Final = object()
 _RNG: Final = random.SystemRandom()
+#: How much longer than in the earlier run a replayed step waits for its cancellation.
+_CANCELLATION_MARGIN_S: Final = 5.0
+
+
+class _Cancelled(NamedTuple):
+    """A call that the job cancelled, at most `after_s` seconds after its timeout had begun."""
+
+    number: int
+    after_s: float
 
 
 def replay_step(waits: Waits, name: str, function: Callable[..., object]) -> object:
@@ -74,10 +83,10 @@ class StepCall:
         self._what = f"the result of step {name!r}"
         self._function = function
         self._policy = policy
-        self._running = RunningStep(waits.running)
+        self._running = RunningStep(waits.running, name)
         #: The stored state of a step that is being retried.
         self._retrying: StepError | None = None
-        self._is_in_history = False
+        self._is_in_history = self._is_replayed = False
 
     def run(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
         """Return the result of the step."""
@@ -85,7 +94,8 @@ class StepCall:
             with self._running:
                 self._reserve()
                 try:
-                    value = self._begin()
+                    while isinstance(value := self._begin(), _Cancelled):
+                        pass  # an earlier version of the job was async
                     if value is MISSING:
                         value = self._save(self._call(args, kwargs))
                 except BaseException as error:
@@ -93,7 +103,7 @@ class StepCall:
                     self._end_history(error)
                     raise
         except JobSuspended:
-            finish_steps(self._waits.running)
+            finish_steps(self._waits.running, self._waits.steps_timeout_s)
             raise
         return value
 
@@ -107,20 +117,54 @@ class StepCall:
                 self._reserve()
                 try:
                     value = await call_in_thread(self._begin)
+                    if isinstance(value, _Cancelled):
+                        await self._await_cancellation(value)
                     if value is MISSING:
                         value = await self._asave(await self._acall(args, kwargs, task))
                 except BaseException as error:
+                    if isinstance(error, asyncio.CancelledError):
+                        self._note_cancellation(error)
                     self._abort(task)
                     if self._is_history_failure(error):
                         await asyncio.to_thread(self._end_history, error)
                     raise
         except JobSuspended:
-            await afinish_steps(self._waits.running)
+            await afinish_steps(self._waits.running, self._waits.steps_timeout_s)
             raise
         return value
 
+    def _note_cancellation(self, error: BaseException) -> None:
+        """Record that the job has cancelled the step, as `asyncio.timeout` does."""
+        waits, journal = self._waits, self._waits.loaded
+        if journal and not (self._is_replayed or waits.ending or self._delivery.cancelled):
+            journal.discard_nested_errors(self._running)
+            journal.note_step_error(error, self._name, self._error_number(), self._running)
+
+    async def _await_cancellation(self, cancelled: _Cancelled) -> NoReturn:
+        """Let the job cancel the step again. An exception would not end its `asyncio.timeout`."""
+        import asyncio  # noqa: PLC0415  # lazy import
+
+        journal, seconds = self._waits.journal, cancelled.after_s + _CANCELLATION_MARGIN_S
+        try:
+            await asyncio.sleep(seconds)
+        except asyncio.CancelledError as error:
+            journal.note_failure(error, "caught", self._name, cancelled.number)
+            raise
+        refusal = UsageError(
+            f"the job cancelled step {self._name!r} in an earlier run, but has not done so again "
+            f"within {seconds:.0f} s",
+            hint="restore the timeout around the step, or redrive the job to run the step again",
+        )
+        journal.note_failure(refusal, "final", self._name, cancelled.number)
+        raise self._waits.permanent(refusal)
+
+    def _error_number(self) -> int:
+        earlier = self._retrying
+        return self._waits.journal.next_number(self._name) if earlier is None else earlier.number
+
     def _reserve(self) -> None:
-        self._waits.check_active()
+        if not self._running.outer:  # a suspension waits for the outer step
+            self._waits.check_active()
         reserve_name(self._waits.used, self._name)
 
     def _begin(self) -> object:
@@ -134,7 +178,10 @@ class StepCall:
         journal.wait_count += self._policy is not None or name in journal.reopened
         stored = errors.popleft() if (errors := journal.errors.get(name)) else None
         if stored is not None and stored.state != "retrying":
-            raise self._replayed(stored)
+            self._is_replayed = True
+            if isinstance(error := self._replayed(stored), _Cancelled):
+                return error
+            raise error
         if name in journal.results:
             data = journal.results[name] or admin.job_step_result(delivery.seq, name)
             return step_codec(self._function).decode(data, self._what)
@@ -146,7 +193,7 @@ class StepCall:
             self._is_in_history = waits.has_history
         return MISSING
 
-    def _replayed(self, stored: StepError) -> Exception:
+    def _replayed(self, stored: StepError) -> BaseException | _Cancelled:
         if stored.state == "interrupted":
             self._waits.journal.save_caught_errors()
             return self._waits.cancelled()
@@ -159,6 +206,8 @@ class StepCall:
                     hint="run `embedq check`, and enqueue the job again",
                 )
             )
+        if not isinstance(error, Exception):
+            return _Cancelled(stored.number, stored.due / 1000)
         note, is_exact = f"step {self._name!r} raised this error in an earlier run", not missing
         if missing:
             note += f" as {missing}, which is not defined; keep that name as an alias of its class"
@@ -203,17 +252,15 @@ class StepCall:
     def _fail(self, error: Exception) -> None:
         """Record an error of the function. Raises `JobSuspended` if the step is retried."""
         waits, journal, name = self._waits, self._waits.journal, self._name
-        # These errors end the attempt or the job, and say nothing about the step.
-        if self._delivery.cancelled or not self._delivery.lease.is_held:
-            return
         if isinstance(error, PermanentFailure) or waits.is_cancellation(error):
-            return
+            return  # these end the job, and say nothing about the step
         journal.discard_nested_errors(self._running)
+        earlier, number = self._retrying, self._error_number()
         if self._policy is None:
-            journal.note_step_error(error, name, self._running)
+            journal.note_step_error(error, name, number, self._running)
             return
-        earlier = self._retrying
-        number = journal.next_number(name) if earlier is None else earlier.number
+        if self._delivery.cancelled or not self._delivery.lease.is_held:
+            self._back_off(journal.now_ms())  # a shutdown or timeout may have caused the error
         self._end_history(error)
         now = journal.now_ms()
         attempts, since = (

@@ -56,7 +56,7 @@ def encode_error(error: BaseException) -> bytes:
     return msgspec.json.encode(_Encoder().error(error, 0))
 
 
-def decode_error(data: bytes) -> tuple[Exception, str | None]:
+def decode_error(data: bytes) -> tuple[BaseException, str | None]:
     """Return a stored exception, and the name of its class if only a base class was found."""
     stored = msgspec.json.decode(data)
     error, (module, name) = _error(stored), stored["class"][0]

@@ -306,7 +306,10 @@ def step_codec(function: Callable[..., object]) -> ValueCodec:
     if type(function) is MethodType:
         function = function.__func__
     if type(function) is FunctionType and not function.__dict__:
-        annotation = function.__annotations__.get("return", Any)
+        try:
+            annotation = function.__annotations__.get("return", Any)
+        except Exception:  # noqa: BLE001  # Python 3.14 evaluates annotations on access
+            annotation = ()
         if type(annotation) in _SIMPLE_ANNOTATIONS and (codec := _SIMPLE_CODECS.get(annotation)):
             return codec
     elif type(function) is BuiltinFunctionType:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
 from typing import Any, Final, Literal, NamedTuple, NoReturn, TypeVar
@@ -12,14 +12,14 @@ from msgspec.structs import replace
 from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import RELEASED, Suspended
 from embedq.broker.jobs.suspension import Children, WaitRequest
+from embedq.clock import SystemClock
 from embedq.decisions import Reject
 from embedq.errors import EmbedqError, JobCancelled, QueueNotFound, StaleLease, UsageError
 from embedq.jobs.attempt import check_running, check_timeout, write_fenced
-from embedq.jobs.call_digest import calls_differ
 from embedq.jobs.concurrency import RunningStep, error_identity
 from embedq.jobs.journal import Journal, related_errors
 from embedq.names import check_key
-from embedq.storage.read.workflows import WaitRecord
+from embedq.storage.read.workflows import StoredWaitKind, WaitRecord
 from embedq.workers.outcomes import PermanentFailure
 
 E = TypeVar("E", bound=Exception)
@@ -28,6 +28,8 @@ E = TypeVar("E", bound=Exception)
 #: The latter allows a job that reads the next batch of work in each run.
 _NAMES_FOR_SAME_CALLS: Final = 3
 _NAMES_FOR_ANY_CALLS: Final = 100
+#: A wait abandons a concurrent step after this time, because it may run until the job stops it.
+CONCURRENT_STEPS_S: Final = 30.0
 
 
 class JobSuspended(BaseException):
@@ -80,13 +82,16 @@ class Waits:
         self.has_history: bool | None = None
         self._permanent: list[BaseException] = []
         self._signals: set[str] = set()
+        self._started = SystemClock.monotonic()
+        #: The sleeps and waits for signals that tasks have begun and that have not ended.
+        self.begun: dict[str, WaitRequest] = {}
 
     @property
     def journal(self) -> Journal:
         """The journal, which the first access loads."""
         if self.loaded is None:
             check_running(self.delivery)
-            journal = Journal(self.delivery)
+            journal = Journal(self.delivery, self._started)
             self.loaded = self.loaded or journal  # type: ignore[redundant-expr]  # another thread
         return self.loaded
 
@@ -99,6 +104,13 @@ class Waits:
         """Raise `JobSuspended`, and remember why."""
         self.ending = self.ending or ending  # a concurrent task may have been first
         raise JobSuspended
+
+    @property
+    def steps_timeout_s(self) -> float | None:
+        """How long the end of the run waits for concurrent steps."""
+        ending = self.ending
+        is_backoff = isinstance(ending, Suspension) and ending.request.kind == "backoff"
+        return None if is_backoff else CONCURRENT_STEPS_S
 
     def refuse(self, error: UsageError) -> NoReturn:
         """Fail the job with `error` when the function exits, whatever it catches."""
@@ -120,9 +132,12 @@ class Waits:
         self,
         request: WaitRequest,
         children: Callable[[], Children] = Children,
-        bodies: Sequence[bytes] = (),
+        differs: Callable[[str], bool] = bool,
     ) -> WaitRecord:
-        """Return a wait that has ended, or raise `JobSuspended` or the job's cancellation."""
+        """Return a wait that has ended, or raise `JobSuspended` or the job's cancellation.
+
+        `differs` returns whether a stored digest belongs to other calls.
+        """
         delivery, name = self.delivery, check_key(request.name, "step name")
         self.check_active()
         if request.kind == "signal" and name in self._signals:
@@ -148,7 +163,7 @@ class Waits:
         if wait is not None and wait.state == "interrupted":
             journal.save_caught_errors()
             raise self.cancelled()
-        error = _mismatch(request, wait, bodies) if wait else self._changing_name(request)
+        error = _mismatch(request, wait, differs) if wait else self._changing_name(request)
         if error is not None:
             raise self.permanent(error)
         if name not in journal.sleeps and name not in journal.waits:
@@ -228,13 +243,18 @@ class Waits:
         )
         if journal is not None and journal.is_supported and journal.failures:
             with suppress(EmbedqError):  # the attempt must fail with its own exception
-                journal.save_cause([] if diverged else causes)
+                journal.save_cause([] if diverged else causes, error)
         if diverged is not None:
             raise PermanentFailure(
                 f"the job did not handle the stored error of step {diverged.name!r} as it had in "
                 "an earlier run; see the traceback, correct the except block, and redrive the job"
             ) from error
-        if self.is_permanent(error) and not isinstance(error, Reject):
+        is_replayed = journal is not None and any(
+            error_identity(each.error) == error_identity(error)
+            and not journal.is_retried(each, error)
+            for each in causes
+        )
+        if (is_replayed or self.is_permanent(error)) and not isinstance(error, Reject):
             raise PermanentFailure(f"every attempt would raise {type(error).__name__}") from error
 
     @property
@@ -246,6 +266,14 @@ class Waits:
         if self.cancellation is not None:
             return True
         return self.loaded is not None and self.loaded.state.cleanup not in {None, "requested"}
+
+    def _concurrent(self, request: WaitRequest) -> list[tuple[str, StoredWaitKind, int]]:
+        """Return the other waits whose time starts now, although they are not open yet."""
+        return [
+            (name, each.kind, each.timeout_ms)
+            for name, each in list(self.begun.items())
+            if name != request.name and each.timeout_ms is not None and each.until is None
+        ]
 
     def end_delivery(self) -> None:
         """Tell the host how the run has ended. Call it if `ends_delivery` is true."""
@@ -263,7 +291,8 @@ class Waits:
             with suppress(StaleLease, QueueNotFound):
                 self.journal.save_caught_errors()
                 if isinstance(ending, Suspension):
-                    write_fenced(delivery, backend.admin.job_suspend, *ending)
+                    request = replace(ending.request, concurrent=self._concurrent(ending.request))
+                    write_fenced(delivery, backend.admin.job_suspend, request, ending.children)
                 elif ending is None or self._has_compensated():
                     outcome = "cancelled"
                     write_fenced(delivery, backend.admin.job_finish_cleanup)
@@ -280,7 +309,7 @@ class Waits:
 
 
 def _mismatch(
-    request: WaitRequest, wait: WaitRecord, bodies: Sequence[bytes]
+    request: WaitRequest, wait: WaitRecord, differs: Callable[[str], bool]
 ) -> UsageError | None:
     """Return an error if the stored wait is not the one that the job has reached."""
     hint = (
@@ -293,7 +322,7 @@ def _mismatch(
             "in an earlier run of this job",
             hint=hint if wait.kind == request.kind else "rename the step, then redrive the job",
         )
-    if calls_differ(wait.digest, request.digest, bodies):
+    if wait.digest != request.digest and differs(wait.digest):
         return UsageError(
             f"gather {request.name!r} has calls with other arguments or in another order than in "
             "an earlier run of this job, so the stored results do not belong to them",

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from datetime import datetime, timedelta
 from functools import partial
 from itertools import islice
@@ -23,7 +24,7 @@ from embedq.errors import (
     short_repr,
 )
 from embedq.jobs.call import JobCall, Producer
-from embedq.jobs.call_digest import digest_calls
+from embedq.jobs.call_digest import calls_differ, digest_calls
 from embedq.jobs.concurrency import afinish_steps, call_in_thread, finish_steps, racing_function
 from embedq.jobs.context import CURRENT_JOB, current_job
 from embedq.jobs.continuation import continuation
@@ -32,6 +33,7 @@ from embedq.jobs.handle import JobHandle
 from embedq.jobs.values import ValueCodec, type_codec
 from embedq.jobs.waits import JobSuspended, Waits
 from embedq.limits import LIMITS
+from embedq.names import check_key
 from embedq.policy import Duration
 from embedq.storage.read.workflows import ChildFailure, ChildPage, WaitRecord
 
@@ -97,7 +99,9 @@ def _gather(
 ) -> list[Any]:
     bodies = [call.body for call in calls]
     request = WaitRequest(name, "gather", _timeout_ms(timeout), len(calls), digest_calls(bodies))
-    wait = waits.enter(request, lambda: _children(waits, name, calls), bodies)
+    jobs = {call.job.name: call.job for call in calls}
+    differs = partial(calls_differ, current=request.digest, bodies=bodies, jobs=jobs)
+    wait = waits.enter(request, lambda: _children(waits, name, calls), differs)
     if wait.state == "timeout":
         message = f"gather {name!r} timed out before its {wait.total} children had ended"
         raise _failure(waits, wait, TimeoutError(message))
@@ -137,12 +141,12 @@ def wait_for(name: str, type: object = Any, *, timeout: Duration | None = None) 
         UsageError: No job is running, or the job has already used this name.
     """
     waits = _current_waits("wait_for")
-    return _run(waits, partial(_wait_for, waits, name, type, timeout))
+    request = WaitRequest(name, "signal", _timeout_ms(timeout))
+    return _run(waits, partial(_wait_for, waits, request, type_codec(type)))
 
 
-def _wait_for(waits: Waits, name: str, type: object, timeout: Duration | None) -> object:
-    codec = type_codec(type)
-    wait = waits.enter(WaitRequest(name, "signal", _timeout_ms(timeout)))
+def _wait_for(waits: Waits, request: WaitRequest, codec: ValueCodec) -> object:
+    name, wait = request.name, waits.enter(request)
     if wait.state == "timeout":
         error = TimeoutError(f"signal {name!r} did not arrive before the timeout")
         raise _failure(waits, wait, error)
@@ -170,10 +174,12 @@ def sleep(name: str, duration: Duration | None = None, *, until: datetime | None
     waits = None if context is None else context.used_waits
     if waits is None or not waits.replay_sleep(name):
         waits = _current_waits("sleep")
-        _run(waits, partial(_sleep, waits, name, duration, until))
+        _run(waits, partial(waits.enter, _sleep_request(waits, name, duration, until)))
 
 
-def _sleep(waits: Waits, name: str, duration: Duration | None, until: datetime | None) -> None:
+def _sleep_request(
+    waits: Waits, name: str, duration: Duration | None, until: datetime | None
+) -> WaitRequest:
     if isinstance(cast("object", duration), datetime):
         raise InvalidOption(
             "sleep expects a duration, got a datetime",
@@ -181,8 +187,7 @@ def _sleep(waits: Waits, name: str, duration: Duration | None, until: datetime |
             argument="duration",
         )
     if duration is not None and until is None:
-        waits.enter(WaitRequest(name, "sleep", _duration_ms(duration, "duration")))
-        return
+        return WaitRequest(name, "sleep", _duration_ms(duration, "duration"))
     if (duration is None) == (until is None):
         raise InvalidOption(
             f"sleep expects either a duration or until=, got {'both' if until else 'neither'}",
@@ -198,7 +203,7 @@ def _sleep(waits: Waits, name: str, duration: Duration | None, until: datetime |
         )
     deadline = max(0, to_ms(until.timestamp()))
     remaining = max(0, deadline - waits.delivery.backend.now_ms())  # for a host of release 0.3.0
-    waits.enter(WaitRequest(name, "sleep", remaining, until=deadline))
+    return WaitRequest(name, "sleep", remaining, until=deadline)
 
 
 def continue_as(call: JobCall[Any]) -> NoReturn:
@@ -270,7 +275,9 @@ async def await_for(name: str, type: object = ..., *, timeout: Duration | None =
 async def await_for(name: str, type: object = Any, *, timeout: Duration | None = None) -> Any:
     """Async variant of `wait_for`."""
     waits = _current_waits("wait_for")
-    return await _arun(waits, partial(_wait_for, waits, name, type, timeout), name)
+    request = WaitRequest(name, "signal", _timeout_ms(timeout))
+    with _timed_from_now(waits, request):
+        return await _arun(waits, partial(_wait_for, waits, request, type_codec(type)), name)
 
 
 async def asleep(
@@ -280,7 +287,9 @@ async def asleep(
     waits = _current_waits("sleep")
     _refuse_race(waits, name)
     if not waits.replay_sleep(name):
-        await _arun(waits, partial(_sleep, waits, name, duration, until), name)
+        request = _sleep_request(waits, name, duration, until)
+        with _timed_from_now(waits, request):
+            await _arun(waits, partial(waits.enter, request), name)
 
 
 async def acontinue_as(call: JobCall[Any]) -> NoReturn:
@@ -289,12 +298,23 @@ async def acontinue_as(call: JobCall[Any]) -> NoReturn:
     await _arun(waits, partial(_continue_as, waits, call), "continue_as")
 
 
+@contextmanager
+def _timed_from_now(waits: Waits, request: WaitRequest) -> Iterator[None]:
+    """Have the time of a wait start even if another task's wait suspends the job."""
+    waits.begun[check_key(request.name, "step name")] = request
+    try:
+        yield
+    finally:
+        if waits.ending is None:
+            waits.begun.pop(request.name, None)
+
+
 def _run(waits: Waits, wait: Callable[[], T]) -> T:
     """Call `wait`. If it suspends the job, let the concurrent steps finish first."""
     try:
         return wait()
     except JobSuspended:
-        finish_steps(waits.running)
+        finish_steps(waits.running, waits.steps_timeout_s)
         raise
 
 
@@ -304,7 +324,7 @@ async def _arun(waits: Waits, wait: Callable[[], T], name: str, *, is_gather: bo
         _refuse_race(waits, name, is_gather=is_gather)
         return await call_in_thread(wait)
     except JobSuspended:
-        await afinish_steps(waits.running)
+        await afinish_steps(waits.running, waits.steps_timeout_s)
         raise
 
 

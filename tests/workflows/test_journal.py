@@ -24,7 +24,7 @@ from embedq import (
     step,
     wait_for,
 )
-from embedq.jobs import journal
+from embedq.jobs import journal, steps, waits as job_waits
 from embedq.storage.read import journal as journal_queries
 from embedq.testing import Crash, Sandbox
 from tests.processes import TIMEOUT_S
@@ -122,6 +122,88 @@ def test_stored_error_that_fails_the_attempt_is_retried(app, box, how):
     assert job.enqueue().result() == 3
 
 
+@pytest.mark.parametrize("asks_for_retry", [False, True])
+def test_step_that_was_compensated_is_repeated_only_on_request(app, box, asks_for_retry):
+    ship = Service(1)
+
+    @app.job
+    def job():
+        try:
+            return step("ship", ship)
+        except ConnectionError as error:
+            step("refund", int)
+            sleep("pause", 60)
+            if asks_for_retry:
+                raise Retry from error
+            raise
+
+    handle = job.enqueue()
+    box.advance("1h")
+    if not asks_for_retry:
+        assert (handle.status().state, handle.status().attempts, ship.calls) == ("failed", 1, 1)
+        app.jobs.redrive([handle.id])
+    assert handle.result() == 2
+
+
+@pytest.mark.parametrize("keeps_timeout", [True, False])
+@pytest.mark.parametrize("policy", [None, ONCE], ids=["plain", "policy"])
+def test_step_that_the_job_has_cancelled_is_not_repeated(
+    app, box, monkeypatch, policy, keeps_timeout
+):
+    calls, timeouts = [], []
+    if not keeps_timeout:
+        monkeypatch.setattr(steps, "_CANCELLATION_MARGIN_S", 0)
+
+    async def card():
+        calls.append(1)
+        if len(calls) == 1:
+            timeouts[-1].reschedule(0)
+            await asyncio.Future()
+        return "card"
+
+    @app.job
+    async def job():
+        try:
+            async with asyncio.timeout(0.2 if calls and keeps_timeout else None) as timeout:
+                timeouts.append(timeout)
+                paid = await embedq.astep.using(retry=policy)("card", card)
+        except TimeoutError:
+            paid = await embedq.astep("wallet", str, "wallet")
+        await embedq.asleep("pause", 60)
+        return paid
+
+    handle = job.enqueue()
+    if keeps_timeout:
+        assert (handle.result(), calls) == ("wallet", [1])
+    else:
+        with pytest.raises(JobFailed, match="has not done so again"):
+            handle.result()
+        app.jobs.redrive([handle.id])
+        assert handle.result() == "card"
+
+
+@pytest.mark.parametrize(
+    ("policy", "paid"), [(None, "wallet"), (ONCE, 2)], ids=["plain", "policy"]
+)
+def test_step_that_fails_during_a_shutdown(app, box, policy, paid):
+    service = Service(1)
+
+    def card():
+        current_job().waits.delivery.cancelled.set("drain")
+        return service()
+
+    @app.job
+    def job():
+        try:
+            result = step.using(retry=policy)("card", service if service.calls else card)
+        except ConnectionError:
+            result = "wallet"
+        sleep("pause", 60)
+        return result
+
+    assert job.enqueue().result() == paid
+
+
 def test_error_in_an_except_block_does_not_repeat_the_handled_step(app, box):
     card, bug = Service(1), Service(1)
 
@@ -173,6 +255,7 @@ def test_renamed_error_class_is_reported_and_repaired_by_an_alias(app, box, monk
     def job():
         with contextlib.suppress(classes[0]):
             step.using(retry=ONCE)("card", card)
+        step("wallet", int)
         sleep("pause", "1h")
 
     handle = job.enqueue()
@@ -396,6 +479,15 @@ def test_gather_does_not_return_the_results_of_other_calls(app, box, first, seco
         handle.result()
 
 
+@pytest.mark.parametrize("change", ["job", "keyword"])
+def test_name_that_is_still_declared_has_not_been_renamed(app, box, change):
+    card = app.job(lambda user=0, order=0: "card", name="card")
+    wallet = app.job(lambda user: "wallet", name="wallet")
+    second = wallet.call(user=5) if change == "job" else card.call(order=5)
+    with pytest.raises(JobFailed, match="other arguments"):
+        gather_in_two_runs(app, [card.call(user=5)], [second]).result()
+
+
 def test_gather_accepts_an_argument_that_has_become_a_keyword(app, box):
     call = app.job(lambda a, b=0: a, name="child").call
     handle = gather_in_two_runs(app, [call(1), call(2)], [call(a=1, b=3), call(a=2, b=4)])
@@ -534,7 +626,40 @@ def test_job_can_wait_for_all_of_several_waits(app, box, combine):
     assert {each.name for each in handle.status().steps} == {"timer", "approved"}
 
 
-@pytest.mark.parametrize("where", ["task", "thread"])
+@pytest.mark.parametrize(("hours", "expected"), [(23, 7), (25, "TimeoutError")])
+def test_concurrent_waits_are_timed_from_the_same_moment(app, box, hours, expected):
+    @app.job(result_ttl="9d")
+    async def job():
+        timers = [embedq.asleep(f"timer-{n}", "2d") for n in range(3)]
+        signal = embedq.await_for("approved", timeout="1d")
+        *_, value = await asyncio.gather(*timers, signal, return_exceptions=True)
+        return value if value == 7 else type(value).__name__
+
+    handle = job.enqueue()
+    box.advance(hours * 3600)
+    assert handle.signal("approved", 7) == (expected == 7)
+    box.advance((48 - hours) * 3600)
+    assert handle.status().result == expected
+
+
+def test_step_that_runs_until_the_job_stops_it_is_abandoned(app, box, monkeypatch, caplog):
+    monkeypatch.setattr(job_waits, "CONCURRENT_STEPS_S", 0.01)
+
+    @app.job
+    async def job():
+        heartbeat = asyncio.create_task(embedq.astep("heartbeat", asyncio.Event().wait))
+        await asyncio.sleep(0)  # starts the step
+        try:
+            await embedq.asleep("pause", 60)
+        finally:
+            heartbeat.cancel()
+            await asyncio.wait([heartbeat])
+
+    job.enqueue().result()
+    assert "step 'heartbeat' was still running" in caplog.text
+
+
+@pytest.mark.parametrize("where", ["task", "thread", "nested"])
 def test_concurrent_step_finishes_before_the_suspension(app, box, where):
     service, started = Service(), threading.Event()
 
@@ -554,6 +679,8 @@ def test_concurrent_step_finishes_before_the_suspension(app, box, where):
     async def job():
         async with asyncio.TaskGroup() as group:
             group.create_task(pause())
+            if where == "nested":
+                return await asyncio.to_thread(step, "outer", lambda: step("inner", int, work()))
             if where == "task":
                 return await embedq.astep("work", asyncio.to_thread, work)
             return await asyncio.to_thread(step, "work", work)

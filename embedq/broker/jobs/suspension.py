@@ -20,6 +20,7 @@ from embedq.message import Draft
 from embedq.names import check_key
 from embedq.storage.ops import CheckWait, LinkChildren, Op, OpenWait, SaveSignal, Suspend
 from embedq.storage.ops.journal import Continue
+from embedq.storage.ops.workflows import StartDeadlines
 from embedq.storage.read import journal, repetition, workflows as workflow_queries
 from embedq.storage.read.jobs import JOB_GROUP
 from embedq.storage.read.workflows import StoredWaitKind, WaitRecord
@@ -31,6 +32,7 @@ class WaitRequest(msgspec.Struct, frozen=True):
     """A wait that a job has reached. `total` and `digest` describe the calls of a gather.
 
     The time `until` replaces `timeout_ms`. A worker of release 0.3.0 sends no `position`.
+    `concurrent` has the name, kind and timeout of the waits that other tasks have begun.
     """
 
     name: str
@@ -40,6 +42,7 @@ class WaitRequest(msgspec.Struct, frozen=True):
     digest: str = ""
     until: int | None = None
     position: int | None = None
+    concurrent: list[tuple[str, StoredWaitKind, int]] = []
 
 
 class Children(msgspec.Struct, frozen=True):
@@ -258,7 +261,7 @@ class _SuspendTask(_EndRunTask):
                 request = msgspec.structs.replace(request, total=0)  # `CheckWait` interrupts it
         queues = {self._group.queue, *[queue for queue, _ in self._rows]}
         opened = _open_op(engine, seq, request, list(queues))
-        ops: list[Op] = [opened, suspension]
+        ops: list[Op] = [StartDeadlines(seq, opened.now, request.concurrent), opened, suspension]
         if request.total and (wait is None or wait.state in {"repeat", "cancelled"}):
             ops += self._child_ops(opened, wait)
         return [*ops, CheckWait(opened)]

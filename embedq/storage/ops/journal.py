@@ -30,13 +30,13 @@ class SaveStepErrors(Op, msgspec.Struct):
 
 
 class SaveCause(Op, msgspec.Struct):
-    """Record why an attempt fails. A caught error among the causes is discarded."""
+    """Record why an attempt fails, and discard the errors of the steps that a retry repeats."""
 
     seq: int
     cause: Cause
 
     def execute(self, tx: Transaction) -> None:
-        for name, number in self.cause.steps:
+        for name, number in self.cause.retried:
             tx.execute(
                 "UPDATE job_step_error SET state='discarded' "
                 "WHERE seq=? AND name=? AND number=? AND state='caught'",

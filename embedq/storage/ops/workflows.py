@@ -68,6 +68,22 @@ class OpenWait(Op, msgspec.Struct):
         (self.id,) = tx.execute(query, (self.seq, self.name)).fetchone()
 
 
+class StartDeadlines(Op, msgspec.Struct):
+    """Store the deadlines of waits, given as (name, kind, timeout), that a later run will open."""
+
+    seq: int
+    now: int
+    waits: list[tuple[str, StoredWaitKind, int]]
+
+    def execute(self, tx: Transaction) -> None:
+        for name, kind, timeout in self.waits:
+            tx.execute(
+                "INSERT OR IGNORE INTO job_wait(seq,name,kind,state,started,deadline,total) "
+                "VALUES (?,?,?,'repeat',?,?,0)",
+                (self.seq, name, kind, self.now, self.now + timeout),
+            )
+
+
 class CheckWait(Op, msgspec.Struct):
     """End the wait that `opened` stored, and resume its job, if there is nothing to wait for."""
 
@@ -196,7 +212,8 @@ class SaveSignal(Op, msgspec.Struct):
             wait is None or reopening.accepts_correction(db, job.seq, wait)
         )
         is_late = wait is not None and (
-            wait.state != "open" or (wait.deadline is not None and wait.deadline <= self.now)
+            wait.state not in {"open", "repeat"}
+            or (wait.deadline is not None and wait.deadline <= self.now)
         )
         if not replaces and (stored is not None or is_late):
             self.accepted = stored == self.value
@@ -244,6 +261,8 @@ def redrive_workflow(db: sqlite3.Connection, letter: DeadRow, seq: int) -> None:
             )
             db.execute("UPDATE job_wait SET failed=failed-1 WHERE id=?", (wait,))
     db.execute("UPDATE job_child SET seq=? WHERE seq=?", (seq, letter.seq))
+    if not journal.has_entries(db, seq):
+        return
     waits, steps = reopening.plan(db, seq, letter)
     for each in waits:
         if each.kind == "gather":

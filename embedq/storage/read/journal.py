@@ -30,6 +30,7 @@ class StepError(msgspec.Struct, frozen=True):
     """A call of a step that has failed. `number` orders the calls with the same name.
 
     A step with a retry policy has made `attempts` since `first_failed`. The next one is `due`.
+    For a step that the job has cancelled, `due` is the time from the start of that run instead.
     `error` is the output of `jobs.stored_errors`, and is empty if it is damaged.
     """
 
@@ -43,11 +44,15 @@ class StepError(msgspec.Struct, frozen=True):
 
 
 class Cause(msgspec.Struct, frozen=True):
-    """The waits and the step errors, by name and number, that made an attempt fail."""
+    """The waits and the step errors, by name and number, that made an attempt fail.
+
+    A redrive reopens all of them, and a retry only the steps in `retried`.
+    """
 
     attempt: int
     waits: list[str] = []
     steps: list[tuple[str, int]] = []
+    retried: list[tuple[str, int]] = []
 
 
 class WorkflowState(msgspec.Struct, frozen=True):

@@ -15,7 +15,7 @@ from embedq.message import ErrorInfo
 from embedq.storage.rows import SUSPENDED
 
 WaitKind = Literal["gather", "signal", "sleep"]
-#: "repeat" marks a gather whose unsuccessful children run again when the job next reaches it.
+#: A "repeat" wait is opened when the job next reaches it. Unsuccessful children then run again.
 #: An "interrupted" wait raises the cancellation of a job that can compensate.
 WaitState = Literal["open", "done", "timeout", "cancelled", "repeat", "interrupted"]
 #: A "backoff" precedes the retry of a step. It is read as a sleep, and deleted when it ends.
