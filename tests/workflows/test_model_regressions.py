@@ -60,7 +60,6 @@ def test_retry_of_an_async_job_repeats_the_step_whose_timeout_it_raised(app, box
             await step("send", failing(calls, TimeoutError))
         except TimeoutError:
             await embedq.asleep("pause", "1m")
-            await embedq.astep("log", int)
             raise
 
     send.enqueue().result()
