@@ -166,9 +166,11 @@ class Waits:
         error = _mismatch(request, wait, differs) if wait else self._changing_name(request)
         if error is not None:
             raise self.permanent(error)
-        if name not in journal.sleeps and name not in journal.waits:
+        if is_new := name not in journal.sleeps and name not in journal.waits:
             journal.note_entries()
-        if wait is None or wait.state not in {"done", "timeout"}:
+        # The run can recognize only its last unsaved error as a cause, but all replayed ones.
+        needs_replay = is_new and len(journal.unsaved) > 1
+        if wait is None or wait.state not in {"done", "timeout"} or needs_replay:
             self.end_run(Suspension(request, children()))
         journal.save_caught_errors()
         return wait

@@ -1,6 +1,7 @@
 """Small workflows on which embedq has disagreed with the interpreter of the model test."""
 
 import asyncio
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -159,3 +160,24 @@ def test_failed_compensation_does_not_reopen_a_step_from_before_the_cancellation
     handle.cancel(cleanup=True)
     box.advance("1h")
     assert (handle.status().state, calls) == ("cancelled", ["step"])
+
+
+def test_redrive_reopens_the_earlier_of_two_errors_before_a_signal_that_had_arrived(app, box):
+    charges = []
+
+    @app.job
+    def order() -> None:
+        try:
+            embedq.step("charge", failing(charges))
+        except ValueError:
+            with suppress(ValueError):
+                embedq.step("notify", failing([]))
+            embedq.wait_for("reviewed")
+            raise
+
+    handle = order.enqueue()
+    handle.signal("reviewed")
+    assert box.run_until_idle()[-1].outcome == "dead"
+    app.jobs.redrive([handle.id])
+    handle.result()
+    assert charges == ["step", "step"]
