@@ -93,7 +93,8 @@ def sleeps_outside_loops(tree: ast.AST, *, in_loop: bool = False) -> Iterator[in
         if isinstance(node, ast.Call) and not in_loop:
             name = getattr(node.func, "attr", getattr(node.func, "id", ""))
             yields = [ast.unparse(argument) for argument in node.args] == ["0"]
-            is_step = len(node.args) == 2  # embedq.sleep(name, duration)
+            keywords = {each.arg for each in node.keywords}
+            is_step = len(node.args) == 2 or keywords & {"until", None}  # embedq.sleep
             if name == "sleep" and not (yields or is_step):
                 yield node.lineno
         inside = in_loop or isinstance(node, (ast.While, ast.For, ast.AsyncFor))
