@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from concurrent.futures import Future, wait
+from contextlib import contextmanager
 from contextvars import ContextVar
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
@@ -51,6 +52,29 @@ class RunningStep:
         except KeyError:
             return
         self.ended.set_result(None)
+
+
+class Overlaps:
+    """The groups of waits that the tasks of a run have begun before any of them has ended."""
+
+    def __init__(self) -> None:
+        self._current: set[str] = set()
+        self._groups: dict[str, set[str]] = {}
+
+    @contextmanager
+    def awaiting(self, name: str) -> Iterator[None]:
+        """Record that a task awaits a wait during the block."""
+        self._groups[name] = group = self._current
+        group.add(name)
+        try:
+            yield
+        finally:
+            if self._current is group:
+                self._current = set()
+
+    def of(self, name: str) -> Container[object]:
+        """Return the names of the waits that overlap with one."""
+        return self._groups.get(name, ())
 
 
 def _enclosing(running: set[RunningStep]) -> tuple[RunningStep, ...]:

@@ -61,6 +61,7 @@ class Journal:
         self.results = dict(zip(stored.steps, stored.results, strict=True))
         self.sleeps = set(stored.sleeps)
         self.waits = {wait.name: wait for wait in stored.waits}
+        self.interrupted = stored.interrupted
         self.child_results = stored.child_results
         #: The stored errors that the run has not reached yet, by step.
         self.errors: dict[str, deque[StepError]] = {}

@@ -16,10 +16,11 @@ from embedq.clock import SystemClock
 from embedq.decisions import Reject
 from embedq.errors import EmbedqError, JobCancelled, QueueNotFound, StaleLease, UsageError
 from embedq.jobs.attempt import check_running, check_timeout, write_fenced
-from embedq.jobs.concurrency import RunningStep, error_identity
+from embedq.jobs.concurrency import Overlaps, RunningStep, error_identity
 from embedq.jobs.journal import Journal, related_errors
 from embedq.names import check_key
 from embedq.storage.read.workflows import StoredWaitKind, WaitRecord
+from embedq.support.locks import new_lock
 from embedq.workers.outcomes import PermanentFailure
 
 E = TypeVar("E", bound=Exception)
@@ -85,6 +86,8 @@ class Waits:
         self._started = SystemClock.monotonic()
         #: The sleeps and waits for signals that tasks have begun and that have not ended.
         self.begun: dict[str, WaitRequest] = {}
+        self.overlaps = Overlaps()
+        self._entering = new_lock()
 
     @property
     def journal(self) -> Journal:
@@ -138,6 +141,15 @@ class Waits:
 
         `differs` returns whether a stored digest belongs to other calls.
         """
+        with self._entering:  # each of several concurrent waits must see what the others did
+            return self._enter(request, children, differs)
+
+    def _enter(
+        self,
+        request: WaitRequest,
+        children: Callable[[], Children],
+        differs: Callable[[str], bool],
+    ) -> WaitRecord:
         delivery, name = self.delivery, check_key(request.name, "step name")
         self.check_active()
         if request.kind == "signal" and name in self._signals:
@@ -154,15 +166,7 @@ class Waits:
         journal = self.journal
         journal.wait_count += 1
         journal.action_count += request.kind != "sleep"
-        wait = journal.waits.get(name)
-        if wait is not None and (wait.kind, wait.state, wait.value) == ("signal", "done", None):
-            wait = None  # the journal omits a large value
-        if name in journal.sleeps:
-            wait = WaitRecord(0, name, "sleep", "done", 0, None, None, 0, 0, 0)
-        wait = wait or write_fenced(delivery, delivery.backend.admin.job_enter_wait, request)
-        if wait is not None and wait.state == "interrupted":
-            journal.save_caught_errors()
-            raise self.cancelled()
+        wait = self._stored_wait(request)
         error = _mismatch(request, wait, differs) if wait else self._changing_name(request)
         if error is not None:
             raise self.permanent(error)
@@ -175,16 +179,32 @@ class Waits:
         journal.save_caught_errors()
         return wait
 
+    def _stored_wait(self, request: WaitRequest) -> WaitRecord | None:
+        """Return a wait from the journal or the host, or raise the job's cancellation."""
+        journal, name = self.journal, request.name
+        if name in journal.sleeps:
+            return WaitRecord(0, name, "sleep", "done", 0, None, None, 0, 0, 0)
+        wait = journal.waits.get(name)
+        # The journal omits a large value.
+        if wait is not None and (wait.kind, wait.state, wait.value) != ("signal", "done", None):
+            return wait
+        # The waits that are awaited together with the interrupted one raise too.
+        if wait is not None or journal.interrupted not in self.overlaps.of(name):
+            wait = write_fenced(self.delivery, self.delivery.backend.admin.job_enter_wait, request)
+            if wait is None or wait.state != "interrupted":
+                return wait
+            journal.interrupted = name
+        journal.save_caught_errors()
+        raise self.cancelled()
+
     def _changing_name(self, request: WaitRequest) -> UsageError | None:
         """Return an error if the latest runs have each begun another gather at this point."""
         if request.kind != "gather" or self.delivery.attempt > 1:
             return None
         earlier: list[WaitRecord] = []
         for wait in islice(reversed(self.journal.waits.values()), _NAMES_FOR_ANY_CALLS - 1):
-            if (wait.kind, wait.position) != (
-                "gather",
-                request.position,
-            ) or wait.name in self.used:
+            is_reached = wait.name in self.used or wait.name in self.overlaps.of(request.name)
+            if is_reached or (wait.kind, wait.position) != ("gather", request.position):
                 break
             earlier.append(wait)
         same = sum(wait.digest == request.digest for wait in earlier)
@@ -200,7 +220,7 @@ class Waits:
     def cancelled(self) -> JobCancelled:
         """Return the error that a wait raises after `cancel(cleanup=True)`."""
         self.journal.action_count += 1  # what the job did before cannot make its compensation fail
-        self.cancellation = JobCancelled(
+        self.cancellation = self.cancellation or JobCancelled(
             f"job {self.delivery.id} was cancelled with cleanup",
             hint="undo the job's work in steps, then raise this error again",
             id=self.delivery.id,

@@ -320,9 +320,13 @@ def _run(waits: Waits, wait: Callable[[], T]) -> T:
 
 async def _arun(waits: Waits, wait: Callable[[], T], name: str, *, is_gather: bool = False) -> T:
     """Async variant of `_run`."""
+    import asyncio  # noqa: PLC0415  # lazy import
+
     try:
         _refuse_race(waits, name, is_gather=is_gather)
-        return await call_in_thread(wait)
+        with waits.overlaps.awaiting(check_key(name, "step name")):
+            await asyncio.sleep(0)  # lets the tasks that were created with this one begin too
+            return await call_in_thread(wait)
     except JobSuspended:
         await afinish_steps(waits.running, waits.steps_timeout_s)
         raise

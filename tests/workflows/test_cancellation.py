@@ -1,9 +1,11 @@
 """Cancelling descendants, and cancelling with cleanup."""
 
+import asyncio
 import contextlib
 
 import pytest
 
+import embedq
 from embedq import (
     InvalidOption,
     JobCancelled,
@@ -95,6 +97,34 @@ def test_current_or_next_wait_raises_and_the_job_compensates(app, box, wait, whe
     assert [each.state for each in app.jobs.list()][:-1] == ["cancelled"] * (
         (wait, when) == ("gather", "suspended")
     )
+
+
+@pytest.mark.parametrize("when", ["suspended", "running"])
+@pytest.mark.parametrize("collects", [False, True])
+def test_waits_that_are_awaited_together_all_raise(app, box, when, collects):
+    child, undone = app.job(lambda: wait_for("never"), name="child"), []
+
+    def cancel_if_running():
+        if when == "running":
+            app.get_job(current_job().id).cancel(cleanup=True)
+
+    @app.job
+    async def job():
+        await embedq.astep("reserve", cancel_if_running)
+        waits = [embedq.agather(name, [child.call()]) for name in "ab"]
+        try:
+            await asyncio.gather(*waits, embedq.await_for("c"), return_exceptions=collects)
+        finally:
+            await embedq.asleep("compensation can wait", 60)
+            await embedq.astep("undo", undone.append, 1)
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    started = len(box.calls(child))
+    handle.cancel(cleanup=True)
+    box.advance("1h")
+    assert (handle.status().state, undone) == ("cancelled", [1])
+    assert len(box.calls(child)) == started <= (when == "suspended")
 
 
 @pytest.mark.parametrize("then", ["return", "continue", "translate"])

@@ -69,6 +69,7 @@ class StoredJournal(msgspec.Struct, frozen=True):
 
     `results` has the result of each of `steps`, and is empty where that must be read singly.
     `sleeps` and `waits` have ended. `child_results` is indexed by the id of a successful gather.
+    The wait named `interrupted` raises the job's cancellation.
     """
 
     now: int
@@ -79,6 +80,7 @@ class StoredJournal(msgspec.Struct, frozen=True):
     sleeps: list[str] = []
     waits: list[WaitRecord] = []
     child_results: dict[int, list[bytes]] = {}
+    interrupted: str | None = None
 
 
 def get_state(db: sqlite3.Connection, seq: int) -> WorkflowState:
@@ -120,7 +122,11 @@ def load(db: sqlite3.Connection, seq: int, now: int) -> StoredJournal:
         StepError(name, number, kind, data if crc32(data) == crc else b"", *retries)
         for name, number, kind, data, *retries, crc in rows
     ]
-    return StoredJournal(now, state, *_steps(db, seq), errors, _names(sleeps), *_waits(db, seq))
+    query = "SELECT max(name) FROM job_wait WHERE seq=? AND state='interrupted'"
+    interrupted = db.execute(query, (seq,)).fetchone()[0] if state.cleanup else None
+    return StoredJournal(
+        now, state, *_steps(db, seq), errors, _names(sleeps), *_waits(db, seq), interrupted
+    )
 
 
 def _names(joined: str | None) -> list[str]:
