@@ -31,8 +31,8 @@ from embedq.jobs.host import BatchProducer, JobBroker
 from embedq.jobs.job import AnyJob, Job, JobOptions, inherit_options
 from embedq.jobs.limit_keys import LimitKeyService
 from embedq.jobs.methods import MethodJob, class_suffix, is_unbound_method, number_instances
-from embedq.jobs.schedule_definition import make_definition
-from embedq.jobs.scheduler import Schedule, Scheduler, find_schedule
+from embedq.jobs.schedule_definition import Schedule, make_definition
+from embedq.jobs.scheduler import Scheduler, find_schedule
 from embedq.jobs.search import JobSearch, PastTime, as_listed, make_filter
 from embedq.jobs.status import JobPage, JobStatus, ScheduleStatus, job_status, schedule_status
 from embedq.jobs.unknown import UnknownCallCheck

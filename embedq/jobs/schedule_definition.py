@@ -1,11 +1,14 @@
-"""Validate the options of a schedule and build its stored definition."""
+"""A declared schedule, and the stored definition that is built from its options."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from embedq.broker.backend import Backend
 from embedq.errors import InvalidOption, short_repr
+from embedq.jobs.codec import parse_call
 from embedq.limits import LIMITS, Limits, raised_only
 from embedq.message import draft
 from embedq.payload import JSON
@@ -13,6 +16,31 @@ from embedq.storage.read.jobs import ScheduleDefinition
 
 if TYPE_CHECKING:
     from embedq.broker.jobs.timetable import Timetable
+
+
+@dataclass(slots=True)
+class Schedule:
+    """A declared schedule and this process's position in it, which is valid for `backend`."""
+
+    name: str
+    timetable: Timetable
+    definition: ScheduleDefinition
+    backend: Backend | None = None
+    last_tick: int = 0
+    next_tick: int | None = None
+    blocked: bool = False
+    #: When the current run declared the schedule, and `backend.handshakes` when it was last sent.
+    declared_at: int | None = None
+    handshakes: int = 0
+    #: For `schedule_fallback`: the definition that this one replaced, and the monotonic time since
+    #: which the stored one appears to belong to a stopped process.
+    replaced: ScheduleDefinition | None = None
+    outdated_since: float | None = None
+
+    @property
+    def instance(self) -> int:
+        """Which of the objects that share the job's name runs the calls. See `codec.Call`."""
+        return parse_call(self.definition.message.body).instance
 
 
 def make_definition(

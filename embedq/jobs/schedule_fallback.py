@@ -15,7 +15,7 @@ from embedq.broker.features import Feature
 
 if TYPE_CHECKING:
     from embedq.broker.monitoring.processes import ProcessInfo
-    from embedq.jobs.scheduler import Schedule
+    from embedq.jobs.schedule_definition import Schedule
     from embedq.storage.read.jobs import ScheduleDefinition
 
 #: The time that a process has, after it declares a schedule, to appear in the list of processes.

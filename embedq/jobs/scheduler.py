@@ -11,22 +11,18 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from embedq.broker.backend import Backend
 from embedq.broker.features import Feature
 from embedq.errors import EmbedqError, QueueFull, ScheduleNotFound
 from embedq.jobs import schedule_fallback
-from embedq.jobs.codec import parse_call
 from embedq.jobs.host import JobBroker
-from embedq.storage.read.jobs import ScheduleDefinition, ScheduleRecord
+from embedq.jobs.schedule_definition import Schedule
+from embedq.storage.read.jobs import ScheduleRecord
 from embedq.support.locks import new_lock
 from embedq.workers.services import ServiceFactory, ServiceThread
-
-if TYPE_CHECKING:
-    from embedq.broker.jobs.timetable import Timetable
 
 _log = logging.getLogger("embedq.jobs")
 
@@ -34,31 +30,6 @@ _log = logging.getLogger("embedq.jobs")
 #: of the first tick of a schedule that was just set.
 _SLEEP_MAX_S: Final = 1.0
 _STOP_TIMEOUT_S: Final = 0.5
-
-
-@dataclass(slots=True)
-class Schedule:
-    """A declared schedule and this process's position in it, which is valid for `backend`."""
-
-    name: str
-    timetable: Timetable
-    definition: ScheduleDefinition
-    backend: Backend | None = None
-    last_tick: int = 0
-    next_tick: int | None = None
-    blocked: bool = False
-    #: When the current run declared the schedule, and `backend.handshakes` when it was last sent.
-    declared_at: int | None = None
-    handshakes: int = 0
-    #: For `schedule_fallback`: the definition that this one replaced, and the monotonic time since
-    #: which the stored one appears to belong to a stopped process.
-    replaced: ScheduleDefinition | None = None
-    outdated_since: float | None = None
-
-    @property
-    def instance(self) -> int:
-        """Which of the objects that share the job's name runs the calls. See `codec.Call`."""
-        return parse_call(self.definition.message.body).instance
 
 
 class Scheduler(ServiceFactory):

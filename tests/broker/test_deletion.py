@@ -19,6 +19,7 @@ from embedq.message import Draft, draft
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import PutPlain
 from embedq.storage.read.jobs import JobProgress, ScheduleDefinition
+from embedq.storage.read.journal import StepError
 from embedq.storage.staged import Part
 from tests.broker.support import TIMEOUT_S, die, open_test_engine, plain, rows
 from tests.polling import wait_until
@@ -158,6 +159,8 @@ def use_every_table(engine, clock, name):
     for lease in leases:
         admin.job_start_step(name, lease.seq, lease.counter, "step")
         admin.job_save_step(name, lease.seq, lease.counter, "step", b"1")
+        errors = [StepError("failed", 1, "caught", b"{}")]
+        admin.job_save_step_errors(name, lease.seq, lease.counter, errors)
         admin.job_save_progress(name, lease.seq, lease.counter, JobProgress(1))
     succeeded, redriven, failed, cancelled, retried, parent = leases
     admin.job_signal(parent.seq, "signal", b"1")
