@@ -58,7 +58,7 @@ in_process = broker.job(files, name="in_process", pool="process", concurrency=1)
 in_thread = broker.job(files, name="in_thread")
 """,
     "shop/tests.py": f"""
-import os, subprocess, sys
+import glob, os, pathlib, subprocess, sys, time
 from django.core.management import call_command
 from django.db import connections
 from django.test import TransactionTestCase
@@ -76,11 +76,18 @@ class Base(TransactionTestCase):
 
 class Pool(Base):
     def test(self):
-        print("queues:", broker.settings.path, flush=True)
         with broker:
             self.check(in_process.enqueue())
 
-class OtherPool(Pool): pass
+class First(Pool):
+    def setUp(self):
+        pathlib.Path(type(self).__name__ + ".queues").write_text(str(broker.settings.path))
+        deadline = time.monotonic() + {TIMEOUT_S}
+        # Otherwise one process could run both tests.
+        while len(glob.glob("*.queues")) < 2 and time.monotonic() < deadline:
+            time.sleep(0.01)
+
+class Second(First): pass
 
 class Subprocess(Base):
     def consume(self, *arguments, **variables):
@@ -132,9 +139,9 @@ def test_pool_of_a_project_without_the_embedq_application(project):
     run_tests("shop.tests.Pool")
 
 
-def test_parallel_tests_have_their_own_databases_and_queues():
-    output = run_tests(RUNNER, "--parallel=2", "shop.tests.Pool", "shop.tests.OtherPool")
-    assert len({line for line in output.splitlines() if line.startswith("queues:")}) == 2
+def test_parallel_tests_have_their_own_databases_and_queues(project):
+    run_tests(RUNNER, "--parallel=2", "shop.tests.First", "shop.tests.Second")
+    assert len({each.read_text() for each in project.glob("*.queues")}) == 2
 
 
 def test_consumers_in_a_subprocess():
