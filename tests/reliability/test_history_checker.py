@@ -1,5 +1,7 @@
 """The history checker detects each kind of violation."""
 
+from itertools import permutations
+
 import pytest
 
 from tests.reliability.harness.events import (
@@ -38,8 +40,8 @@ class Scenario:
         for event in events:
             self.checker.feed(event)
 
-    def call(self, name, seqs=(), puts=()):
-        call = Call(next(self._ids), name, "q", GROUP, tuple(seqs), tuple(puts))
+    def call(self, name, seqs=(), puts=(), **more):
+        call = Call(next(self._ids), name, "q", GROUP, tuple(seqs), tuple(puts), **more)
         self.feed(call)
         return call.id
 
@@ -303,6 +305,38 @@ def test_a_cancelled_message_that_is_delivered(scenario):
     scenario.feed(Result(number, (1,)))
     scenario.claim(1)
     assert any("was cancelled, but delivered" in problem for problem in scenario.problems)
+
+
+@pytest.mark.parametrize("non_durable", [False, True])
+def test_cancel_explains_only_its_own_message_in_any_order_of_events(non_durable):
+    for length in range(4):
+        for order in permutations(("put returns", "cancel returns", "other cancel"), length):
+            for position in range(length + 1):
+                if "cancel returns" in order[:position]:
+                    continue
+                events = [*order[:position], "cancel", *order[position:]]
+                scenario = cancelled_in_a_batch(events, non_durable)
+                assert scenario.problems == [], events
+                scenario.drop(2)
+                assert scenario.problems, events
+
+
+def cancelled_in_a_batch(events, non_durable):
+    """Return a scenario in which three messages were put, and the first was cancelled."""
+    scenario = Scenario()
+    scenario.checker.non_durable = non_durable
+    put = scenario.put(1, 2, 3, result=False)
+    for event in events:
+        if event == "put returns":
+            scenario.feed(Result(put, (1, 2, 3)))
+        elif event == "cancel":
+            cancel = scenario.call("cancel", [1], tags=(1,))
+        elif event == "cancel returns":
+            scenario.feed(Result(cancel, (1,)))
+        else:
+            scenario.feed(Result(scenario.call("cancel", [1], tags=(1,))))
+    scenario.keep(2, 3)
+    return scenario
 
 
 def test_epoch_that_does_not_increase(scenario):

@@ -163,9 +163,17 @@ class RecordedCalls:
 
         return self._make(call, acted)
 
-    def cancel(self, queue: QueueState, seqs: Sequence[int]) -> Result | None:
-        call = Call(next(self._ids), "cancel", queue.name, seqs=tuple(seqs))
+    def cancel(
+        self, queue: QueueState, seqs: Sequence[int], tags: Sequence[int] = ()
+    ) -> Result | None:
+        call = Call(next(self._ids), "cancel", queue.name, seqs=tuple(seqs), tags=tuple(tags))
         return self._make(call, lambda: Result(call.id, tuple(self.engine.cancel(queue, *seqs))))
+
+    def cancel_waiting(self, queue: QueueState, number: int, after: int) -> None:
+        """Cancel the first waiting messages after a seq, whose puts may still be in progress."""
+        if waiting := self.engine.peek(queue, number, after=after):
+            tags = [tag_of(message.body) for message in waiting]
+            self.cancel(queue, [message.seq for message in waiting], tags)
 
     def drain(self, group: GroupState, limit: int = 20) -> int:
         """Claim and ack until nothing is ready; return how many there were."""
@@ -244,9 +252,7 @@ class Mix:
         elif kind == "settle":
             self._settle()
         else:
-            waiting = self._calls.engine.peek(queue, 3, after=rng.randrange(1000))
-            if waiting:
-                self._calls.cancel(queue, [message.seq for message in waiting])
+            self._calls.cancel_waiting(queue, 3, rng.randrange(1000))
 
     def _put(self, queue: QueueState) -> None:
         rng = self._random
@@ -334,8 +340,7 @@ def script(calls: RecordedCalls) -> None:
         calls.reject(four)
     with calls.engine.writer.lock:
         calls.engine.store.compact(100)  # a checkpoint
-    waiting = calls.engine.peek(sole, 2, after=12)
-    calls.cancel(sole, [message.seq for message in waiting])
+    calls.cancel_waiting(sole, 2, 12)
     calls.put(sole, 500)
     calls.ack(calls.claim(default, 2))
     idle = calls.engine.group(calls.engine.queue("idle"))

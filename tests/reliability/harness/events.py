@@ -46,6 +46,7 @@ class Call(msgspec.Struct, frozen=True, array_like=True, tag="call"):
     puts: tuple[Put, ...] = ()
     limit: int = 0
     how: str = ""  # the disposition of a settlement by id
+    tags: tuple[int, ...] = ()  # those of `seqs`, if their puts may not have returned yet
 
 
 class Result(msgspec.Struct, frozen=True, array_like=True, tag="ok"):

@@ -133,6 +133,8 @@ class HistoryChecker:
         ends: list[tuple[Track, Token]] = []
         for put in call.puts:
             self.messages[put.tag] = TrackedMessage(put, call.queue)
+        for tag, seq in zip(call.tags, call.seqs, strict=False):
+            self._learn(self.messages[tag], seq)
         for seq in call.seqs:
             known = self._of_seq(seq)
             if known is None:
@@ -156,13 +158,18 @@ class HistoryChecker:
             for delivered in result.deliveries:
                 self._delivered(call, delivered)
         elif call.name == "cancel":
-            for seq in call.seqs:
-                known = self._of_seq(seq)
-                if known is not None:
-                    known.cancelled = known.cancelled or seq in result.seqs
+            self._cancel_ended(call, result.seqs)
         else:
             for seq, (track, token) in zip(call.seqs, ends, strict=True):
                 self._ended(call, seq, track, token)
+
+    def _cancel_ended(self, call: Call, removed: tuple[int, ...]) -> None:
+        others = [other for other, _ in (*self._unknown, *self._open.values())]
+        undecided = {seq for other in others if other.name == "cancel" for seq in other.seqs}
+        for seq in call.seqs:
+            known = self._of_seq(seq)
+            if known is not None and (seq in removed or seq not in undecided):
+                known.cancelled = known.cancelled or seq in removed
 
     def _put(self, call: Call, result: Result) -> None:
         if self.non_durable:
@@ -274,10 +281,8 @@ class HistoryChecker:
             return
         for put in call.puts:
             self.messages[put.tag].stored = False
-        for seq in call.seqs if call.name == "cancel" else ():
-            known = self._of_seq(seq)
-            if known is not None:
-                known.cancelled = bool(known.cancelled)
+        if call.name == "cancel":
+            self._cancel_ended(call, ())
         for track, token in ends:
             if track.token == token:
                 track.settling = ""
@@ -408,8 +413,11 @@ class HistoryChecker:
             # A message with a dedup key may be missing because it was a duplicate.
             there = []
             for tag in [put.tag for put in call.puts if put.dedup is None]:
-                seen = any(track.token > (0, 0) for track in self.messages[tag].tracks.values())
-                # A delivery proves the put, unless both were lost together.
+                known = self.messages[tag]
+                seen = known.cancelled is not False or any(
+                    track.token > (0, 0) for track in known.tracks.values()
+                )
+                # A delivery or a cancel proves the put, unless both were lost together.
                 if tag in snapshot.seqs or not (seen and self.non_durable):
                     there.append(seen or tag in snapshot.seqs)
         elif call.name in {"ack", "reject"}:
