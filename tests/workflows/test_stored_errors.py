@@ -3,6 +3,7 @@
 import email
 import enum
 import http
+import io
 import json
 import sqlite3
 import subprocess
@@ -18,6 +19,7 @@ import httpx
 import msgspec
 import pydantic
 import pytest
+import requests
 
 from embedq import JobFailed, Retry
 from embedq.jobs.stored_errors import decode_error, encode_error
@@ -130,6 +132,21 @@ def test_http_error_keeps_its_response_but_no_credentials():
     assert (response.status_code, response.json()) == (402, {"code": "funds"})
     assert (response.text, response.headers["Retry-After"]) == (original.text, "7")
     assert (again(error).request.url, response.is_client_error) == (url, True)
+    assert b"secret" not in encode_error(error)
+
+
+def test_error_of_requests_keeps_its_response_but_no_credentials():
+    original = requests.Response()
+    original.url, original.status_code = "http://localhost/", 402
+    original.raw = io.BytesIO(b'{"code": "funds"}')
+    original.headers.update({"Retry-After": "7", "Set-Cookie": "secret"})
+    original.request = requests.Request("POST", original.url, {"X-Auth": "secret"}).prepare()
+    text, error = original.text, raised(original.raise_for_status)  # reads the body
+    rebuilt = again(error)
+    assert (type(rebuilt), str(rebuilt)) == (requests.HTTPError, str(error))
+    response = rebuilt.response
+    assert (response.status_code, response.ok, response.json()) == (402, False, {"code": "funds"})
+    assert (response.text, response.headers["retry-after"]) == (text, "7")
     assert b"secret" not in encode_error(error)
 
 
