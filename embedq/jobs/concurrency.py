@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Callable, Container, Iterator
-from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from contextvars import ContextVar
-from types import FrameType
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import Final, Self, TypeVar
 
-if TYPE_CHECKING:
-    from asyncio import Task
+from embedq.clock import SystemClock
 
 T = TypeVar("T")
+
+#: A wait abandons a concurrent step after this time, because it may run until the job stops it.
+CONCURRENT_STEPS_S: Final = 30.0
+_FIRST_PAUSE_S: Final = 0.001
+_LONGEST_PAUSE_S: Final = 0.05
 
 _INNERMOST: Final[ContextVar[RunningStep | None]] = ContextVar("embedq_step", default=None)
 
@@ -22,13 +25,12 @@ _INNERMOST: Final[ContextVar[RunningStep | None]] = ContextVar("embedq_step", de
 class RunningStep:
     """A context manager for a step in progress, which a suspension of the job would abandon."""
 
-    __slots__ = ("_running", "_token", "ended", "has_nested", "name", "outer", "thread")
+    __slots__ = ("_running", "_token", "has_nested", "name", "outer", "thread")
 
     def __init__(self, running: set[RunningStep], name: str) -> None:
         self._running = running
         self.name = name
         self.thread = threading.current_thread()
-        self.ended: Future[None] = Future()
         self.has_nested = False
         #: The steps of the same run that contain this one.
         self.outer = _enclosing(running)
@@ -41,17 +43,9 @@ class RunningStep:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self.release()
+        self._running.discard(self)
         if kind is not GeneratorExit:  # the garbage collector closes it in another context
             _INNERMOST.reset(self._token)
-
-    def release(self) -> None:
-        """Stop a suspension from waiting for this step."""
-        try:
-            self._running.remove(self)
-        except KeyError:
-            return
-        self.ended.set_result(None)
 
 
 class Overlaps:
@@ -82,40 +76,47 @@ def _enclosing(running: set[RunningStep]) -> tuple[RunningStep, ...]:
     return () if step is None else tuple(each for each in (*step.outer, step) if each in running)
 
 
-def _other_steps(running: set[RunningStep]) -> list[RunningStep]:
-    """Return the steps that can finish, which those that contain the caller cannot."""
-    for step in _enclosing(running):
-        step.release()
-    return list(running)
+def pauses_until(is_done: Callable[[], bool], timeout: float) -> Iterator[float]:
+    """Yield the seconds that the caller sleeps, until `is_done` or the timeout."""
+    deadline, pause = SystemClock.monotonic() + timeout, _FIRST_PAUSE_S
+    while not is_done() and (remaining := deadline - SystemClock.monotonic()) > 0:
+        yield min(pause, remaining)
+        pause = min(2 * pause, _LONGEST_PAUSE_S)
 
 
-def finish_steps(running: set[RunningStep], timeout: float | None) -> None:
+def can_finish(step: RunningStep, *, is_blocking: bool) -> bool:
+    """Return whether a step continues while the caller waits, perhaps blocking its thread."""
+    return not is_blocking or step.thread is not threading.current_thread()
+
+
+def _finishing(running: set[RunningStep], *, is_blocking: bool) -> Iterator[float]:
+    running.difference_update(_enclosing(running))  # these cannot finish before the caller
+    steps = [each for each in list(running) if can_finish(each, is_blocking=is_blocking)]
+    yield from pauses_until(lambda: running.isdisjoint(steps), CONCURRENT_STEPS_S)
+    for step in running.intersection(steps):
+        running.discard(step)
+        logging.getLogger("embedq.jobs").warning(
+            "step %r was still running when its job was suspended, so it will run again; let "
+            "steps finish before a wait",
+            step.name,
+        )
+
+
+def finish_steps(running: set[RunningStep]) -> None:
     """Block until the steps of other threads have ended."""
-    steps = [
-        each for each in _other_steps(running) if each.thread is not threading.current_thread()
-    ]
-    if steps and wait([step.ended for step in steps], timeout).not_done:
-        _abandon(steps)
+    for seconds in _finishing(running, is_blocking=True):
+        time.sleep(seconds)
 
 
-async def afinish_steps(running: set[RunningStep], timeout: float | None) -> None:
-    """Wait until the steps of other tasks and threads have ended."""
+async def afinish_steps(running: set[RunningStep]) -> None:
+    """Wait until the steps of other tasks and threads have ended, before raising a suspension."""
     import asyncio  # noqa: PLC0415  # lazy import
 
-    if steps := _other_steps(running):
-        await asyncio.wait([asyncio.wrap_future(step.ended) for step in steps], timeout=timeout)
-        _abandon(steps)
-
-
-def _abandon(steps: list[RunningStep]) -> None:
-    for step in steps:
-        if not step.ended.done():
-            step.release()
-            logging.getLogger("embedq.jobs").warning(
-                "step %r was still running when its job was suspended, so it will run again; let "
-                "steps finish before a wait",
-                step.name,
-            )
+    if (task := asyncio.current_task()) is not None:
+        # The job sees the suspension of one task only, and asyncio would log the others as errors.
+        task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+    for seconds in _finishing(running, is_blocking=False):
+        await asyncio.sleep(seconds)
 
 
 async def call_in_thread(function: Callable[[], T]) -> T:
@@ -140,31 +141,3 @@ def error_identity(error: BaseException) -> int:
     The copy has the same tuple of arguments. The empty tuple identifies nothing.
     """
     return id(error.args if type(error) is TimeoutError and error.args else error)
-
-
-def racing_function(main: Task[Any] | None, *, is_gather: bool) -> str | None:
-    """Return the asyncio function that selects among the current task and others, if any.
-
-    It would take a suspended wait for a finished one. `main` is the task of the job.
-    """
-    import asyncio  # noqa: PLC0415  # lazy import
-
-    current = asyncio.current_task()
-    for task in () if current is main else asyncio.all_tasks():
-        for frame in _awaiting_frames(task):
-            if frame.f_code is asyncio.wait.__code__:
-                tasks, return_when = frame.f_locals["fs"], frame.f_locals["return_when"]
-                is_race = return_when == asyncio.FIRST_COMPLETED and len(tasks) > 1
-                if is_race and (task is main or current in tasks):
-                    return "asyncio.wait"
-            # Programs also use `as_completed` to collect the results of all gathers.
-            elif frame.f_code.co_name == "_wait_for_one" and task is main and not is_gather:
-                return "asyncio.as_completed"
-    return None
-
-
-def _awaiting_frames(task: Task[Any]) -> Iterator[FrameType]:
-    coroutine: object = task.get_coro()
-    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
-        yield frame
-        coroutine = getattr(coroutine, "cr_await", None)

@@ -84,6 +84,7 @@ class Journal:
         self.unsaved: list[tuple[StepError, tuple[RunningStep, ...]]] = []
         #: The stored outcomes that the run has met.
         self.failures: list[Failure] = []
+        self._before_cancellation = 0  # how many of them
         # Only one unsaved exception is kept, because each refers to the variables of its frames.
         self._last_unsaved: Failure | None = None
 
@@ -132,6 +133,11 @@ class Journal:
             self.unsaved.append((stored, step.outer))
             counts = (self.action_count, self.wait_count)
             self._last_unsaved = Failure(error, "caught", name, number, *counts, None)
+
+    def note_cancellation(self) -> None:
+        """Record that a wait raises the job's cancellation, which makes earlier outcomes final."""
+        self.action_count += 1
+        self._before_cancellation = len(self.failures)
 
     def discard_nested_errors(self, step: RunningStep) -> None:
         """Forget the errors inside a step that has ended, because its own outcome is replayed."""
@@ -182,6 +188,11 @@ class Journal:
         is_before_its_wait = failure.kind == "caught" and failure.waits == self.wait_count
         return bool(has_acted) and (is_before_its_wait or not failure.is_exact)
 
+    def has_later_effects(self, used: set[str]) -> bool:
+        """Return whether the job has stored a step or gather that is not in `used` yet."""
+        gathers = [name for name, wait in self.waits.items() if wait.kind == "gather"]
+        return not used.issuperset((*self.results, *gathers))
+
     def is_retried(self, failure: Failure, error: BaseException) -> bool:
         """Return whether the retry after `error` repeats a step whose error was stored.
 
@@ -192,6 +203,8 @@ class Journal:
 
     def save_cause(self, failures: list[Failure], error: BaseException) -> None:
         """Tell the host what a retry or a redrive must reopen, even if that is nothing."""
+        final = {id(each) for each in self.failures[: self._before_cancellation]}
+        failures = [each for each in failures if id(each) not in final]
         steps = [(each.name, each.number) for each in failures if each.number]
         retried = [(each.name, each.number) for each in failures if self.is_retried(each, error)]
         waits = list({each.name: None for each in failures if not each.number})

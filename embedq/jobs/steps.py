@@ -9,10 +9,12 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from msgspec.structs import replace
 
 from embedq.broker.features import Feature
-from embedq.broker.jobs.suspension import Children, WaitRequest
 from embedq.clock import to_ms
 from embedq.decisions import Reject, Retry
 from embedq.errors import EmbedqError, InvalidPayload, UsageError
@@ -20,7 +22,7 @@ from embedq.jobs.attempt import check_running, check_uninterrupted, save_step, w
 from embedq.jobs.concurrency import RunningStep, afinish_steps, call_in_thread, finish_steps
 from embedq.jobs.stored_errors import decode_error, encode_error
 from embedq.jobs.values import step_codec
-from embedq.jobs.waits import JobSuspended, Suspension, Waits, reserve_name
+from embedq.jobs.waits import JobSuspended, Waits, reserve_name
 from embedq.policy import RetryPolicy
 from embedq.storage.read.journal import StepError
 from embedq.workers.outcomes import PermanentFailure, check_delay
@@ -37,10 +39,9 @@ _CANCELLATION_MARGIN_S: Final = 5.0
 
 
 class _Cancelled(NamedTuple):
-    """A call that the job cancelled, at most `after_s` seconds after its timeout had begun."""
+    """A call that the job has cancelled in an earlier run."""
 
-    number: int
-    after_s: float
+    stored: StepError
 
 
 def replay_step(waits: Waits, name: str, function: Callable[..., object]) -> object:
@@ -86,6 +87,8 @@ class StepCall:
         self._running = RunningStep(waits.running, name)
         #: The stored state of a step that is being retried.
         self._retrying: StepError | None = None
+        #: When the next attempt is due, if a backoff precedes it.
+        self._due: int | None = None
         self._is_in_history = self._is_replayed = False
 
     def run(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
@@ -96,14 +99,17 @@ class StepCall:
                 try:
                     while isinstance(value := self._begin(), _Cancelled):
                         pass  # an earlier version of the job was async
-                    if value is MISSING:
-                        value = self._save(self._call(args, kwargs))
+                    while value is MISSING:
+                        if self._due is not None:
+                            self._waits.back_off(self._running, self._due)
+                            self._start()
+                        value = self._call(args, kwargs)
                 except BaseException as error:
                     self._abort(threading.current_thread())
                     self._end_history(error)
                     raise
         except JobSuspended:
-            finish_steps(self._waits.running, self._waits.steps_timeout_s)
+            finish_steps(self._waits.running)
             raise
         return value
 
@@ -116,11 +122,13 @@ class StepCall:
             with self._running:
                 self._reserve()
                 try:
-                    value = await call_in_thread(self._begin)
-                    if isinstance(value, _Cancelled):
-                        await self._await_cancellation(value)
-                    if value is MISSING:
-                        value = await self._asave(await self._acall(args, kwargs, task))
+                    while isinstance(value := await call_in_thread(self._begin), _Cancelled):
+                        await self._await_cancellation(value.stored)
+                    while value is MISSING:
+                        if self._due is not None:
+                            await self._waits.aback_off(self._running, self._due)
+                            await call_in_thread(self._start)
+                        value = await self._acall(args, kwargs, task)
                 except BaseException as error:
                     if isinstance(error, asyncio.CancelledError):
                         self._note_cancellation(error)
@@ -129,7 +137,7 @@ class StepCall:
                         await asyncio.to_thread(self._end_history, error)
                     raise
         except JobSuspended:
-            await afinish_steps(self._waits.running, self._waits.steps_timeout_s)
+            await afinish_steps(self._waits.running)
             raise
         return value
 
@@ -140,23 +148,29 @@ class StepCall:
             journal.discard_nested_errors(self._running)
             journal.note_step_error(error, self._name, self._error_number(), self._running)
 
-    async def _await_cancellation(self, cancelled: _Cancelled) -> NoReturn:
-        """Let the job cancel the step again. An exception would not end its `asyncio.timeout`."""
+    async def _await_cancellation(self, stored: StepError) -> None:
+        """Let the job cancel the step again. An exception would not end its `asyncio.timeout`.
+
+        It returns if the job does not, and has done nothing that the step could contradict.
+        """
         import asyncio  # noqa: PLC0415  # lazy import
 
-        journal, seconds = self._waits.journal, cancelled.after_s + _CANCELLATION_MARGIN_S
+        journal, seconds = self._waits.journal, stored.due / 1000 + _CANCELLATION_MARGIN_S
         try:
             await asyncio.sleep(seconds)
         except asyncio.CancelledError as error:
-            journal.note_failure(error, "caught", self._name, cancelled.number)
+            journal.note_failure(error, "caught", self._name, stored.number)
             raise
-        refusal = UsageError(
-            f"the job cancelled step {self._name!r} in an earlier run, but has not done so again "
-            f"within {seconds:.0f} s",
-            hint="restore the timeout around the step, or redrive the job to run the step again",
-        )
-        journal.note_failure(refusal, "final", self._name, cancelled.number)
-        raise self._waits.permanent(refusal)
+        if journal.has_later_effects(self._waits.used):
+            refusal = UsageError(
+                f"the job cancelled step {self._name!r} in an earlier run and continued with "
+                f"other steps, but has not done so again within {seconds:.0f} s",
+                hint="restore the timeout around the step, then redrive the job; to run the step "
+                "after all, rename it",
+            )
+            raise self._waits.permanent(refusal)
+        await call_in_thread(partial(journal.save_errors, [replace(stored, state="discarded")]))
+        self._is_replayed = False
 
     def _error_number(self) -> int:
         earlier = self._retrying
@@ -187,11 +201,20 @@ class StepCall:
             return step_codec(self._function).decode(data, self._what)
         self._retrying = stored
         if stored is not None and stored.due > journal.now_ms():
-            self._back_off(stored.due)
-        if waits.has_history is not False and delivery.backend.supports(Feature.STEP_HISTORY):
-            waits.has_history = write_fenced(delivery, admin.job_start_step, name)
-            self._is_in_history = waits.has_history
+            self._due = stored.due
+        else:
+            self._start()
         return MISSING
+
+    def _start(self) -> None:
+        """Record the start of a call of the function."""
+        waits, delivery = self._waits, self._delivery
+        if self._due is not None:
+            check_running(delivery)
+        backend = delivery.backend
+        if waits.has_history is not False and backend.supports(Feature.STEP_HISTORY):
+            waits.has_history = write_fenced(delivery, backend.admin.job_start_step, self._name)
+            self._is_in_history = waits.has_history
 
     def _replayed(self, stored: StepError) -> BaseException | _Cancelled:
         if stored.state == "interrupted":
@@ -203,11 +226,12 @@ class StepCall:
             self._waits.refuse(
                 InvalidPayload(
                     f"the stored error of step {self._name!r} is damaged",
-                    hint="run `embedq check`, and enqueue the job again",
+                    hint="run `embedq check`; to repeat only this step, rename the step and "
+                    "redrive the job",
                 )
             )
         if not isinstance(error, Exception):
-            return _Cancelled(stored.number, stored.due / 1000)
+            return _Cancelled(stored)
         note, is_exact = f"step {self._name!r} raised this error in an earlier run", not missing
         if missing:
             note += f" as {missing}, which is not defined; keep that name as an alias of its class"
@@ -221,14 +245,16 @@ class StepCall:
         return self._waits.permanent(error) if kind == "final" else error
 
     def _call(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
+        """Call the function and store its result. Return `MISSING` if the step is retried."""
         try:
             value = self._function(*args, **kwargs)
         except Exception as error:
-            self._fail(error)
+            if self._fail(error):
+                return MISSING
             raise
         check_result(self._name, value)
         check_uninterrupted(self._delivery)
-        return value
+        return self._save(value)
 
     async def _acall(
         self, args: tuple[object, ...], kwargs: dict[str, object], task: Task[Any] | None
@@ -242,25 +268,26 @@ class StepCall:
         except Exception as error:
             if self._policy is None:
                 self._fail(error)
-            else:
-                await asyncio.to_thread(self._fail, error)
+            elif await asyncio.to_thread(self._fail, error):
+                return MISSING
             raise
         check_result(self._name, value)
         check_uninterrupted(self._delivery, task)
-        return value
+        return await self._asave(value)
 
-    def _fail(self, error: Exception) -> None:
-        """Record an error of the function. Raises `JobSuspended` if the step is retried."""
+    def _fail(self, error: Exception) -> bool:
+        """Record an error of the function, and return whether the step is retried."""
         waits, journal, name = self._waits, self._waits.journal, self._name
         if isinstance(error, PermanentFailure) or waits.is_cancellation(error):
-            return  # these end the job, and say nothing about the step
+            return False  # these end the job, and say nothing about the step
         journal.discard_nested_errors(self._running)
         earlier, number = self._retrying, self._error_number()
         if self._policy is None:
             journal.note_step_error(error, name, number, self._running)
-            return
+            return False
         if self._delivery.cancelled or not self._delivery.lease.is_held:
-            self._back_off(journal.now_ms())  # a shutdown or timeout may have caused the error
+            # A shutdown or timeout may have caused the error.
+            waits.suspend_until(self._running, journal.now_ms())
         self._end_history(error)
         now = journal.now_ms()
         attempts, since = (
@@ -278,8 +305,10 @@ class StepCall:
             "giving up" if delay is None else f"retrying in {delay:.1f} s",
         )
         if delay is not None:
-            self._back_off(due)
+            self._retrying, self._due = stored, due
+            return True
         journal.note_failure(waits.permanent(error), "final", name, number)
+        return False
 
     def _delay(
         self, policy: RetryPolicy, error: Exception, attempts: int, age_s: float
@@ -294,9 +323,6 @@ class StepCall:
         if error.delay is None:
             return policy.delay(attempts, _RNG)
         return check_delay(error.delay, "Retry(delay)", self._delivery.backend.limits)
-
-    def _back_off(self, due: int) -> None:
-        self._waits.end_run(Suspension(WaitRequest(self._name, "backoff", until=due), Children()))
 
     def _abort(self, caller: object) -> None:
         """End a step that raises. An outer step in the thread or task `caller` may catch it."""

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
+import time
+from collections.abc import Callable, Generator
+from contextlib import closing, suppress
 from itertools import islice
+from operator import itemgetter
 from typing import Any, Final, Literal, NamedTuple, NoReturn, TypeVar
 
 from msgspec.structs import replace
@@ -16,7 +18,7 @@ from embedq.clock import SystemClock
 from embedq.decisions import Reject
 from embedq.errors import EmbedqError, JobCancelled, QueueNotFound, StaleLease, UsageError
 from embedq.jobs.attempt import check_running, check_timeout, write_fenced
-from embedq.jobs.concurrency import Overlaps, RunningStep, error_identity
+from embedq.jobs.concurrency import Overlaps, RunningStep, can_finish, error_identity, pauses_until
 from embedq.jobs.journal import Journal, related_errors
 from embedq.names import check_key
 from embedq.storage.read.workflows import StoredWaitKind, WaitRecord
@@ -29,8 +31,6 @@ E = TypeVar("E", bound=Exception)
 #: The latter allows a job that reads the next batch of work in each run.
 _NAMES_FOR_SAME_CALLS: Final = 3
 _NAMES_FOR_ANY_CALLS: Final = 100
-#: A wait abandons a concurrent step after this time, because it may run until the job stops it.
-CONCURRENT_STEPS_S: Final = 30.0
 
 
 class JobSuspended(BaseException):
@@ -74,6 +74,8 @@ class Waits:
         self.delivery = delivery
         self.used = used
         self.running: set[RunningStep] = set()
+        #: The running steps that wait for their next attempt, and when it is due.
+        self.backoffs: dict[RunningStep, int] = {}
         #: None until a step or wait needs it.
         self.loaded: Journal | None = None
         #: What ends the run when the function exits. An error is a refusal that fails the job.
@@ -108,12 +110,44 @@ class Waits:
         self.ending = self.ending or ending  # a concurrent task may have been first
         raise JobSuspended
 
-    @property
-    def steps_timeout_s(self) -> float | None:
-        """How long the end of the run waits for concurrent steps."""
-        ending = self.ending
-        is_backoff = isinstance(ending, Suspension) and ending.request.kind == "backoff"
-        return None if is_backoff else CONCURRENT_STEPS_S
+    def back_off(self, step: RunningStep, due: int) -> None:
+        """Suspend the job for the backoff of a step, as soon as that abandons no other step.
+
+        It returns if the time `due` comes first.
+        """
+        with closing(self._backoff_pauses(step, due, is_blocking=True)) as pauses:
+            for seconds in pauses:
+                time.sleep(seconds)
+
+    async def aback_off(self, step: RunningStep, due: int) -> None:
+        """Async variant of `back_off`."""
+        import asyncio  # noqa: PLC0415  # lazy import
+
+        with closing(self._backoff_pauses(step, due, is_blocking=False)) as pauses:
+            for seconds in pauses:
+                await asyncio.sleep(seconds)
+
+    def _backoff_pauses(
+        self, step: RunningStep, due: int, *, is_blocking: bool
+    ) -> Generator[float]:
+        def can_suspend() -> bool:
+            idle = {each for last in list(self.backoffs) for each in (last, *last.outer)}
+            return self.ending is not None or not any(
+                can_finish(each, is_blocking=is_blocking) for each in self.running - idle
+            )
+
+        self.backoffs[step] = due
+        try:
+            yield from pauses_until(can_suspend, (due - self.journal.now_ms()) / 1000)
+            if can_suspend():
+                earliest, until = min(self.backoffs.copy().items(), key=itemgetter(1))
+                self.suspend_until(earliest, until)
+        finally:
+            del self.backoffs[step]
+
+    def suspend_until(self, step: RunningStep, due: int) -> NoReturn:
+        """End the run for the backoff of a step."""
+        self.end_run(Suspension(WaitRequest(step.name, "backoff", until=due), Children()))
 
     def refuse(self, error: UsageError) -> NoReturn:
         """Fail the job with `error` when the function exits, whatever it catches."""
@@ -219,7 +253,8 @@ class Waits:
 
     def cancelled(self) -> JobCancelled:
         """Return the error that a wait raises after `cancel(cleanup=True)`."""
-        self.journal.action_count += 1  # what the job did before cannot make its compensation fail
+        if self.cancellation is None:
+            self.journal.note_cancellation()
         self.cancellation = self.cancellation or JobCancelled(
             f"job {self.delivery.id} was cancelled with cleanup",
             hint="undo the job's work in steps, then raise this error again",

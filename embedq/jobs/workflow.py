@@ -25,7 +25,7 @@ from embedq.errors import (
 )
 from embedq.jobs.call import JobCall, Producer
 from embedq.jobs.call_digest import calls_differ, digest_calls
-from embedq.jobs.concurrency import afinish_steps, call_in_thread, finish_steps, racing_function
+from embedq.jobs.concurrency import afinish_steps, call_in_thread, finish_steps
 from embedq.jobs.context import CURRENT_JOB, current_job
 from embedq.jobs.continuation import continuation
 from embedq.jobs.failures import job_error
@@ -314,7 +314,7 @@ def _run(waits: Waits, wait: Callable[[], T]) -> T:
     try:
         return wait()
     except JobSuspended:
-        finish_steps(waits.running, waits.steps_timeout_s)
+        finish_steps(waits.running)
         raise
 
 
@@ -328,11 +328,13 @@ async def _arun(waits: Waits, wait: Callable[[], T], name: str, *, is_gather: bo
             await asyncio.sleep(0)  # lets the tasks that were created with this one begin too
             return await call_in_thread(wait)
     except JobSuspended:
-        await afinish_steps(waits.running, waits.steps_timeout_s)
+        await afinish_steps(waits.running)
         raise
 
 
 def _refuse_race(waits: Waits, name: str, *, is_gather: bool = False) -> None:
+    from embedq.jobs.races import racing_function  # noqa: PLC0415  # it imports asyncio
+
     if function := racing_function(current_job().task, is_gather=is_gather):
         error = UsageError(
             f"{function} cannot tell whether the wait {name!r} ends before another task, because "

@@ -10,6 +10,7 @@ from embedq import (
     InvalidOption,
     JobCancelled,
     JobFailed,
+    Retry,
     RetryPolicy,
     continue_as,
     current_job,
@@ -144,6 +145,36 @@ def test_job_that_catches_its_cancellation_still_ends_as_cancelled(app, box, the
     handle.cancel(cleanup=True)
     assert [each.outcome for each in box.run_until_idle()] == ["acked"]
     assert handle.status().state == "cancelled"
+
+
+@pytest.mark.parametrize("how", ["raise", "from", "Retry"])
+def test_failure_before_the_cancellation_is_never_reopened(app, box, how):
+    ship, is_repaired = Service(1), False
+
+    @app.job(retry=RetryPolicy(max_attempts=2))
+    def job():
+        try:
+            step("ship", ship)
+        except ConnectionError as error:
+            try:
+                wait_for("new address")
+            except JobCancelled:
+                step("refund", int)
+                if is_repaired:
+                    raise
+                if how == "raise":
+                    raise error from None
+                raise (ValueError() if how == "from" else Retry()) from error
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    handle.cancel(cleanup=True)
+    box.advance("1h")
+    assert handle.status().state == "failed"
+    is_repaired = True
+    app.jobs.redrive([handle.id])
+    box.run_until_idle()
+    assert (handle.status().state, ship.calls) == ("cancelled", 1)
 
 
 def test_failed_compensation_is_retried_and_can_be_redriven(app, box):

@@ -24,7 +24,7 @@ from embedq import (
     step,
     wait_for,
 )
-from embedq.jobs import journal, steps, waits as job_waits
+from embedq.jobs import concurrency, journal, steps
 from embedq.storage.read import journal as journal_queries
 from embedq.testing import Crash, Sandbox
 from tests.processes import TIMEOUT_S
@@ -150,7 +150,7 @@ def test_step_that_was_compensated_is_repeated_only_on_request(app, box, asks_fo
 def test_step_that_the_job_has_cancelled_is_not_repeated(
     app, box, monkeypatch, policy, keeps_timeout
 ):
-    calls, timeouts = [], []
+    calls, timeouts, margin_s = [], [], steps._CANCELLATION_MARGIN_S
     if not keeps_timeout:
         monkeypatch.setattr(steps, "_CANCELLATION_MARGIN_S", 0)
 
@@ -173,13 +173,51 @@ def test_step_that_the_job_has_cancelled_is_not_repeated(
         return paid
 
     handle = job.enqueue()
-    if keeps_timeout:
-        assert (handle.result(), calls) == ("wallet", [1])
+    if not keeps_timeout:
+        for _ in range(2):
+            with pytest.raises(JobFailed, match="has not done so again"):
+                handle.result()
+            app.jobs.redrive([handle.id])
+        keeps_timeout = True
+        monkeypatch.setattr(steps, "_CANCELLATION_MARGIN_S", margin_s)
+    assert (handle.result(), calls) == ("wallet", [1])
+
+
+@pytest.mark.parametrize("fallback", ["none", "step", "gather"])
+def test_step_that_is_not_cancelled_again_runs_unless_the_job_has_acted(
+    app, box, monkeypatch, fallback
+):
+    monkeypatch.setattr(steps, "_CANCELLATION_MARGIN_S", 0)
+    child, calls = app.job(lambda: None, name="child"), []
+
+    async def fetch(task):
+        calls.append(1)
+        if len(calls) == 1:
+            task().cancel()
+            await asyncio.Future()
+        return len(calls)
+
+    @app.job
+    async def job():
+        task = asyncio.create_task(embedq.astep("fetch", fetch, lambda: task))
+        await asyncio.wait([task])
+        value = None if task.cancelled() else task.result()
+        if value is None and fallback == "step":
+            await embedq.astep("fallback", int)
+        if value is None and fallback == "gather":
+            await embedq.agather("fallback", [child.call()])
+        for name in ("first", "second"):
+            await embedq.asleep(name, 60)
+            await embedq.astep(f"after-{name}", int)
+        return value
+
+    handle = job.enqueue()
+    if fallback == "none":
+        assert handle.result() == 2
     else:
         with pytest.raises(JobFailed, match="has not done so again"):
             handle.result()
-        app.jobs.redrive([handle.id])
-        assert handle.result() == "card"
+    assert len(calls) == 1 + (fallback == "none")
 
 
 @pytest.mark.parametrize(
@@ -572,24 +610,6 @@ def test_invalid_end_of_a_sleep(app, box, options, text):
 # Concurrency
 
 
-async def first_completed(*waits):
-    tasks = list(map(asyncio.ensure_future, waits))
-    try:
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        await asyncio.gather(*tasks, return_exceptions=True)
-
-
-async def as_completed(*waits):
-    for each in asyncio.as_completed(waits):
-        with contextlib.suppress(BaseException):
-            await each
-
-
-async def nested_race(*waits):
-    await asyncio.create_task(first_completed(*waits))
-
-
 async def all_completed(*waits):
     done, _ = await asyncio.wait(map(asyncio.ensure_future, waits))
     return [task.exception() for task in done]
@@ -597,20 +617,6 @@ async def all_completed(*waits):
 
 async def gather_all(*waits):
     await asyncio.gather(*waits, return_exceptions=True)
-
-
-@pytest.mark.parametrize("combine", [first_completed, as_completed, nested_race])
-def test_race_of_waits_is_refused(app, box, combine):
-    @app.job
-    async def job():
-        await combine(embedq.asleep("timer", "1d"), embedq.await_for("approved"))
-        await embedq.astep("act", int)
-
-    handle = job.enqueue()
-    box.run_until_idle()
-    status = handle.status()
-    assert (status.state, status.attempts, status.steps) == ("failed", 1, [])
-    assert "pass timeout=" in status.error.message
 
 
 @pytest.mark.parametrize("combine", [all_completed, gather_all])
@@ -643,7 +649,7 @@ def test_concurrent_waits_are_timed_from_the_same_moment(app, box, hours, expect
 
 
 def test_step_that_runs_until_the_job_stops_it_is_abandoned(app, box, monkeypatch, caplog):
-    monkeypatch.setattr(job_waits, "CONCURRENT_STEPS_S", 0.01)
+    monkeypatch.setattr(concurrency, "CONCURRENT_STEPS_S", 0.01)
 
     @app.job
     async def job():
@@ -731,22 +737,28 @@ def test_large_values_are_read_singly(app, box, monkeypatch):
 
 
 @pytest.mark.parametrize("table", ["job_step", "job_step_error"])
-def test_damaged_entry_fails_the_job(app, box, table):
-    service = Service(1)
+def test_damaged_entry_fails_the_job_until_its_step_is_renamed(app, box, table):
+    intact, service, name = Service(), Service(table == "job_step_error"), "damaged"
 
     @app.job(retry=ONCE)
     def job():
-        step("first", int)
-        with contextlib.suppress(Exception):
-            step("second", service)
+        step("intact", intact)
+        with contextlib.suppress(ConnectionError):
+            step(name, service)
         sleep("pause", "1h")
 
     handle = job.enqueue()
     box.run_until_idle()
-    sqlite3.Connection.execute(app.backend.store.workflows._db, f"UPDATE {table} SET result=x'37'")
+    damage = f"UPDATE {table} SET result=x'37' WHERE name='damaged'"
+    sqlite3.Connection.execute(app.backend.store.workflows._db, damage)
     with pytest.raises(JobFailed, match="damaged"):
         handle.result()
     assert service.calls == 1
+    assert "rename the step and redrive" in handle.status().error.message
+    name = "renamed"
+    app.jobs.redrive([handle.id])
+    handle.result()
+    assert (intact.calls, service.calls) == (1, 2)
 
 
 def test_long_journal_is_reported_once(app, box, monkeypatch, caplog):

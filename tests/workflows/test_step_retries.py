@@ -2,12 +2,27 @@
 
 import asyncio
 import contextlib
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from datetime import timedelta
 
 import pytest
 
-from embedq import InvalidOption, JobFailed, Reject, Retry, RetryPolicy, astep, step
+from embedq import (
+    InvalidOption,
+    JobFailed,
+    Reject,
+    Retry,
+    RetryPolicy,
+    asleep,
+    astep,
+    current_job,
+    step,
+)
+from embedq.jobs import concurrency
 from embedq.testing import Crash
+from tests.processes import TIMEOUT_S
 from tests.workflows.conftest import Service
 
 ONCE = RetryPolicy(max_attempts=1)
@@ -106,6 +121,91 @@ def test_concurrent_async_steps_are_retried_separately(app, box):
         return [task.result() for task in tasks]
 
     assert job.enqueue().result() == [each.calls for each in services] == [1, 2, 3] * 2
+
+
+@pytest.mark.parametrize("failures", [2, 3])
+@pytest.mark.parametrize("where", ["task", "thread", "nested"])
+def test_step_is_retried_in_the_same_run_while_another_one_runs(app, box, where, failures):
+    service, heartbeats = Service(failures), []
+    started, stop = threading.Event(), threading.Event()
+    policy = RetryPolicy(max_attempts=3, base="1ms")
+
+    def heartbeat():
+        started.set()
+        heartbeats.append(stop.wait(TIMEOUT_S / 10))
+
+    def call():
+        started.wait(TIMEOUT_S)
+        return service()
+
+    @contextlib.contextmanager
+    def stopping():
+        try:
+            with contextlib.suppress(ConnectionError):
+                yield
+        finally:
+            stop.set()
+
+    async def in_tasks():
+        other = asyncio.create_task(astep("heartbeat", asyncio.to_thread, heartbeat))
+        with stopping():
+            await astep.using(retry=policy)("call", asyncio.to_thread, call)
+        await other
+
+    def in_threads():
+        retried = step.using(retry=policy)
+        with ThreadPoolExecutor() as pool, stopping():
+            pool.submit(copy_context().run, step, "heartbeat", heartbeat)
+            step("outer", retried, "call", call) if where == "nested" else retried("call", call)
+
+    app.job(in_tasks if where == "task" else in_threads, name="job").enqueue()
+    assert [each.outcome for each in box.run_until_idle()] == ["acked"]
+    assert (service.calls, heartbeats) == (3, [True])
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("delays", [(60, 3600), (3600, 60)], ids=str)
+def test_concurrent_backoffs_suspend_the_job_until_the_earliest(app, box, delays, is_nested):
+    start, calls = box.now, []
+
+    async def call(delay):
+        calls.append((delay, (box.now - start).total_seconds()))
+        if box.now == start:
+            raise Retry(delay)
+
+    async def retried(delay):
+        await astep.using(retry=THRICE)(f"call-{delay}", call, delay)
+
+    @app.job
+    async def job():
+        await asyncio.gather(
+            *(astep(f"outer-{n}", retried, n) if is_nested else retried(n) for n in delays)
+        )
+
+    job.enqueue().result()
+    assert sorted(calls) == [(60, 0), (60, 60), (3600, 0), (3600, 3600)]
+
+
+def test_wait_in_another_task_suspends_the_job_during_a_backoff(app, box, monkeypatch, caplog):
+    monkeypatch.setattr(concurrency, "CONCURRENT_STEPS_S", 0.01)
+    service = Service(1)
+
+    async def pause():
+        while not (service.calls > 1 or current_job().waits.backoffs):  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        await asleep("pause", "1h")
+
+    @app.job
+    async def job():
+        other = asyncio.create_task(astep("heartbeat", asyncio.Event().wait))
+        try:
+            return await asyncio.gather(astep.using(retry=THRICE)("call", service), pause())
+        finally:
+            other.cancel()
+            await asyncio.wait([other])
+
+    assert job.enqueue().result() == [2, None]
+    assert "step 'call' was still running" not in caplog.text
 
 
 def test_retry_of_an_outer_step_repeats_only_its_failed_inner_step(app, box):

@@ -478,7 +478,8 @@ def step_result(db: sqlite3.Connection, seq: int, name: str) -> bytes:
     if row is None or not is_intact(*row):
         raise InvalidPayload(
             f"the stored result of step {name!r} is missing or damaged",
-            hint="run `embedq check`, and enqueue the job again",
+            hint="run `embedq check`; to repeat only this step, rename the step and redrive the "
+            "job",
         )
     return bytes(row[1])
 
