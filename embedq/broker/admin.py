@@ -581,7 +581,7 @@ class Admin:
     def job_save_late_step(
         self, seq: int, attempt: int, name: str, result: bytes, continuations: int = 0
     ) -> None:
-        """Store the result of a timed-out attempt's step, unless another attempt has started."""
+        """Store the result of a failed attempt's step, unless another attempt has started."""
         op = SaveLateStep(
             SaveStep(seq, name, self._engine.now_ms(), result), attempt, continuations
         )

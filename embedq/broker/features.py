@@ -22,7 +22,7 @@ class Feature(Enum):
     JOBS = "jobs and schedules"
     JOIN = "join()"
     JOURNAL = "step retries, continue_as() and cancelling with cleanup"
-    LATE_STEPS = "storing a step that finishes after its attempt has timed out"
+    LATE_STEPS = "storing a step that finishes after its attempt has failed"
     LIMITS = "rate and concurrency limits"
     LIMIT_KEYS = "limit keys that workers compute"
     MONITORING = "process, consumer and delivery monitoring"

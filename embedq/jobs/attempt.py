@@ -7,7 +7,6 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from embedq.broker.delivery import Delivery
-from embedq.broker.features import Feature
 from embedq.errors import StaleLease
 
 if TYPE_CHECKING:
@@ -30,7 +29,7 @@ def check_timeout(delivery: Delivery[Any]) -> None:
 
 
 def check_uninterrupted(delivery: Delivery[Any], task: Task[Any] | None = None) -> None:
-    """Raise StaleLease if a timeout has interrupted this thread or `task`.
+    """Raise StaleLease if the end of the attempt has interrupted this thread or `task`.
 
     A step can catch the exception, or see `cancelled`, and return a fallback or a partial result.
     """
@@ -38,24 +37,7 @@ def check_uninterrupted(delivery: Delivery[Any], task: Task[Any] | None = None) 
     if token.has_interrupted(threading.current_thread()) or (
         task is not None and (token.has_interrupted(task) or task.cancelling())
     ):
-        check_timeout(delivery)
-
-
-def save_step(delivery: Delivery[Any], name: str, result: bytes, continuations: int) -> None:
-    """Store a finished step. Raises StaleLease if the attempt has ended or timed out.
-
-    After a timeout, the step is still stored unless another attempt has started.
-    """
-    backend = delivery.backend
-    try:
-        write_fenced(delivery, backend.admin.job_save_step, name, result)
-    except StaleLease:
-        if delivery.cancelled.reason == "timeout" and backend.supports(Feature.LATE_STEPS):
-            backend.admin.job_save_late_step(
-                delivery.seq, delivery.attempt, name, result, continuations
-            )
-        raise
-    check_timeout(delivery)
+        check_running(delivery)
 
 
 def _attempt_ended(delivery: Delivery[Any]) -> StaleLease:

@@ -17,8 +17,8 @@ from msgspec.structs import replace
 from embedq.broker.features import Feature
 from embedq.clock import to_ms
 from embedq.decisions import Reject, Retry
-from embedq.errors import EmbedqError, InvalidPayload, UsageError
-from embedq.jobs.attempt import check_running, check_uninterrupted, save_step, write_fenced
+from embedq.errors import EmbedqError, InvalidPayload, StaleLease, UsageError
+from embedq.jobs.attempt import check_running, check_timeout, check_uninterrupted, write_fenced
 from embedq.jobs.concurrency import RunningStep, afinish_steps, call_in_thread, finish_steps
 from embedq.jobs.stored_errors import decode_error, encode_error
 from embedq.jobs.values import step_codec
@@ -165,8 +165,8 @@ class StepCall:
             refusal = UsageError(
                 f"the job cancelled step {self._name!r} in an earlier run and continued with "
                 f"other steps, but has not done so again within {seconds:.0f} s",
-                hint="restore the timeout around the step, then redrive the job; to run the step "
-                "after all, rename it",
+                hint="restore the earlier timeout around the step, then redrive the job; if you "
+                "rename the step instead, it runs in addition to those other steps",
             )
             raise self._waits.permanent(refusal)
         await call_in_thread(partial(journal.save_errors, [replace(stored, state="discarded")]))
@@ -365,7 +365,25 @@ class StepCall:
             raise PermanentFailure(
                 f"step {name!r} ran, but its result cannot be stored"
             ) from error
-        save_step(self._delivery, name, data, journal.state.continuations)
+        self._store(data)
         journal.discard_nested_errors(self._running)
         journal.note_entries()
         return codec.decode(data, self._what)  # every attempt must see the same value
+
+    def _store(self, result: bytes) -> None:
+        """Store the result. Raises StaleLease if the attempt has ended or timed out.
+
+        After a failure or timeout, the result is still stored unless another attempt has started.
+        """
+        delivery, backend = self._delivery, self._delivery.backend
+        try:
+            write_fenced(delivery, backend.admin.job_save_step, self._name, result)
+        except StaleLease:
+            has_failed = self._waits.has_failed or delivery.cancelled.reason == "timeout"
+            if has_failed and backend.supports(Feature.LATE_STEPS):
+                continuations = self._waits.journal.state.continuations
+                backend.admin.job_save_late_step(
+                    delivery.seq, delivery.attempt, self._name, result, continuations
+                )
+            raise
+        check_timeout(delivery)

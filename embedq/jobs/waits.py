@@ -81,6 +81,7 @@ class Waits:
         #: What ends the run when the function exits. An error is a refusal that fails the job.
         self.ending: Suspension | Continuation | UsageError | None = None
         self.cancellation: JobCancelled | None = None
+        self.has_failed = False
         #: Whether the queue records the runs of steps. It is unknown until the first one.
         self.has_history: bool | None = None
         self._permanent: list[BaseException] = []
@@ -268,7 +269,9 @@ class Waits:
         return error
 
     def is_permanent(self, error: BaseException) -> bool:
-        """Return whether every attempt would raise `error`."""
+        """Return whether every attempt would raise `error`, or a member of that group."""
+        if isinstance(error, BaseExceptionGroup) and any(map(self.is_permanent, error.exceptions)):
+            return True
         return error_identity(error) in map(error_identity, self._permanent)
 
     def is_cancellation(self, error: BaseException) -> bool:
@@ -293,7 +296,7 @@ class Waits:
         Raises:
             Reject: A retry would raise the same exception.
         """
-        journal = self.loaded
+        self.has_failed, journal = True, self.loaded
         causes = [] if journal is None else journal.causes(error)
         diverged = next(
             (each for each in causes if journal and journal.has_diverged(each, self.used)), None

@@ -285,8 +285,7 @@ async def asleep(
 ) -> None:
     """Async variant of `sleep`."""
     waits = _current_waits("sleep")
-    _refuse_race(waits, name)
-    if not waits.replay_sleep(name):
+    if _race_error(name) or not waits.replay_sleep(name):
         request = _sleep_request(waits, name, duration, until)
         with _timed_from_now(waits, request):
             await _arun(waits, partial(waits.enter, request), name)
@@ -323,7 +322,8 @@ async def _arun(waits: Waits, wait: Callable[[], T], name: str, *, is_gather: bo
     import asyncio  # noqa: PLC0415  # lazy import
 
     try:
-        _refuse_race(waits, name, is_gather=is_gather)
+        if error := _race_error(name, is_gather=is_gather):
+            waits.refuse(error)
         with waits.overlaps.awaiting(check_key(name, "step name")):
             await asyncio.sleep(0)  # lets the tasks that were created with this one begin too
             return await call_in_thread(wait)
@@ -332,18 +332,18 @@ async def _arun(waits: Waits, wait: Callable[[], T], name: str, *, is_gather: bo
         raise
 
 
-def _refuse_race(waits: Waits, name: str, *, is_gather: bool = False) -> None:
+def _race_error(name: str, *, is_gather: bool = False) -> UsageError | None:
     from embedq.jobs.races import racing_function  # noqa: PLC0415  # it imports asyncio
 
     if function := racing_function(current_job().task, is_gather=is_gather):
-        error = UsageError(
+        return UsageError(
             f"{function} cannot tell whether the wait {name!r} ends before another task, because "
             "a suspended job has only one open wait",
             hint='to limit a wait, pass timeout=, as in await_for("approved", timeout="1d"), and '
-            "catch TimeoutError; to wait for one of several events, send them as values of one "
-            "signal; to wait for all, use asyncio.gather",
+            "catch TimeoutError; if only the first of several events matters, send them as values "
+            "of one signal, which discards the later ones; to wait for all, use asyncio.gather",
         )
-        waits.refuse(error)
+    return None
 
 
 def _current_waits(function: str) -> Waits:

@@ -9,6 +9,7 @@ from asyncio import FIRST_COMPLETED, as_completed, ensure_future
 import pytest
 
 import embedq
+from embedq.jobs.waits import JobSuspended
 
 
 async def first_completed(waits):
@@ -130,6 +131,14 @@ if sys.version_info >= (3, 13):
     COLLECTIONS.append(async_for_loop)
 
 
+@pytest.fixture(autouse=True)
+def suspension_is_not_logged_as_an_error(caplog):
+    yield
+    gc.collect(1)
+    logged = [each.exc_info for each in (*caplog.get_records("call"), *caplog.records)]
+    assert JobSuspended not in [each[0] for each in logged if each]
+
+
 @pytest.mark.parametrize("combine", RACES)
 def test_race_of_waits_is_refused(app, box, combine):
     @app.job
@@ -145,7 +154,7 @@ def test_race_of_waits_is_refused(app, box, combine):
 
 
 @pytest.mark.parametrize("combine", COLLECTIONS)
-def test_loop_can_collect_every_wait(app, box, combine, caplog):
+def test_loop_can_collect_every_wait(app, box, combine):
     child = app.job(lambda: "child", name="child")
 
     async def gathered():
@@ -161,5 +170,3 @@ def test_loop_can_collect_every_wait(app, box, combine, caplog):
         box.advance("1h")
         handle.signal(name, name)
     assert handle.result() == ["None", "a", "b", "child"]
-    gc.collect(1)
-    assert "never retrieved" not in caplog.text

@@ -17,11 +17,13 @@ from embedq import (
     RetryPolicy,
     asleep,
     astep,
+    await_for,
     current_job,
     step,
 )
 from embedq.jobs import concurrency
 from embedq.testing import Crash
+from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 from tests.workflows.conftest import Service
 
@@ -206,6 +208,58 @@ def test_wait_in_another_task_suspends_the_job_during_a_backoff(app, box, monkey
 
     assert job.enqueue().result() == [2, None]
     assert "step 'call' was still running" not in caplog.text
+
+
+@pytest.mark.parametrize("failure", ["step", "wait"])
+def test_final_failure_in_a_task_group_ends_the_job(app, box, failure):
+    service = Service(1)
+
+    async def fail():
+        async with asyncio.TaskGroup() as group:
+            if failure == "step":
+                group.create_task(astep.using(retry=ONCE)("call", service))
+            else:
+                group.create_task(await_for("approved", timeout=60))
+
+    @app.job
+    async def job():
+        async with asyncio.TaskGroup() as group:
+            group.create_task(fail())
+
+    handle = job.enqueue()
+    box.advance("1h")
+    assert (handle.status().state, handle.status().attempts) == ("failed", 1)
+    handle.signal("approved")
+    app.jobs.redrive([handle.id])
+    assert handle.result() is None
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+@pytest.mark.parametrize("then", ["retry", "redrive"])
+def test_step_that_finishes_after_its_attempt_has_failed_is_stored(app, then, is_interrupted):
+    upload, charge, tasks = Service(), Service(1), []
+    started, may_finish = threading.Event(), threading.Event()
+
+    async def slow_upload():
+        started.set()
+        await asyncio.to_thread(may_finish.wait, TIMEOUT_S)
+        return "partial" if is_interrupted and current_job().cancelled else upload()
+
+    @app.job(retry=ONCE if then == "redrive" else RetryPolicy(base="1h", cap="1h", jitter="none"))
+    async def job():
+        tasks.append(asyncio.create_task(astep("upload", slow_upload)))
+        await asyncio.to_thread(started.wait, TIMEOUT_S)
+        return await asyncio.gather(tasks[-1], astep("charge", charge))
+
+    with app:
+        handle = job.enqueue()
+        wait_until(
+            lambda: handle.status().state == ("failed" if then == "redrive" else "retrying")
+        )
+        may_finish.set()
+        wait_until(tasks[0].done)
+        app.jobs.redrive([handle.id]) if then == "redrive" else handle.run_now()
+        assert handle.result(TIMEOUT_S) == [1, 2]
 
 
 def test_retry_of_an_outer_step_repeats_only_its_failed_inner_step(app, box):
