@@ -5,12 +5,13 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Container, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
+from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from typing import Final, Self, TypeVar
 
 from embedq.clock import SystemClock
+from embedq.names import check_key
 
 T = TypeVar("T")
 
@@ -55,20 +56,23 @@ class Overlaps:
         self._current: set[str] = set()
         self._groups: dict[str, set[str]] = {}
 
-    @contextmanager
-    def awaiting(self, name: str) -> Iterator[None]:
+    @asynccontextmanager
+    async def awaiting(self, name: str) -> AsyncIterator[None]:
         """Record that a task awaits a wait during the block."""
-        self._groups[name] = group = self._current
+        import asyncio  # noqa: PLC0415  # lazy import
+
+        self._groups[check_key(name, "step name")] = group = self._current
         group.add(name)
         try:
+            await asyncio.sleep(0)  # lets the tasks that were created with this one begin too
             yield
         finally:
             if self._current is group:
                 self._current = set()
 
-    def of(self, name: str) -> Container[object]:
+    def of(self, name: str) -> Collection[str]:
         """Return the names of the waits that overlap with one."""
-        return self._groups.get(name, ())
+        return tuple(self._groups.get(name, ()))
 
 
 def _enclosing(running: set[RunningStep]) -> tuple[RunningStep, ...]:

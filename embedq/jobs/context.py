@@ -174,9 +174,13 @@ async def _astep(
 ) -> Any:  # noqa: ANN401
     _check_function(name, function)
     if context._delivery is not None:  # noqa: SLF001
-        if policy is None and (value := replay_step(context.waits, name, function)) is not MISSING:
+        waits = context.waits
+        if policy is not None:
+            async with waits.overlaps.awaiting(name):  # its backoff is a wait
+                return await StepCall(waits, name, function, policy).arun(args, kwargs)
+        if (value := replay_step(waits, name, function)) is not MISSING:
             return value
-        return await StepCall(context.waits, name, function, policy).arun(args, kwargs)
+        return await StepCall(waits, name, function, None).arun(args, kwargs)
     with _outside_a_job(context, name):
         value = function(*args, **kwargs)
         return _as_stored(name, function, await value if inspect.isawaitable(value) else value)

@@ -61,7 +61,9 @@ class Journal:
         self.results = dict(zip(stored.steps, stored.results, strict=True))
         self.sleeps = set(stored.sleeps)
         self.waits = {wait.name: wait for wait in stored.waits}
-        self.interrupted = stored.interrupted
+        #: The waits and the backoffs of steps that raise the job's cancellation.
+        self.interrupted = {each.name for each in stored.errors if each.state == "interrupted"}
+        self.interrupted.update(filter(None, [stored.interrupted]))
         self.child_results = stored.child_results
         #: The stored errors that the run has not reached yet, by step.
         self.errors: dict[str, deque[StepError]] = {}
@@ -84,13 +86,23 @@ class Journal:
         self.unsaved: list[tuple[StepError, tuple[RunningStep, ...]]] = []
         #: The stored outcomes that the run has met.
         self.failures: list[Failure] = []
-        self._before_cancellation = 0  # how many of them
+        #: How many of them precede the job's cancellation. None means all so far.
+        self._before_cancellation = 0 if self.state.cleanup in {None, "requested"} else None
         # Only one unsaved exception is kept, because each refers to the variables of its frames.
         self._last_unsaved: Failure | None = None
 
     def now_ms(self) -> int:
         """Return the host's time, which decides when a wait ends."""
         return self._delivery.backend.now_ms() + self._clock_offset
+
+    def skip_to(self, time_ms: int) -> None:
+        """Record that the run has waited until a time, even if the clock is virtual."""
+        self._clock_offset += max(0, time_ms - self.now_ms())
+
+    def is_cleanup_requested(self) -> bool:
+        """Ask the host whether the next wait raises the job's cancellation."""
+        delivery = self._delivery
+        return delivery.backend.admin.job_journal(delivery.seq).state.cleanup == "requested"
 
     def next_number(self, name: str) -> int:
         """Return the number for a new error of a step."""

@@ -70,20 +70,34 @@ def _is_collecting_at(filename: str, line: int, function: str) -> bool:
     ]
     # A comprehension in the line can be an argument of the call.
     loops = [loop for loop in loops if not isinstance(loop, _COMPREHENSIONS) or _awaits_item(loop)]
-    if not loops or any(map(_ends_early, ast.walk(loops[-1]))):
+    if not loops or _ends_early(loop := loops[-1], tasks := _waited_tasks(loop)):
         return False
-    return _waits_for_the_rest(loops[-1]) if function == "wait" else _awaits_item(loops[-1])
+    return tasks is not None if function == "wait" else _awaits_item(loop)
 
 
-def _ends_early(node: ast.AST) -> bool:
-    is_cancel = isinstance(node, ast.Attribute) and node.attr == "cancel"
-    return is_cancel or isinstance(node, ast.Break | ast.Return)
+def _ends_early(node: ast.AST, tasks: str | None, *, is_inner_loop: bool = False) -> bool:
+    """Return whether a part of a loop can leave it, or cancel a task, while `tasks` remain."""
+    for child in ast.iter_child_nodes(node):
+        match child:
+            case ast.If(test) if ast.unparse(test) == f"not {tasks}":
+                continue
+            case ast.Break() if is_inner_loop:
+                continue
+            case ast.Break() | ast.Return() | ast.Raise(ast.expr()) | ast.Attribute(attr="cancel"):
+                return True
+            case _:
+                is_inner = is_inner_loop or isinstance(child, _LOOPS)
+                if _ends_early(child, tasks, is_inner_loop=is_inner):
+                    return True
+    return False
 
 
 def _awaits_item(loop: ast.AST) -> bool:
-    """Return whether a loop has the form `for each in ...: await each`, or is an `async for`."""
+    """Return whether a loop awaits each item of `as_completed` or of a variable."""
     clause: Any = loop.generators[-1] if isinstance(loop, _COMPREHENSIONS) else loop
     if isinstance(clause, ast.While):
+        return False
+    if not (isinstance(clause.iter, ast.Name) or _is_call(clause.iter, "as_completed")):
         return False
     if isinstance(clause, ast.AsyncFor) or getattr(clause, "is_async", False):
         return True
@@ -91,17 +105,24 @@ def _awaits_item(loop: ast.AST) -> bool:
     return any(isinstance(each, ast.Name) and each.id in _names(clause.target) for each in awaited)
 
 
-def _waits_for_the_rest(loop: ast.AST) -> bool:
-    """Return whether a loop runs while the tasks of its `wait` remain, or keeps the pending."""
+def _waited_tasks(loop: ast.AST) -> str | None:
+    """Return the variable that a loop passes to `wait`, if it waits again for the pending ones."""
+    condition = loop.test if isinstance(loop, ast.While) else ast.Constant(value=True)
+    if any(isinstance(node, ast.And) for node in ast.walk(condition)):
+        return None
     for node in ast.walk(loop):
         match node:
-            case ast.Assign(targets, ast.Await(ast.Call(function, [ast.Name(tasks), *_]))):
-                condition = loop.test if isinstance(loop, ast.While) else targets[0]
-                if ast.unparse(function).endswith("wait") and tasks in _names(condition):
-                    return True
+            case ast.Assign([target], ast.Await(ast.Call(args=[ast.Name(tasks), *_]) as call)):
+                repeated = _names(target if isinstance(condition, ast.Constant) else condition)
+                if _is_call(call, "wait") and tasks in repeated:
+                    return tasks
             case _:
                 pass
-    return False
+    return None
+
+
+def _is_call(node: ast.AST, function: str) -> bool:
+    return isinstance(node, ast.Call) and ast.unparse(node.func).split(".")[-1] == function
 
 
 def _names(node: ast.AST) -> set[str]:

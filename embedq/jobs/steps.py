@@ -209,8 +209,11 @@ class StepCall:
     def _start(self) -> None:
         """Record the start of a call of the function."""
         waits, delivery = self._waits, self._delivery
-        if self._due is not None:
+        if self._due is not None:  # the backoff has passed without a suspension
             check_running(delivery)
+            if waits.journal.is_cleanup_requested():
+                waits.suspend_until(self._running, self._due)
+            waits.journal.skip_to(self._due)
         backend = delivery.backend
         if waits.has_history is not False and backend.supports(Feature.STEP_HISTORY):
             waits.has_history = write_fenced(delivery, backend.admin.job_start_step, self._name)

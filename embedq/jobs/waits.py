@@ -124,6 +124,7 @@ class Waits:
         """Async variant of `back_off`."""
         import asyncio  # noqa: PLC0415  # lazy import
 
+        await asyncio.sleep(0)  # lets the steps of other tasks begin
         with closing(self._backoff_pauses(step, due, is_blocking=False)) as pauses:
             for seconds in pauses:
                 await asyncio.sleep(seconds)
@@ -131,18 +132,18 @@ class Waits:
     def _backoff_pauses(
         self, step: RunningStep, due: int, *, is_blocking: bool
     ) -> Generator[float]:
-        def can_suspend() -> bool:
+        def should_suspend() -> bool:
+            if self.ending is not None or delivery.cancelled or not delivery.lease.is_held:
+                return True
             idle = {each for last in list(self.backoffs) for each in (last, *last.outer)}
-            return self.ending is not None or not any(
-                can_finish(each, is_blocking=is_blocking) for each in self.running - idle
-            )
+            others = self.running - idle
+            return not any(can_finish(each, is_blocking=is_blocking) for each in others)
 
-        self.backoffs[step] = due
+        delivery, self.backoffs[step] = self.delivery, due
         try:
-            yield from pauses_until(can_suspend, (due - self.journal.now_ms()) / 1000)
-            if can_suspend():
-                earliest, until = min(self.backoffs.copy().items(), key=itemgetter(1))
-                self.suspend_until(earliest, until)
+            yield from pauses_until(should_suspend, (due - self.journal.now_ms()) / 1000)
+            if should_suspend():
+                self.suspend_until(*min(self.backoffs.copy().items(), key=itemgetter(1)))
         finally:
             del self.backoffs[step]
 
@@ -224,11 +225,11 @@ class Waits:
         if wait is not None and (wait.kind, wait.state, wait.value) != ("signal", "done", None):
             return wait
         # The waits that are awaited together with the interrupted one raise too.
-        if wait is not None or journal.interrupted not in self.overlaps.of(name):
+        if wait is not None or journal.interrupted.isdisjoint(self.overlaps.of(name)):
             wait = write_fenced(self.delivery, self.delivery.backend.admin.job_enter_wait, request)
             if wait is None or wait.state != "interrupted":
                 return wait
-            journal.interrupted = name
+            journal.interrupted.add(name)
         journal.save_caught_errors()
         raise self.cancelled()
 

@@ -319,13 +319,10 @@ def _run(waits: Waits, wait: Callable[[], T]) -> T:
 
 async def _arun(waits: Waits, wait: Callable[[], T], name: str, *, is_gather: bool = False) -> T:
     """Async variant of `_run`."""
-    import asyncio  # noqa: PLC0415  # lazy import
-
     try:
         if error := _race_error(name, is_gather=is_gather):
             waits.refuse(error)
-        with waits.overlaps.awaiting(check_key(name, "step name")):
-            await asyncio.sleep(0)  # lets the tasks that were created with this one begin too
+        async with waits.overlaps.awaiting(name):
             return await call_in_thread(wait)
     except JobSuspended:
         await afinish_steps(waits.running)

@@ -197,10 +197,13 @@ class WorkflowTracker:
         self.resume(seq, restart=not self._db.execute(query, (wait,)).rowcount)
 
     def interrupt(self, wait: int, seq: int) -> None:
-        """End an open wait with the cancellation of a job that can compensate."""
+        """End an open wait with the cancellation of a job that can compensate.
+
+        The backoffs that were in progress when the wait began end in the same way.
+        """
         self._db.execute(
-            "UPDATE job_step_error SET state='interrupted' WHERE seq=? AND state='retrying' "
-            "AND name=(SELECT name FROM job_wait WHERE id=?)",
+            "UPDATE job_step_error AS e SET state='interrupted' WHERE seq=? AND state='retrying' "
+            "AND EXISTS (SELECT 1 FROM job_wait w WHERE id=? AND (w.name=e.name OR started<due))",
             (seq, wait),
         )
         set_state(self._db, seq, "cleanup", "raised")

@@ -147,19 +147,88 @@ def test_job_that_catches_its_cancellation_still_ends_as_cancelled(app, box, the
     assert handle.status().state == "cancelled"
 
 
-@pytest.mark.parametrize("how", ["raise", "from", "Retry"])
+@pytest.mark.parametrize("is_backoff_first", [False, True])
+@pytest.mark.parametrize("other", ["backoff", "signal"])
+def test_backoff_raises_together_with_other_waits(app, box, other, is_backoff_first):
+    services, caught = {"hotel": Service(1), "flight": Service(1)}, []
+
+    async def book(name, minutes):
+        policy = RetryPolicy(base=60 * minutes, jitter="none")
+        await embedq.astep.using(retry=policy)(name, services[name])
+
+    async def wait():
+        waits = current_job().waits
+        while not (waits.ending if is_backoff_first else services["hotel"].calls):  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        await embedq.await_for("approved")
+
+    @app.job
+    async def job():
+        is_first = not services["hotel"].calls
+        second = book("flight", 1 + is_backoff_first) if other == "backoff" else None
+        second = second or (wait() if is_first else embedq.await_for("approved"))
+        errors = await asyncio.gather(book("hotel", 1.5), second, return_exceptions=True)
+        await embedq.astep("record", caught.extend, map(type, errors))
+        await embedq.asleep("settle", "1h")
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    handle.cancel(cleanup=True)
+    box.run_until_idle()
+    assert caught == [JobCancelled, JobCancelled]
+    box.advance("2h")
+    assert (handle.status().state, services["hotel"].calls) == ("cancelled", 1)
+
+
+@pytest.mark.parametrize("how", ["cleanup", "shutdown"])
+def test_step_is_not_retried_beside_another_one_after_a_cancellation(app, box, how):
+    calls, stop = [], asyncio.Event()
+
+    def charge():
+        calls.append(1)
+        if how == "cleanup":
+            app.get_job(current_job().id).cancel(cleanup=True)
+        raise Retry(0 if how == "cleanup" else "1h")
+
+    async def heartbeat():
+        waits = current_job().waits
+        while not (waits.ending or stop.is_set()):
+            if how == "shutdown" and waits.backoffs:
+                waits.delivery.cancelled.set("drain")
+            await asyncio.sleep(0)
+
+    @app.job
+    async def job():
+        other = asyncio.create_task(embedq.astep("heartbeat", heartbeat))
+        try:
+            await embedq.astep.using(retry=RetryPolicy(max_attempts=3))("charge", charge)
+        finally:
+            stop.set()
+            await asyncio.wait([other])
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    assert (handle.status().state, calls) == (
+        "cancelled" if how == "cleanup" else "suspended",
+        [1],
+    )
+
+
+@pytest.mark.parametrize("how", ["raise", "from", "Retry", "before the wait"])
 def test_failure_before_the_cancellation_is_never_reopened(app, box, how):
-    ship, is_repaired = Service(1), False
+    ship, is_repaired, refunds = Service(1), False, []
 
     @app.job(retry=RetryPolicy(max_attempts=2))
     def job():
         try:
             step("ship", ship)
         except ConnectionError as error:
+            if how == "before the wait" and refunds and not is_repaired:
+                raise OSError from error
             try:
                 wait_for("new address")
             except JobCancelled:
-                step("refund", int)
+                step("refund", refunds.append, 1)
                 if is_repaired:
                     raise
                 if how == "raise":

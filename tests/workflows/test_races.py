@@ -5,6 +5,7 @@ import contextlib
 import gc
 import sys
 from asyncio import FIRST_COMPLETED, as_completed, ensure_future
+from itertools import islice
 
 import pytest
 
@@ -69,6 +70,30 @@ async def first_result_of_each_group(waits):
         await next(as_completed(group))
 
 
+async def until_there_is_a_winner(waits):
+    pending, winner = set(map(ensure_future, waits)), None
+    while pending and winner is None:
+        done, pending = await asyncio.wait(pending, return_when=FIRST_COMPLETED)
+        winner = done.pop().result()
+
+
+async def until_a_deadline(waits):
+    pending = set(map(ensure_future, waits))
+    while pending:
+        done, pending = await asyncio.wait(pending, return_when=FIRST_COMPLETED)
+        if done.pop().result() is None:
+            raise TimeoutError
+
+
+async def slice_of_results(waits):
+    return [await each for each in islice(as_completed(waits), 1)]
+
+
+async def by_position(waits):
+    for position, each in enumerate(as_completed(waits)):
+        await embedq.astep(f"ship-{position}", str, await each)
+
+
 async def while_pending(waits):
     pending, values = set(map(ensure_future, waits)), []
     while pending:
@@ -86,6 +111,28 @@ async def removing_the_done(waits):
         )
         tasks -= done
         values += [await embedq.astep(f"copy-{task.result()}", task.result) for task in done]
+    return values
+
+
+async def until_none_is_pending(waits):
+    pending, values = set(map(ensure_future, waits)), []
+    while True:
+        done, pending = await asyncio.wait(pending, return_when=FIRST_COMPLETED)
+        values += [task.result() for task in done]
+        if not pending:
+            return values
+
+
+async def with_an_inner_loop(waits):
+    values, results = [], as_completed(waits)
+    for each in results:
+        while True:
+            break
+        try:
+            values.append(await each)
+        except OSError:
+            values.clear()
+            raise
     return values
 
 
@@ -125,8 +172,20 @@ RACES = [
     first_result,
     first_results,
     first_result_of_each_group,
+    until_there_is_a_winner,
+    until_a_deadline,
+    slice_of_results,
+    by_position,
 ]
-COLLECTIONS = [while_pending, removing_the_done, two_at_a_time, for_loop, comprehension]
+COLLECTIONS = [
+    while_pending,
+    removing_the_done,
+    until_none_is_pending,
+    with_an_inner_loop,
+    two_at_a_time,
+    for_loop,
+    comprehension,
+]
 if sys.version_info >= (3, 13):
     COLLECTIONS.append(async_for_loop)
 

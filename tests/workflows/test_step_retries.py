@@ -21,7 +21,6 @@ from embedq import (
     current_job,
     step,
 )
-from embedq.jobs import concurrency
 from embedq.testing import Crash
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
@@ -134,7 +133,7 @@ def test_step_is_retried_in_the_same_run_while_another_one_runs(app, box, where,
 
     def heartbeat():
         started.set()
-        heartbeats.append(stop.wait(TIMEOUT_S / 10))
+        heartbeats.append(stop.wait(TIMEOUT_S))
 
     def call():
         started.wait(TIMEOUT_S)
@@ -188,8 +187,7 @@ def test_concurrent_backoffs_suspend_the_job_until_the_earliest(app, box, delays
     assert sorted(calls) == [(60, 0), (60, 60), (3600, 0), (3600, 3600)]
 
 
-def test_wait_in_another_task_suspends_the_job_during_a_backoff(app, box, monkeypatch, caplog):
-    monkeypatch.setattr(concurrency, "CONCURRENT_STEPS_S", 0.01)
+def test_wait_in_another_task_ends_a_backoff_that_waits_in_the_run(app, box, caplog):
     service = Service(1)
 
     async def pause():
@@ -197,17 +195,35 @@ def test_wait_in_another_task_suspends_the_job_during_a_backoff(app, box, monkey
             await asyncio.sleep(0)
         await asleep("pause", "1h")
 
+    async def heartbeat():
+        waits = current_job().waits
+        while waits.backoffs or not waits.ending:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+
     @app.job
     async def job():
-        other = asyncio.create_task(astep("heartbeat", asyncio.Event().wait))
-        try:
-            return await asyncio.gather(astep.using(retry=THRICE)("call", service), pause())
-        finally:
-            other.cancel()
-            await asyncio.wait([other])
+        call = astep.using(retry=THRICE)("call", service)
+        return await asyncio.gather(astep("heartbeat", heartbeat), call, pause())
 
-    assert job.enqueue().result() == [2, None]
-    assert "step 'call' was still running" not in caplog.text
+    assert job.enqueue().result() == [None, 2, None]
+    assert "was still running" not in caplog.text
+
+
+def test_backoffs_in_one_run_count_towards_max_age_in_the_sandbox(app, box):
+    service = Service(9)
+    policy = RetryPolicy(max_attempts=None, base="1ms", jitter="none", max_age="5ms")
+
+    @app.job
+    async def job():
+        stop = asyncio.Event()
+        other = asyncio.create_task(astep("heartbeat", stop.wait))
+        with contextlib.suppress(ConnectionError):
+            await astep.using(retry=policy)("call", service)
+        stop.set()
+        await other
+
+    job.enqueue().result()
+    assert service.calls == 4
 
 
 @pytest.mark.parametrize("failure", ["step", "wait"])
