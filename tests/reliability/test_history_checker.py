@@ -321,6 +321,16 @@ def test_cancel_explains_only_its_own_message_in_any_order_of_events(non_durable
                 assert scenario.problems, events
 
 
+@pytest.mark.parametrize("non_durable", [False, True])
+def test_cancel_that_removed_nothing_explains_no_loss(scenario, non_durable):
+    scenario.checker.non_durable = non_durable
+    scenario.put(1, 2)
+    scenario.feed(Result(scenario.call("cancel", [1], tags=(1,))))
+    assert scenario.problems == []
+    scenario.drop(1)
+    assert scenario.problems
+
+
 def cancelled_in_a_batch(events, non_durable):
     """Return a scenario in which three messages were put, and the first was cancelled."""
     scenario = Scenario()

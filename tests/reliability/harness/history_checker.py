@@ -13,6 +13,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
+from msgspec.structs import replace
+
 from tests.reliability.harness.events import (
     Call,
     Closed,
@@ -150,7 +152,10 @@ class HistoryChecker:
 
     def _returned(self, result: Result) -> None:
         call, ends = self._open.pop(result.id)
-        if self.non_durable and call.name not in {"put", "claim"}:
+        if self.non_durable and call.name == "cancel":
+            self._unknown.append((replace(call, seqs=result.seqs), ends))
+            self._cancel_ended(call, ())
+        elif self.non_durable and call.name not in {"put", "claim"}:
             self._unknown.append((call, ends))
         elif call.name == "put":
             self._put(call, result)
