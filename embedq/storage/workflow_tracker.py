@@ -203,6 +203,7 @@ class WorkflowTracker:
         """
         self._db.execute(
             "UPDATE job_step_error AS e SET state='interrupted' WHERE seq=? AND state='retrying' "
+            "AND NOT EXISTS (SELECT 1 FROM job_step s WHERE s.seq=e.seq AND s.name=e.name) "
             "AND EXISTS (SELECT 1 FROM job_wait w WHERE id=? AND (w.name=e.name OR started<due))",
             (seq, wait),
         )

@@ -180,6 +180,29 @@ def test_backoff_raises_together_with_other_waits(app, box, other, is_backoff_fi
     assert (handle.status().state, services["hotel"].calls) == ("cancelled", 1)
 
 
+def test_step_that_has_succeeded_after_a_backoff_is_not_interrupted(app, box):
+    service, refunds = Service(1), []
+
+    @app.job
+    async def job():
+        stop = asyncio.Event()
+        other = asyncio.create_task(embedq.astep("heartbeat", stop.wait))
+        policy = RetryPolicy(base="5ms", jitter="none")
+        paid = await embedq.astep.using(retry=policy)("charge", service)
+        stop.set()
+        await other
+        try:
+            await embedq.await_for("shipped")
+        except JobCancelled:
+            await embedq.astep("refund", refunds.append, paid)
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    handle.cancel(cleanup=True)
+    box.run_until_idle()
+    assert (handle.status().state, refunds) == ("cancelled", [2])
+
+
 @pytest.mark.parametrize("how", ["cleanup", "shutdown"])
 def test_step_is_not_retried_beside_another_one_after_a_cancellation(app, box, how):
     calls, stop = [], asyncio.Event()
