@@ -41,6 +41,9 @@ AWAITED_GRACE_S: Final = 5.0
 _LINGER_S: Final = 0.1
 #: Seconds allowed for reading the remaining messages of a closed connection.
 _DRAIN_S: Final = 0.005
+#: Seconds between checks for the exit of a disconnected client. A process can close its
+#: connection before it releases its file lock, and without a pidfd, nothing else reports the exit.
+_EXIT_CHECK_S: Final = 0.1
 _LEASE_CHECK_S: Final = 0.25
 
 _TOKEN_BYTES: Final = 16
@@ -234,9 +237,21 @@ class SessionManager:
         grace_s = self._grace_s
         if session.recovering and session.table_path is None:
             grace_s = max(grace_s, AWAITED_GRACE_S)
-        self._timers[session] = self._loop.call_later(
-            grace_s, self._on_grace_expired, session, grace_s
-        )
+        deadline = self._loop.time() + grace_s
+
+        def schedule() -> None:
+            seconds = min(deadline - self._loop.time(), _EXIT_CHECK_S)
+            self._timers[session] = self._loop.call_later(seconds, check)
+
+        def check() -> None:
+            if self._is_dead(session):
+                self._on_client_exit(session)
+            elif self._loop.time() < deadline:
+                schedule()
+            else:
+                self._on_grace_expired(session, grace_s)
+
+        schedule()
 
     def _watch(self, session: Session, fd: int) -> None:
         """Watch for the exit of the client's process."""

@@ -16,6 +16,7 @@ from embedq import QueuePolicy
 from embedq.broker.host import open_engine
 from embedq.events import Notice
 from embedq.ipc import protocol
+from embedq.ipc.host import session_manager
 from embedq.ipc.progress.table import read_slots
 from embedq.ipc.protocol import WORKER_DIED, WorkerExit
 from embedq.ipc.runtime_dir import resolve_runtime_dir
@@ -293,13 +294,19 @@ def test_exit_is_detected_while_a_forked_child_holds_the_connection(
     assert lease.attempt == 2
 
 
+@pytest.mark.parametrize("early_checks", [0, 2])
 def test_exit_is_detected_by_the_file_lock_without_a_pidfd(
-    host: Host, hold: Hold, monkeypatch: pytest.MonkeyPatch
+    host: Host, hold: Hold, monkeypatch: pytest.MonkeyPatch, early_checks: int
 ) -> None:
-    monkeypatch.setattr("embedq.ipc.host.session_manager.watch_process", lambda _: None)
+    monkeypatch.setattr(session_manager, "watch_process", lambda _: None)
     disable_grace_timeout(host)
     put(host, 1)
     holder = hold(1, 1)
+    # The kernel can close the connection of an exiting process before it releases the lock.
+    is_alive, answers = session_manager.is_alive, [True] * early_checks
+    monkeypatch.setattr(
+        session_manager, "is_alive", lambda path: answers.pop() if answers else is_alive(path)
+    )
     holder.end()
     (lease,) = host.peer().settle_and_claim(group=host.group_id, most=1, wait_ms=20_000).leases
     assert lease.attempt == 2
