@@ -16,6 +16,7 @@ from embedq import Broker
 from embedq.app.broker import _brokers
 from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
+from embedq.ipc.rpc import method_specs
 from tests import processes, released
 
 IN_CI = bool(os.environ.get("CI"))
@@ -54,6 +55,12 @@ ALLOWED_SKIPS = ("only on ",)
 
 # Long tests run first, so that no core is idle at the end.
 LONG = ("slow", "reliability")
+
+
+@pytest.fixture(autouse=True, scope="session")
+def rpc_signatures():
+    """Cache the signatures of `Admin`, which a test can patch before the first host starts."""
+    method_specs()
 
 
 @pytest.fixture(autouse=True, scope="module")
