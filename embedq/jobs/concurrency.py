@@ -8,10 +8,13 @@ import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
-from typing import Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from embedq.clock import SystemClock
 from embedq.names import check_key
+
+if TYPE_CHECKING:
+    from asyncio import Task
 
 T = TypeVar("T")
 
@@ -72,7 +75,7 @@ class Overlaps:
 
     def of(self, name: str) -> Collection[str]:
         """Return the names of the waits that overlap with one."""
-        return tuple(self._groups.get(name, ()))
+        return self._groups.get(name, ())
 
 
 def _enclosing(running: set[RunningStep]) -> tuple[RunningStep, ...]:
@@ -117,10 +120,17 @@ async def afinish_steps(running: set[RunningStep]) -> None:
     import asyncio  # noqa: PLC0415  # lazy import
 
     if (task := asyncio.current_task()) is not None:
-        # The job sees the suspension of one task only, and asyncio would log the others as errors.
-        task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+        task.remove_done_callback(_retrieve_suspension)  # an inner step has added it
+        task.add_done_callback(_retrieve_suspension)
     for seconds in _finishing(running, is_blocking=False):
         await asyncio.sleep(seconds)
+
+
+def _retrieve_suspension(task: Task[Any]) -> None:
+    """Stop asyncio from logging a suspension, which the job retrieves from one task only."""
+    if not task.cancelled() and isinstance(error := task.exception(), Exception):
+        message = "a task raised an exception while its job was being suspended"
+        task.get_loop().call_exception_handler({"message": message, "exception": error})
 
 
 async def call_in_thread(function: Callable[[], T]) -> T:

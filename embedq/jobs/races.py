@@ -79,7 +79,7 @@ def _ends_early(node: ast.AST, tasks: str | None, *, is_inner_loop: bool = False
     """Return whether a part of a loop can leave it, or cancel a task, while `tasks` remain."""
     for child in ast.iter_child_nodes(node):
         match child:
-            case ast.If(test) if ast.unparse(test) == f"not {tasks}":
+            case ast.If(test, orelse=[]) if ast.unparse(test) == f"not {tasks}":
                 continue
             case ast.Break() if is_inner_loop:
                 continue

@@ -85,6 +85,16 @@ async def until_a_deadline(waits):
             raise TimeoutError
 
 
+async def unless_none_is_pending(waits):
+    pending = set(map(ensure_future, waits))
+    while True:
+        done, pending = await asyncio.wait(pending, return_when=FIRST_COMPLETED)
+        if not pending:
+            done.clear()
+        else:
+            return done.pop().result()
+
+
 async def slice_of_results(waits):
     return [await each for each in islice(as_completed(waits), 1)]
 
@@ -174,6 +184,7 @@ RACES = [
     first_result_of_each_group,
     until_there_is_a_winner,
     until_a_deadline,
+    unless_none_is_pending,
     slice_of_results,
     by_position,
 ]
@@ -229,3 +240,20 @@ def test_loop_can_collect_every_wait(app, box, combine):
         box.advance("1h")
         handle.signal(name, name)
     assert handle.result() == ["None", "a", "b", "child"]
+
+
+def test_other_error_of_a_suspended_task_is_still_logged(app, box, caplog):
+    async def wait():
+        try:
+            await embedq.await_for("approved")
+        finally:
+            raise OSError("closing failed")
+
+    @app.job
+    async def job():
+        await asyncio.wait([asyncio.create_task(wait())])
+
+    job.enqueue()
+    box.run_until_idle()
+    gc.collect()
+    assert caplog.text.count("OSError: closing failed") == 1
