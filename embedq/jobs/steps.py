@@ -165,8 +165,7 @@ class StepCall:
             refusal = UsageError(
                 f"the job cancelled step {self._name!r} in an earlier run and continued with "
                 f"other steps, but has not done so again within {seconds:.0f} s",
-                hint="restore the earlier timeout around the step, then redrive the job; if you "
-                "rename the step instead, it runs in addition to those other steps",
+                hint="restore the earlier timeout around the step, then redrive the job",
             )
             raise self._waits.permanent(refusal)
         await call_in_thread(partial(journal.save_errors, [replace(stored, state="discarded")]))
@@ -230,7 +229,8 @@ class StepCall:
                 InvalidPayload(
                     f"the stored error of step {self._name!r} is damaged",
                     hint="run `embedq check`; to repeat only this step, rename the step and "
-                    "redrive the job",
+                    "redrive the job; use the new name only if current_job().id is this job's id, "
+                    "or other unfinished jobs repeat the step too",
                 )
             )
         if not isinstance(error, Exception):

@@ -161,12 +161,12 @@ def test_join_waits_for_children_and_then_their_parent(path):
         assert len(handle.result(0)) == 50
 
 
-def suspended_parent(path):
+def suspended_parent(path, names=("all",)):
     """Leave a parent with two successful children and a delayed one."""
     broker = Broker(path, durability="normal")
     child = broker.job(leaf, name="child")
     calls = [child.call(2), child.call(3), child.using(delay="1d").call(4)]
-    handle = broker.job(lambda: gather("all", calls), name="parent").enqueue()
+    handle = broker.job(lambda: gather(names[-1], calls), name="parent").enqueue()
     broker.run(burst=True)
     return broker, handle
 
@@ -190,7 +190,8 @@ def test_next_host_cancels_the_remaining_children(path, monkeypatch):
 
 
 def test_damaged_result_is_detected(path):
-    broker, handle = suspended_parent(path)
+    names = ["all"]
+    broker, handle = suspended_parent(path, names)
     assert check(path).findings == []
     with closing(sqlite3.connect(path)) as db, db:
         db.execute("UPDATE job_child SET result=x'37' WHERE position=0")
@@ -199,6 +200,10 @@ def test_damaged_result_is_detected(path):
         finish_delayed(broker)
         with pytest.raises(JobFailed, match="damaged"):
             handle.result(TIMEOUT_S)
+        names.append("renamed")  # as the hint says
+        broker.jobs.redrive([handle.id])
+        finish_delayed(broker)
+        assert handle.result(TIMEOUT_S) == [leaf(2), leaf(3), leaf(4)]
 
 
 def test_salvage_repeats_only_the_children_whose_rows_are_lost(path):

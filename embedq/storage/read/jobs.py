@@ -479,7 +479,8 @@ def step_result(db: sqlite3.Connection, seq: int, name: str) -> bytes:
         raise InvalidPayload(
             f"the stored result of step {name!r} is missing or damaged",
             hint="run `embedq check`; to repeat only this step, rename the step and redrive the "
-            "job",
+            "job; use the new name only if current_job().id is this job's id, or other unfinished "
+            "jobs repeat the step too",
         )
     return bytes(row[1])
 

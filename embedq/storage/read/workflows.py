@@ -190,7 +190,9 @@ def child_page(db: sqlite3.Connection, wait: int, start: int) -> ChildPage:
     if last != start + len(ends) - 1 or list(map(crc32, results)) != msgspec.json.decode(crcs):
         raise InvalidPayload(
             "the stored result of a child job is missing or damaged",
-            hint="run `embedq check`; to repeat only this gather, rename it and redrive the job",
+            hint="run `embedq check`; to repeat only this gather, rename it and redrive the job; "
+            "use the new name only if current_job().id is this job's id, or other unfinished jobs "
+            "repeat the gather too",
         )
     return ChildPage(results, {at - start: seq for at, seq in msgspec.json.decode(failed)})
 
