@@ -74,7 +74,8 @@ def report(
     """
     require("pyspark", "pyarrow", "matplotlib", "jinja2")
     register(spark)
-    from embedq.spark.pipelines.reports.aggregation import aggregate, load_input  # noqa: PLC0415
+    from embedq.spark.pipelines.reports.aggregation import aggregate  # noqa: PLC0415
+    from embedq.spark.pipelines.reports.loading import load_input  # noqa: PLC0415
 
     target = local_folder(folder)
     notify = progress or (lambda _: None)

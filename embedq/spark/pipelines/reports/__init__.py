@@ -1,1 +1,1 @@
-"""Aggregation and rendering for `report()`. Only `aggregation` uses Spark."""
+"""Loading, aggregation and rendering for `report()`. Rendering does not use Spark."""

@@ -1,4 +1,4 @@
-"""Load deliveries, failures and dead letters, and aggregate them with Spark.
+"""Aggregate deliveries, failures and dead letters with Spark.
 
 Only bounded results reach the driver. Percentiles use `percentile_approx`, which is exact up to
 10,000 values and has a rank error of 0.01% beyond that.
@@ -6,19 +6,15 @@ Only bounded results reach the driver. Percentiles use `percentile_approx`, whic
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable
 from datetime import datetime
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 from pyspark.sql import Observation, Window, functions as f
 
-from embedq.errors import InvalidOption
-from embedq.spark.datasource.options import ReadOptions, parse_read_options
-from embedq.spark.datasource.reader import Subscription
-from embedq.spark.datasource.scanner import open_scanner
 from embedq.spark.pipelines.causes import from_micros, sort_key, with_fingerprints
+from embedq.spark.pipelines.reports.loading import RETRY_OUTCOMES, ReportInput
 from embedq.spark.pipelines.reports.model import (
     MAX_ATTEMPT,
     MAX_CAUSES,
@@ -39,27 +35,7 @@ from embedq.spark.pipelines.reports.model import (
 from embedq.storage.read.jobs import JOB_GROUP
 
 if TYPE_CHECKING:
-    from pyspark.sql import Column, DataFrame, Row, SparkSession
-
-_DELIVERY_SCHEMA: Final = (
-    "queue string, id string, `group` string, attempt int, worker string, "
-    "started_at timestamp, ended_at timestamp, outcome string, put_at timestamp, job string, "
-    "lateness_s double, steps array<struct<name: string, outcome: string, duration_s: double>>"
-)
-_FAILURE_SCHEMA: Final = (
-    "queue string, id string, `group` string, ended_at timestamp, outcome string, "
-    "error_type string, error_message string, error_traceback string"
-)
-_DEAD_LETTER_SCHEMA: Final = (
-    "queue string, id string, `group` string, died_at timestamp, reason string, detail string, "
-    "error_type string, error_message string, error_traceback string"
-)
-_RETRY_OUTCOMES: Final = ("failed", "timed_out", "crashed")
-_FAILURE_OUTCOMES: Final = (*_RETRY_OUTCOMES, "dead")
-#: Options whose meaning differs between the history and dead letters.
-_UNSUPPORTED_OPTIONS: Final = ("states", "startingOffsets", "endingOffsets")
-#: Options that a report ignores.
-_IGNORED_OPTIONS: Final = ("include", "group", "maxhold", "maxoffsetspertrigger")
+    from pyspark.sql import Column, DataFrame, Row
 
 #: Sample ids per cause, and the number of recent rows they are taken from.
 _SAMPLE_IDS: Final = 3
@@ -71,102 +47,12 @@ _OUTCOMES: Final = ("acked", "failed", "timed_out", "crashed", "dead", "expired"
 Progress = Callable[[str], None]
 
 
-class ReportInput(NamedTuple):
-    """The input of a report. `letters` is None if dead letters were not archived."""
-
-    deliveries: DataFrame
-    failures: DataFrame
-    letters: DataFrame | None
-    source: str
-    #: The queues without `retain=`, or None for an archive, which does not record them.
-    unretained: Collection[str] | None = None
-
-
-def load_input(spark: SparkSession, source: str | Path | Mapping[str, str]) -> ReportInput:
-    """Create the input DataFrames without reading them. Raises InvalidOption."""
-    if isinstance(source, Mapping):
-        return _load_queues(spark, source)
-    return _load_archive(spark, Path(source).resolve())
-
-
-def _load_archive(spark: SparkSession, folder: Path) -> ReportInput:
-    history, dead = folder / "history", folder / "dead"
-    checkpoint = folder / "_checkpoint"
-    if not any(path.is_dir() for path in (history, dead, checkpoint)):
-        raise InvalidOption(
-            f"{str(folder)!r} is not an archive: it contains neither history/ nor dead/",
-            hint="pass a directory written by archive(), or queue.spark_options()",
-            argument="source",
-        )
-
-    def rows(path: Path, schema: str) -> DataFrame:
-        if not path.is_dir():  # the archive is empty
-            return spark.createDataFrame([], schema)
-        return spark.read.schema(schema).parquet(str(path))
-
-    failures = rows(history, _FAILURE_SCHEMA)
-    # Archived dead letters remain in the archive after a redrive.
-    has_dead_letters = dead.is_dir() or (checkpoint / "dead").is_dir()
-    return ReportInput(
-        rows(history, _DELIVERY_SCHEMA),
-        failures.where(failures.outcome.isin(*_FAILURE_OUTCOMES)),
-        rows(dead, _DEAD_LETTER_SCHEMA) if has_dead_letters else None,
-        f"archive directory {folder.name!r}",
-    )
-
-
-def _load_queues(spark: SparkSession, options: Mapping[str, str]) -> ReportInput:
-    settings = {name.lower(): value for name, value in options.items()}
-    for option in _UNSUPPORTED_OPTIONS:
-        if settings.get(option.lower()):
-            raise InvalidOption(
-                f"report() does not support {option}={settings[option.lower()]!r}, because "
-                "deliveries and dead letters have different states and offsets",
-                hint="remove it; use startingTimestamp and endingTimestamp to select a period",
-                argument=option,
-            )
-    settings = {name: value for name, value in settings.items() if name not in _IGNORED_OPTIONS}
-    read_options = parse_read_options({**settings, "include": "history"})
-    with open_scanner(read_options) as scanner:
-        subscription = Subscription(scanner, read_options)
-    # Deliveries and failures are read separately, so pin both to the same end offset.
-    history = {
-        **settings,
-        "include": "history",
-        "endingoffsets": f'{{"seq": {subscription.head}}}',
-    }
-
-    def rows(schema: str, **overrides: str) -> DataFrame:
-        return (
-            spark.read.format("embedq").options(**{**history, **overrides}).schema(schema).load()
-        )
-
-    return ReportInput(
-        rows(_DELIVERY_SCHEMA),
-        rows(_FAILURE_SCHEMA, states=",".join(_FAILURE_OUTCOMES)),
-        rows(_DEAD_LETTER_SCHEMA, include="dead", endingoffsets="latest"),
-        _describe_source(read_options),
-        subscription.unretained,
-    )
-
-
-def _describe_source(read_options: ReadOptions) -> str:
-    """Describe the source without its directory, because reports get shared."""
-    location = (
-        Path(read_options.path).name if read_options.path is not None else read_options.endpoint
-    )
-    if read_options.pattern is not None:
-        return f"queues matching {read_options.pattern} in {location}"
-    noun = "queue" if len(read_options.names) == 1 else "queues"
-    return f"{noun} {', '.join(read_options.names)} in {location}"
-
-
 def aggregate(result: ReportInput, progress: Progress) -> ReportData:
     """Compute all statistics, reading each input once."""
     deliveries = loaded = _with_durations(result.deliveries).persist()
     try:
         progress("reading deliveries")
-        is_retried_job = f.col("job").isNotNull() & f.col("outcome").isin(*_RETRY_OUTCOMES)
+        is_retried_job = f.col("job").isNotNull() & f.col("outcome").isin(*RETRY_OUTCOMES)
         if not loaded.where(is_retried_job).isEmpty():  # other reports avoid the shuffle
             deliveries = _without_restarts(loaded).persist()
         total, queues = _by_queue(deliveries)
@@ -248,7 +134,7 @@ def _with_durations(history: DataFrame) -> DataFrame:
 
 def _without_restarts(rows: DataFrame) -> DataFrame:
     """Do not count a job as another call when its attempts have started again after a wait."""
-    is_retried = f.col("outcome").isin(*_RETRY_OUTCOMES)
+    is_retried = f.col("outcome").isin(*RETRY_OUTCOMES)
     call = Window.partitionBy("queue", "group", "id").orderBy(
         "started", "ended", ~is_retried, "attempt"
     )
@@ -416,7 +302,7 @@ def _attempts(rows: DataFrame, queues: list[DeliveryStats]) -> list[Attempt]:
         .agg(
             f.count_if(outcome == "acked").alias("acked"),
             f.count_if(outcome == "dead").alias("dead"),
-            f.count_if(outcome.isin(*_RETRY_OUTCOMES)).alias("again"),
+            f.count_if(outcome.isin(*RETRY_OUTCOMES)).alias("again"),
         )
         .orderBy("queue", "attempt")
         .collect()
