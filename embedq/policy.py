@@ -10,6 +10,7 @@ from embedq.clock import parse_duration
 from embedq.errors import InvalidOption, StoreCorrupt, short_repr
 from embedq.limits import LIMITS
 from embedq.support.serializable import Serializable
+from embedq.support.unknown_names import explain_keywords
 
 Duration = str | float | timedelta
 Jitter = Literal["full", "equal", "none"]
@@ -59,6 +60,7 @@ class RetryPolicy:
     retry_on: tuple[type[Exception], ...]
     give_up_on: tuple[type[Exception], ...]
 
+    @explain_keywords
     def __init__(
         self,
         max_attempts: int | None = 5,

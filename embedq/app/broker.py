@@ -30,6 +30,7 @@ from embedq.names import check_queue_name
 from embedq.policy import Duration, RetryPolicy
 from embedq.storage.disk.files import check_platform
 from embedq.support.fork import on_fork
+from embedq.support.unknown_names import explain_attributes, explain_keywords
 from embedq.workers.registry import Consumers
 from embedq.workers.services import Service, ServiceFactory
 from embedq.workers.worker_context import is_importing_handlers, is_worker
@@ -62,6 +63,7 @@ J = TypeVar("J")
 HookT = TypeVar("HookT", bound=Callable[[], Any])
 
 
+@explain_attributes
 class Broker:
     """A durable message queue stored in a SQLite database file.
 
@@ -95,6 +97,7 @@ class Broker:
         InvalidOption: An argument is invalid.
     """
 
+    @explain_keywords
     def __init__(
         self,
         path: str | os.PathLike[str] | None = None,

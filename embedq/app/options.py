@@ -19,6 +19,7 @@ from embedq.limits import LIMITS, Limits, raised_only
 from embedq.message import Draft, UniqueKey, draft
 from embedq.payload import UNSUPPORTED_TYPE_HINT, encode, unsupported_type
 from embedq.policy import Duration, QueuePolicy, RetryPolicy, WhenFull
+from embedq.support.unknown_names import check_known
 
 #: A point in time: a timezone-aware datetime or a Unix timestamp.
 At = datetime | float
@@ -79,24 +80,6 @@ def invalid_value(
     return InvalidOption(
         f"{argument} must be {expected}, got {short_repr(value)}", hint=hint, argument=argument
     )
-
-
-def check_known(call: str, options: Mapping[str, object], known: type) -> None:
-    """Raise InvalidOption if `options` has a key that the TypedDict `known` does not declare."""
-    names = known.__annotations__
-    unknown = options.keys() - names.keys()
-    if unknown:
-        name = min(unknown)
-        from difflib import get_close_matches  # noqa: PLC0415  # lazy import
-
-        similar = get_close_matches(name, names, 1)
-        raise InvalidOption(
-            f"{call} has no option {name!r}",
-            hint=f"did you mean {similar[0]}=?"
-            if similar
-            else f"valid options: {', '.join(names)}",
-            argument=name,
-        )
 
 
 #: Valid ranges of the duration options, for error messages.

@@ -21,7 +21,6 @@ from embedq.app.options import (
     check_after,
     check_count,
     check_flag,
-    check_known,
     make_drafts,
     timeout_seconds,
 )
@@ -41,6 +40,7 @@ from embedq.names import check_group_name
 from embedq.payload import BYTES
 from embedq.policy import Duration, QueuePolicy, RetryPolicy
 from embedq.storage.rows import Stored
+from embedq.support.unknown_names import check_known
 from embedq.workers.services import ServiceFactory
 
 if TYPE_CHECKING:

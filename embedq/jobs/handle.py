@@ -36,6 +36,7 @@ from embedq.message import Receipt
 from embedq.policy import Duration
 from embedq.storage.read.jobs import FINAL_STATES, JobRecord
 from embedq.support.serializable import Serializable
+from embedq.support.unknown_names import explain_attributes
 
 if TYPE_CHECKING:
     import asyncio
@@ -55,6 +56,7 @@ _RELAY_POLL_S: Final = 0.01
 _OUTBOX_POLL_S: Final = 1.0
 
 
+@explain_attributes
 class JobHandle(Serializable, Generic[R]):
     """A reference to an enqueued job, returned by `Job.enqueue` and `Broker.get_job`.
 

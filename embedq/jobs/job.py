@@ -35,6 +35,7 @@ from embedq.jobs.values import UNTYPED, ValueCodec
 from embedq.message import UniqueKey, draft
 from embedq.names import check_key
 from embedq.policy import Duration, RetryPolicy
+from embedq.support.unknown_names import check_known, explain_attributes
 from embedq.workers.options import parse_timeout
 from embedq.workers.signature import inspect_signature, is_async
 
@@ -93,6 +94,7 @@ class EnqueueOptions(TypedDict, total=False):
     transaction: object
 
 
+@explain_attributes
 class Job(Generic[P, C, R]):
     """A function declared with `Broker.job`. Calling it runs the function in the caller.
 
@@ -107,7 +109,7 @@ class Job(Generic[P, C, R]):
 
     def __init__(self, producer: Producer, function: Callable[P, C], options: JobOptions) -> None:
         _check_function(function)
-        _check_known("broker.job", options, JobOptions)
+        check_known("broker.job", options, JobOptions)
         functools.update_wrapper(self, function)
         self.producer = producer
         self.function = function
@@ -191,7 +193,7 @@ class Job(Generic[P, C, R]):
                 `unique_until="start"`, only a waiting call holds the key. With `transaction`, a
                 call is stored only if that transaction commits; see `Broker.outbox`.
         """
-        _check_known("job.using", options, EnqueueOptions)
+        check_known("job.using", options, EnqueueOptions)
         key = options.pop("unique_key", None)
         until = options.pop("unique_until", None)
         inherited = dict(self._options)
@@ -335,16 +337,6 @@ def _checked_limit_key(value: object) -> Callable[..., object] | None:
         hint="for example, limit_key=lambda tenant, *_: tenant",
         argument="limit_key",
     )
-
-
-def _check_known(call: str, options: Mapping[str, object], known: type) -> None:
-    names = known.__annotations__
-    for name in options.keys() - names.keys():
-        from difflib import get_close_matches  # noqa: PLC0415  # lazy import
-
-        similar = get_close_matches(name, names, 1)
-        hint = f"did you mean {similar[0]}=?" if similar else f"valid options: {', '.join(names)}"
-        raise InvalidOption(f"{call} has no option {name!r}", hint=hint, argument=name)
 
 
 def _result_ttl_ms(value: Duration) -> int:
