@@ -68,7 +68,7 @@ class LazyGroup(click.Group):
         try:
             return super().resolve_command(ctx, args)
         except click.UsageError as error:
-            similar = get_close_matches(args[0], self.table, 1)
+            similar = get_close_matches(args[0], self.table.keys() - _UNLISTED.keys(), 1)
             if not similar:
                 raise
             text = f"{error.message} Did you mean {similar[0]!r}?"
@@ -101,6 +101,13 @@ class Program(LazyGroup):
             )
 
         sys.exit(_run_command(run, as_json=wants_json(arguments)))
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
+        """List the commands by section, without importing them."""
+        width = max(map(len, self.table))
+        for heading, table in SECTIONS.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), row.help) for name, row in table.items()])
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
         """Write the exit codes."""
@@ -182,11 +189,13 @@ dead = LazyGroup(
     {
         "list": _command("dead.list_letters", "List dead letters."),
         "show": _command("dead.show", "Show a dead letter and its attempts."),
-        "redrive": _command("dead.redrive", "Requeue dead letters as new messages."),
+        "redrive": _command(
+            "dead.redrive", "Requeue messages. For jobs, use `embedq jobs redrive`."
+        ),
         "purge": _command("dead.purge", "Delete dead letters."),
     },
     name="dead",
-    help="Inspect, redrive and delete dead letters.",
+    help="Inspect, redrive and delete failed messages (dead letters).",
     no_args_is_help=True,
 )
 
@@ -265,40 +274,57 @@ pipeline = LazyGroup(
     no_args_is_help=True,
 )
 
+#: The commands under their headings in `embedq --help`.
+SECTIONS: Final = {
+    "Jobs": {
+        "run": _command("run", "Run an application's jobs, schedules and consumers."),
+        "dev": _command("dev", "Run an application and reload it when its code changes."),
+        "jobs": _group(jobs),
+        "schedules": _group(schedules),
+        "web": _command("web", "Serve the web dashboard."),
+    },
+    "Queues and messages": {
+        "stats": _command("stats", "List the queues and their message counts."),
+        "history": _command("history", "Show the activity of the last hour, day or week."),
+        "put": _command("put", "Put messages into a queue."),
+        "get": _command("get", "Consume messages and print them."),
+        "peek": _command("stats.peek", "Print messages without consuming them."),
+        "dead": _group(dead),
+        "pause": _command("admin.pause", "Pause delivery from a queue."),
+        "resume": _command("admin.resume", "Resume delivery from a queue."),
+        "purge": _command("admin.purge", "Delete all messages of a queue or group."),
+        "delete": _command("admin.delete", "Delete a queue or a consumer group."),
+    },
+    "Database": {
+        "doctor": _command("doctor", "Diagnose problems with the database and its environment."),
+        "config": _command("config", "Show the effective settings and their sources."),
+        "check": _command("recovery.check", "Verify the integrity of the whole database."),
+        "backup": _command("recovery.backup", "Copy the database, even while it is in use."),
+        "salvage": _command("recovery.salvage", "Recover data from a corrupt database."),
+        "export": _command("export", "Export messages, dead letters or history."),
+        "import": _command("import_file", "Restore messages or dead letters from an export."),
+        "redaction": _group(redaction),
+        "pipeline": _group(pipeline),
+    },
+    "Network access": {
+        "serve": _command("serve", "Serve queues over network protocols."),
+        "keys": _group(keys),
+        "users": _group(users),
+    },
+    "Help": {
+        "help": _command("help.show_help", "Show the help of a command."),
+    },
+}
+#: Variants of listed commands. Only the reference describes them.
+_UNLISTED: Final = {
+    "worker": _command("run.worker", "Like run, but also connects to a host if role is host."),
+    "queues": _command("stats.queues", "Like stats, but with one row per queue."),
+}
 COMMANDS: Final = {
-    "serve": _command("serve", "Serve queues over network protocols."),
-    "run": _command("run", "Run an application's consumers."),
-    "worker": _command("run.worker", "Run additional consumers for an application."),
-    "dev": _command("dev", "Run an application and reload it when its code changes."),
-    "web": _command("web", "Serve the web dashboard."),
-    "put": _command("put", "Put messages into a queue."),
-    "get": _command("get", "Consume messages and print them."),
-    "peek": _command("stats.peek", "Print messages without consuming them."),
-    "queues": _command("stats.queues", "List the queues."),
-    "stats": _command("stats", "Show message counts per consumer group."),
-    "history": _command("history", "Show the activity of the last hour, day or week."),
-    "dead": _group(dead),
-    "jobs": _group(jobs),
-    "schedules": _group(schedules),
-    "pause": _command("admin.pause", "Pause delivery from a queue."),
-    "resume": _command("admin.resume", "Resume delivery from a queue."),
-    "purge": _command("admin.purge", "Delete all messages of a queue or group."),
-    "delete": _command("admin.delete", "Delete a queue or a consumer group."),
-    "export": _command("export", "Export messages, dead letters or history."),
-    "import": _command("import_file", "Restore messages or dead letters from an export."),
-    "pipeline": _group(pipeline),
-    "doctor": _command("doctor", "Diagnose problems with the database and its environment."),
-    "check": _command("recovery.check", "Verify the integrity of the whole database."),
-    "backup": _command("recovery.backup", "Copy the database, even while it is in use."),
-    "salvage": _command("recovery.salvage", "Recover data from a corrupt database."),
-    "redaction": _group(redaction),
-    "keys": _group(keys),
-    "users": _group(users),
-    "config": _command("config", "Show the effective settings and their sources."),
-    "help": _command("help.show_help", "Show the help of a command."),
+    name: entry for table in (*SECTIONS.values(), _UNLISTED) for name, entry in table.items()
 }
 
-_HELP: Final = """A durable message queue in one SQLite file.
+_HELP: Final = """Background jobs and durable message queues in one SQLite file.
 
 Commands can be used while an application is running. Read-only commands read the database file
 directly. The others connect to the application, or open the database if it is not running.

@@ -17,7 +17,7 @@ def show_help(common: GlobalOptions, names: tuple[str, ...]) -> None:
 
     \b
     Examples:
-      embedq help dead redrive
+      embedq help jobs redrive
     """  # noqa: D301
     context = click.get_current_context().find_root()
     for name in names:

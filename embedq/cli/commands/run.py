@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -28,81 +28,69 @@ if TYPE_CHECKING:
     from embedq.workers.shutdown import Report
     from embedq.workers.spec import ConsumerSpec
 
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def _run_options(command: F) -> F:
+    """Add the parameters that `run` and `worker` share."""
+    decorators = (
+        click.argument("application", metavar="MODULE:BROKER"),
+        click.option(
+            "--queues",
+            metavar="NAMES",
+            help="Run only the consumers of these queues, such as orders,mail.",
+        ),
+        click.option(
+            "--processes",
+            metavar="N",
+            type=click.IntRange(1, PROCESSES_MAX),
+            help="Worker processes per consumer; overrides the consumer's setting.",
+        ),
+        click.option(
+            "--grace", metavar="DURATION", help="How long handlers may take to finish at shutdown."
+        ),
+        click.option(
+            "--burst", is_flag=True, help="Exit when the consumers have no messages left."
+        ),
+        log_level_option("the application's configuration, or warning"),
+    )
+    for decorate in reversed(decorators):
+        command = decorate(command)
+    return command
+
 
 @click.command()
-@click.argument("application", metavar="MODULE:BROKER")
-@click.option(
-    "--grace", metavar="DURATION", help="How long handlers may take to finish at shutdown."
-)
-@click.option("--burst", is_flag=True, help="Exit when the consumers have no messages left.")
-@log_level_option("the application's configuration, or warning")
+@_run_options
 @global_options
 @pass_global_options
-def run(
-    common: GlobalOptions,
-    application: str,
-    grace: str | None,
-    *,
-    burst: bool,
-    log_level: str | None,
-) -> None:
-    """Run an application's consumers until Ctrl-C or SIGTERM.
+def run(common: GlobalOptions, /, application: str, **options: Any) -> None:  # noqa: ANN401
+    """Run an application's jobs, schedules and consumers until Ctrl-C or SIGTERM.
 
     MODULE is imported with the working directory first on the import path. BROKER is the name of
     its Broker, and is optional if there is only one. It can also be a Flask application, or a
     factory call such as 'shop:create_app()'. The process becomes the host of the database,
-    or connects to the existing host. At shutdown, running handlers may finish within the grace
-    period; a second signal stops them immediately.
+    or connects to the existing host, so a second `embedq run` adds workers. At shutdown, running
+    handlers may finish within the grace period; a second signal stops them immediately.
 
     --burst waits for ready, running and retrying messages, including those that handlers put. It
     does not wait for delayed messages or paused queues.
     """
-    _run(common, _load(application), grace, log_level, burst=burst)
+    _run(common, _load(application), **options)
 
 
 @click.command()
-@click.argument("application", metavar="MODULE:BROKER")
-@click.option(
-    "--queues",
-    metavar="NAMES",
-    help="Run only the consumers of these queues, such as orders,mail.",
-)
-@click.option(
-    "--processes",
-    metavar="N",
-    type=click.IntRange(1, PROCESSES_MAX),
-    help="Worker processes per consumer; overrides the consumer's setting.",
-)
-@click.option(
-    "--grace", metavar="DURATION", help="How long handlers may take to finish at shutdown."
-)
-@click.option("--burst", is_flag=True, help="Exit when the consumers have no messages left.")
-@log_level_option("the application's configuration, or warning")
+@_run_options
 @global_options
 @pass_global_options
-def worker(
-    common: GlobalOptions,
-    application: str,
-    queues: str | None,
-    processes: int | None,
-    grace: str | None,
-    *,
-    burst: bool,
-    log_level: str | None,
-) -> None:
-    """Run additional consumers for an application.
+def worker(common: GlobalOptions, /, application: str, **options: Any) -> None:  # noqa: ANN401
+    """Run an application like `embedq run`, but ignore its setting role="host".
 
-    This is like `embedq run`, but connects to the existing host even if the application sets
-    role="host". The worker becomes the host only when there is none.
+    The process connects to the existing host, and becomes the host only when there is none.
     """
     broker = _load(application)
     if broker.settings.role == "host":
         broker.override(role="auto")
-    if queues is not None:
-        _select_queues(broker, [name.strip() for name in queues.split(",") if name.strip()])
-    if processes is not None:
-        broker.consumers.move_to_processes(processes)
-    _run(common, broker, grace, log_level, burst=burst)
+    _run(common, broker, **options)
 
 
 def _load(application: str) -> Broker:
@@ -128,8 +116,19 @@ def _select_queues(broker: Broker, names: list[str]) -> None:
 
 
 def _run(
-    common: GlobalOptions, broker: Broker, grace: str | None, log_level: str | None, *, burst: bool
+    common: GlobalOptions,
+    broker: Broker,
+    *,
+    queues: str | None,
+    processes: int | None,
+    grace: str | None,
+    log_level: str | None,
+    burst: bool,
 ) -> None:
+    if queues is not None:
+        _select_queues(broker, [name.strip() for name in queues.split(",") if name.strip()])
+    if processes is not None:
+        broker.consumers.move_to_processes(processes)
     grace_s = None if grace is None else parse_seconds(grace, "--grace")
     if common.db is not None:
         with database.path_errors(common.db):

@@ -169,7 +169,7 @@ def stats(common: GlobalOptions, queue: str | None) -> None:
         data = [_json_queue(each, snapshot, dead) for each in chosen]
         output.print_json({**_json_head(snapshot, owner), "queues": data})
         return
-    rows = [row for each in chosen for row in _group_rows(each, snapshot, dead)]
+    rows = [(*row, _status(each)) for each in chosen for row in _group_rows(each, snapshot, dead)]
     head = (
         "QUEUE",
         "GROUP",
@@ -180,6 +180,7 @@ def stats(common: GlobalOptions, queue: str | None) -> None:
         "DEAD",
         "OLDEST",
         "OVERDUE",
+        "",
     )
     output.echo(table(head, rows, right=" ".join(head[2:])))
     output.echo(_footer(snapshot, owner))
