@@ -60,25 +60,26 @@ def typed(found: list[Block]) -> list[Typed]:
     return steps
 
 
+def environment() -> dict[str, str]:
+    """Return the environment of a reader who has not configured embedq."""
+    inherited = {n: v for n, v in os.environ.items() if not n.startswith("EMBEDQ_")}
+    return inherited | {"PYTHONPATH": PYTHONPATH, "COLUMNS": "100"}
+
+
 def run(steps: list[Typed], folder: Path) -> list[Ran]:
     """Run the commands in one shell in `folder`."""
     programs = folder.with_name(f"{folder.name}-programs")
-    programs.mkdir()
+    programs.mkdir(exist_ok=True)
     for program, arguments in {"embedq": "-m embedq", "python": ""}.items():
         script = programs / program
         script.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} {arguments} "$@"\n')
         script.chmod(0o755)
-    environment = {n: v for n, v in os.environ.items() if not n.startswith("EMBEDQ_")}
-    environment |= {
-        "PATH": f"{programs}{os.pathsep}{os.environ.get('PATH', os.defpath)}",
-        "PYTHONPATH": PYTHONPATH,
-        "COLUMNS": "100",
-    }
+    search_path = f"{programs}{os.pathsep}{os.environ.get('PATH', os.defpath)}"
     session = "".join(f"{step.command}\nprintf '{MARK}%d{MARK}' $?\n" for step in steps)
     done = processes.run(
         ["sh", "-c", session],
         cwd=folder,
-        env=environment,
+        env=environment() | {"PATH": search_path},
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

@@ -8,6 +8,8 @@ from typing import NamedTuple
 from tests import checkout
 
 ROOT = checkout.ROOT
+#: Its blocks depend on each other and on a running worker, so test_tutorial.py runs them.
+TUTORIAL = ROOT / "docs" / "getting-started.md"
 FENCE = re.compile(r"^(?P<indent> *)(?P<ticks>`{3,})(?P<info>[^`]*)$")
 LINK = re.compile(r"(?<!!)\[[^\]]*\]\((?P<target>[^)\s]+)\)")
 

@@ -5,11 +5,12 @@ from pathlib import Path
 import pytest
 
 from tests.docs import console
-from tests.docs.markdown import ROOT, blocks, pages
+from tests.docs.markdown import ROOT, TUTORIAL, blocks, pages
 
 PAGES = {
     path.relative_to(ROOT).as_posix(): console.typed(list(blocks(path.read_text())))
     for path in pages()
+    if path != TUTORIAL
 }
 
 

@@ -9,7 +9,7 @@ import pytest
 
 import dev
 from tests import processes
-from tests.docs.markdown import ROOT, Block, anchors, blocks, links, pages
+from tests.docs.markdown import ROOT, TUTORIAL, Block, anchors, blocks, links, pages
 from tests.processes import PYTHONPATH
 
 pytestmark = pytest.mark.slow
@@ -19,7 +19,11 @@ IDS = [path.relative_to(ROOT).as_posix() for path in PAGES]
 
 # Code that cannot run on its own is marked ```python no-run.
 RUN = "python"
-RUNNABLE = [path for path in PAGES if any(b.info == RUN for b in blocks(path.read_text()))]
+RUNNABLE = [
+    path
+    for path in PAGES
+    if path != TUTORIAL and any(b.info == RUN for b in blocks(path.read_text()))
+]
 OUTPUT = "output"
 FIGURE = re.compile(r"(?<![\d.,])\d+[.,]\d+(?![.,]?\d)")
 SHELL = {"console", "sh", "shell", "bash"}
