@@ -18,7 +18,7 @@ import sys
 import tempfile
 import threading
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from subprocess import TimeoutExpired
@@ -26,7 +26,8 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 from weakref import WeakSet
 
 from embedq import errors
-from embedq.errors import EmbedqError, InvalidOption, SparkFailed, short_repr
+from embedq.errors import EmbedqError, SparkFailed
+from embedq.spark import settings
 from embedq.spark.dependencies import require, require_data_source
 from embedq.spark.java import java_home
 from embedq.support.locks import new_rlock
@@ -40,24 +41,6 @@ if TYPE_CHECKING:
 WORKER_START_TIMEOUT: Final = "failed to connect back"
 _QUERY_ATTEMPTS: Final = 8
 _registered: WeakSet[SparkSession] = WeakSet()
-#: Task attempts in local mode. Plain `local[*]` never retries a task.
-_TASK_ATTEMPTS: Final = 4
-_LOOPBACK: Final = "127.0.0.1"
-_LOG4J_CONFIG: Final = Path(__file__).with_name("log4j2.properties")
-_JAVA_OPTIONS: Final = "spark.driver.extraJavaOptions"
-_DEFAULT_SETTINGS: Final = {
-    "spark.sql.session.timeZone": "UTC",
-    "spark.ui.showConsoleProgress": "false",
-    # A retry waits this long for the workers of a cancelled job. Spark's default is 2 s.
-    "spark.python.task.killTimeout": "500ms",
-    # Each queue gets its own scheduler pool.
-    "spark.scheduler.mode": "FAIR",
-}
-_LOCAL_SETTINGS: Final = {
-    "spark.ui.enabled": "false",
-    "spark.driver.bindAddress": _LOOPBACK,
-    "spark.driver.host": _LOOPBACK,
-}
 
 _log = logging.getLogger("embedq.spark")
 
@@ -76,16 +59,19 @@ def session(
 ) -> SparkSession:
     """Return the running Spark session, or start one.
 
-    A new session uses UTC and FAIR scheduling, and logs only errors. A local session also binds to
-    loopback, has no web UI, and uses one shuffle partition per core. Under spark-submit, the
-    submitted master and JVM options are kept.
+    A new session uses UTC and FAIR scheduling, and logs only errors. With a local master, it also
+    binds to loopback, has no web UI, and uses one shuffle partition per core. Under spark-submit,
+    the submitted master and JVM options are kept. If SPARK_REMOTE or "spark.remote" is set, the
+    session is a Spark Connect client, whose only default is UTC.
 
-    Sets JAVA_HOME (see `java_home`) and, if they are unset, PYSPARK_PYTHON and SPARK_LOCAL_IP. The
+    Starting a JVM sets JAVA_HOME (see `java_home`) and, if it is unset, PYSPARK_PYTHON. The
     application's SIGINT handler is preserved.
 
     Args:
         app_name: The Spark application name.
-        master: The master URL. Defaults to local mode on all available cores.
+        master: The master URL, or the `sc://` URL of a Spark Connect server. The setting
+            "spark.master" overrides it. Defaults to the master in PYSPARK_SUBMIT_ARGS or MASTER,
+            or else to local mode on all available cores.
         **conf: Spark settings, such as `**{"spark.driver.memory": "2g"}`.
 
     Returns:
@@ -93,54 +79,63 @@ def session(
 
     Raises:
         MissingExtra: PySpark, pyarrow or a suitable Java is not installed.
-        InvalidOption: A setting does not start with "spark.".
+        InvalidOption: A setting does not start with "spark.", or both a master and Spark Connect
+            are requested.
     """
-    for key, value in conf.items():
-        if not key.startswith("spark."):
-            raise InvalidOption(
-                f"session({key}={short_repr(value)}): setting names must start with 'spark.'",
-                hint='write **{"spark.driver.memory": "2g"}',
-                argument=key,
-            )
+    requested = settings.requested_settings(master, conf)
     reserve_standard_descriptors()
     require("pyspark", "pyarrow")
     from pyspark.sql import SparkSession  # noqa: PLC0415
 
     builder = SparkSession.Builder().appName(app_name)
-    if running_session() is not None:
-        for key, value in conf.items():
-            builder = builder.config(key, _setting_value(value))
-        return builder.getOrCreate()
+    if (running := running_session() or _connect_session()) is not None:
+        requested.pop(settings.MASTER, None)
+        requested.pop(settings.REMOTE, None)
+        if is_connect(running):
+            builder = type(running).Builder()
+        return builder.config(map=dict(requested)).getOrCreate()
     discard_dead_jvm()
     _silence_query_loggers()
-    # spark-submit has already chosen a master and started the JVM.
-    submitted = "PYSPARK_GATEWAY_PORT" in os.environ
-    if not submitted:
-        _prepare_environment(master)
-    if master is not None or not submitted:
-        builder = builder.master(master or f"local[{_cores()},{_TASK_ATTEMPTS}]")
-    settings = dict(_DEFAULT_SETTINGS)
-    if not submitted and (master is None or master.startswith("local")):
-        settings |= _local_settings()
-    settings |= {key: _setting_value(value) for key, value in conf.items()}
-    if not submitted:
-        java_options = settings.get(_JAVA_OPTIONS, "")
-        settings[_JAVA_OPTIONS] = (
-            f"-Dlog4j2.configurationFile={_LOG4J_CONFIG.as_uri()} {java_options}".strip()
-        )
-    for key, value in settings.items():
-        builder = builder.config(key, value)
     with _preserve_sigint():
-        return builder.getOrCreate()
+        if (url := settings.remote_url(requested)) is not None:
+            if url.startswith("local"):  # PySpark starts a server
+                _prepare_environment()
+            chosen = {**settings.SQL_DEFAULTS, **requested, settings.REMOTE: url}
+            return builder.config(map=dict(chosen)).getOrCreate()
+        chosen = settings.classic_settings(requested)
+        if not settings.is_submitted():
+            _launch_jvm({"spark.app.name": app_name, **chosen})
+        return builder.config(map=dict(chosen)).getOrCreate()
 
 
-def _prepare_environment(master: str | None = None) -> None:
+def _prepare_environment() -> None:
     """Set the environment variables that Spark reads when its JVM starts."""
     os.environ["JAVA_HOME"] = str(java_home())
     os.environ.setdefault("PYSPARK_PYTHON", sys.executable)
-    if master is None or master.startswith("local"):
-        # Otherwise Spark looks for an external address and prints a warning.
-        os.environ.setdefault("SPARK_LOCAL_IP", _LOOPBACK)
+
+
+def _launch_jvm(chosen: Mapping[str, str]) -> None:
+    """Start the JVM, unless that of a stopped session suits the master."""
+    from pyspark import SparkConf, SparkContext  # noqa: PLC0415
+
+    _prepare_environment()
+    local = settings.is_local(chosen)
+    if not local and SparkContext._active_spark_context is None and SparkContext._jvm is not None:
+        system = getattr(SparkContext._jvm, "java.lang.System")
+        if system.getProperty("spark.driver.bindAddress") == settings.LOOPBACK:
+            stop_jvm()  # it would announce the loopback address to the executors
+    # These settings become command-line arguments, which other users can read.
+    public = [item for item in chosen.items() if not item[0].startswith("spark.executorEnv.")]
+    # Without this variable, Spark looks for an external address and prints a warning. Other child
+    # processes must not inherit it, because they may be drivers of a cluster.
+    temporary = local and "SPARK_LOCAL_IP" not in os.environ
+    if temporary:
+        os.environ["SPARK_LOCAL_IP"] = settings.LOOPBACK
+    try:
+        SparkContext._ensure_initialized(conf=SparkConf().setAll(public))
+    finally:
+        if temporary:
+            os.environ.pop("SPARK_LOCAL_IP", None)
 
 
 def register(spark: SparkSession) -> None:
@@ -166,12 +161,36 @@ def register(spark: SparkSession) -> None:
         if _uses_other_python(spark):
             spark.sparkContext.pythonExec = sys.executable
         try:
-            spark.dataSource.register(EmbedqDataSource)
+            with _py_files_on_python_path(spark):
+                spark.dataSource.register(EmbedqDataSource)
         except AnalysisException as error:
             # Spark 4.0 refuses to replace a data source that it discovered itself.
             if "DATA_SOURCE_ALREADY_EXISTS" not in str(error):
                 raise
         _registered.add(spark)
+
+
+@contextmanager
+def _py_files_on_python_path(spark: SparkSession) -> Iterator[None]:
+    """Add the archives of `--py-files` to the PYTHONPATH of data sources that the block registers.
+
+    The process that plans a stream's batches looks for these archives in the wrong directory.
+    """
+    if is_connect(spark) or not spark.sparkContext._python_includes:
+        yield
+        return
+    from pyspark import SparkFiles  # noqa: PLC0415
+
+    context = spark.sparkContext
+    paths = [str(Path(SparkFiles.getRootDirectory(), name)) for name in context._python_includes]
+    with _SESSION_LOCK:
+        before = context.environment
+        path = os.pathsep.join(filter(None, [*paths, before.get("PYTHONPATH")]))
+        context.environment = before | {"PYTHONPATH": path}
+        try:
+            yield
+        finally:
+            context.environment = before
 
 
 def register_if_undiscoverable() -> None:
@@ -245,27 +264,6 @@ def _preserve_sigint() -> Iterator[None]:
         signal.signal(signal.SIGINT, before)
 
 
-def _local_settings() -> dict[str, str]:
-    cores = str(_cores())
-    return {
-        **_LOCAL_SETTINGS,
-        "spark.sql.shuffle.partitions": cores,
-        "spark.default.parallelism": cores,
-    }
-
-
-def _cores() -> int:
-    """Return the number of usable cores, but at least two so that jobs can overlap."""
-    try:
-        return max(2, len(os.sched_getaffinity(0)))
-    except AttributeError:  # not on Linux
-        return max(2, os.cpu_count() or 1)
-
-
-def _setting_value(value: object) -> str:
-    return str(value).lower() if isinstance(value, bool) else str(value)
-
-
 class SessionUnavailable(Exception):
     """The session factory raised or returned a stopped session."""
 
@@ -293,6 +291,15 @@ def running_session() -> SparkSession | None:
 
     session: SparkSession | None = SparkSession._instantiatedSession
     return session if session is not None and is_alive(session) else None
+
+
+def _connect_session() -> SparkSession | None:
+    """Return this process's Spark Connect session, without contacting its server."""
+    module = sys.modules.get("pyspark.sql.connect.session")
+    if module is None:
+        return None
+    sessions = (module.SparkSession.getActiveSession(), module.SparkSession._default_session)
+    return next((s for s in sessions if s is not None and not s.is_stopped), None)
 
 
 def set_active(session: SparkSession) -> None:
@@ -417,8 +424,12 @@ def stop_jvm() -> None:
 
     PySpark alone leaves the JVM running until after the Python process exits.
     """
-    from pyspark import SparkContext  # noqa: PLC0415
     from pyspark.sql import SparkSession  # noqa: PLC0415
+
+    try:
+        from pyspark import SparkContext  # noqa: PLC0415
+    except ImportError:  # a Connect-only installation has no JVM
+        return
 
     session = SparkSession._instantiatedSession
     if session is not None:
@@ -448,14 +459,16 @@ def _responds(gateway: object) -> bool:
 
 
 @contextmanager
-def temporary_session(app_name: str, conf: dict[str, str]) -> Iterator[SparkSession]:
+def temporary_session(
+    app_name: str, conf: dict[str, str], *, master: str | None = None
+) -> Iterator[SparkSession]:
     """Yield the running session, or start one that is stopped when the block exits.
 
     A new session prints nothing unless EMBEDQ_DEBUG is set. embedq errors that Spark wrapped are
     raised as their original class, and other Spark errors as SparkFailed.
     """
     require("pyspark", "pyarrow")
-    existing = running_session()
+    existing = running_session() or _connect_session()
     if existing is not None:
         with _translate_errors():
             yield existing
@@ -463,21 +476,25 @@ def temporary_session(app_name: str, conf: dict[str, str]) -> Iterator[SparkSess
     quiet = not os.environ.get("EMBEDQ_DEBUG")
     with _silence_py4j(quiet=quiet), _translate_errors():
         try:
-            spark = _start(app_name, conf, quiet=quiet)
-            yield spark
+            yield _start(app_name, master, conf, quiet=quiet)
         finally:
+            if (client := _connect_session()) is not None:
+                with suppress(Exception):  # the server may be unreachable
+                    client.stop()
             # This also stops a JVM that is still starting.
             stop_jvm()
 
 
-def _start(app_name: str, conf: dict[str, str], *, quiet: bool) -> SparkSession:
+def _start(
+    app_name: str, master: str | None, conf: dict[str, str], *, quiet: bool
+) -> SparkSession:
     if not quiet:
-        return session(app_name, **conf)
+        return session(app_name, master=master, **conf)
     with tempfile.TemporaryFile() as captured:
         try:
             # The JVM and its Python workers inherit the redirected descriptor.
             with _redirect_stderr(captured):
-                spark = session(app_name, **conf)
+                spark = session(app_name, master=master, **conf)
         except EmbedqError:
             raise
         except Exception as error:
@@ -485,8 +502,9 @@ def _start(app_name: str, conf: dict[str, str], *, quiet: bool) -> SparkSession:
             lines = captured.read().decode("utf-8", "replace").strip().splitlines()
             output = " / ".join(lines[-_MAX_OUTPUT_LINES:])
             raise SparkFailed(f"Spark failed to start: {error}. Output: {output}") from error
-    # Failures are raised as exceptions, so the log would only repeat them.
-    spark.sparkContext.setLogLevel("OFF")
+    if not is_connect(spark):
+        # Failures are raised as exceptions, so the log would only repeat them.
+        spark.sparkContext.setLogLevel("OFF")
     return spark
 
 
@@ -527,13 +545,16 @@ def _silence_py4j(*, quiet: bool) -> Iterator[None]:
 
 @contextmanager
 def _translate_errors() -> Iterator[None]:
-    from py4j.protocol import Py4JError  # noqa: PLC0415
-    from pyspark.errors import PySparkException  # noqa: PLC0415
-
     try:
         yield
-    except (PySparkException, Py4JError) as error:
+    except Exception as error:
+        if not _is_from_spark(error):
+            raise
         raise _unwrap_error(error) from error
+
+
+def _is_from_spark(error: Exception) -> bool:
+    return any(cls.__module__.startswith(("pyspark.", "py4j.")) for cls in type(error).__mro__)
 
 
 @contextmanager
@@ -548,8 +569,7 @@ def expose_embedq_errors() -> Iterator[None]:
     except EmbedqError:
         raise
     except Exception as error:
-        from_spark = type(error).__module__.startswith(("pyspark.", "py4j."))
-        if not from_spark or isinstance(inner := _unwrap_error(error), SparkFailed):
+        if not _is_from_spark(error) or isinstance(inner := _unwrap_error(error), SparkFailed):
             raise
         text = f"{errors.__name__}.{type(inner).__name__}: {inner}"
         members = {"__module__": type(error).__module__, "__str__": lambda _: text}

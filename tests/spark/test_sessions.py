@@ -9,16 +9,16 @@ import sys
 import pytest
 
 from embedq import InvalidOption
-from embedq.spark import session
+from embedq.spark import session, settings
 from tests import processes
 
 
 def test_local_session_defaults(spark):
     assert spark.range(10).selectExpr("sum(id) as total").first().total == 45
-    settings = dict(spark.sparkContext.getConf().getAll())
-    assert settings["spark.scheduler.mode"] == "FAIR"
-    assert settings["spark.ui.enabled"] == "false"
-    assert settings["spark.driver.host"] == "127.0.0.1"
+    chosen = dict(spark.sparkContext.getConf().getAll())
+    assert chosen["spark.scheduler.mode"] == "FAIR"
+    assert chosen["spark.ui.enabled"] == "false"
+    assert chosen["spark.driver.host"] == "127.0.0.1"
     assert spark.conf.get("spark.sql.session.timeZone") == "UTC"
 
 
@@ -34,6 +34,59 @@ def test_the_format_is_found_without_being_registered(spark):
 def test_invalid_setting_is_rejected():
     with pytest.raises(InvalidOption, match=r"session\(memory='2g'\).*'spark\.'"):
         session(memory="2g")
+
+
+CLUSTER = "spark://master:7077"
+
+
+@pytest.fixture
+def environment(monkeypatch):
+    for name in ("MASTER", "PYSPARK_SUBMIT_ARGS", "PYSPARK_GATEWAY_PORT", "SPARK_REMOTE"):
+        monkeypatch.delenv(name, raising=False)
+    return monkeypatch
+
+
+@pytest.mark.parametrize("url", [CLUSTER, "yarn", "local[3]"])
+@pytest.mark.parametrize(
+    "source",
+    ["argument", "setting", "MASTER", "--master {}", "--master={}", "--conf spark.master={}"],
+)
+def test_local_defaults_apply_only_to_a_local_master(environment, source, url):
+    if source == "MASTER":
+        environment.setenv("MASTER", url)
+    elif source.startswith("--"):
+        environment.setenv("MASTER", "local[9]")
+        environment.setenv("PYSPARK_SUBMIT_ARGS", f"{source.format(url)} pyspark-shell")
+    requested = settings.requested_settings(
+        url if source == "argument" else None, {"spark.master": url} if source == "setting" else {}
+    )
+    chosen = settings.classic_settings(requested)
+    assert chosen["spark.master"] == url
+    assert ("127.0.0.1" in chosen.values()) == url.startswith("local")
+    assert ("spark.sql.shuffle.partitions" in chosen) == url.startswith("local")
+
+
+def test_master_variable_of_another_program_is_ignored(environment):
+    environment.setenv("MASTER", "localhost")
+    assert settings.classic_settings({})["spark.master"].startswith("local[")
+
+
+def test_submitted_master_is_kept(environment):
+    environment.setenv("PYSPARK_GATEWAY_PORT", "1")
+    assert not settings.classic_settings({}).keys() & {"spark.master", "spark.driver.host"}
+
+
+def test_connect_url_comes_from_the_arguments_or_the_environment(environment):
+    def url(master=None, **conf):
+        return settings.remote_url(settings.requested_settings(master, conf))
+
+    assert url(CLUSTER) is None
+    environment.setenv("SPARK_REMOTE", "sc://a/;token=hidden")
+    assert url() == "sc://a/;token=hidden"
+    assert url("sc://b") == url(**{"spark.remote": "sc://b"}) == "sc://b"
+    with pytest.raises(InvalidOption, match="SPARK_REMOTE") as caught:
+        url(CLUSTER)
+    assert "hidden" not in str(caught.value)
 
 
 OWN_SESSION = """

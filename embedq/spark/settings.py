@@ -1,0 +1,114 @@
+"""Choose the master and the default settings of a new Spark session."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Mapping
+from itertools import pairwise
+from pathlib import Path
+from typing import Final
+
+from embedq.errors import InvalidOption, short_repr
+
+MASTER: Final = "spark.master"
+REMOTE: Final = "spark.remote"
+LOOPBACK: Final = "127.0.0.1"
+#: The defaults that a Spark Connect client can also set.
+SQL_DEFAULTS: Final = {"spark.sql.session.timeZone": "UTC"}
+_DEFAULTS: Final = {
+    **SQL_DEFAULTS,
+    "spark.ui.showConsoleProgress": "false",
+    # A retry waits this long for the workers of a cancelled job. Spark's default is 2 s.
+    "spark.python.task.killTimeout": "500ms",
+    # Each queue gets its own scheduler pool.
+    "spark.scheduler.mode": "FAIR",
+}
+#: Task attempts in local mode. Plain `local[*]` never retries a task.
+_TASK_ATTEMPTS: Final = 4
+_LOG4J_CONFIG: Final = Path(__file__).with_name("log4j2.properties")
+_JAVA_OPTIONS: Final = "spark.driver.extraJavaOptions"
+#: Other programs also use the variable MASTER, so its value must be one of Spark's URLs.
+_MASTER_URL: Final = re.compile(r"local(-cluster)?\[.+\]|yarn|(spark|k8s)://.+")
+
+
+def requested_settings(master: str | None, conf: Mapping[str, object]) -> dict[str, str]:
+    """Convert the arguments of `session` to Spark settings. Raises InvalidOption."""
+    settings = {REMOTE if master.startswith("sc://") else MASTER: master} if master else {}
+    for key, value in conf.items():
+        if not key.startswith("spark."):
+            raise InvalidOption(
+                f"session({key}={short_repr(value)}): setting names must start with 'spark.'",
+                hint='write **{"spark.driver.memory": "2g"}',
+                argument=key,
+            )
+        settings[key] = str(value).lower() if isinstance(value, bool) else str(value)
+    return settings
+
+
+def remote_url(requested: Mapping[str, str]) -> str | None:
+    """Return the Spark Connect URL, if any. Raises InvalidOption if a master is also requested."""
+    url = requested.get(REMOTE) or os.environ.get("SPARK_REMOTE") or None
+    if url is not None and MASTER in requested:
+        source = REMOTE if REMOTE in requested else "SPARK_REMOTE"
+        raise InvalidOption(  # the URL is omitted, because it may contain a token
+            f"the master {requested[MASTER]!r} cannot be used with Spark Connect, which {source} "
+            "selects",
+            hint=f"remove either the master or {source}",
+            argument="master",
+        )
+    return url
+
+
+def is_submitted() -> bool:
+    """Return whether spark-submit has already chosen a master and started the JVM."""
+    return "PYSPARK_GATEWAY_PORT" in os.environ
+
+
+def is_local(settings: Mapping[str, str]) -> bool:
+    """Return whether the settings select a master whose executors run on this machine."""
+    return settings.get(MASTER, "").startswith("local")
+
+
+def classic_settings(requested: Mapping[str, str]) -> dict[str, str]:
+    """Add the master and its defaults to the settings of a session that runs its own driver."""
+    if is_submitted():
+        return {**_DEFAULTS, **requested}
+    cores = str(_cores())
+    master = requested.get(MASTER) or _master_from_environment()
+    defaults = {**_DEFAULTS, MASTER: master or f"local[{cores},{_TASK_ATTEMPTS}]"}
+    if is_local(defaults):
+        defaults |= {
+            "spark.ui.enabled": "false",
+            "spark.driver.bindAddress": LOOPBACK,
+            "spark.driver.host": LOOPBACK,
+            "spark.sql.shuffle.partitions": cores,
+            "spark.default.parallelism": cores,
+        }
+    logging = f"-Dlog4j2.configurationFile={_LOG4J_CONFIG.as_uri()}"
+    java_options = f"{logging} {requested.get(_JAVA_OPTIONS, '')}".strip()
+    return {**defaults, **requested, _JAVA_OPTIONS: java_options}
+
+
+def _master_from_environment() -> str | None:
+    """Return the master that spark-submit would take from PYSPARK_SUBMIT_ARGS or MASTER."""
+    words: list[str] = []
+    for word in shlex.split(os.environ.get("PYSPARK_SUBMIT_ARGS", "")):
+        words += word.split("=", 1) if word.startswith("--") else [word]
+    option = setting = None
+    for name, value in pairwise(words):
+        if name == "--master":
+            option = value
+        elif name in {"--conf", "-c"} and value.startswith(f"{MASTER}="):
+            setting = value.partition("=")[2]
+    variable = os.environ.get("MASTER", "")
+    return option or setting or (variable if _MASTER_URL.fullmatch(variable) else None)
+
+
+def _cores() -> int:
+    """Return the number of usable cores, but at least two so that jobs can overlap."""
+    try:
+        return max(2, len(os.sched_getaffinity(0)))
+    except AttributeError:  # not on Linux
+        return max(2, os.cpu_count() or 1)
