@@ -12,8 +12,8 @@ BY_NAME = re.compile(r"embedq\[[a-z,]+\](?! @)|(pipx? install|uv add) ['\"]?embe
 def test_nothing_installs_embedq_by_name():
     patterns = ["*.md", "docs/**/*.md", "embedq/**/*.py", "transports/**/*.py", "examples/**/*.py"]
     paths = [path for pattern in patterns for path in ROOT.glob(pattern)]
-    generated = ROOT / "docs" / "reference"
-    assert [p for p in paths if p.parent != generated and BY_NAME.search(p.read_text())] == []
+    written = [path for path in paths if "<!-- Generated from" not in path.read_text()]
+    assert [path for path in written if BY_NAME.search(path.read_text())] == []
 
 
 def test_hints_have_the_requirements_of_the_extras():

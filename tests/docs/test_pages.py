@@ -107,7 +107,7 @@ def names_of_tests() -> set[str]:
     return found
 
 
-@pytest.mark.parametrize("path", RUNNABLE, ids=lambda path: path.name)
+@pytest.mark.parametrize("path", RUNNABLE, ids=lambda path: path.relative_to(ROOT).as_posix())
 def test_python_blocks_print_the_documented_output(path: Path, tmp_path: Path) -> None:
     text = path.read_text()
     found = list(blocks(text))
