@@ -89,7 +89,8 @@ class Broker:
             hidden in the same places.
         sidecar: Run the host in a separate process, so that it does not share this process's GIL.
         endpoint: A "tcp://address:port" on which the host also accepts remote clients.
-        keys: The key directory for TCP connections, or a client's secret key file in it.
+        keys: The key directory for TCP connections, or a client's secret key file in it. A client
+            can also read its key from an environment variable, given as "env:NAME".
         clock: The time source. Tests can pass a `VirtualClock`.
         limits: Size and resource limits.
 

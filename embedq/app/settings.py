@@ -18,7 +18,7 @@ from embedq.app.options import invalid_value
 from embedq.broker.redaction import Patterns, Redact
 from embedq.clock import parse_duration
 from embedq.errors import InsecureListener, InvalidOption
-from embedq.ipc.address import is_address, is_endpoint
+from embedq.ipc.address import is_address, is_endpoint, is_key_variable
 from embedq.limits import Limits
 from embedq.policy import Duration
 from embedq.support.textfile import expand_path, parse_file, read_text
@@ -65,7 +65,9 @@ class Settings:
         return replace(
             self,
             path=_absolute_path(self.path, "path") if is_file(self.path) else self.path,
-            keys=None if self.keys is None else _absolute_path(self.keys, "keys"),
+            keys=self.keys
+            if self.keys is None or is_key_variable(self.keys)
+            else _absolute_path(self.keys, "keys"),
         )
 
 
@@ -272,7 +274,9 @@ def resolve(
         elif name in table:
             values[name] = parse(table[name], f"{name} in {TABLE}")
             sources[name] = str(project)
-            if name in _PATH_SETTINGS and project is not None and is_file(str(values[name])):
+            is_variable = name == "keys" and is_key_variable(values[name])
+            is_path = name in _PATH_SETTINGS and is_file(str(values[name])) and not is_variable
+            if is_path and project is not None:
                 values[name] = str(project.parent / str(values[name]))
         elif name in _DEFAULTS:
             values[name], sources[name] = _DEFAULTS[name], "default"

@@ -1,4 +1,4 @@
-"""Validation of `tcp://host:port` addresses."""
+"""Validation of `tcp://host:port` addresses, and recognition of `env:NAME` key locations."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ _ADDRESS: Final = re.compile(
     r"tcp://(\*|\[[0-9A-Fa-f:.]+(?:%\w+)?\]|[A-Za-z0-9_.-]+):([0-9]{1,5})"
 )
 _PORTS: Final = 1 << 16
+#: The prefix of a `keys` value that names an environment variable instead of a path.
+KEY_VARIABLE: Final = "env:"
 
 
 def is_address(text: str) -> bool:
@@ -27,3 +29,8 @@ def is_endpoint(text: str, *, to_bind: bool) -> bool:
         return False
     host, port = found[1], int(found[2])
     return port < _PORTS and (to_bind or (port > 0 and host != "*"))
+
+
+def is_key_variable(keys: object) -> bool:
+    """Return whether a `keys` value names an environment variable."""
+    return isinstance(keys, str) and keys.startswith(KEY_VARIABLE)

@@ -3,6 +3,9 @@
 A key file contains 32 bytes as one line of hexadecimal digits. A key folder contains `host.secret`
 and `host.public` for the host, `NAME.secret` and `NAME.public` for a client, and the public keys
 of the allowed clients in `clients/`.
+
+A client can instead read `secret=HEX,host=HEX` from an environment variable. The word "secret" in
+the value makes Spark redact it in its UI and logs, whatever the name of the variable.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from embedq.errors import InsecurePermissions, InvalidOption, UnsupportedPlatform
+from embedq.ipc.address import KEY_VARIABLE, is_key_variable
 from embedq.support.standard_descriptors import open_descriptor
 from embedq.support.textfile import decode_text
 
@@ -25,6 +29,8 @@ CLIENTS: Final = "clients"
 
 _KEY_BYTES: Final = 32
 _NAME: Final = re.compile("[A-Za-z0-9_][A-Za-z0-9._-]{0,63}")
+_VARIABLE_NAME: Final = re.compile("[A-Za-z_][A-Za-z0-9_]{0,62}")  # shorter than a key
+_VARIABLE_VALUE: Final = re.compile(r"\s*secret=([^,]*),\s*host=([^,]*)")
 _PRIVATE_FILE: Final = 0o600
 _PRIVATE_FOLDER: Final = 0o700
 _OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
@@ -50,11 +56,17 @@ class HostKeys:
 
 @dataclass(frozen=True, slots=True)
 class ClientKeys:
-    """A client's key pair, its secret key file, and the host's public key."""
+    """A client's key pair and the host's public key.
+
+    Attributes:
+        source: The absolute path of the secret key file, or `env:NAME`.
+        host_source: Where the host's key was read.
+    """
 
     pair: KeyPair
-    file: Path
     host: bytes
+    source: str
+    host_source: str
 
 
 def check_curve() -> None:
@@ -141,6 +153,12 @@ def parse(text: str, source: str) -> bytes:
 def host_keys(folder: str | os.PathLike[str]) -> HostKeys:
     """Load the host's keys. Raises InvalidOption, InsecurePermissions or UnsupportedPlatform."""
     check_curve()
+    if is_key_variable(folder):
+        raise InvalidOption(
+            "a host cannot read its keys from an environment variable",
+            hint="set `keys` to the folder that contains host.secret and clients/",
+            argument="keys",
+        )
     folder = Path(folder)
     file = folder / f"{HOST}{SECRET}"
     _check_folder(folder)
@@ -148,17 +166,43 @@ def host_keys(folder: str | os.PathLike[str]) -> HostKeys:
 
 
 def client_keys(path: str | os.PathLike[str]) -> ClientKeys:
-    """Load a client's keys from a secret key file, or from a folder that contains exactly one.
+    """Load a client's keys from a secret key file, a folder with exactly one, or `env:NAME`.
 
     Raises InvalidOption, InsecurePermissions or UnsupportedPlatform.
     """
     check_curve()
+    if is_key_variable(path):
+        return _keys_from_variable(str(path).removeprefix(KEY_VARIABLE))
     path = Path(path)
     file = _find_client_secret(path) if path.is_dir() else path
     _check_folder(file.parent)
     pair = _read_pair(file, "embedq keys new NAME --host KEY")
     host = file.with_name(f"{HOST}{PUBLIC}")
-    return ClientKeys(pair, file, _read_key(host, "embedq keys new NAME --host KEY"))
+    host_key = _read_key(host, "embedq keys new NAME --host KEY")
+    return ClientKeys(pair, host_key, str(file.absolute()), str(host))
+
+
+def _keys_from_variable(name: str) -> ClientKeys:
+    if _VARIABLE_NAME.fullmatch(name) is None:
+        raise InvalidOption(  # the text is omitted, because it may be the key
+            f"keys={KEY_VARIABLE}... must be followed by the name of an environment variable",
+            hint=f"write keys='{KEY_VARIABLE}EMBEDQ_SECRET', and put the key into that variable",
+            argument="keys",
+        )
+    value = os.environ.get(name)
+    found = _VARIABLE_VALUE.fullmatch(value or "")
+    if found is None:
+        problem = "does not have the form secret=KEY,host=KEY" if value else "is not set"
+        raise InvalidOption(
+            f"environment variable {name} {problem}",
+            hint='set it to "secret=$(cat NAME.secret),host=$(cat host.public)" in every process '
+            f"that connects; for Spark executors, use spark.executorEnv.{name}",
+            argument="keys",
+        )
+    secret = parse(found[1], f"`secret` in environment variable {name}")
+    host_source = f"`host` in environment variable {name}"
+    host = parse(found[2], host_source)
+    return ClientKeys(_pair_of(secret), host, f"{KEY_VARIABLE}{name}", host_source)
 
 
 def _find_client_secret(folder: Path) -> Path:
@@ -193,10 +237,14 @@ def allowed(clients: Path) -> dict[bytes, str]:
     return names
 
 
-def _read_pair(file: Path, command: str) -> KeyPair:
+def _pair_of(secret: bytes) -> KeyPair:
     import zmq  # noqa: PLC0415
     from zmq.utils import z85  # noqa: PLC0415
 
+    return KeyPair(z85.decode(zmq.curve_public(z85.encode(secret))), secret)
+
+
+def _read_pair(file: Path, command: str) -> KeyPair:
     secret = _read_key(file, command)
     mode = stat.S_IMODE(file.stat().st_mode)
     if mode & _OTHERS:
@@ -204,7 +252,7 @@ def _read_pair(file: Path, command: str) -> KeyPair:
             f"secret key {file} is accessible to other users (mode {mode:04o})",
             hint=f"run `chmod 600 {file}`, and replace the key if it may have been read",
         )
-    return KeyPair(z85.decode(zmq.curve_public(z85.encode(secret))), secret)
+    return _pair_of(secret)
 
 
 def _read_key(file: Path, command: str) -> bytes:

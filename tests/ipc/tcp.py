@@ -29,3 +29,9 @@ def make_keys(folder: Path, *clients: str) -> Path:
     for name in clients:
         keys.allow(folder, name, keys.new_pair(folder, name).public)
     return folder
+
+
+def key_variable(folder: Path, client: str) -> str:
+    """Return a client's keys as the value of an environment variable."""
+    secret, host = (folder / name for name in (f"{client}.secret", "host.public"))
+    return f"secret={secret.read_text().strip()},host={host.read_text().strip()}"

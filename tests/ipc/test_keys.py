@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 import zmq
 
-from embedq.errors import InsecurePermissions, InvalidOption, UnsupportedPlatform
+from embedq import Broker
+from embedq.errors import InsecurePermissions, InvalidOption, KeyRefused, UnsupportedPlatform
 from embedq.ipc import keys
-from tests.ipc.tcp import make_keys
+from tests.ipc.tcp import free_port, key_variable, make_keys
 
 
 @pytest.fixture
@@ -21,7 +22,7 @@ def folder(tmp_path: Path) -> Path:
 def test_generated_keys_can_be_loaded(folder: Path) -> None:
     host, ada = keys.host_keys(folder), keys.client_keys(folder)
     assert ada.host == host.pair.public
-    assert ada.file == folder / "ada.secret"
+    assert ada.source == str(folder / "ada.secret")
     assert keys.allowed(host.clients) == {ada.pair.public: "ada"}
     assert len({host.pair.public, host.pair.secret, ada.pair.public, ada.pair.secret}) == 4
 
@@ -79,7 +80,7 @@ def test_several_client_keys_require_an_explicit_file(folder: Path) -> None:
     keys.new_pair(folder, "bob")
     with pytest.raises(InvalidOption, match=r"ada\.secret, bob\.secret"):
         keys.client_keys(folder)
-    assert keys.client_keys(folder / "bob.secret").file.stem == "bob"
+    assert keys.client_keys(folder / "bob.secret").source.endswith("bob.secret")
 
 
 @pytest.mark.parametrize("name", ["", "a/b", "..", "-x", "a" * 65, "ä"])
@@ -100,3 +101,49 @@ def test_keys_require_curve_support(
         with pytest.raises(UnsupportedPlatform, match="CURVE"):
             act()
     assert not (tmp_path / "new").exists()
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("KEY", None),
+        ("KEY", "{secret}"),
+        ("KEY", "host={host},secret={secret}"),
+        ("KEY", "secret={secret}0,host={host}"),
+        ("KEY", "secret={secret},host="),
+        ("", None),
+        ("secret={secret},host={host}", None),  # the shell expanded the variable
+        ("{secret}", None),
+    ],
+)
+def test_invalid_key_variable_is_reported_without_the_key(monkeypatch, name, value):
+    parts = {"secret": "ab" * 32, "host": "cd" * 32}
+    monkeypatch.delenv("KEY", raising=False)
+    if value is not None:
+        monkeypatch.setenv("KEY", value.format(**parts))
+    with pytest.raises(InvalidOption, match="environment variable") as caught:
+        keys.client_keys(f"env:{name.format(**parts)}")
+    assert "abab" not in f"{caught.value} {caught.value.hint} {caught.value.details}"
+
+
+def test_host_requires_a_key_folder():
+    with pytest.raises(InvalidOption, match="host cannot"):
+        keys.host_keys("env:KEY")
+
+
+def test_client_connects_with_a_key_variable(folder, tmp_path, monkeypatch):
+    keys.new_pair(folder, "eve")
+    monkeypatch.setenv("ADA", key_variable(folder, "ada"))
+    monkeypatch.setenv("EVE", key_variable(folder, "eve"))
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "pyproject.toml").write_text('[tool.embedq]\nkeys = "env:ADA"\n')
+    address = f"tcp://127.0.0.1:{free_port()}"
+    with Broker(tmp_path / "q.db", endpoint=address, keys=folder) as host:
+        orders = host.queue("orders")
+        with Broker(address) as client:
+            client.queue("orders").put(1)
+            assert client.queue("orders").spark_options()["keys"] == "env:ADA"
+            assert client.backend.key_file == "env:ADA"  # what worker processes receive
+        assert orders.get(0).body == 1
+        with pytest.raises(KeyRefused, match="env:EVE"):
+            Broker(address, keys="env:EVE").queue("orders").put(2)

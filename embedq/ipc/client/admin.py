@@ -43,7 +43,7 @@ def connect_admin(
 
     Args:
         address: A database path or `tcp://host:port`.
-        keys: For TCP, the client's secret key file or a folder that contains one.
+        keys: For TCP, the client's secret key file, a folder that contains one, or `env:NAME`.
         host_timeout: Seconds to wait for a host, initially and during a failover.
         name: The client name shown in the host's events.
         limits: Determines the maximum response size.
@@ -113,7 +113,8 @@ def _load_keys(endpoint: str, keys: str | os.PathLike[str] | None) -> ClientKeys
     if not keys:
         raise InvalidOption(
             f"endpoint {endpoint} requires a client key",
-            hint="set `keys` to the client's secret key file, which must exist on every machine",
+            hint="set `keys` to the client's secret key file, which must exist on every machine, "
+            "or to env:NAME for a key in an environment variable",
             argument="keys",
         )
     return client_keys(keys)

@@ -197,10 +197,9 @@ class DealerSocket:
             return ""
         if not self.handshake_failed:
             return f"no response from {self._address}"
-        file = self._keys.file.with_name("host.public")
         return (
             f"handshake with {self._address} failed: "
-            f"its key does not match {file}, or it is not an embedq host"
+            f"its key does not match {self._keys.host_source}, or it is not an embedq host"
         )
 
     def read_monitor(self) -> None:
@@ -216,7 +215,7 @@ class DealerSocket:
             assert self._keys is not None  # noqa: S101  # only TCP connections authenticate
             self.refusal = KeyRefused(
                 f"{self._address}: the host does not allow the key {self._keys.pair.public.hex()} "
-                f"of {self._keys.file}"
+                f"of {self._keys.source}"
             )
 
     def receive_all(self) -> list[bytes]:

@@ -249,7 +249,7 @@ class RemoteEngine:
     ) -> None:
         self.path = os.path.abspath(path) if keys is None else os.fspath(path)  # noqa: PTH100
         self.keys = keys
-        self.key_file = None if keys is None else str(keys.file.absolute())
+        self.key_file = None if keys is None else keys.source
         self.clock = clock or SystemClock()
         self.monotonic = self.clock.monotonic
         self.limits = limits
