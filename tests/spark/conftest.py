@@ -90,6 +90,17 @@ def packaged_java() -> str:
     return str(java.with_shim(packaged) if packaged else java.java_home())
 
 
+def write_python(script: Path, worker: list[str]) -> None:
+    """Write a PYSPARK_PYTHON script that runs Spark's workers with the command `worker`."""
+    script.write_text(
+        "#!/bin/sh\n"
+        'export PYTHONPATH="$(echo "$PYTHONPATH" | sed -E \'s/[^:]*[.](zip|jar)(:|$)//g\')"\n'
+        f'[ "$1" = -m ] && exec {shlex.join(worker)} "$@"\n'
+        f'exec {shlex.quote(sys.executable)} "$@"\n'
+    )
+    script.chmod(0o755)
+
+
 @pytest.fixture(scope="session")
 def spark_python(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """A PYSPARK_PYTHON whose workers start quickly.
@@ -100,13 +111,7 @@ def spark_python(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     plain = [sys.executable]
     with fork_server.running() if sys.platform == "linux" else nullcontext(plain) as forked:
         script = tmp_path_factory.mktemp("python") / "python"
-        script.write_text(
-            "#!/bin/sh\n"
-            'export PYTHONPATH="$(echo "$PYTHONPATH" | sed -E \'s/[^:]*[.](zip|jar)(:|$)//g\')"\n'
-            f'[ "$1" = -m ] && exec {shlex.join(forked)} "$@"\n'
-            f'exec {shlex.join(plain)} "$@"\n'
-        )
-        script.chmod(0o755)
+        write_python(script, forked)
         yield str(script)
 
 
@@ -147,3 +152,13 @@ def spark(spark_settings: dict[str, str], spark_env: dict[str, str]) -> Iterator
     os.environ.update(before)
     yield running
     running.stop()
+
+
+@pytest.fixture(params=[(4, 0), (4, 2)], ids=["api-4.0", "api-4.2"])
+def api(request, monkeypatch):
+    """Select the streaming reader for a Spark version."""
+    from embedq.spark.dependencies import spark_version
+
+    if spark_version() < request.param:
+        pytest.skip("only on PySpark 4.2 and later")
+    monkeypatch.setattr("embedq.spark.datasource.streaming.spark_version", lambda: request.param)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 
@@ -16,7 +17,7 @@ def schema_of(feed: str, columns: str) -> Any:
 
 def stream_of(options: dict[str, Any], columns: str = "seq") -> Any:
     from embedq.spark.datasource.options import parse_read_options
-    from embedq.spark.datasource.reader import create_stream_reader
+    from embedq.spark.datasource.streaming import create_stream_reader
 
     parsed = parse_read_options({name: str(value) for name, value in options.items()})
     return create_stream_reader(parsed, schema_of(parsed.feed, columns))
@@ -58,3 +59,39 @@ def bodies(*values: bytes) -> Any:
     import pyarrow as pa
 
     return iter([pa.record_batch({"body": pa.array(values, pa.binary())})])
+
+
+class Query:
+    """Drives a reader like Spark's micro-batch engine. `offset` stands for the checkpoint."""
+
+    def __init__(self, **options):
+        self.options = options
+        self.offset = None
+
+    def run(self, **overrides):
+        """Restart the query with trigger(availableNow=True); return the seqs of each batch."""
+        reader = stream_of(self.options | overrides)
+        limited = hasattr(reader, "prepareForTriggerAvailableNow")
+        if limited:
+            reader.prepareForTriggerAvailableNow()
+        batches = []
+        while True:
+            if limited:
+                end = reader.latestOffset(
+                    self.offset or reader.initialOffset(), reader.getDefaultReadLimit()
+                )
+            else:
+                end = reader.latestOffset()
+            if end == self.offset:
+                return batches
+            if self.offset:
+                reader.commit(self.offset)
+            partitions = reader.partitions(self.offset or reader.initialOffset(), end)
+            batches.append(seqs(reader, partitions))
+            self.offset = json.loads(json.dumps(end))
+
+
+def put_and_ack(engine, count, name="orders"):
+    queue = engine.existing_queue(name)
+    engine.put_many(queue, [b"x"] * count)
+    engine.ack(*engine.claim(engine.group(queue), count))

@@ -32,7 +32,7 @@ _PRELOADED = (
     "pyspark.sql.worker.write_into_data_source",
     "embedq.ipc.client.admin",
     "embedq.spark.datasource.provider",
-    "embedq.spark.datasource.reader",
+    "embedq.spark.datasource.streaming",
     "embedq.spark.datasource.writer",
 )
 _ENVIRONMENT = {

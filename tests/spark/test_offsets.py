@@ -11,51 +11,14 @@ from embedq import Broker, InvalidOption
 from embedq.broker.host import open_engine
 from embedq.errors import MessagesGone, NotRetained
 from embedq.policy import QueuePolicy
-from embedq.spark.dependencies import spark_version
 from embedq.storage.read.readonly import ReadOnlyStore
 from tests.spark import direct
+from tests.spark.direct import Query, put_and_ack
 
 pytestmark = [pytest.mark.spark, pytest.mark.broker(file=True)]
 
 
 admission_control = pytest.mark.parametrize("api", [(4, 2)], ids=["api-4.2"], indirect=True)
-
-
-class Query:
-    """Drives a reader like Spark's micro-batch engine. `offset` stands for the checkpoint."""
-
-    def __init__(self, **options):
-        self.options = options
-        self.offset = None
-
-    def run(self, **overrides):
-        """Restart the query with trigger(availableNow=True); return the seqs of each batch."""
-        reader = direct.stream_of(self.options | overrides)
-        limited = hasattr(reader, "prepareForTriggerAvailableNow")
-        if limited:
-            reader.prepareForTriggerAvailableNow()
-        batches = []
-        while True:
-            if limited:
-                end = reader.latestOffset(
-                    self.offset or reader.initialOffset(), reader.getDefaultReadLimit()
-                )
-            else:
-                end = reader.latestOffset()
-            if end == self.offset:
-                return batches
-            if self.offset:
-                reader.commit(self.offset)
-            partitions = reader.partitions(self.offset or reader.initialOffset(), end)
-            batches.append(direct.seqs(reader, partitions))
-            self.offset = json.loads(json.dumps(end))
-
-
-@pytest.fixture(params=[(4, 0), (4, 2)], ids=["api-4.0", "api-4.2"])
-def api(request, monkeypatch):
-    if spark_version() < request.param:
-        pytest.skip("only on PySpark 4.2 and later")
-    monkeypatch.setattr("embedq.spark.datasource.reader.spark_version", lambda: request.param)
 
 
 @pytest.fixture
@@ -64,12 +27,6 @@ def engine(path, clock):
         for name in ("orders", "other"):
             opened.group(opened.queue(name, QueuePolicy(retain_ms=1000)))
         yield opened
-
-
-def put_and_ack(engine, count, name="orders"):
-    queue = engine.existing_queue(name)
-    engine.put_many(queue, [b"x"] * count)
-    engine.ack(*engine.claim(engine.group(queue), count))
 
 
 def expire(engine, clock):
@@ -243,7 +200,7 @@ def test_limit_ignores_the_seq_gap_after_a_kill(api, path):
 
 
 def test_limit_names_the_spark_version_it_needs(monkeypatch):
-    monkeypatch.setattr("embedq.spark.datasource.reader.spark_version", lambda: (4, 1))
+    monkeypatch.setattr("embedq.spark.datasource.streaming.spark_version", lambda: (4, 1))
     with pytest.raises(InvalidOption, match=r"maxOffsetsPerTrigger.*4\.2"):
         direct.stream_of({"path": "q.db", "subscribe": "orders", "maxOffsetsPerTrigger": 1})
 

@@ -41,7 +41,7 @@ class EmbedqDataSource(DataSource):
 
     def streamReader(self, schema: StructType) -> DataSourceStreamReader:  # noqa: N802 - Spark's name
         """Create a streaming reader. Raises InvalidOption."""
-        from embedq.spark.datasource.reader import create_stream_reader  # noqa: PLC0415
+        from embedq.spark.datasource.streaming import create_stream_reader  # noqa: PLC0415
 
         read_options = parse_read_options(self.options)
         check_schema(read_options.feed, schema)

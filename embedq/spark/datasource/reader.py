@@ -1,4 +1,4 @@
-"""Batch and streaming readers: offsets, data loss detection and partitioning.
+"""Offsets, data loss detection, partitioning and the batch reader.
 
 A row's position is its seq (messages), its closing number (history) or its dead-letter number.
 Positions are assigned in commit order, so a range never gains rows later. An owner is the id by
@@ -21,27 +21,21 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from hashlib import sha256
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 import pyarrow as pa
-from pyspark.sql.datasource import DataSourceReader, DataSourceStreamReader, InputPartition
+from pyspark.sql.datasource import DataSourceReader, InputPartition
 from pyspark.sql.types import StructType
 
 from embedq.errors import (
     InvalidOption,
     MessagesGone,
-    NotRetained,
     QueueNotFound,
-    UnsupportedOption,
 )
 from embedq.spark.datasource.columns import BatchBuilder, Names, raw_columns
 from embedq.spark.datasource.options import Offset, ReadOptions
 from embedq.spark.datasource.scanner import HostScanner, Scanner, open_host, open_scanner
-from embedq.spark.dependencies import spark_version
 from embedq.storage.read.scan import ScanRequest
-
-if TYPE_CHECKING:
-    from embedq.broker.admin import Admin
 
 _log = logging.getLogger("embedq.spark")
 
@@ -81,7 +75,7 @@ class Subscription:
         self.queues = {id: name for id, name in info.queues.items() if options.subscribes_to(name)}
         if missing := set(options.names) - set(self.queues.values()):
             raise QueueNotFound(
-                f"queue {_quoted(missing)} does not exist",
+                f"queue {quoted(missing)} does not exist",
                 hint="correct the option `subscribe`, declare the queue first, or use "
                 "subscribePattern to include queues that are created later",
             )
@@ -100,6 +94,8 @@ class Subscription:
             self._marks[group.queue] = max(self._marks[group.queue], group.floor)
         #: The highest position of a subscribed row that was deleted or released.
         self.deleted = max(self._marks.values(), default=0)
+        #: The position up to which the query's group has released the messages of every queue.
+        self.committed = min((group.floor for group in self._holding.values()), default=0)
         self.head = max(info.extent.head, self.deleted)
         # Hashed, because the key authenticates message ids and Spark logs offsets.
         self.database = sha256(info.key).hexdigest()[:16]
@@ -118,10 +114,16 @@ class Subscription:
         elif isinstance(start, Offset):
             return {"v": _OFFSET_VERSION, "seq": start.seq, "db": start.database or self.database}
         elif start == "committed":
-            position = min((group.floor for group in self._holding.values()), default=0)
+            position = self.committed
         else:
             position = self.head if start == "latest" else 0
         return self.offset(position) | {"new": True}
+
+    def ending_position(self) -> int:
+        """Resolve `endingTimestamp` or `endingOffsets`. The result is at most the head."""
+        options = self._options
+        end = options.end if options.until_ms is None else self.position_before(options.until_ms)
+        return self.head if end is None else min(end, self.head)
 
     def position_before(self, time_ms: int) -> int:
         """Return the position before the first row at or after a time, or the head."""
@@ -162,7 +164,7 @@ class Subscription:
 
     def mismatch(self, offset: OffsetJson) -> str | None:
         """Explain why an offset cannot belong to this database, or return None."""
-        position, ceiling = _position(offset), self.info.extent.ceiling
+        position, ceiling = position_of(offset), self.info.extent.ceiling
         if offset.get("db", self.database) != self.database:
             return (
                 f"offset {position} belongs to database {offset['db']}, but this is database "
@@ -178,9 +180,9 @@ class Subscription:
     def resume(self, offset: OffsetJson) -> int:
         """Return the position after which to read. Raises MessagesGone if rows were lost."""
         if mismatch := self.mismatch(offset):
-            _report_loss(self._options, mismatch)
+            report_loss(self._options, mismatch)
             return 0
-        position = _position(offset)
+        position = position_of(offset)
         if offset.get("new"):
             return position
         for owner, mark in self._marks.items():
@@ -189,7 +191,7 @@ class Subscription:
                 cause = (
                     "retention deleted" if expired else f"group {self._options.group!r} released"
                 )
-                _report_loss(
+                report_loss(
                     self._options,
                     f"queue {self._queue_name(owner)!r}: the query has read up to offset "
                     f"{position}, but {cause} rows up to {mark}",
@@ -203,32 +205,58 @@ class Subscription:
         group_names = {id: group.name for id, group in self._groups.items()}
         names = Names(self.queues, group_names, self.info.key)
         partitions: list[InputPartition] = []
-        for owners in self._scans():
+        for owners, boundaries in self._split(after, through).items():
             marks = {owner: self._marks[owner] for owner in owners if checked and not new}
             names = names._replace(queue=self._queue_name(owners[0]))
             partitions += [
                 RangePartition(owners, low, high, names, holding, marks)
-                for low, high in pairwise(self._boundaries(owners, after, through))
+                for low, high in pairwise(boundaries)
                 if low < high
             ]
         # Spark would replace an empty list with a partition that has no range.
         return partitions or [RangePartition((), through, through, names, (), {})]
 
-    def _boundaries(self, owners: tuple[int, ...], after: int, through: int) -> list[int]:
+    def _split(self, after: int, through: int) -> dict[tuple[int, ...], list[int]]:
+        """Return the boundaries of the tasks of each scan."""
+        options, scans = self._options, self._scans()
+        if options.feed == "messages":
+            return {owners: self._split_evenly(owners, after, through) for owners in scans}
+        # Other positions are sparse and the row count is unknown, so try ever smaller tasks.
+        rows = options.per_partition
+        while True:
+            split = {owners: self._split_by_rows(owners, after, through, rows) for owners in scans}
+            if rows == 1 or options.min_partitions == 1:
+                return split
+            tasks = sum(self._count_tasks(owners, edges) for owners, edges in split.items())
+            if not 0 < tasks < options.min_partitions:
+                return split
+            rows //= 2
+
+    def _split_evenly(self, owners: tuple[int, ...], after: int, through: int) -> list[int]:
         options = self._options
-        if options.feed == "messages":  # seqs are dense enough to split evenly
-            low = max(after, self.info.extent.first - 1)
-            first = low
-            if through - low > _LONG_RANGE_TASKS * options.per_partition:
-                first = min(self._scanner.nth_after("messages", owners, low, 1) or low, through)
-            span = max(through - first, 0)
-            count = max(-(-span // options.per_partition), options.min_partitions)
-            return [low, *(first + span * n // count for n in range(1, count + 1))]
+        low = max(after, self.info.extent.first - 1)
+        first = low
+        if through - low > _LONG_RANGE_TASKS * options.per_partition:
+            first = min(self._scanner.nth_after("messages", owners, low, 1) or low, through)
+        span = max(through - first, 0)
+        count = max(-(-span // options.per_partition), options.min_partitions)
+        return [low, *(first + span * n // count for n in range(1, count + 1))]
+
+    def _split_by_rows(
+        self, owners: tuple[int, ...], after: int, through: int, rows: int
+    ) -> list[int]:
         edges = [after]
         while edges[-1] < through:
-            edge = self._scanner.nth_after(options.feed, owners, edges[-1], options.per_partition)
+            edge = self._scanner.nth_after(self._options.feed, owners, edges[-1], rows)
             edges.append(through if edge is None else min(edge, through))
         return edges
+
+    def _count_tasks(self, owners: tuple[int, ...], edges: list[int]) -> int:
+        """Count the ranges that have rows. Only the last one can be empty."""
+        if not edges[1:]:
+            return 0
+        first = self._scanner.nth_after(self._options.feed, owners, edges[-2], 1)
+        return len(edges[2:]) + (first is not None and first <= edges[-1])
 
     def _scans(self) -> list[tuple[int, ...]]:
         """Return the sets of owners whose rows one ordered scan can read."""
@@ -240,7 +268,7 @@ class Subscription:
         return self.queues[self._groups[owner].queue if self._options.feed == "history" else owner]
 
 
-class _PartitionReader:
+class PartitionReader:
     """The part of a reader that runs on executors."""
 
     def __init__(self, options: ReadOptions, schema: StructType) -> None:
@@ -265,7 +293,7 @@ class _PartitionReader:
         with open_scanner(options) as scanner:
             # A batch DataFrame can outlive its database.
             if scanner.info("messages").key != task.names.key:
-                _report_loss(options, "the database was replaced after this read was planned")
+                report_loss(options, "the database was replaced after this read was planned")
                 return
             while request.after < request.through:
                 part = scanner.read(request, task.groups)
@@ -275,7 +303,7 @@ class _PartitionReader:
                 request = request.remaining_after(part)
 
 
-class BatchReader(_PartitionReader, DataSourceReader):
+class BatchReader(PartitionReader, DataSourceReader):
     """The reader for `spark.read`."""
 
     def partitions(self) -> list[InputPartition]:
@@ -284,219 +312,8 @@ class BatchReader(_PartitionReader, DataSourceReader):
         with open_scanner(options) as scanner:
             subscription = Subscription(scanner, options)
             start = subscription.starting_offset("earliest")
-            end = options.end
-            if options.until_ms is not None:
-                end = subscription.position_before(options.until_ms)
-            through = subscription.head if end is None else min(end, subscription.head)
+            through = subscription.ending_position()
             return subscription.partitions(subscription.resume(start), through, new="new" in start)
-
-
-class _StreamReader(_PartitionReader, DataSourceStreamReader):
-    """Plans the batches of one query. Spark keeps one instance in a process beside the driver."""
-
-    def __init__(self, options: ReadOptions, schema: StructType) -> None:
-        super().__init__(options, schema)
-        self._registered: set[str] = set()
-        self._initial: OffsetJson | None = None
-        #: The last end offset, on Spark versions that request it before the initial offset.
-        self._latest: OffsetJson | None = None
-        #: A database, and a range of its positions that is known to have no subscribed rows.
-        self._empty = ("", 0, 0)
-
-    def initialOffset(self) -> OffsetJson:  # noqa: N802
-        """Return the offset at which a new query starts. Raises NotRetained."""
-        options = self._options
-        if self._initial is None:
-            with open_scanner(options) as scanner:
-                subscription = Subscription(scanner, options)
-                at_end = options.start == "latest" and options.since_ms is None
-                if at_end and self._latest is None and not subscription.registered:
-                    self._hold(subscription, "end")
-                    subscription = Subscription(scanner, options)
-                initial = subscription.starting_offset("committed" if options.group else "latest")
-                # A new group starts with the query. Otherwise, its first commit would delete the
-                # messages that the query skipped.
-                skipped = min(initial["seq"], (self._latest or initial)["seq"])
-                is_seq = options.feed == "messages" and not subscription.mismatch(initial)
-                self._hold(subscription, skipped if skipped and is_seq else "beginning")
-                self._initial = initial
-        return self._initial
-
-    def partitions(self, start: OffsetJson, end: OffsetJson) -> list[InputPartition]:
-        """Split a batch into tasks. Raises MessagesGone."""
-        with open_scanner(self._options) as scanner:
-            subscription, after = self._resume(scanner, start)
-            through = _position(end)
-            if mismatch := subscription.mismatch(end):
-                _report_loss(self._options, mismatch)
-                through = after
-            return subscription.partitions(after, through, new="new" in start)
-
-    def commit(self, end: OffsetJson) -> None:
-        """Release the rows of a finished batch. Spark calls this when the next batch begins."""
-        commit_offset(self._options, end)
-
-    def _resume(self, scanner: Scanner, start: OffsetJson) -> tuple[Subscription, int]:
-        options = self._options
-        subscription = Subscription(scanner, options)
-        after = subscription.resume(start)
-        removed = self._registered - subscription.registered
-        if options.group and options.names and after and not subscription.registered:
-            # An earlier run must have had the group, unless it relied on retain=.
-            removed |= subscription.unretained
-        if removed:
-            _report_loss(
-                options,
-                f"group {options.group!r} of queue {_quoted(removed)} was removed, so unread "
-                "messages may have been deleted",
-            )
-            self._registered -= removed
-        self._hold(subscription)
-        return subscription, after
-
-    def _unscanned(self, subscription: Subscription, after: int) -> int:
-        """Return the position from which to look for rows that follow `after`."""
-        database, low, high = self._empty
-        known = database == subscription.database and low <= after <= high
-        return max(after, min(high, subscription.head)) if known else after
-
-    def _hold(self, subscription: Subscription, start: int | str = "beginning") -> None:
-        """Ensure that every queue keeps unread rows. `start` applies to new groups."""
-        options = self._options
-        names = set(subscription.queues.values()) - self._registered
-        if options.feed == "history":
-            self._check_history(subscription, names & subscription.unretained)
-        elif options.feed == "messages" and options.group is None and subscription.unretained:
-            raise NotRetained(
-                f"cannot stream queue {_quoted(subscription.unretained)}: it deletes acked "
-                "messages before the stream can read them"
-            )
-        if options.group is None or not names:
-            return
-        with open_host(options) as admin:
-            for name in sorted(names):
-                _register_group(admin, name, options, start)
-        self._registered |= names
-
-    def _check_history(self, subscription: Subscription, unretained: set[str]) -> None:
-        if not unretained:
-            return
-        options = self._options
-        message = f"queue {_quoted(unretained)} records no history, because it has no retain="
-        some_retained = len(subscription.unretained) < len(subscription.queues)
-        if not (options.group and options.pattern and some_retained):
-            raise NotRetained(
-                message, hint='set retain= on the queue or the job, for example retain="7d"'
-            )
-        _log.warning("%s; reading the other matching queues", message)
-
-
-class UnlimitedStreamReader(_StreamReader):
-    """The streaming reader for Spark 4.0 and 4.1.
-
-    These versions request the latest offset before the initial one and do not pass the query's
-    current offset, so a batch cannot be limited.
-    """
-
-    def latestOffset(self) -> OffsetJson:  # type: ignore[override]  # noqa: N802
-        """Return the last subscribed position. It does not move back when rows are deleted."""
-        with open_scanner(self._options) as scanner:
-            subscription = Subscription(scanner, self._options)
-            if subscription.registered:  # otherwise partitions() checks for a removed group first
-                self._hold(subscription)
-            elif self._options.feed == "history" and self._options.group is None:
-                # Fail before Spark writes an offset to the checkpoint.
-                self._check_history(subscription, subscription.unretained)
-            end = max(subscription.deleted, self._explicit_start())
-            if self._latest is not None and not subscription.mismatch(self._latest):
-                end = max(end, self._latest["seq"])
-            end = subscription.last_position(self._unscanned(subscription, end)) or end
-        self._empty = (subscription.database, end, subscription.head)
-        self._latest = subscription.offset(end)
-        return self._latest
-
-    def commit(self, end: OffsetJson) -> None:
-        """Commit at most the head, which after a restart can be below the checkpoint's offset."""
-        super().commit(end | {"seq": min(end["seq"], (self._latest or end)["seq"])})
-
-    def _explicit_start(self) -> int:
-        start = self._options.start
-        return start.seq if isinstance(start, Offset) else 0
-
-
-if spark_version() >= (4, 2):
-    from pyspark.sql.streaming.datasource import (
-        ReadAllAvailable,
-        ReadLimit,
-        ReadMaxRows,
-        SupportsTriggerAvailableNow,
-    )
-
-    class StreamReader(_StreamReader, SupportsTriggerAvailableNow):
-        """The streaming reader with admission control, for Spark 4.2 and later."""
-
-        _available: int | None = None
-
-        def latestOffset(self, start: OffsetJson, limit: ReadLimit) -> OffsetJson:  # noqa: N802
-            """Return the end of the next batch. Raises MessagesGone."""
-            with open_scanner(self._options) as scanner:
-                subscription, after = self._resume(scanner, start)
-                end, unscanned = subscription.head, self._unscanned(subscription, after)
-                if self._available is not None:
-                    end = min(end, self._available)
-                if not subscription.has_rows(unscanned, end):
-                    # Spark runs a batch whenever the offset changes.
-                    self._empty = (subscription.database, after, end)
-                    end = min(end, subscription.deleted)
-                elif isinstance(limit, ReadMaxRows):
-                    end = min(end, subscription.position_after(unscanned, limit.max_rows))
-            return subscription.offset(max(after, end))
-
-        def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802
-            """Return the limit set by `maxOffsetsPerTrigger`."""
-            rows = self._options.per_trigger
-            return ReadAllAvailable() if rows is None else ReadMaxRows(rows)
-
-        def reportLatestOffset(self) -> OffsetJson:  # noqa: N802
-            """Return the head, which Spark shows in the query's progress."""
-            with open_scanner(self._options) as scanner:
-                subscription = Subscription(scanner, self._options)
-            return subscription.offset(subscription.head)
-
-        def prepareForTriggerAvailableNow(self) -> None:  # noqa: N802
-            """Record the position at which the query stops."""
-            self._available = self.reportLatestOffset()["seq"]
-
-
-def create_stream_reader(options: ReadOptions, schema: StructType) -> DataSourceStreamReader:
-    """Create the streaming reader for the installed Spark. Raises InvalidOption."""
-    if (version := spark_version()) >= (4, 2):
-        return StreamReader(options, schema)
-    if options.per_trigger is not None:
-        raise InvalidOption(
-            f"maxOffsetsPerTrigger requires Spark 4.2 or later, found {version[0]}.{version[1]}",
-            hint="remove the option or upgrade Spark",
-            argument="maxOffsetsPerTrigger",
-        )
-    return UnlimitedStreamReader(options, schema)
-
-
-def _register_group(admin: Admin, queue: str, options: ReadOptions, start: int | str) -> None:
-    """Create the query's group at the "beginning", at the "end" or after a seq."""
-    group = cast("str", options.group)
-    if isinstance(start, str):
-        admin.feed_register(queue, group, start, options.max_hold_s)
-        return
-    try:
-        admin.feed_register_after(queue, group, start, options.max_hold_s)
-    except UnsupportedOption:
-        _log.warning(
-            "queue %r: this host will delete the skipped messages up to seq %d unless a consumer "
-            "group or retain= needs them; upgrade embedq in the host to keep them",
-            queue,
-            start,
-        )
-        admin.feed_register(queue, group, "beginning", options.max_hold_s)
 
 
 def commit_offset(options: ReadOptions, offset: OffsetJson) -> None:
@@ -508,10 +325,11 @@ def commit_offset(options: ReadOptions, offset: OffsetJson) -> None:
         # An offset from another database would release messages that were never read.
         if not subscription.mismatch(offset):
             for name in subscription.registered:
-                admin.feed_commit(name, options.group, _position(offset))
+                admin.feed_commit(name, options.group, position_of(offset))
 
 
-def _position(offset: OffsetJson) -> int:
+def position_of(offset: OffsetJson) -> int:
+    """Return an offset's position. Raises InvalidOption for an unknown format."""
     position = offset.get("seq")
     if offset.get("v") != _OFFSET_VERSION or not isinstance(position, int):
         raise InvalidOption(
@@ -531,12 +349,13 @@ def _check_marks(deleted: Mapping[int, int], planned: Mapping[int, int], after: 
             )
 
 
-def _report_loss(options: ReadOptions, message: str) -> None:
+def report_loss(options: ReadOptions, message: str) -> None:
     """Raise MessagesGone, or log a warning if failOnDataLoss=false."""
     if options.fail_on_data_loss:
         raise MessagesGone(message)
     _log.warning("%s; continuing because failOnDataLoss=false", message)
 
 
-def _quoted(names: set[str]) -> str:
+def quoted(names: set[str]) -> str:
+    """Format queue names for a message."""
     return ", ".join(map(repr, sorted(names)))

@@ -1,0 +1,303 @@
+"""The streaming readers, which choose the range of each batch.
+
+Spark's checkpoint stores only the end offset of a batch. To repeat the first batch after a
+restart, Spark requests the initial offset again. A start at the head, such as `latest`, has moved
+by then, so the first batch of such a query is empty and only records the start.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, cast
+
+from pyspark.sql.datasource import DataSourceStreamReader, InputPartition
+from pyspark.sql.types import StructType
+
+from embedq.errors import InvalidOption, NotRetained, UnsupportedOption
+from embedq.spark.datasource.options import Offset, ReadOptions
+from embedq.spark.datasource.reader import (
+    OffsetJson,
+    PartitionReader,
+    Subscription,
+    commit_offset,
+    position_of,
+    quoted,
+    report_loss,
+)
+from embedq.spark.datasource.scanner import Scanner, open_host, open_scanner
+from embedq.spark.dependencies import spark_version
+
+if TYPE_CHECKING:
+    from embedq.broker.admin import Admin
+
+_log = logging.getLogger("embedq.spark")
+
+
+class _StreamReader(PartitionReader, DataSourceStreamReader):
+    """Plans the batches of one query. Spark keeps one instance in a process beside the driver."""
+
+    def __init__(self, options: ReadOptions, schema: StructType) -> None:
+        super().__init__(options, schema)
+        self._registered: set[str] = set()
+        self._initial: OffsetJson | None = None
+        #: A database, and a range of its positions that is known to have no subscribed rows.
+        self._empty = ("", 0, 0)
+        #: A database and the position of the ending bound in it, once a row follows the bound.
+        self._bound = ("", 0)
+
+    def partitions(self, start: OffsetJson, end: OffsetJson) -> list[InputPartition]:
+        """Split a batch into tasks. Raises MessagesGone."""
+        with open_scanner(self._options) as scanner:
+            subscription, after = self._resume(scanner, start)
+            through = position_of(end)
+            if mismatch := subscription.mismatch(end):
+                report_loss(self._options, mismatch)
+                through = after
+            return subscription.partitions(after, through, new="new" in start)
+
+    def commit(self, end: OffsetJson) -> None:
+        """Release the rows of a finished batch. Spark calls this when the next batch begins."""
+        commit_offset(self._options, end)
+
+    def _resolve_start(self, subscription: Subscription) -> OffsetJson:
+        return subscription.starting_offset("committed" if self._options.group else "latest")
+
+    def _hold_after(self, subscription: Subscription, initial: OffsetJson, skipped: int) -> None:
+        """Start new groups with the query, so that a commit does not delete skipped messages."""
+        is_seq = self._options.feed == "messages" and not subscription.mismatch(initial)
+        self._hold(subscription, skipped if skipped and is_seq else "beginning")
+
+    def _apply_bound(self, subscription: Subscription, end: int) -> int:
+        """Limit a position to `endingOffsets` or `endingTimestamp`."""
+        database, bound = self._bound
+        if database != subscription.database:
+            bound = subscription.ending_position()
+            if bound < subscription.head:
+                self._bound = (subscription.database, bound)
+        return min(end, bound)
+
+    def _resume(self, scanner: Scanner, start: OffsetJson) -> tuple[Subscription, int]:
+        options = self._options
+        subscription = Subscription(scanner, options)
+        after = subscription.resume(start)
+        removed = self._registered - subscription.registered
+        if options.group and options.names and after and not subscription.registered:
+            # An earlier run must have had the group, unless it relied on retain=.
+            removed |= subscription.unretained
+        if removed:
+            report_loss(
+                options,
+                f"group {options.group!r} of queue {quoted(removed)} was removed, so unread "
+                "messages may have been deleted",
+            )
+            self._registered -= removed
+        self._hold(subscription)
+        return subscription, after
+
+    def _unscanned(self, subscription: Subscription, after: int) -> int:
+        """Return the position from which to look for rows that follow `after`."""
+        database, low, high = self._empty
+        known = database == subscription.database and low <= after <= high
+        return max(after, min(high, subscription.head)) if known else after
+
+    def _hold(self, subscription: Subscription, start: int | str = "beginning") -> None:
+        """Ensure that every queue keeps unread rows. `start` applies to new groups."""
+        options = self._options
+        names = set(subscription.queues.values()) - self._registered
+        if options.feed == "history":
+            self._check_history(subscription, names & subscription.unretained)
+        elif options.feed == "messages" and options.group is None and subscription.unretained:
+            raise NotRetained(
+                f"cannot stream queue {quoted(subscription.unretained)}: it deletes acked "
+                "messages before the stream can read them"
+            )
+        if options.group is None or not names:
+            return
+        with open_host(options) as admin:
+            for name in sorted(names):
+                _register_group(admin, name, options, start)
+        self._registered |= names
+
+    def _check_history(self, subscription: Subscription, unretained: set[str]) -> None:
+        if not unretained:
+            return
+        options = self._options
+        message = f"queue {quoted(unretained)} records no history, because it has no retain="
+        some_retained = len(subscription.unretained) < len(subscription.queues)
+        if not (options.group and options.pattern and some_retained):
+            raise NotRetained(
+                message, hint='set retain= on the queue or the job, for example retain="7d"'
+            )
+        _log.warning("%s; reading the other matching queues", message)
+
+
+class UnlimitedStreamReader(_StreamReader):
+    """The streaming reader for Spark 4.0 and 4.1.
+
+    These versions request the latest offset before the initial one and do not pass the query's
+    current offset, so a batch cannot be limited. Because of that order, the first batch of a query
+    that starts at the head is always empty.
+    """
+
+    #: The last end offset.
+    _latest: OffsetJson | None = None
+
+    def initialOffset(self) -> OffsetJson:  # noqa: N802
+        """Return the offset at which a new query starts."""
+        if self._initial is None:
+            with open_scanner(self._options) as scanner:
+                self._initial = self._resolve_start(Subscription(scanner, self._options))
+        return self._initial
+
+    def latestOffset(self) -> OffsetJson:  # type: ignore[override]  # noqa: N802
+        """Return the last subscribed position. It does not move back when rows are deleted."""
+        with open_scanner(self._options) as scanner:
+            subscription = Subscription(scanner, self._options)
+            if subscription.registered:  # otherwise partitions() checks for a removed group first
+                self._hold(subscription)
+            elif self._options.feed == "history" and self._options.group is None:
+                # Fail before Spark writes an offset to the checkpoint.
+                self._check_history(subscription, subscription.unretained)
+            end = max(subscription.committed, self._explicit_start())
+            if self._latest is not None and not subscription.mismatch(self._latest):
+                end = max(end, self._latest["seq"])
+            database, bound = self._bound
+            if database != subscription.database or end < bound:
+                last = max(end, subscription.deleted)
+                last = subscription.last_position(self._unscanned(subscription, last)) or last
+                self._empty = (subscription.database, last, subscription.head)
+                if last > end:
+                    end = max(end, self._apply_bound(subscription, last))
+        self._latest = subscription.offset(end)
+        return self._latest
+
+    def partitions(self, start: OffsetJson, end: OffsetJson) -> list[InputPartition]:
+        """Split a batch into tasks. Raises MessagesGone, NotRetained or InvalidOption."""
+        after, through = position_of(start), position_of(end)
+        if start == self._initial:
+            # The second batch begins at `end`, even if the initial offset has passed it.
+            with open_scanner(self._options) as scanner:
+                self._hold_after(Subscription(scanner, self._options), start, min(after, through))
+        elif through < after:
+            self._check_not_rewound(start, end)
+        return super().partitions(start, end)
+
+    def _check_not_rewound(self, start: OffsetJson, end: OffsetJson) -> None:
+        """Refuse a batch that ends before rows which were read, because they would be repeated."""
+        with open_scanner(self._options) as scanner:
+            subscription = Subscription(scanner, self._options)
+            if subscription.mismatch(start) or not subscription.has_rows(end["seq"], start["seq"]):
+                return
+        option = "endingOffsets" if self._options.until_ms is None else "endingTimestamp"
+        raise InvalidOption(
+            f"the query has read up to offset {start['seq']}, but its ending bound moved it back "
+            f"to {end['seq']}; before Spark 4.2, the bound must not precede the checkpoint",
+            hint=f"raise or remove {option}, and delete the newest file in the checkpoint's "
+            "`offsets` directory",
+            argument=option,
+        )
+
+    def commit(self, end: OffsetJson) -> None:
+        """Commit at most the head, which after a restart can be below the checkpoint's offset."""
+        super().commit(end | {"seq": min(end["seq"], (self._latest or end)["seq"])})
+
+    def _explicit_start(self) -> int:
+        start = self._options.start
+        return start.seq if isinstance(start, Offset) else 0
+
+
+if spark_version() >= (4, 2):
+    from pyspark.sql.streaming.datasource import (
+        ReadAllAvailable,
+        ReadLimit,
+        ReadMaxRows,
+        SupportsTriggerAvailableNow,
+    )
+
+    class StreamReader(_StreamReader, SupportsTriggerAvailableNow):
+        """The streaming reader with admission control, for Spark 4.2 and later."""
+
+        _available: int | None = None
+        #: Whether the initial offset is the head.
+        _starts_at_head = False
+
+        def initialOffset(self) -> OffsetJson:  # noqa: N802
+            """Return the offset at which a new query starts. Raises NotRetained."""
+            options = self._options
+            if self._initial is None:
+                with open_scanner(options) as scanner:
+                    subscription = Subscription(scanner, options)
+                    at_end = options.start == "latest" and options.since_ms is None
+                    if at_end and not subscription.registered:
+                        self._hold(subscription, "end")
+                        subscription = Subscription(scanner, options)
+                    initial = self._resolve_start(subscription)
+                    self._hold_after(subscription, initial, initial["seq"])
+                    self._starts_at_head = "new" in initial and initial["seq"] == subscription.head
+                    self._initial = initial
+            return self._initial
+
+        def latestOffset(self, start: OffsetJson, limit: ReadLimit) -> OffsetJson:  # noqa: N802
+            """Return the end of the next batch. Raises MessagesGone."""
+            with open_scanner(self._options) as scanner:
+                subscription, after = self._resume(scanner, start)
+                if self._starts_at_head and start == self._initial:
+                    return subscription.offset(after)
+                end, unscanned = subscription.head, self._unscanned(subscription, after)
+                if self._available is not None:
+                    end = min(end, self._available)
+                if end > unscanned or subscription.deleted > after:
+                    end = self._apply_bound(subscription, end)
+                if not subscription.has_rows(unscanned, end):
+                    # Spark runs a batch whenever the offset changes.
+                    self._empty = (subscription.database, after, end)
+                    end = min(end, subscription.deleted)
+                elif isinstance(limit, ReadMaxRows):
+                    end = min(end, subscription.position_after(unscanned, limit.max_rows))
+            return subscription.offset(max(after, end))
+
+        def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802
+            """Return the limit set by `maxOffsetsPerTrigger`."""
+            rows = self._options.per_trigger
+            return ReadAllAvailable() if rows is None else ReadMaxRows(rows)
+
+        def reportLatestOffset(self) -> OffsetJson:  # noqa: N802
+            """Return the head, which Spark shows in the query's progress."""
+            with open_scanner(self._options) as scanner:
+                subscription = Subscription(scanner, self._options)
+            return subscription.offset(subscription.head)
+
+        def prepareForTriggerAvailableNow(self) -> None:  # noqa: N802
+            """Record the position at which the query stops."""
+            self._available = self.reportLatestOffset()["seq"]
+
+
+def create_stream_reader(options: ReadOptions, schema: StructType) -> DataSourceStreamReader:
+    """Create the streaming reader for the installed Spark. Raises InvalidOption."""
+    if (version := spark_version()) >= (4, 2):
+        return StreamReader(options, schema)
+    if options.per_trigger is not None:
+        raise InvalidOption(
+            f"maxOffsetsPerTrigger requires Spark 4.2 or later, found {version[0]}.{version[1]}",
+            hint="remove the option or upgrade Spark",
+            argument="maxOffsetsPerTrigger",
+        )
+    return UnlimitedStreamReader(options, schema)
+
+
+def _register_group(admin: Admin, queue: str, options: ReadOptions, start: int | str) -> None:
+    """Create the query's group at the "beginning", at the "end" or after a seq."""
+    group = cast("str", options.group)
+    if isinstance(start, str):
+        admin.feed_register(queue, group, start, options.max_hold_s)
+        return
+    try:
+        admin.feed_register_after(queue, group, start, options.max_hold_s)
+    except UnsupportedOption:
+        _log.warning(
+            "queue %r: this host will delete the skipped messages up to seq %d unless a consumer "
+            "group or retain= needs them; upgrade embedq in the host to keep them",
+            queue,
+            start,
+        )
+        admin.feed_register(queue, group, "beginning", options.max_hold_s)
