@@ -214,10 +214,10 @@ class BackendHolder:
         if not self._stopped or (memory is None and not is_file(self.path)):
             return self.backend
         from embedq.app.offline import OfflineBackend  # noqa: PLC0415
-        from embedq.storage.read.readonly import ReadOnlyStore  # noqa: PLC0415
+        from embedq.app.status_reader import StatusReader  # noqa: PLC0415
 
         if memory is None:
-            return OfflineBackend(ReadOnlyStore(self.path, self.clock), self.settings.redact)
+            return OfflineBackend(StatusReader(self.path, self.clock), self.settings.redact)
         return OfflineBackend(memory.reader(self.clock), self.settings.redact)
 
     def queue_reader(self, name: str) -> Backend | OfflineBackend:

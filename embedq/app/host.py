@@ -20,6 +20,7 @@ from embedq.support.lazy import paused_gc
 # asyncio and ZeroMQ.
 if TYPE_CHECKING:
     from embedq.broker.engine import Engine
+    from embedq.broker.redaction import Redact
     from embedq.broker.state import Lease
     from embedq.ipc.host.router import TcpConfig
     from embedq.ipc.host.server import Server
@@ -39,16 +40,18 @@ def open_server(
     endpoint: str | None,
     keys: str | None,
     clock: Clock | None = None,
+    redact: Redact | None = None,
     on_empty: Callable[[bool], None] = lambda _: None,
 ) -> tuple[Engine, Server]:
     """Open the engine and create its IPC server without starting it.
 
-    Raises StoreInUse if the database already has a host.
+    `redact` is applied to the previous host's crash report. Raises StoreInUse if the database
+    already has a host.
     """
     from embedq.ipc.host.server import Server  # noqa: PLC0415
 
     tcp = _tcp_config(endpoint, keys)
-    engine = _open_engine(path, durability, limits, clock)
+    engine = _open_engine(path, durability, limits, clock, redact)
     try:
         return engine, Server(engine, path, tcp=tcp, on_empty=on_empty)
     except BaseException:
@@ -56,17 +59,25 @@ def open_server(
         raise
 
 
-def _open_engine(path: str, durability: Durability, limits: Limits, clock: Clock | None) -> Engine:
+def _open_engine(
+    path: str, durability: Durability, limits: Limits, clock: Clock | None, redact: Redact | None
+) -> Engine:
     with paused_gc():
         from embedq.broker.host import open_engine  # noqa: PLC0415
         from embedq.ipc.host.progress_recovery import recover_progress  # noqa: PLC0415
         from embedq.ipc.runtime_dir import previous_sessions  # noqa: PLC0415
 
     engine = open_engine(
-        path, durability=durability, clock=clock, limits=limits, survivors=previous_sessions(path)
+        path,
+        durability=durability,
+        clock=clock,
+        limits=limits,
+        maintenance=False,
+        survivors=previous_sessions(path),
     )
     try:
-        recover_progress(engine)
+        recover_progress(engine, redact)
+        engine.maintenance.start()
     except BaseException:
         engine.close()
         raise
@@ -114,7 +125,9 @@ class Host:
             # The server needs this module, whose import fails once the main thread has ended.
             import concurrent.futures.thread  # noqa: F401, PLC0415
 
-            self.backend = _open_engine(settings.path, settings.durability, limits, clock)
+            self.backend = _open_engine(
+                settings.path, settings.durability, limits, clock, settings.redact
+            )
             self._delay, self._path = threading.Event(), settings.path
         else:
             self.backend, self._server = open_server(
@@ -124,6 +137,7 @@ class Host:
                 endpoint=settings.endpoint,
                 keys=settings.keys,
                 clock=clock,
+                redact=settings.redact,
             )
         self.path = self.backend.path
         #: Identifies this process as the supervisor of its worker processes.

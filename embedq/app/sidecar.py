@@ -87,17 +87,19 @@ class Sidecar:
     def __init__(self, config: SidecarConfig, wakeups: SimpleQueue[Wakeup]) -> None:
         self._parent_pid = config.parent_pid
         self._wakeups = wakeups
+        redact = Patterns(config.redact) if config.redact else None
         engine, self._server = open_server(
             config.path,
             durability=config.durability,
             limits=config.limits,
             endpoint=config.endpoint,
             keys=config.keys,
+            redact=redact,
             on_empty=self._on_empty,
         )
         self._engine = engine
         try:
-            engine.redact = engine.events.hide = Patterns(config.redact) if config.redact else None
+            engine.redact = engine.events.hide = redact
             engine.events.on("store_failed", lambda _: wakeups.put("failed"))
             engine.record_crashes()
             engine.announce()

@@ -45,6 +45,9 @@ class MaintenanceHooks(Protocol):
     def expiry(self) -> ExpiryHooks:
         """The scanner for expired messages."""
 
+    def report_interruptions(self) -> None:
+        """Emit the pending events about interrupted attempts. Takes the writer lock."""
+
     def wake_at(self, due: int | None) -> None:
         """Wake the maintenance thread by `due` (ms). Requires the writer lock."""
 
@@ -61,7 +64,7 @@ class HistoryHooks(Protocol):
     def record_failures(self, leases: Iterable[Lease]) -> None:
         """Count failed attempts. Requires the writer lock."""
 
-    def record_interrupted(self, group: GroupState, seq: int, attempt: int) -> None:
+    def record_interrupted(self, group: GroupState, seq: int, attempt: int) -> bool:
         """Count an attempt that ended with the previous host. Requires the writer lock."""
 
     def run(self) -> None:

@@ -1,7 +1,8 @@
 """Recovery of deliveries that a previous host left open.
 
 If the client that holds a delivery may still be running, the delivery becomes a lease again when
-its message is loaded or the client presents it. Otherwise it counts as a failed attempt.
+its message is loaded or the client presents it. Otherwise it counts as a failed attempt, which
+`interruptions` normally records before the message is loaded.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from embedq.broker.ready import Entry
 from embedq.broker.state import GroupState, Lease, LivenessCheck
 from embedq.lifecycle import Outcome
 from embedq.storage.ops import Op, Reissue
+from embedq.storage.read import ranges
+from embedq.storage.read.open_deliveries import open_before
 from embedq.storage.read.sessions import awaited_sessions
 from embedq.storage.rows import DeliveryRow, LastDelivery
 from embedq.storage.writer import Task
@@ -38,6 +41,18 @@ def expect_sessions(engine: Core, tokens: Collection[bytes]) -> None:
     if tokens or awaited:
         found = {id_: token for token, id_ in engine.store.find_sessions(tokens).items()}
         engine.recovered_leases = RecoveredLeases(found | awaited, awaited)
+
+
+def left_open(engine: Core) -> list[DeliveryRow]:
+    """Return the open deliveries of earlier hosts in seq order. Does not require the lock."""
+    # Everything up to a group's floor is settled, so the scan skips that part of the history.
+    spans = ranges.merged(
+        span
+        for group in engine.groups()
+        if group.hold_ms is None
+        for span in group.queue.spans(group.floor)
+    )
+    return engine.store.query(lambda db: open_before(db, spans, engine.store.epoch))
 
 
 def adopt_delivery(engine: Core, group: GroupState, seq: int, entry: Entry) -> bool:

@@ -177,6 +177,8 @@ class RecoveredLeases:
         self.counters: set[int] = set()
         #: The number of unstarted deliveries that were released at startup, by session id.
         self.released: dict[int, int] = {}
+        #: The seqs of the running deliveries that were closed at startup, by session id.
+        self.interrupted: dict[int, list[int]] = {}
 
     def notify(self, recovered: RecoveredLease) -> None:
         """Record a recovered lease and pass it to the subscriber."""

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from embedq.broker.core import Core, ExclusiveOpsTask
 from embedq.broker.expiry import ExpiryScanner
 from embedq.broker.gaps import GapScanner, gaps_to_save
+from embedq.broker.interruptions import Interruptions
 from embedq.broker.jobs.cleanup import JobCleanup
 from embedq.broker.jobs.resumption import run_due_batch
 from embedq.broker.offsets import enforce_max_hold, expire_read_messages
@@ -66,6 +67,7 @@ class Maintenance:
         self._swept_at = self._saved_at
         self._gap_scanner = GapScanner(engine)
         self.expiry = ExpiryScanner(engine)
+        self.interruptions = Interruptions(engine)
         self._session_sweeper = SessionSweeper(engine)
         self._job_cleanup = JobCleanup(engine)
         self._last_activity = self._saved_activity = (-1, -1)
@@ -177,6 +179,11 @@ class Maintenance:
         self._wake.set()
         if self._thread is not None:
             self._thread.join()
+        self.report_interruptions()
+
+    def report_interruptions(self) -> None:
+        """Emit the pending events about interrupted attempts. Takes the writer lock."""
+        self.interruptions.report()
 
     # Maintenance steps
 
@@ -188,6 +195,7 @@ class Maintenance:
             self._check_disk_space,
             self._engine.pending_releases.retry,  # before their leases can expire
             self._expire_leases,
+            self.interruptions.run,
             self._expire_messages,
             self._run_workflows,
             self._apply_retention,

@@ -179,9 +179,9 @@ def _path_problem(path: str) -> tuple[str, str] | None:
 
 def open_readonly(common: GlobalOptions) -> ReadOnlyStore:
     """Open a read-only view of the database, which does not block its host."""
-    from embedq.storage.read.readonly import ReadOnlyStore  # noqa: PLC0415
+    from embedq.app.status_reader import StatusReader  # noqa: PLC0415
 
-    return ReadOnlyStore(existing_path(common))
+    return StatusReader(existing_path(common))
 
 
 def open_reader(common: GlobalOptions) -> ReadOnlyStore | RemoteReader:
@@ -266,7 +266,7 @@ def _open_offline(path: str, settings: Settings) -> Engine:
 
     engine = open_engine(path, durability=settings.durability, maintenance=False)
     try:
-        recover_progress(engine)
+        recover_progress(engine, settings.redact)
     except BaseException:
         engine.close()
         raise

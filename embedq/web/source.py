@@ -16,6 +16,7 @@ from typing import Final
 
 from embedq.app.broker import Broker
 from embedq.app.roles import open_node
+from embedq.app.status_reader import StatusReader
 from embedq.broker.backend import Backend
 from embedq.broker.redaction import Redact
 from embedq.broker.redactor import Redactor
@@ -58,7 +59,7 @@ class Source(ABC):
 
     def reader(self) -> DatabaseReader:
         """Return read access to the stored data."""
-        return ReadOnlyStore(self.path)
+        return StatusReader(self.path)
 
 
 class BrokerSource(Source):

@@ -77,11 +77,13 @@ class HistoryRecorder:
         for lease in leases:
             self.record_failure(lease.group, lease.seq)
 
-    def record_interrupted(self, group: GroupState, seq: int, attempt: int) -> None:
-        """Count an attempt that ended with the previous host. Repeated calls have no effect."""
-        if (group.id, seq, attempt) not in self._interrupted:
-            self._interrupted.add((group.id, seq, attempt))
-            self.record_failure(group, seq)
+    def record_interrupted(self, group: GroupState, seq: int, attempt: int) -> bool:
+        """Count an attempt that ended with the previous host, or return False if it is counted."""
+        if (group.id, seq, attempt) in self._interrupted:
+            return False
+        self._interrupted.add((group.id, seq, attempt))
+        self.record_failure(group, seq)
+        return True
 
     def record_failure(self, group: GroupState, seq: int) -> None:
         """Count one failed attempt."""

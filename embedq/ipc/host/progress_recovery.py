@@ -8,10 +8,13 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from embedq.broker.acks import save_results_op
+from embedq.broker.crash_reports import describe_crash
 from embedq.broker.dispositions import AckWithResult
 from embedq.broker.engine import Engine
+from embedq.broker.interruptions import Interruption, by_host
+from embedq.broker.lease_recovery import left_open
 from embedq.broker.leases import is_unique_counter
-from embedq.broker.redaction import encode_error
+from embedq.broker.redaction import Redact, encode_error
 from embedq.broker.refill import rebuild_index
 from embedq.broker.state import GroupState
 from embedq.errors import EmbedqError
@@ -21,8 +24,8 @@ from embedq.ipc.progress.tracker import HOST_TOKEN_PREFIX
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.storage.ops import Ack, Fail, Op, Release
-from embedq.storage.read.open_deliveries import open_deliveries_of
-from embedq.storage.rows import DeliveryRow
+from embedq.storage.read.open_deliveries import resumable_sessions
+from embedq.storage.rows import CrashReport, DeliveryRow
 from embedq.storage.sqlite import SqliteStore
 from embedq.storage.writer import Task
 
@@ -31,14 +34,16 @@ _log = logging.getLogger("embedq.ipc")
 _OUTCOME_LOST: Final = ErrorInfo.capped(
     "OutcomeLost", "the attempt ended, but its result or error was lost in a crash"
 )
+#: A network client cannot have crashed the process that sent it a message.
+_RUNNING: Final = {Progress.STARTED: Outcome.CRASHED, Progress.LISTENER: Outcome.TIMED_OUT}
 
 
-def recover_progress(engine: Engine) -> None:
-    """Commit what the progress tables of exited processes record. Call before the first claim.
+def recover_progress(engine: Engine, redact: Redact | None = None) -> None:
+    """Settle the open deliveries of exited processes. Call before the first claim.
 
-    Unstarted deliveries are released and finished ones are settled. Running ones stay open, and
-    count as crashed when their message is loaded. Doing this at startup preserves the delivery
-    order, and does not depend on whether this host ever consumes from those queues.
+    Unstarted deliveries are released, finished ones are settled, and running ones become failed
+    attempts. Doing this at startup preserves the delivery order, and does not depend on whether
+    this host ever consumes from those queues. `redact` is applied to crash reports.
     """
     store = engine.store
     if not isinstance(store, SqliteStore):
@@ -55,11 +60,41 @@ def recover_progress(engine: Engine) -> None:
             if not is_alive(path) and (words := read_slots(path)):
                 progress[session] = decode_words(words)
                 results |= saved_results(path, words)
+        rows = left_open(engine) if progress or not store.clean else []
         if progress:
-            engine.writer.run(_RecoverProgress(engine, store, progress, results, hosts))
+            tracked = [row for row in rows if row.session in progress]
+            engine.writer.run(_RecoverProgress(engine, tracked, progress, results, hosts))
+        if rows:
+            _record_interruptions(engine, rows, progress, hosts, redact)
     except (OSError, EmbedqError) as error:
-        # The IPC server treats the sessions as crashed clients, and so tries again.
-        _log.warning("cannot recover the prefetched messages of %s: %s", engine.path, error)
+        # The IPC server and maintenance try again.
+        _log.warning("cannot recover the open deliveries of %s: %s", engine.path, error)
+
+
+def _record_interruptions(
+    engine: Engine,
+    rows: Sequence[DeliveryRow],
+    progress: Mapping[int, Mapping[int, Progress]],
+    hosts: set[int],
+    redact: Redact | None,
+) -> None:
+    """Record the running deliveries of the previous host and of the clients in `progress`."""
+    tokens = engine.reader.read(resumable_sessions, {row.session or 0 for row in rows})
+    client_died = describe_crash(CrashReport(), "worker")
+    found = []
+    started: dict[int, list[int]] = {}
+    for row in rows:
+        session = row.session or 0
+        if session in progress and session not in hosts:
+            state = progress[session].get(row.counter)
+            if state in _RUNNING and is_unique_counter(row.counter):
+                found.append(Interruption(row, _RUNNING[state], client_died))
+                started.setdefault(session, []).append(row.seq)
+        elif session in progress or session not in tokens or session == engine.listener_session:
+            found.append(by_host(engine, row))
+    engine.maintenance.interruptions.record(found, redact)
+    if engine.recovered_leases is not None:
+        engine.recovered_leases.interrupted = started
 
 
 class _RecoverProgress(Task):
@@ -69,26 +104,26 @@ class _RecoverProgress(Task):
         "_acks",
         "_engine",
         "_hosts",
+        "_open",
         "_progress",
         "_released",
         "_results",
         "_rows",
-        "_store",
     )
 
-    exclusive = True  # `prepare` reads the open deliveries from the store
+    exclusive = True
 
     def __init__(
         self,
         engine: Engine,
-        store: SqliteStore,
+        rows: Sequence[DeliveryRow],
         progress: Mapping[int, Mapping[int, Progress]],
         results: Mapping[int, AckWithResult],
         hosts: set[int],
     ) -> None:
         super().__init__(64)
         self._engine = engine
-        self._store = store
+        self._open = rows
         self._progress = progress
         self._results = results
         self._hosts = hosts
@@ -101,7 +136,7 @@ class _RecoverProgress(Task):
         self._released: Counter[int] = Counter()
         ops: list[Op] = []
         results: list[tuple[int, int, AckWithResult]] = []
-        for row in self._store.read(lambda db: open_deliveries_of(db, self._progress)):
+        for row in self._open:
             group, session = groups.get(row.group), row.session or 0
             if group is None or not is_unique_counter(row.counter):
                 continue
@@ -117,8 +152,8 @@ class _RecoverProgress(Task):
             elif progress is Progress.FAILED:
                 error = encode_error(_OUTCOME_LOST, None)
                 ops.append(Fail(group.id, row.seq, row.attempt, now, Outcome.FAILED, now, error))
-            elif session not in self._hosts:
-                continue  # the IPC server records the client's crash
+            else:
+                continue  # see `_record_interruptions`
             self._rows.append((group, row))
         if results:
             ops.append(save_results_op(results, now))

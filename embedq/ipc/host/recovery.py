@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -16,7 +15,7 @@ from embedq.broker.dispositions import ACK, RELEASED, UNSTARTED, Disposition, Na
 from embedq.broker.engine import Engine
 from embedq.broker.failure_log import log_kill
 from embedq.broker.idempotence import RequestLog
-from embedq.broker.lease_recovery import PresentedLease, ReissueTask
+from embedq.broker.lease_recovery import PresentedLease, ReissueTask, left_open
 from embedq.broker.leases import RecoveredLease, RecoveredLeases
 from embedq.broker.state import Lease
 from embedq.errors import EmbedqError, StoreFailed
@@ -29,7 +28,6 @@ from embedq.ipc.protocol import KILLED_FOR_TIMEOUT, WorkerExit
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.storage.ops import CloseSession, StopAwaiting
-from embedq.storage.read.open_deliveries import open_deliveries_of
 from embedq.storage.rows import CrashReport, DeliveryRow
 
 if TYPE_CHECKING:
@@ -237,17 +235,17 @@ class SessionCleanup:
         if recovered is None or not session.recovering:
             return None
         if self._recovered_rows is None:  # one scan serves all sessions
-            query = partial(open_deliveries_of, sessions=set(recovered.sessions))
             try:
-                self._recovered_rows = self._engine.store.query(query)
+                self._recovered_rows = left_open(self._engine)
             except EmbedqError as error:
                 _log.warning("cannot count the deliveries of %s: %s", session, error)
                 return None
         rows = [row for row in self._recovered_rows if row.session == session.id]
         progress = session.progress_of_rows(rows)
         running = {Progress.STARTED, Progress.LISTENER}
+        started = [row.seq for row, state in zip(rows, progress, strict=True) if state in running]
         return DeliverySummary(
-            [row.seq for row, state in zip(rows, progress, strict=True) if state in running],
+            recovered.interrupted.get(session.id, []) + started,
             progress.count(None) + recovered.released.get(session.id, 0),
         )
 

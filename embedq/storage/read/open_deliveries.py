@@ -1,21 +1,27 @@
-"""The query for the deliveries that sessions have left open."""
+"""Queries for the deliveries that earlier hosts left open."""
 
 import sqlite3
-from collections.abc import Container
+from collections.abc import Iterable
 
+from embedq.storage.read.ranges import Range
 from embedq.storage.rows import DeliveryRow
 from embedq.storage.statements import DELIVERY_COLUMNS
 
-#: Everything up to a group's floor is settled, so the scan can skip that part of the history.
 _OPEN = (
     f"SELECT {DELIVERY_COLUMNS} FROM delivery "
-    "WHERE seq > (SELECT min(floor) FROM consumer_group) AND ended IS NULL ORDER BY seq"
+    "WHERE seq>? AND seq<=? AND ended IS NULL AND epoch<? ORDER BY seq"
 )
 
 
-def open_deliveries_of(
-    connection: sqlite3.Connection, sessions: Container[int]
-) -> list[DeliveryRow]:
-    """Return the open deliveries of these sessions in seq order. Scans the delivery table."""
-    rows = map(DeliveryRow._make, connection.execute(_OPEN))
-    return [row for row in rows if row.session in sessions]
+def open_before(db: sqlite3.Connection, spans: Iterable[Range], epoch: int) -> list[DeliveryRow]:
+    """Return the open deliveries from before `epoch`. Scans all deliveries in `spans`."""
+    return [DeliveryRow._make(row) for span in spans for row in db.execute(_OPEN, (*span, epoch))]
+
+
+def resumable_sessions(db: sqlite3.Connection, ids: Iterable[int]) -> dict[int, bytes]:
+    """Return the tokens of those of the sessions that have one, by id."""
+    query = (
+        "SELECT id,token FROM session "
+        "WHERE id IN (SELECT value FROM json_each(?)) AND typeof(token)='blob'"
+    )
+    return dict(db.execute(query, (str(list(ids)),)))

@@ -58,6 +58,12 @@ class DatabaseReader:
         """Return `query(connection, *args, **kwargs)`. A long query delays checkpoints."""
         return self._run(lambda db: query(db, *args, **kwargs))
 
+    def read_status(
+        self, query: Callable[Concatenate[Connection, P], T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Like `read`, for a query that reports deliveries as running. See `StatusReader`."""
+        return self.read(query, *args, **kwargs)
+
     def now_ms(self) -> int:
         """Return the wall clock in milliseconds."""
         return int(self._clock.time() * 1000)
@@ -92,11 +98,13 @@ class DatabaseReader:
 
     def deliveries(self, seqs: list[int]) -> list[DeliveryRow]:
         """Return the deliveries of some messages."""
-        return self.read(lambda db: [row for seq in seqs for row in queries.deliveries(db, seq)])
+        return self.read_status(
+            lambda db: [row for seq in seqs for row in queries.deliveries(db, seq)]
+        )
 
     def job_get(self, seq: int) -> jobs.JobRecord | None:
         """Return a job, or None if it does not exist or has expired."""
-        return self.read(jobs.get_job, seq, self.now_ms())
+        return self.read_status(jobs.get_job, seq, self.now_ms())
 
     def job_list(
         self,
@@ -110,7 +118,7 @@ class DatabaseReader:
         live_spans: Callable[[str], list[ranges.Range]] | None = None,
     ) -> list[jobs.JobRecord]:
         """Return a page of jobs, newest first. See `jobs.list_jobs`."""
-        return self.read(
+        return self.read_status(
             jobs.list_jobs,
             self.now_ms(),
             state=state,
@@ -136,7 +144,7 @@ class DatabaseReader:
         live_spans: job_scan.LiveSpans | None = None,
     ) -> job_scan.ScanResult:
         """Filter or count the next jobs. See `job_scan.scan`."""
-        return self.read(
+        return self.read_status(
             job_scan.scan,
             self.ids,
             self.now_ms(),
@@ -158,7 +166,7 @@ class DatabaseReader:
     def schedule_list(self) -> list[jobs.ScheduleRecord]:
         """Return all schedules in name order."""
         now = self.now_ms()
-        return self.read(
+        return self.read_status(
             lambda db: [jobs.with_last_state(db, each, now) for each in jobs.schedules(db)]
         )
 

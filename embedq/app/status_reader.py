@@ -1,0 +1,65 @@
+"""Read-only access that does not report the deliveries of exited processes as running.
+
+A host records interrupted attempts when it opens the database. Until then they are still open in
+the file, so the status queries read a temporary view that takes the place of the delivery table.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+from embedq.errors import EmbedqError
+from embedq.storage.disk.lockfile import owner_of
+from embedq.storage.read.interrupted import SessionProgress, close_interrupted
+from embedq.storage.read.readonly import ReadOnlyStore
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class StatusReader(ReadOnlyStore):
+    """A `ReadOnlyStore` that checks the holders of open deliveries if no host is running."""
+
+    def read_status(
+        self,
+        query: Callable[Concatenate[Any, P], T],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> T:
+        """Like `read`, but without the open deliveries that no running process holds.
+
+        Those that have started appear as crashed attempts, and the others are omitted.
+        """
+
+        def run(db: Any) -> T:  # noqa: ANN401  # only storage imports sqlite3
+            # The snapshot has begun, so it has no deliveries of a host that starts later.
+            if not self._has_host():
+                close_interrupted(db, partial(_read_progress, self.path))
+            return query(db, *args, **kwargs)
+
+        return self.read(run)
+
+    def _has_host(self) -> bool:
+        try:
+            owner = owner_of(self.path)
+        except EmbedqError:
+            return True  # unknown, so report what is stored
+        return owner is not None and owner.alive
+
+
+def _read_progress(path: str, token: bytes) -> SessionProgress:
+    """Read the progress table of a session. A session without one has no local process."""
+    from embedq.ipc import runtime_dir  # noqa: PLC0415  # needed only after a crash
+    from embedq.ipc.progress import table  # noqa: PLC0415
+
+    try:
+        file = runtime_dir.progress_path(runtime_dir.progress_dirs(path), token)
+        if table.is_alive(file):
+            return "running"
+        words = table.read_slots(file)
+    except (OSError, EmbedqError):
+        return "running"  # unknown, so report what is stored
+    return table.decode_words(words) if words else "interrupted"

@@ -1,0 +1,192 @@
+"""The attempts that a crashed host left open are recorded without a consumer."""
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from embedq import QueuePolicy
+from embedq.app.status_reader import StatusReader
+from embedq.broker import interruptions
+from embedq.broker.core import ExclusiveOpsTask
+from embedq.broker.host import open_engine
+from embedq.broker.refill import refill_index
+from embedq.ipc.host.progress_recovery import recover_progress
+from embedq.ipc.progress.tracker import HostTracker
+from embedq.ipc.runtime_dir import previous_sessions
+from embedq.lifecycle import Outcome
+from embedq.message import draft
+from embedq.storage.ops import OpenSession
+from tests.ipc.hosts import Client, Hosts, put
+from tests.polling import wait_until
+
+
+class Host:
+    """Successive hosts of one database."""
+
+    def __init__(self, path):
+        self.path = path
+        self.open()
+
+    def open(self):
+        survivors = previous_sessions(self.path)
+        self.engine = open_engine(self.path, maintenance=False, survivors=survivors)
+        recover_progress(self.engine, lambda text: text.replace("process", "***"))
+        self.events = []
+        self.engine.events.on("*", self.events.append)
+        self.group = self.engine.group(self.engine.queue("q"))
+
+    def die(self):
+        self.engine.events.close()
+        self.engine.writer.close()
+        self.engine.store.close(clean=False)
+
+    def restart(self):
+        self.die()
+        self.open()
+
+    def put(self, count=1, body=b"x", **options):
+        receipts = self.engine.put_drafts(self.group.queue, [draft(body, **options)] * count)
+        return [each.seq for each in receipts]
+
+    def claim(self, limit=9, **options):
+        return [(e.seq, e.attempt) for e in self.engine.claim(self.group, limit, **options)]
+
+    def outcomes(self, seq):
+        return [row.outcome for row in self.engine.store.deliveries(seq)]
+
+    def dead(self):
+        return [row.reason for row in self.engine.store.dead(self.group.queue.id, 0, 9)]
+
+    def names(self):
+        self.engine.events.flush()
+        return [event.name for event in self.events]
+
+
+@pytest.fixture
+def host(tmp_path):
+    host = Host(tmp_path / "q.db")
+    yield host
+    host.engine.close()
+
+
+@pytest.mark.parametrize("options", [{}, {"priority": 5}, {"ordering_key": "k"}], ids=str)
+@pytest.mark.parametrize("listener", [False, True])
+def test_attempt_is_closed_at_opening_and_retried_first(host, options, listener):
+    first, second = host.put(2, **options)
+    host.claim(1, session=host.engine.listener_session if listener else None)
+    host.restart()
+    (row,) = host.engine.store.deliveries(first)
+    assert row.outcome == (Outcome.TIMED_OUT if listener else Outcome.CRASHED)
+    assert b"(*** " in row.error
+    (lease,) = host.engine.claim(host.group, 1)
+    assert (lease.seq, lease.attempt, lease.is_suspect) == (first, 2, not listener)
+    assert host.claim() == ([] if "ordering_key" in options else [(second, 1)])
+    expected = ["lease_expired"] if listener else ["crashed_delivery", "suspect"]
+    assert host.names() == expected
+
+
+@pytest.mark.parametrize(
+    ("queue", "consumer", "job", "message", "is_last"),
+    [
+        (1, None, None, None, True),
+        (2, None, None, None, False),
+        (1, 2, None, None, False),
+        (1, 0, None, None, False),
+        (2, 1, None, None, True),
+        (1, 1, 2, None, False),
+        (2, 2, 1, None, True),
+        (1, 1, 1, 2, False),
+        (2, 2, 2, 1, True),
+    ],
+)
+def test_last_attempt_is_dead_lettered_by_its_limit(host, queue, consumer, job, message, is_last):
+    host.engine.queue("q", QueuePolicy(max_attempts=queue))
+    host.engine.admin.job_register("q")
+    if consumer is not None:
+        host.engine.set_max_attempts(host.group, consumer)
+    if job is not None:
+        host.engine.set_job_attempts(host.group, {"j": job})
+    _, following = host.put(2, b'{"job":"j"}', ordering_key="k", max_attempts=message)
+    host.claim()
+    host.restart()
+    assert host.dead() == ["crashed"] * is_last
+    if is_last:
+        assert host.claim() == [(following, 1)]
+        assert host.names() == ["crashed_delivery", "dead"]
+
+
+def test_limit_of_an_earlier_host_does_not_apply(host):
+    host.engine.set_max_attempts(host.group, 1)
+    host.restart()
+    host.put()
+    host.claim()
+    host.restart()
+    assert host.dead() == []
+
+
+def test_unknown_limit_is_left_to_the_next_claim(host):
+    host.engine.queue("q", QueuePolicy(max_attempts=1))
+    (seq,) = host.put()
+    host.claim()
+    host.die()
+    with closing(sqlite3.connect(host.path)) as db, db:  # release 0.3.0 saves no limits
+        db.execute("DELETE FROM meta WHERE key LIKE 'attempts:%'")
+    host.open()
+    assert (host.outcomes(seq), host.dead()) == ([Outcome.CRASHED], [])
+    assert (host.claim(), host.dead()) == ([], ["crashed"])
+
+
+def test_crashes_are_counted_once_however_many_hosts_follow(host):
+    host.put()
+    for attempt in (1, 2, 3):
+        assert (host.dead(), host.claim()) == ([], [(1, attempt)])
+        host.restart()
+        host.restart()
+    assert host.dead() == ["crashed"]
+
+
+def test_unstarted_prefetched_message_costs_no_attempt(host):
+    seqs = host.put(2)
+    tracker = HostTracker(host.engine)
+    tracker.open()
+    leases = host.engine.claim(host.group, 2, session=tracker.claim_options["session"])
+    tracker.track(leases, lambda: True)
+    tracker.started(leases[0])
+    tracker._table.close(remove=False)
+    host.die()
+    expected = [(seqs[0], Outcome.CRASHED)]
+    assert [(row.seq, row.outcome) for row in StatusReader(host.path).deliveries(seqs)] == expected
+    host.open()
+    assert [(row.seq, row.outcome) for row in host.engine.reader.deliveries(seqs)] == expected
+
+
+@pytest.mark.parametrize("loaded", [False, True])
+def test_client_without_a_progress_table_has_time_to_reconnect(host, monkeypatch, loaded):
+    session = OpenSession("client", host.engine.now_ms(), bytes(16))
+    host.engine.writer.run(ExclusiveOpsTask([session]))
+    (seq,) = host.put()
+    host.claim(session=session.id)
+    host.restart()
+    monkeypatch.setattr(interruptions, "SWEEP_AFTER_S", 1e9)
+    host.engine.maintenance.run_once()
+    assert host.outcomes(seq) == [None]
+    if loaded:
+        while (source := host.group.index.needs_refill(1, host.engine.now_ms())) is not None:
+            refill_index(host.engine, host.group, source, 1)
+    monkeypatch.setattr(interruptions, "SWEEP_AFTER_S", 0)
+    host.engine.maintenance.run_once()
+    assert host.outcomes(seq) == [Outcome.CRASHED]
+    assert host.claim() == [(seq, 2)]
+    assert host.names().count("crashed_delivery") == 1
+
+
+def test_client_that_never_reconnects_loses_its_deliveries(tmp_path, monkeypatch):
+    monkeypatch.setattr(interruptions, "SWEEP_AFTER_S", 0)
+    with closing(Hosts(tmp_path / "q.db")) as hosts:
+        hosts.open()
+        seqs = put(hosts, 2)
+        Client(hosts).claim(2, started=1)
+        hosts.open(grace_s=0.01)
+        read = hosts.engine.reader.deliveries
+        wait_until(lambda: [(e.seq, e.outcome) for e in read(seqs)] == [(1, Outcome.CRASHED)])
