@@ -52,6 +52,8 @@ def figures(rng, deliveries, **more):
         waits=deliveries,
         wait=Durations(wait / 3, wait, 4 * wait, 9 * wait, deliveries * wait / 2, p95=2 * wait),
         run=Durations(run / 4, run, 3 * run, 20 * run, deliveries * run / 2, p95=2 * run),
+        finished=deliveries - bad,
+        end_to_end=Durations(wait / 2, wait, 5 * wait, 9 * wait, deliveries * wait / 2, 3 * wait),
         first=START,
         last=START + timedelta(hours=30),
         **more,
@@ -60,9 +62,11 @@ def figures(rng, deliveries, **more):
 
 def _sum(parts, **more):
     """Sum the counts and take the maximum of the durations."""
-    counted = "deliveries messages acked acked_at_once failed timed_out dead waits".split()
+    counted = (
+        "deliveries messages acked acked_at_once failed timed_out dead waits finished".split()
+    )
     summed = {name: sum(getattr(one, name) for one in parts) for name in counted}
-    for kind in ("wait", "run"):
+    for kind in ("wait", "run", "end_to_end"):
         times = [getattr(one, kind) for one in parts]
         longest = {n: max(getattr(one, n) for one in times) for n in Durations.__struct_fields__}
         summed[kind] = replace(Durations(**longest), total=sum(one.total for one in times))
@@ -81,6 +85,10 @@ def many(names, hours=30, seed=1):
     queue_intervals = [
         figures(rng, rng.randrange(1, 90), since=at, queue=name) for at in since for name in apart
     ]
+    steps = [
+        StepStats(job=one.queue, step=one.queue, runs=9, failed=2, interrupted=1, run=one.run)
+        for one in queues
+    ]
     return ReportData(
         source="the archive shop",
         total=total,
@@ -91,10 +99,8 @@ def many(names, hours=30, seed=1):
             for n, one in enumerate(queues)
         ],
         jobs=[replace(one, queue=None, job=one.queue) for one in queues],
-        steps=[
-            StepStats(job=one.queue, step=one.queue, runs=9, failed=2, interrupted=1, run=one.run)
-            for one in queues
-        ],
+        steps=steps,
+        step_groups=steps,
         queue_count=len(names),
         consumer_count=len(names),
         worker_count=len(names),
@@ -110,6 +116,26 @@ def many(names, hours=30, seed=1):
         failures=causes,
         letters=[_letters(one) for one in causes],
         letter_count=sum(one.dead for one in causes),
+    )
+
+
+def first_attempts(**queues):
+    """Create hourly report data from the (failures, attempts) of each hour and queue."""
+
+    def interval(hour, queue, *samples):
+        failures, attempts = map(sum, zip(*samples, strict=True))
+        since = START + timedelta(hours=hour)
+        return DeliveryStats(queue=queue, since=since, messages=attempts, failed_at_once=failures)
+
+    hours = list(enumerate(zip(*queues.values(), strict=True)))
+    return replace(
+        nothing(),
+        intervals=[interval(hour, None, *samples) for hour, samples in hours],
+        queue_intervals=[
+            interval(hour, queue, sample)
+            for hour, samples in hours
+            for queue, sample in zip(queues, samples, strict=True)
+        ],
     )
 
 

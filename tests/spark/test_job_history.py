@@ -4,7 +4,17 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from embedq import Broker, JobFailed, RetryPolicy, current_job, step, wait_for
+from embedq import (
+    Broker,
+    JobFailed,
+    RetryPolicy,
+    continue_as,
+    current_job,
+    gather,
+    sleep,
+    step,
+    wait_for,
+)
 from embedq.broker.jobs.schedules import TICK_HEADER
 from tests.ipc.test_features import host
 from tests.polling import wait_until
@@ -163,6 +173,11 @@ def test_report_of_an_archive_has_statistics_per_job_and_step(spark, shop, tmp_p
         ("order", "charge", 5, 1, 0, 2, 2),
         ("order", "reserve", 4, 0, 0, 2, 4),
     ]
+    assert table("jobs", "job finished end_to_end_longest_s") == [
+        ("order", 4, 6),
+        ("mail", 1, 3603),
+    ]
+    assert table("step_groups", "step names runs") == [("charge", 1, 5), ("reserve", 1, 4)]
     page = reported.page.read_text()
     assert "most of their time running" in page
     assert "Steps by job" in page
@@ -187,3 +202,53 @@ def test_job_whose_attempts_start_again_is_one_call(spark, path, clock, tmp_path
         ("renew", len(HISTORY), 1, 1, 0),
         ("plain", 1, 1, 1, 1),
     ]
+    (renew,) = read(reported, "jobs")
+    assert (renew["finished"], renew["end_to_end_total_s"]) == (1, 7 + 2 * 65)
+
+
+def test_report_has_end_to_end_times_and_groups_of_steps(spark, path, clock, tmp_path):
+    from embedq.spark.pipelines import report
+
+    broker = Broker(path, clock=clock, durability="normal")
+    options = {"queue": "flows", "retain": "1d", "retry": RetryPolicy(1)}
+    child = broker.job(lambda: clock.advance(20), name="child", **options)
+    unfinished = broker.job(lambda: wait_for("never"), name="unfinished", **options)
+    scheduled = broker.job(lambda: None, name="scheduled", **options)
+
+    @broker.job(name="parent", **options)
+    def parent(round_number: int):
+        if round_number == 1:
+            sleep("pause", "100s")
+            continue_as(parent.call(2))
+        for page in range(3):
+            step(f"page-{page}", clock.advance, page + 1)
+        gather("children", [child.call()])
+        step("upload-s3", clock.advance, 4)
+
+    with broker:
+        unfinished.enqueue()
+        handle = parent.enqueue(1)
+        broker.join()
+        clock.advance(100)
+        since = int(clock.time() * 1000)  # the period cuts the workflow
+        wait_until(
+            lambda: broker.backend.maintenance.wake_due() or handle.status().state == "succeeded"
+        )
+        tick = {TICK_HEADER: str(int(clock.time() - 600) * 1000)}
+        scheduled.using(headers=tick).enqueue().result(TIMEOUT_S)
+    source = {"path": str(path), "subscribe": "flows"}
+    reported = report(spark, source, tmp_path / "report", startingTimestamp=since)
+    jobs = {
+        row["job"]: (row["finished"], row["end_to_end_p50_s"]) for row in read(reported, "jobs")
+    }
+    assert jobs == {"parent": (1, 130), "child": (1, 20), "scheduled": (1, 600)}
+    assert len(read(reported, "steps")) == 4
+    columns = ("step", "names", "runs", "run_p50_s", "run_total_s")
+    assert [tuple(row[name] for name in columns) for row in read(reported, "step_groups")] == [
+        ("page-*", 3, 3, 2, 6),
+        ("upload-s3", 1, 1, 4, 4),
+    ]
+    page = reported.page.read_text()
+    assert "End-to-end time of job <b>parent</b>" in page
+    assert "page-* (3 names)" in page
+    assert "page-1" not in page

@@ -100,6 +100,8 @@ def test_archive_statistics_match_python(spark, tmp_path):
     from embedq.spark.pipelines import report
 
     rows = history()
+    failure = next(row for row in rows if (row["outcome"], row["attempt"]) == ("failed", 1))
+    rows += [failure | {"id": f"spike-{n}"} for n in range(30)]
     write(tmp_path / "archive", rows)
     steps: list[str] = []
     reported = report(spark, tmp_path / "archive", tmp_path / "report", progress=steps.append)
@@ -108,12 +110,22 @@ def test_archive_statistics_match_python(spark, tmp_path):
     assert len(steps) > 3
     assert len(reported.plots) == 5
     assert "The archive has no dead letters" in reported.page.read_text()
+    assert f"Failure spike in queue <b>{failure['queue']}</b>" in reported.page.read_text()
     assert "wait time includes any requested delay" in reported.page.read_text()
 
     queues = read(reported, "queues")
     assert len(queues) == len({row["queue"] for row in rows})
     for line in queues:
         check(line, [row for row in rows if row["queue"] == line["queue"]])
+        elapsed = seconds(
+            row["ended_at"] - row["put_at"]
+            for row in tried
+            if row["queue"] == line["queue"]
+            and row["outcome"] in {"acked", "dead"}
+            and row["put_at"]
+        )
+        assert line["finished"] == len(elapsed)
+        assert line["end_to_end_total_s"] == pytest.approx(sum(elapsed))
     for line in read(reported, "workers"):
         of = {key: line[key] for key in ("queue", "group", "worker")}
         check(line, [row for row in tried if of.items() <= row.items()])
@@ -144,6 +156,47 @@ def test_archive_statistics_match_python(spark, tmp_path):
     for line in causes:
         assert line["ids"]
         assert all(known[id]["queue"] == line["queue"] for id in line["ids"].split())
+
+
+#: The expected groups, each with its step names.
+STEP_GROUPS = {
+    "page-*": ["page-1", "page-2", "page-17"],
+    "page *": ["page 17", "page 18"],
+    "step:*/fetch": ["step:3/fetch", "step:4/fetch"],
+    "step:*/store": ["step:3/store", "step:4/store"],
+    "upload-s3[*]": ["upload-s3[0]", "upload-s3[1]"],
+    "day_*": ["day_2026-03-01", "day_2026-03-02T08:00:00+01:00", "day_2026-03-03T08:00:00.5Z"],
+    "user *": ["user 123e4567-e89b-12d3-a456-426614174000", f"user {0xABC1 << 112:x}", "user 7"],
+    "bill-*": [f"bill-01ARZ3NDEKTSV4RRFFQ69G5FA{letter}" for letter in "ABCD"],
+    "part*": ["part1", "part2", "part3", "part10"],
+    "shard*-row-*": [f"shard{shard}-row-{row}" for shard in range(4) for row in range(2)],
+    "*": ["1", "2"],
+    **{
+        name: [name]
+        for name in (
+            "upload-s3",
+            "sha1",
+            "sha256",
+            "sha512",
+            "wait-30",
+            "is-defaced",
+            "is-effaced",
+            "größe1",
+            "größe2",
+        )
+    },
+}
+
+
+def test_step_names_are_grouped_only_if_their_job_has_variants(spark):
+    from embedq.spark.pipelines.reports.step_names import group_names
+
+    expected = {
+        ("sync", name, group, len(names)) for group, names in STEP_GROUPS.items() for name in names
+    } | {("other", "page-1", "page-1", 1)}
+    values = ",".join(f"('{job}', '{name}')" for job, name, *_ in [*expected, *expected])
+    runs = spark.sql(f"SELECT * FROM VALUES {values} AS runs(job, name)")
+    assert sorted(map(tuple, group_names(runs).collect())) == sorted(expected)
 
 
 def test_live_report_uses_the_same_fingerprints_as_triage(spark, tmp_path):

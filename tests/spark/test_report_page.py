@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import csv
+import random
 import struct
+import sys
 import warnings
 from datetime import UTC, datetime, timedelta
 from html.parser import HTMLParser
@@ -12,7 +14,9 @@ import pytest
 from msgspec.structs import replace
 
 from embedq.spark.pipelines.reports import findings, formatting
-from embedq.spark.pipelines.reports.model import DeliveryStats, interval_for
+from embedq.spark.pipelines.reports.model import DeliveryStats, Durations, interval_for
+from embedq.spark.pipelines.reports.spikes import find_spike
+from tests import processes
 from tests.spark import report_samples as samples
 
 pytestmark = pytest.mark.spark  # matplotlib and pyarrow are needed, but no JVM
@@ -177,7 +181,7 @@ def test_csv_cells_cannot_be_formulas(tmp_path):
 
     measured = samples.many(list(samples.HOSTILE))
     paths = write_tables(measured, tmp_path)
-    assert len(paths) == 24
+    assert len(paths) == 26
     with (tmp_path / "queues.csv").open(encoding="utf-8", newline="") as file:
         rows = list(csv.DictReader(file))
     assert len(rows) == len(samples.HOSTILE)
@@ -215,6 +219,119 @@ def test_summary_names_the_slowest_and_the_most_failing_job_with_a_step():
         assert "job" in finding.before
         assert finding.subject == "orders"
         assert '"orders"' in finding.detail
+
+
+def sentences(summary):
+    return [
+        "".join((it.before, it.subject and " ", *it[1:3], " ", it.detail)).replace(
+            "\N{NO-BREAK SPACE}", " "
+        )
+        for it in summary
+    ]
+
+
+@pytest.mark.parametrize("noun", ["job", "queue"])
+def test_summary_has_the_end_to_end_time_only_if_wait_and_run_time_omit_most_of_it(noun):
+    def stats(name, *times):
+        wait, run, elapsed = (Durations(*[value] * 6) for value in times)
+        counts = dict.fromkeys(("deliveries", "messages", "waits", "finished"), 1)
+        return DeliveryStats(
+            queue=name, job=name, wait=wait, run=run, end_to_end=elapsed, **counts
+        )
+
+    def summary(*rows):
+        data = replace(samples.nothing(), total=rows[0], **{f"{noun}s": rows})
+        return sentences(findings.slow(data))
+
+    others = stats("slow", 1, 60, 62), stats("instant", 0, 0, 0.001)
+    assert "suspensions" not in "".join(summary(*others))
+    headline, finding, *_ = summary(*others, stats("nap", 0, 0, 1), stats("trip", 0.04, 0.1, 4.3))
+    assert headline.startswith("Apart from delays, suspensions and retries, messages spend")
+    assert finding.startswith(f"End-to-end time of {noun} trip: p50 4.3 s, p95 4.3 s.")
+
+
+QUIET = [(1, 100)] * 10
+
+
+@pytest.mark.parametrize(
+    ("queues", "where", "size"),
+    [
+        ({"a": [*QUIET, (40, 100), (0, 2), (50, 98), *QUIET]}, " in queue a", "45 % (90 of 200)"),
+        (
+            {"busy": [(900, 90_000)] * 23, "a": [*QUIET, *[(20, 100)] * 3, *QUIET]},
+            " in queue a",
+            "20 % (60 of 300)",
+        ),
+        (
+            {"idle": [(0, 50)] * 23, "a": [*QUIET, *[(20, 100)] * 3, *QUIET]},
+            " in queue a",
+            "20 % (60 of 300)",
+        ),
+        (dict.fromkeys("ab", (*QUIET, *[(20, 100)] * 3, *QUIET)), "", "20 % (120 of 600)"),
+    ],
+    ids=["one queue", "beside a busy queue", "beside a healthy queue", "all queues"],
+)
+def test_summary_has_the_time_and_size_of_a_failure_spike(queues, where, size):
+    (spike,) = sentences(findings.failing(samples.first_attempts(**queues)))
+    assert spike.startswith(
+        f"Failure spike{where} from 2026-03-01 18:00:00 to 2026-03-01 21:00:00 UTC: "
+        f"{size.replace('%', '% of first attempts failed')}. At other times, 1.0 % failed"
+    )
+
+
+@pytest.mark.parametrize(
+    "hours",
+    [
+        [(50, 100)],
+        [(0, 9)] * 9,
+        [(9, 9)] * 9,
+        [(0, 1000)] * 9 + [(4, 4)],
+        [(0, 3), (1, 3), (5, 6), (0, 2)],
+        [(1000, 100_000)] * 9 + [(2000, 100_000)],
+        [(0, 100)] * 2 + [(30, 100)] * 8,
+        [(10, 100)] * 9 + [(1000, 10_000)],
+    ],
+    ids=[
+        "one interval",
+        "no failures",
+        "only failures",
+        "few failures",
+        "small sample",
+        "small rise",
+        "most of the period",
+        "more traffic",
+    ],
+)
+def test_no_failure_spike(hours):
+    assert find_spike(samples.first_attempts(a=hours)) is None
+
+
+def test_random_failures_at_a_constant_rate_are_not_a_spike():
+    rng = random.Random(1)
+    for _ in range(300):
+        rate, size = rng.choice((0.01, 0.1, 0.3)), rng.choice((2, 10, 50))
+        attempts = [rng.randrange(size) for _ in range(rng.randrange(2, 40))]
+        hours = [(sum(rng.random() < rate for _ in range(n)), n) for n in attempts]
+        assert find_spike(samples.first_attempts(a=hours)) is None, hours
+
+
+def test_tables_start_with_the_columns_of_the_last_release(tmp_path, release_envs):
+    from embedq.spark.pipelines.reports.tables import write_tables
+
+    script = (
+        "from pathlib import Path\n"
+        "from embedq.spark.pipelines.reports import model, tables\n"
+        "data = model.ReportData(source='', total=model.DeliveryStats())\n"
+        "tables.write_tables(data, Path('old'))"
+    )
+    processes.run(
+        [sys.executable, "-c", script], cwd=tmp_path, env=release_envs["0.3.0"], check=True
+    )
+    write_tables(samples.nothing(), tmp_path)
+    released = {path.name: path.read_text().strip() for path in (tmp_path / "old").glob("*.csv")}
+    assert len(released) == 12
+    for name, header in released.items():
+        assert f"{(tmp_path / name).read_text().strip()},".startswith(f"{header},")
 
 
 def test_page_without_history_makes_no_claim_about_failures():

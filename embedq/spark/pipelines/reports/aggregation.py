@@ -6,7 +6,7 @@ Only bounded results reach the driver. Percentiles use `percentile_approx`, whic
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
@@ -32,6 +32,7 @@ from embedq.spark.pipelines.reports.model import (
     StepStats,
     interval_for,
 )
+from embedq.spark.pipelines.reports.step_names import group_names
 from embedq.storage.read.jobs import JOB_GROUP
 
 if TYPE_CHECKING:
@@ -85,9 +86,11 @@ def _breakdowns(
     span, intervals, queue_intervals = _over_time(rows, total, queues)
     runs, waits = _slowest(rows)
     jobs = _by_job(rows)
+    steps, step_groups = _by_step(rows) if jobs else ([], [])
     return {
         "jobs": jobs,
-        "steps": _by_step(rows) if jobs else [],
+        "steps": steps,
+        "step_groups": step_groups,
         "queue_count": counts["queues"],
         "consumer_count": counts["consumers"],
         "worker_count": counts["workers"],
@@ -103,12 +106,17 @@ def _breakdowns(
 
 
 def _with_durations(history: DataFrame) -> DataFrame:
-    """Compute wait and run times. Attempt 0 marks a message settled without a delivery."""
+    """Compute the durations. Attempt 0 marks a message settled without a delivery."""
     started, ended = f.unix_micros("started_at"), f.unix_micros("ended_at")
     # Earlier releases did not record the lateness.
     lateness = f.round(f.col("lateness_s") * _MICRO).cast("long")
     waited, ran = f.coalesce(lateness, started - f.unix_micros("put_at")), ended - started
     zero = f.lit(0).cast("long")
+    # The last attempt has all that the end-to-end time needs, so the report's period cannot cut
+    # it. `due_at` counts only as the tick of a schedule, before the put: a later value can be the
+    # end of a delay or the last resumption, and the history does not distinguish them.
+    is_last = f.col("outcome").isin("acked", "dead") & (f.col("attempt") > 0)
+    elapsed = ended - f.unix_micros(f.least("put_at", "due_at"))
     return history.select(
         "queue",
         "group",
@@ -129,6 +137,7 @@ def _with_durations(history: DataFrame) -> DataFrame:
         f.when((f.col("attempt") > 0) & (ran < 0), zero)
         .when(f.col("attempt") > 0, ran)
         .alias("run"),
+        f.when(is_last & (elapsed < 0), zero).when(is_last, elapsed).alias("end_to_end"),
     )
 
 
@@ -153,6 +162,9 @@ def _aggregates() -> list[Column]:
         f.count_if("is_first").alias("messages"),
         *(f.count_if(outcome == name).alias(name) for name in _OUTCOMES),
         f.count_if((outcome == "acked") & f.col("is_first")).alias("acked_at_once"),
+        f.count_if(outcome.isin(*RETRY_OUTCOMES, "dead") & f.col("is_first")).alias(
+            "failed_at_once"
+        ),
         f.count("wait").alias("waits"),
         f.count_if(f.col("wait").isNotNull() & f.col("from_put")).alias("waits_from_put"),
         *_times("wait"),
@@ -160,6 +172,10 @@ def _aggregates() -> list[Column]:
         f.min("started").alias("first"),
         f.max("ended").alias("last"),
     ]
+
+
+def _end_to_end() -> list[Column]:
+    return [f.count("end_to_end").alias("finished"), *_times("end_to_end")]
 
 
 def _times(name: str) -> list[Column]:
@@ -175,18 +191,22 @@ _COUNTED: Final = (
     "messages",
     *_OUTCOMES,
     "acked_at_once",
+    "failed_at_once",
     "waits",
     "waits_from_put",
 )
 
 
 def _stats(row: Row, *keys: str) -> DeliveryStats:
+    has_end_to_end = "finished" in row
     return DeliveryStats(
         **{key: row[key] for key in keys},
         **{name: row[name] for name in _COUNTED},
         since=from_micros(row["since"]) if "since" in row else None,
         wait=_read_times(row, "wait"),
         run=_read_times(row, "run"),
+        finished=row["finished"] if has_end_to_end else 0,
+        end_to_end=_read_times(row, "end_to_end") if has_end_to_end else Durations(),
         first=_optional_time(row["first"]),
         last=_optional_time(row["last"]),
     )
@@ -204,7 +224,7 @@ def _by_queue(rows: DataFrame) -> tuple[DeliveryStats, list[DeliveryStats]]:
     """Return overall and per-queue statistics, busiest queue first."""
     result = (
         rows.rollup("queue")
-        .agg(f.grouping_id().alias("level"), *_aggregates())
+        .agg(f.grouping_id().alias("level"), *_aggregates(), *_end_to_end())
         .orderBy(f.desc("level"), f.desc("deliveries"), "queue")
         .limit(MAX_ROWS + 1)
         .collect()
@@ -231,25 +251,36 @@ def _by_consumer(rows: DataFrame) -> tuple[list[DeliveryStats], list[DeliverySta
     return _grouped(delivered, "queue", "group"), _grouped(delivered, "queue", "group", "worker")
 
 
-def _grouped(rows: DataFrame, *keys: str) -> list[DeliveryStats]:
-    result = rows.groupBy(*keys).agg(*_aggregates()).orderBy(f.desc("run_total"), *keys)
+def _grouped(rows: DataFrame, *keys: str, extra: Sequence[Column] = ()) -> list[DeliveryStats]:
+    result = rows.groupBy(*keys).agg(*_aggregates(), *extra).orderBy(f.desc("run_total"), *keys)
     return [_stats(row, *keys) for row in result.limit(MAX_ROWS).collect()]
 
 
 def _by_job(rows: DataFrame) -> list[DeliveryStats]:
     """Return statistics per job, by descending total run time."""
     # Other groups of a job queue receive the calls, but do not run them.
-    return _grouped(rows.where(f.col("job").isNotNull() & (f.col("group") == JOB_GROUP)), "job")
+    calls = rows.where(f.col("job").isNotNull() & (f.col("group") == JOB_GROUP))
+    return _grouped(calls, "job", extra=_end_to_end())
 
 
-def _by_step(rows: DataFrame) -> list[StepStats]:
-    """Return statistics per job and step, by descending total run time."""
-    result = (
+def _by_step(rows: DataFrame) -> tuple[list[StepStats], list[StepStats]]:
+    """Return statistics per step name and per group of names, by descending total run time."""
+    runs = (
         rows.where(f.col("job").isNotNull())
         .select("job", f.inline("steps"))
         .withColumn("run", f.round(f.col("duration_s") * _MICRO).cast("long"))
-        .groupBy("job", f.col("name").alias("step"))
+    )
+    steps = _step_stats(runs.withColumns({"step": f.col("name"), "names": f.lit(1)}))
+    if len(steps) < MAX_ROWS and not any(c.isdigit() for item in steps for c in item.step):
+        return steps, steps  # no name has a number
+    return steps, _step_stats(runs.join(group_names(runs), ["job", "name"]))
+
+
+def _step_stats(runs: DataFrame) -> list[StepStats]:
+    result = (
+        runs.groupBy("job", "step")
         .agg(
+            f.max("names").alias("names"),
             f.count(f.lit(1)).alias("runs"),
             *(f.count_if(f.col("outcome") == o).alias(o) for o in ("failed", "interrupted")),
             *_times("run"),
@@ -258,7 +289,7 @@ def _by_step(rows: DataFrame) -> list[StepStats]:
         .limit(MAX_ROWS)
         .collect()
     )
-    names = ("job", "step", "runs", "failed", "interrupted")
+    names = ("job", "step", "names", "runs", "failed", "interrupted")
     return [
         StepStats(**{name: row[name] for name in names}, run=_read_times(row, "run"))
         for row in result

@@ -10,14 +10,20 @@ from embedq.spark.pipelines.reports.model import (
     DeliveryStats,
     Failure,
     ReportData,
+    StepStats,
     group_by_fingerprint,
 )
+from embedq.spark.pipelines.reports.spikes import find_spike
 
 #: A queue is named if it has at least this share of the total, and this multiple of the mean.
 _MIN_SHARE: Final = 0.2
 _MIN_MEAN_RATIO: Final = 1.5
 #: An interval is named if its p50 wait is at least this multiple of the overall p50.
 _MIN_PEAK_RATIO: Final = 1.5
+#: A p50 end-to-end time is named if it is this multiple of the p50 wait and run times, and
+#: at least this many seconds.
+_MIN_END_TO_END_RATIO: Final = 2
+_MIN_END_TO_END_S: Final = 0.1
 _NAME_CHARS: Final = 60
 _MESSAGE_CHARS: Final = 140
 _NAMED_QUEUES: Final = 5
@@ -37,8 +43,9 @@ def slow(data: ReportData) -> list[Finding]:
     total = data.total
     if not total.deliveries:
         return [Finding(no_deliveries(data))]
-    job = _slowest_job(data)
-    findings = [_waiting_or_running(total), *job]
+    job, end_to_end = _slowest_job(data), _longest_end_to_end(data)
+    subject = "Apart from delays, suspensions and retries, messages" if end_to_end else "Messages"
+    findings = [_waiting_or_running(total, subject), *end_to_end, *job]
     findings += _dominant_queue(data, "wait time", _wait_total, _wait_detail)
     findings += [] if job else _dominant_queue(data, "run time", _run_total, _run_detail)
     findings += _worst_span(data)
@@ -72,23 +79,53 @@ def omissions(data: ReportData) -> list[str]:
     return notices
 
 
+def _longest_end_to_end(data: ReportData) -> list[Finding]:
+    """Name the slowest job, or else queue, whose wait and run times omit most of its time."""
+
+    def elapsed(stats: DeliveryStats) -> float:
+        return stats.end_to_end.p50 or 0
+
+    def is_mostly_omitted(stats: DeliveryStats) -> bool:
+        known = (stats.wait.p50 or 0) + (stats.run.p50 or 0)
+        return elapsed(stats) >= max(_MIN_END_TO_END_S, _MIN_END_TO_END_RATIO * known)
+
+    for noun, rows in (("job", data.jobs), ("queue", data.queues)):
+        if worst := max(filter(is_mostly_omitted, rows), key=elapsed, default=None):
+            time = worst.end_to_end
+            return [
+                Finding(
+                    f"End-to-end time of {noun}",
+                    text(getattr(worst, noun), _NAME_CHARS),
+                    f": p50 {seconds(time.p50)}, p95 {seconds(time.p95)}.",
+                    "Most of that time is in delays, suspensions or retries. Wait time: p50 "
+                    f"{seconds(worst.wait.p50)}. Run time: p50 {seconds(worst.run.p50)}.",
+                )
+            ]
+    return []
+
+
 def _slowest_job(data: ReportData) -> list[Finding]:
     """Name the job with the most run time, if its share is large, and its slowest step."""
     if not data.jobs or data.jobs[0].run.total <= _MIN_SHARE * data.total.run.total:
         return []
     job = data.jobs[0]
-    step = next((step for step in data.steps if step.job == job.job), None)
+    step = next((step for step in data.step_groups if step.job == job.job), None)
     return [
         Finding(
             f"{share(job.run.total, data.total.run.total)} of total run time is in job",
             text(job.job, _NAME_CHARS),
             f": p50 {seconds(job.run.p50)}, p95 {seconds(job.run.p95)}.",
-            ""
-            if step is None
-            else f'Step "{text(step.step, _NAME_CHARS)}" takes '
-            f"{share(min(step.run.total, job.run.total), job.run.total)} of that time.",
+            "" if step is None else _step_share(step, data),
         )
     ]
+
+
+def _step_share(step: StepStats, data: ReportData) -> str:
+    name, run_total = text(step.step, _NAME_CHARS), data.jobs[0].run.total
+    # The history has the steps of a run that ended in a suspension, but not its run time.
+    if sum(item.run.total for item in data.step_groups if item.job == step.job) > run_total:
+        return f'Its slowest step is "{name}", with {seconds(step.run.total)} in total.'
+    return f'Step "{name}" takes {share(step.run.total, run_total)} of that time.'
 
 
 def _failing_job(data: ReportData) -> list[Finding]:
@@ -96,7 +133,9 @@ def _failing_job(data: ReportData) -> list[Finding]:
     job = max(data.jobs, key=lambda item: item.unsuccessful, default=None)
     if job is None or not job.unsuccessful:
         return []
-    steps = {s.step: s.unsuccessful for s in data.steps if s.job == job.job and s.unsuccessful}
+    steps = {
+        s.step: s.unsuccessful for s in data.step_groups if s.job == job.job and s.unsuccessful
+    }
     step = max(steps, key=steps.__getitem__, default=None)
     return [
         Finding(
@@ -111,7 +150,7 @@ def _failing_job(data: ReportData) -> list[Finding]:
     ]
 
 
-def _waiting_or_running(total: DeliveryStats) -> Finding:
+def _waiting_or_running(total: DeliveryStats, subject: str) -> Finding:
     wait, run = total.wait, total.run
     if wait.p99 is None or run.p99 is None or not total.waits:
         return Finding(
@@ -119,9 +158,8 @@ def _waiting_or_running(total: DeliveryStats) -> Finding:
             detail="Wait times are unknown because the messages are no longer stored.",
         )
     waits, mean_run = wait.total / total.waits, run.total / total.deliveries
-    headline = f"Messages spend most of their time {'waiting' if waits > mean_run else 'running'}."
     return Finding(
-        headline,
+        f"{subject} spend most of their time {'waiting' if waits > mean_run else 'running'}.",
         detail=(
             f"Wait time: p50 {seconds(wait.p50)}, p99 {seconds(wait.p99)}, max "
             f"{seconds(wait.longest)}. Run time: p50 {seconds(run.p50)}, p99 {seconds(run.p99)}, "
@@ -195,6 +233,7 @@ def failing(data: ReportData) -> list[Finding]:
     """Return at least one failure finding, most important first."""
     total = data.total
     findings = [_rate(total)] if total.unsuccessful else []
+    findings += _spike(data)
     findings += _failing_job(data)
     causes = group_by_fingerprint(data.failures, lambda row: row.deliveries)
     findings += [_cause(rows, total.unsuccessful) for rows in causes[:2]]
@@ -219,6 +258,23 @@ def _rate(total: DeliveryStats) -> Finding:
             f"{count(total.dead)} dead-lettered."
         ),
     )
+
+
+def _spike(data: ReportData) -> list[Finding]:
+    spike = find_spike(data)
+    if spike is None:
+        return []
+    inside, outside = spike.inside, spike.outside
+    return [
+        Finding(
+            "Failure spike" if spike.queue is None else "Failure spike in queue",
+            "" if spike.queue is None else text(spike.queue, _NAME_CHARS),
+            f" from {timestamp(spike.start)} to {timestamp(spike.end)} UTC: {share(*inside)} of "
+            f"first attempts failed ({count(inside.failures)} of {count(inside.attempts)}).",
+            f"At other times, {share(*outside)} failed "
+            f"({count(outside.failures)} of {count(outside.attempts)}).",
+        )
+    ]
 
 
 def _cause(rows: list[Failure], total_failures: int) -> Finding:

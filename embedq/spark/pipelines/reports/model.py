@@ -37,7 +37,9 @@ class DeliveryStats(msgspec.Struct, frozen=True, kw_only=True):
     A key that is None covers all values. `since` is the start of the interval, in UTC. `messages`
     counts first attempts. Outcome counts include messages settled without a delivery. `wait` is
     the time from the due time to the first attempt, with `waits` samples. Of these,
-    `waits_from_put` have no recorded due time. `run` is the duration of a delivery.
+    `waits_from_put` have no recorded due time. `run` is the duration of a delivery. `end_to_end`
+    is the time from the put to the end of the last attempt, with `finished` samples. Only the
+    statistics of the total, of queues and of jobs have it.
     """
 
     queue: str | None = None
@@ -49,6 +51,7 @@ class DeliveryStats(msgspec.Struct, frozen=True, kw_only=True):
     messages: int = 0
     acked: int = 0
     acked_at_once: int = 0
+    failed_at_once: int = 0
     failed: int = 0
     timed_out: int = 0
     crashed: int = 0
@@ -59,6 +62,8 @@ class DeliveryStats(msgspec.Struct, frozen=True, kw_only=True):
     waits_from_put: int = 0
     wait: Durations = Durations()
     run: Durations = Durations()
+    finished: int = 0
+    end_to_end: Durations = Durations()
     first: datetime | None = None
     last: datetime | None = None
 
@@ -69,7 +74,10 @@ class DeliveryStats(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StepStats(msgspec.Struct, frozen=True, kw_only=True):
-    """Statistics for one step of a job. `interrupted` counts runs whose attempt ended first."""
+    """Statistics for one step of a job, or for a group of steps with `names` different names.
+
+    `interrupted` counts runs whose attempt ended first.
+    """
 
     job: str
     step: str
@@ -77,6 +85,7 @@ class StepStats(msgspec.Struct, frozen=True, kw_only=True):
     failed: int
     interrupted: int
     run: Durations
+    names: int = 1
 
     @property
     def unsuccessful(self) -> int:
@@ -153,6 +162,7 @@ class ReportData(msgspec.Struct, frozen=True, kw_only=True):
     The lists are truncated, and the `*_count` fields hold the full counts. `interval_s` is the
     interval length of `intervals` and `queue_intervals`. `letters` is None if dead letters were
     not archived. `without_history` names the queues whose deliveries are known to be missing.
+    `step_groups` combines the `steps` whose names differ only in numbers or ids.
     """
 
     source: str
@@ -162,6 +172,7 @@ class ReportData(msgspec.Struct, frozen=True, kw_only=True):
     workers: list[DeliveryStats] = []
     jobs: list[DeliveryStats] = []
     steps: list[StepStats] = []
+    step_groups: list[StepStats] = []
     without_history: list[str] = []
     queue_count: int = 0
     consumer_count: int = 0

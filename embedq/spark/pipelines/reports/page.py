@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from base64 import b64encode
+from collections import defaultdict
 from collections.abc import Sequence
 from datetime import datetime
 from functools import lru_cache
@@ -30,6 +31,7 @@ from embedq.spark.pipelines.reports.model import (
     Failure,
     ReportData,
     SlowDelivery,
+    StepStats,
     group_by_fingerprint,
 )
 
@@ -104,6 +106,8 @@ def page(
         no_deliveries=findings.no_deliveries(data),
         tiles=_tiles(data),
         jobs=_jobs(data),
+        end_to_end=_end_to_end(data.jobs, "job"),
+        queues_end_to_end=_end_to_end(data.queues, "queue"),
         steps=_steps(data),
         pictures=pictures,
         queues=_queues(data),
@@ -269,23 +273,55 @@ def _jobs(data: ReportData) -> Table:
     return Table("Jobs by total run time", columns, rows, _more_rows(len(data.jobs)))
 
 
+def _end_to_end(items: Sequence[DeliveryStats], key: str) -> Table:
+    """Return the end-to-end times of jobs or queues."""
+    known = sorted(
+        (item for item in items if item.finished), key=lambda item: -(item.end_to_end.p50 or 0)
+    )
+    shown = known[:_PAGE_ROWS]
+    largest = max((item.end_to_end.p50 or 0 for item in shown), default=0)
+    rows = [
+        [
+            Cell(text(getattr(item, key), _NAME_CHARS), "name"),
+            Cell(count(item.finished)),
+            Cell(seconds(time.p50), fraction=(time.p50 or 0) / (largest or 1)),
+            *(Cell(seconds(value)) for value in (time.p95, time.p99, time.longest)),
+        ]
+        for item in shown
+        for time in [item.end_to_end]
+    ]
+    columns = [(key, "name"), *_numbers("finished, p50, p95, p99, max")]
+    return Table(f"End-to-end time by {key}", columns, rows, _more_rows(len(known), _PAGE_ROWS))
+
+
 def _steps(data: ReportData) -> Table:
+    steps = data.step_groups
     rank = {job.job: number for number, job in enumerate(data.jobs)}
-    totals = {job.job: job.run.total for job in data.jobs}
+    # Steps can exceed the run time if they are concurrent, or if their run was suspended.
+    totals: defaultdict[str | None, float] = defaultdict(float)
+    for step in steps:
+        totals[step.job] += step.run.total
+    for job in data.jobs:
+        totals[job.job] = max(totals[job.job], job.run.total)
     rows = [
         [
             Cell(text(step.job, _NAME_CHARS), "name"),
-            Cell(text(step.step, _NAME_CHARS), "name"),
+            Cell(_step_name(step), "name"),
             Cell(count(step.runs)),
             _failure_rate(step.unsuccessful, step.runs),
             Cell(count(step.interrupted), is_bad=step.interrupted > 0),
-            *_run_cells(step.run, max(totals.get(step.job, 0), step.run.total)),
+            *_run_cells(step.run, totals[step.job]),
         ]
-        for step in sorted(data.steps[:_PAGE_JOB_ROWS], key=lambda s: rank.get(s.job, len(rank)))
+        for step in sorted(steps[:_PAGE_JOB_ROWS], key=lambda s: rank.get(s.job, len(rank)))
     ]
     labels = "runs, failure rate, interrupted, p50, p95, max, share of the job's run time"
     columns = [("job", "name"), ("step", "name"), *_numbers(labels)]
-    return Table("Steps by job and total run time", columns, rows, _more_rows(len(data.steps)))
+    return Table("Steps by job and total run time", columns, rows, _more_rows(len(steps)))
+
+
+def _step_name(step: StepStats) -> str:
+    name = text(step.step, _NAME_CHARS)
+    return name if step.names == 1 else f"{name} ({count(step.names)} names)"
 
 
 def _numbers(labels: str) -> list[tuple[str, str]]:
@@ -304,11 +340,11 @@ def _run_cells(run: Durations, whole: float) -> list[Cell]:
     ]
 
 
-def _more_rows(rows: int) -> str:
-    if rows <= _PAGE_JOB_ROWS:
+def _more_rows(rows: int, shown: int = _PAGE_JOB_ROWS) -> str:
+    if rows <= shown:
         return ""
     at_least = "at least " if rows == MAX_ROWS else ""
-    return f"and {at_least}{count(rows - _PAGE_JOB_ROWS)} more; see tables/"
+    return f"and {at_least}{count(rows - shown)} more; see tables/"
 
 
 def _letters(data: ReportData) -> Table:

@@ -61,6 +61,15 @@ _STATS: Final[Columns] = {
     **_times("run", "p50", "p90", "p99"),
     **_timestamps("first", "last"),
 }
+_END_TO_END: Final[Columns] = {
+    **_counts("finished"),
+    **_times("end_to_end", "p50", "p90", "p95", "p99"),
+}
+_STEPS: Final[Columns] = {
+    **_texts("job", "step"),
+    **_counts("runs", "failed", "interrupted"),
+    **_times("run", "p50", "p90", "p95", "p99"),
+}
 _IDS: Final[Columns] = {"ids": (pa.string(), lambda row: " ".join(row.ids))}
 _SLOW: Final[Columns] = {
     **_texts("queue", "group", "id", "worker"),
@@ -70,16 +79,19 @@ _SLOW: Final[Columns] = {
     "wait_s": (pa.float64(), lambda row: row.wait),
     "run_s": (pa.float64(), lambda row: row.run),
 }
+#: Programs may read columns by position, so new columns go at the end.
 _TABLES: Final[Mapping[str, Columns]] = {
-    "queues": {**_texts("queue"), **_STATS},
+    "queues": {**_texts("queue"), **_STATS, **_END_TO_END},
     "consumers": {**_texts("queue", "group"), **_STATS},
     "workers": {**_texts("queue", "group", "worker"), **_STATS},
-    "jobs": {**_texts("job"), **_STATS, **_times("wait", "p95"), **_times("run", "p95")},
-    "steps": {
-        **_texts("job", "step"),
-        **_counts("runs", "failed", "interrupted"),
-        **_times("run", "p50", "p90", "p95", "p99"),
+    "jobs": {
+        **_texts("job"),
+        **_STATS,
+        **_times("wait", "p95"),
+        **_times("run", "p95"),
+        **_END_TO_END,
     },
+    "steps": _STEPS,
     "times": {**_timestamps("since"), **_STATS},
     "queue_times": {**_texts("queue"), **_timestamps("since"), **_STATS},
     "attempts": {**_texts("queue"), **_counts("attempt", "acked", "dead", "again")},
@@ -97,6 +109,7 @@ _TABLES: Final[Mapping[str, Columns]] = {
     },
     "longest_runs": _SLOW,
     "longest_waits": _SLOW,
+    "step_groups": {**_STEPS, **_counts("names")},
 }
 Row = DeliveryStats | StepStats | Attempt | Failure | DeadLetterStats | SlowDelivery
 
