@@ -21,6 +21,15 @@ _FACTOR_MAX: Final = 100.0
 _LENGTH_MAX: Final = (1 << 48) - 1
 
 
+class _Default(str):
+    """A default value that `is` distinguishes from an equal argument."""
+
+    __slots__ = ()
+
+
+_DEFAULT_CAP: Final = _Default("10m")
+
+
 class Rng(Protocol):
     """A source of jitter, such as `random.Random`."""
 
@@ -39,7 +48,7 @@ class RetryPolicy:
     Args:
         max_attempts: Total number of attempts, from 1 to 255, or None for unlimited.
         base: The backoff after the first failure.
-        cap: The longest backoff.
+        cap: The longest backoff. The default is 10 minutes, or `base` if that is longer.
         factor: The multiplier for each further failure.
         jitter: "full" waits a random time up to the backoff, "equal" at least half of it, and
             "none" exactly the backoff.
@@ -66,7 +75,7 @@ class RetryPolicy:
         max_attempts: int | None = 5,
         *,
         base: Duration = "1s",
-        cap: Duration = "10m",
+        cap: Duration = _DEFAULT_CAP,
         factor: float = 2.0,
         jitter: Jitter = "full",
         max_age: Duration | None = None,
@@ -80,8 +89,11 @@ class RetryPolicy:
         longest = LIMITS.delay_max_s
         cap_s = _seconds("cap", cap, longest)
         base_s = _seconds("base", base, longest)
+        if cap is _DEFAULT_CAP:
+            cap_s = max(cap_s, base_s)
         if base_s > cap_s:
-            raise _invalid("base", base, f"at most cap={cap_s:g} seconds")
+            hint = "increase cap, which is the longest backoff, or omit it"
+            raise _invalid("base", base, f"at most cap={cap_s:g} seconds", hint)
         if type(factor) not in (int, float) or not 1 <= factor <= _FACTOR_MAX:
             raise _invalid("factor", factor, f"a number from 1 to {_FACTOR_MAX:g}")
         if jitter not in get_args(Jitter):

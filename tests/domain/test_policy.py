@@ -39,6 +39,11 @@ def test_every_spelling_of_a_duration_is_the_same_policy():
     )
 
 
+@pytest.mark.parametrize(("base", "cap"), [(0, 600), ("10m", 600), ("20m", 1200), ("1d", 86_400)])
+def test_the_default_cap_is_never_below_the_base(base, cap):
+    assert RetryPolicy(base=base) == RetryPolicy(base=base, cap=cap)
+
+
 def test_delays_grow_up_to_the_cap():
     policy = RetryPolicy(base="1s", cap="10s", jitter="none")
     assert [policy.delay(n, HIGHEST) for n in range(1, 7)] == [1, 2, 4, 8, 10, 10]
@@ -82,7 +87,8 @@ def test_the_first_attempt_is_number_one(attempt):
         ({"max_attempts": True}, "max_attempts"),
         pytest.param({"max_attempts": 10**10_000}, "max_attempts", id="10000 digits"),
         ({"base": "soon"}, "base"),
-        ({"base": "11m"}, "base"),
+        ({"base": "11m", "cap": "10m"}, "base"),
+        ({"base": "366d"}, "base"),
         ({"cap": "366d"}, "cap"),
         ({"cap": -1}, "cap"),
         ({"factor": 0.5}, "factor"),
