@@ -16,9 +16,10 @@ _ENQUEUE_MANY: Final = "use `broker.jobs.enqueue_many(job.call(item) for item in
 _GET_JOB: Final = "use `broker.get_job(job_id)`"
 _WORKFLOW: Final = (
     "write the sequence as one job, and run each part in it with "
-    "`embedq.gather([job.call(*args)])`"
+    '`embedq.gather("part", [job.call(*args)])`'
 )
 _PATH: Final = 'one SQLite file stores the jobs and their results: `Broker("jobs.db")`'
+_IMPORT: Final = "import the modules that declare jobs before you call `broker.run()`"
 _PER_CALL: Final = "this is an option of each call: "
 _PER_JOB: Final = "this is an option of the declaration: "
 
@@ -99,7 +100,7 @@ EQUIVALENTS: Final[dict[str, dict[str, str]]] = {
         "fsync": 'use `Broker("jobs.db", durability="full")`, which is the default',
         "results": f"{_PER_JOB}`@broker.job(store_result=False)`",
         "default_timeout": f"{_PER_JOB}`@broker.job(timeout=60)`",
-        "include": "import the modules that declare jobs before you call `broker.run()`",
+        "include": _IMPORT,
     },
     "Broker.": {
         "task": "use `@broker.job`",
@@ -117,7 +118,7 @@ EQUIVALENTS: Final[dict[str, dict[str, str]]] = {
         "worker_main create_consumer": "use `broker.run()`",
         "on_startup": "use `@broker.on_worker_start`",
         "on_shutdown": "use `@broker.on_worker_stop`",
-        "autodiscover_tasks": "import the modules that declare jobs before you call `broker.run()`",
+        "autodiscover_tasks": _IMPORT,
         "config_from_object conf": (
             'pass settings to the constructor, as in `Broker("jobs.db", grace="1m")`, '
             "and read them from `broker.settings`"
@@ -131,12 +132,12 @@ EQUIVALENTS: Final[dict[str, dict[str, str]]] = {
             "above `@broker.job`"
         ),
         "delay_on_commit": (
-            "declare an outbox with `broker.outbox(database)`, then use "
+            "set up an outbox with `broker.outbox(database).create_table()`, then use "
             "`job.using(transaction=connection).enqueue(*args)`"
         ),
         "s si signature": (
             "use `job.call(*args, **kwargs)`, and pass the calls to "
-            "`broker.jobs.enqueue_many(calls)` or, inside a job, to `embedq.gather(calls)`"
+            '`broker.jobs.enqueue_many(calls)` or, inside a job, to `embedq.gather("all", calls)`'
         ),
         "map starmap": _ENQUEUE_MANY,
         "apply call_local": "call the job directly: `job(*args, **kwargs)`",

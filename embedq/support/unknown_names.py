@@ -67,9 +67,11 @@ def explain_attributes(cls: C) -> C:
         setattr(cls, name, _ForeignAttribute(cls, name))
 
     def existing_names(self: object) -> list[str]:
-        names = super(cast("Any", cls), self).__dir__()
-        missing = {name for name in FOREIGN_ATTRIBUTES[cls.__name__].split() if name in names}
-        return [name for name in names if name not in missing or hasattr(self, name)]
+        others = [vars(base) for base in type(self).__mro__ if base is not cls]
+        missing = set(FOREIGN_ATTRIBUTES[cls.__name__].split()).difference(
+            getattr(self, "__dict__", ()), *others
+        )
+        return [name for name in super(cast("Any", cls), self).__dir__() if name not in missing]
 
     setattr(cls, "__dir__", existing_names)  # noqa: B010  # mypy refuses the assignment
     return cls
