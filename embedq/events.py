@@ -21,7 +21,7 @@ from embedq.support.locks import new_lock
 from embedq.support.log_entries import LogEntry
 from embedq.support.log_records import install_record_defaults
 from embedq.support.log_routing import prints_attempts, write_selectively
-from embedq.support.printable import escape_controls
+from embedq.support.printable import log_text
 
 #: Maximum number of undispatched events. Further events are dropped and counted.
 BACKLOG: Final = 10_000
@@ -48,7 +48,7 @@ class Notice(NamedTuple):
     def text(self) -> str:
         """The log message. Control characters are escaped, because fields hold external text."""
         known = dict.fromkeys(CATALOGUE[self.name].fields) | dict(self.fields)
-        return escape_controls(log_template(self.name, known).format_map(known), keep="\n\t")
+        return log_text(log_template(self.name, known).format_map(known))
 
     @property
     def queue(self) -> str | None:

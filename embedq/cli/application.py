@@ -103,13 +103,20 @@ def _set_up_django() -> None:
 
 
 def _import_error(module: str, error: BaseException) -> NoApplication:
-    hint = "see the traceback for the location of the error"
+    failure = _failure(f"cannot import module {module!r}", error)
     is_django = type(error).__name__ in {"AppRegistryNotReady", "ImproperlyConfigured"}
     if is_django and not os.environ.get("DJANGO_SETTINGS_MODULE"):
-        hint = "set DJANGO_SETTINGS_MODULE, or use `python manage.py runconsumers`"
+        failure.hint = "set DJANGO_SETTINGS_MODULE, or use `python manage.py runconsumers`"
+    return failure
+
+
+def _failure(problem: str, error: BaseException) -> NoApplication:
+    """Summarize an exception of the application in one line. Its own hint is kept."""
+    message, _, hint = str(error).partition("\nhint: ")
+    first_line = message.partition("\n")[0]
     return NoApplication(
-        f"cannot import module {module!r}: {type(error).__name__}: {error}",
-        hint,
+        f"{problem}: {type(error).__name__}: {first_line}",
+        hint.partition("\n")[0] or "see the traceback for the location of the error",
         _format_traceback(error),
     )
 
@@ -168,11 +175,7 @@ def _call_factory(module: ModuleType, expression: str) -> Broker:
     try:
         result = factory.load()
     except (Exception, SystemExit) as error:
-        raise NoApplication(
-            f"{factory} failed: {type(error).__name__}: {error}",
-            "see the traceback for the location of the error",
-            _format_traceback(error),
-        ) from error
+        raise _failure(f"{factory} failed", error) from error
     broker = _broker_of(result)
     if broker is None:
         candidates = set(_brokers(module).values()) or {

@@ -18,7 +18,7 @@ import click
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError
 from embedq.support.log_routing import TextHandler
-from embedq.support.printable import escape_controls
+from embedq.support.printable import escape_controls, log_text
 
 _BAR_WIDTH: Final = 30
 _REDRAW_S: Final = 0.1
@@ -103,7 +103,7 @@ def print_error(
         data = {"code": code, "message": message, "hint": hint, **_scalar_details(details)}
         text = _json({"error": data})
     else:
-        text = f"error: {escape_controls(message)}"
+        text = f"error: {log_text(message)}"
         if hint:
             text += f"\nhint: {escape_controls(hint)}"
     with suppress(OSError):  # the exit code still reports the failure
@@ -224,7 +224,7 @@ class _WarningHandler(TextHandler):
         self._as_json = as_json
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Print a record. Only the tracebacks of failed attempts may span several lines."""
+        """Print a record, with a traceback only if it is that of a failed attempt."""
         text = record.getMessage()
         if record.name == "embedq.attempts" and record.exc_text:
             text += f"\n{record.exc_text}"
@@ -232,10 +232,9 @@ class _WarningHandler(TextHandler):
             note(_json({"event": "attempt_failed", "text": text}), as_json=False)
             return
         text = f"{record.levelname.lower()}: {text}"
-        if record.name == "embedq.attempts":
-            note(text, as_json=self._as_json, keep="\n\t")
-        else:  # the text of an EmbedqError has its hint on a second line
-            note(text.replace("\nhint: ", "; hint: "), as_json=self._as_json, keep="")
+        if record.name != "embedq.attempts":  # an EmbedqError has its hint on a second line
+            text = log_text(text).replace("\n  hint: ", "; hint: ")
+        note(text, as_json=self._as_json, keep="\n\t")
 
 
 def show_warnings(*, as_json: bool) -> None:

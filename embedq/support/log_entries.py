@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from embedq.support.log_routing import prints_attempts, write_selectively
-from embedq.support.printable import escape_controls
+from embedq.support.printable import escape_controls, log_text
 
 _FRAME: Final = r'(?m)^  File "(.*)", line (\d{1,9}),? in (.*)$'
 _CHAIN: Final = "The above led to the following exception:\n"
@@ -50,7 +50,7 @@ class LogEntry(msgspec.Struct, frozen=True):
             extra={"event": "", "embedq": self.fields},
         )
         if self.error is not None:  # Formatters print this instead of formatting the exception.
-            record.exc_text = escape_controls(format_error(*self.error), keep="\n\t")
+            record.exc_text = format_error(*self.error)
         if self.event and self.logger == "embedq" and self.error is None:
             # The other handlers get the event's record.
             write_selectively(logger, record, prints_attempts)
@@ -65,9 +65,9 @@ class LogEntry(msgspec.Struct, frozen=True):
 
 
 def format_error(type_name: str, message: str, traceback: str) -> str:
-    """Format an error as Python prints an exception."""
+    """Format an error as Python prints an exception, with its texts as `log_text`."""
     head = f"Traceback (most recent call last):\n{traceback.rstrip()}\n" if traceback else ""
-    return f"{head}{type_name}: {message}"
+    return log_text(head) + log_text(f"{type_name}: {message}")
 
 
 def rebuild_exception(type_name: str, message: str, traceback: str) -> Exception:

@@ -1,7 +1,15 @@
-"""Give every record of embedq's loggers the attributes `event` and `embedq`."""
+"""Prepare every record of embedq's loggers for the application's handlers.
+
+A record gets the attributes `event` and `embedq`. Its text may hold data, which must not look like
+another record: only the lines that structure a traceback start in the first column.
+"""
 
 import logging
+import traceback
+from contextlib import suppress
 from typing import Final
+
+from embedq.support.printable import log_text
 
 #: A logger's filters do not apply to its children, so every logger is listed.
 LOGGERS: Final = (
@@ -19,24 +27,48 @@ LOGGERS: Final = (
 )
 
 
-def _add_defaults(record: logging.LogRecord) -> bool:
+def _prepare(record: logging.LogRecord) -> bool:
     vars(record).setdefault("event", "")
     vars(record).setdefault("embedq", {})
+    with suppress(Exception):  # The handlers report a record that cannot be formatted.
+        # `AttemptLog` applies `log_text` to each part, because its messages include tracebacks.
+        if record.name != "embedq.attempts":
+            message = record.getMessage()
+            if (safe := log_text(message)) != message:
+                record.msg, record.args = safe, ()
+        if record.exc_info and (error := record.exc_info[1]) is not None and not record.exc_text:
+            parts = traceback.format_exception(type(error), error, record.exc_info[2])
+            if (safe := traceback_text(parts)) != "".join(parts).removesuffix("\n"):
+                record.exc_text = safe  # Formatters print this instead of formatting the error.
     return True
+
+
+def traceback_text(parts: list[str]) -> str:
+    """Join the result of `traceback.format_exception`, with messages and notes as `log_text`."""
+    text, in_notes = "", False
+    for part in parts:
+        if part.startswith("\n") and part.strip():  # the sentence between chained exceptions
+            text, in_notes = text + part, False
+        elif in_notes:
+            text += log_text(f"\n{part}")[1:]
+        else:
+            text += log_text(part)
+            in_notes = not part.startswith((" ", "Traceback ("))
+    return text.removesuffix("\n")
 
 
 def has_application_filters(logger: logging.Logger) -> bool:
     """Return whether a logger has filters that may drop records."""
-    return any(each is not _add_defaults for each in logger.filters)
+    return any(each is not _prepare for each in logger.filters)
 
 
 def install_record_defaults() -> None:
-    """Add the filter that sets the attributes, ahead of the application's filters.
+    """Add the filter that prepares the records, ahead of the application's filters.
 
     `import embedq` does not load `logging`. This is called by `embedq.events`, which every broker
     imports, and by the packages that can log without a broker.
     """
     for name in LOGGERS:
         filters = logging.getLogger(name).filters
-        if _add_defaults not in filters:
-            filters.insert(0, _add_defaults)
+        if _prepare not in filters:
+            filters.insert(0, _prepare)

@@ -1,5 +1,6 @@
 """Escaping of untrusted text for terminals and logs."""
 
+import re
 from typing import Final
 
 _ESCAPES: Final = {"\n": "\\n", "\r": "\\r", "\t": "\\t"}
@@ -12,6 +13,13 @@ def escape_controls(text: str, *, keep: str = "") -> str:
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() or c in keep else _escaped(c) for c in text)
+
+
+def log_text(text: str) -> str:
+    """Escape control characters and indent further lines, so that none starts a log record."""
+    if text.isprintable():
+        return text
+    return re.sub(r"\n(?=[^ \t\n])", "\n  ", escape_controls(text, keep="\n\t"))
 
 
 def _escaped(character: str) -> str:

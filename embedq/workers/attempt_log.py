@@ -18,6 +18,7 @@ from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS
 from embedq.support.locks import new_lock
 from embedq.support.log_entries import LogEntry, format_error
+from embedq.support.printable import escape_controls
 from embedq.workers.invocation import Invocation
 from embedq.workers.outcomes import describe_error
 from embedq.workers.spec import ConsumerSpec
@@ -239,14 +240,14 @@ class _Attempt:
 
 
 def _prefix(spec: ConsumerSpec, name: str) -> str:
-    return f"queue {spec.queue!r}, group {spec.group!r}: {name}"
+    return f"queue {spec.queue!r}, group {spec.group!r}: {escape_controls(name)}"
 
 
 def _summary(error: tuple[str, str, str] | None) -> str:
     if error is None:
         return ""
     first_line = error[1].partition("\n")[0][:_SUMMARY_CHARS]
-    return f"{error[0]}: {first_line}"
+    return f"{escape_controls(error[0])}: {first_line}"
 
 
 def _outcome_name(outcome: Disposition) -> str:

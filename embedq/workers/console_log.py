@@ -5,13 +5,15 @@ from __future__ import annotations
 import json
 import logging
 import sys
+import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
 from typing import ClassVar, Final, Literal, NamedTuple
 
+from embedq.support.log_records import LOGGERS, traceback_text
 from embedq.support.log_routing import TextHandler
-from embedq.support.printable import escape_controls
+from embedq.support.printable import escape_controls, log_text
 
 LEVELS: Final = ("debug", "info", "warning", "error", "critical")
 LEVEL_HELP: Final = (
@@ -70,7 +72,7 @@ class ConsoleHandler(TextHandler):
         if not options.as_json and _is_printed(record):
             return
         try:
-            text, _, detail = self._hide(self.format(record)).partition("\n")
+            text, _, detail = self._text(record).partition("\n")
             level = record.levelname.lower()
             if options.as_json:
                 line = _json_line(record, level, text, detail)
@@ -86,6 +88,17 @@ class ConsoleHandler(TextHandler):
                 stream.flush()
         except Exception:  # noqa: BLE001 - as in logging.StreamHandler
             self.handleError(record)
+
+    def _text(self, record: logging.LogRecord) -> str:
+        """Return a record's redacted text, in which no data starts a line."""
+        whole = self.format(record)
+        hidden = self._hide(whole)
+        if self._options.as_json or record.name in LOGGERS:  # JSON or the logger has escaped it.
+            return hidden
+        if record.exc_info and hidden == whole and not record.stack_info:
+            parts = traceback.format_exception(*record.exc_info)
+            return f"{log_text(record.message)}\n{traceback_text(parts)}"
+        return log_text(hidden)
 
 
 def _time(record: logging.LogRecord) -> datetime:

@@ -145,3 +145,13 @@ def test_run_sets_up_django_or_explains_how(tmp_path, env):
         with started(tmp_path, env, "run", "shop", "--burst") as process:
             assert text in process.communicate(timeout=TIMEOUT_S)[0]
         assert process.returncode == code
+
+
+@pytest.mark.parametrize("reference", ["shop", "factory:create()"])
+def test_error_of_the_application_is_printed_with_its_own_hint(reference, tmp_path, env):
+    (tmp_path / "shop.py").write_text("import embedq\nembedq.Broker().job(print, retries=3)")
+    (tmp_path / "factory.py").write_text("def create():\n    import shop")
+    with started(tmp_path, env, "run", reference) as process:
+        text = process.communicate(timeout=TIMEOUT_S)[0]
+    assert "\\n" not in text
+    assert text.splitlines()[-1].startswith("hint: use `@broker.job(retry=")

@@ -85,7 +85,7 @@ def test_event_text_escapes_control_characters(events, caplog):
     events.emit("dead", queue="q", group="g", id="1", seq=1, reason="rejected", detail=detail)
     assert events.flush()
     (notice,) = got
-    shown = r"(bell \x07, red \x1b[31m, turned \u202e, half \ud800" "\nnext)"
+    shown = r"(bell \x07, red \x1b[31m, turned \u202e, half \ud800" "\n  next)"
     assert notice.text.endswith(shown)
     assert notice.fields["detail"] == detail
     assert caplog.messages[-1] == notice.text

@@ -1,0 +1,145 @@
+"""No data starts a line of a log, where it could be taken for another record."""
+
+import io
+import logging
+import os
+import sys
+
+import pytest
+
+from embedq import Broker, JobFailed, Reject, RetryPolicy, gather, step
+from embedq.cli.output import _WarningHandler
+from embedq.support.log_records import LOGGERS
+from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
+from tests.processes import PYTHONPATH, TIMEOUT_S, run
+
+BREAKS = ["\n", "\r", "\r\n", "\v", "\f", "\x1c", "\x85", "\u2028", "\x1b[1G", "\n\n"]
+DATA = "start" + "".join(f"{each}FORGED: x" for each in BREAKS)
+DATA += "\nTraceback (most recent call last):\nFORGED: x\n"
+
+
+def check(text):
+    assert "FORGED" in text
+    assert [line for line in text.splitlines() if line.startswith("FORGED")] == []
+    assert text.replace("\n", "").isprintable()
+
+
+def chained(data):
+    try:
+        try:
+            raise KeyError(data) from ExceptionGroup(data, [OSError(data)])  # noqa: TRY301
+        except KeyError as error:
+            error.add_note(data)
+            raise SyntaxError(data, (data, 1, 1, data)) from error
+    except SyntaxError:
+        raise ValueError(data)  # noqa: B904
+
+
+def reject(data):
+    raise Reject(data)
+
+
+def in_a_step(data):
+    step("only", chained, data)
+
+
+@pytest.fixture(params=["application", "console", "command"])
+def output(request, capsys, caplog):
+    """Add a handler to embedq's logger, and return a function that reads what it has printed."""
+    handler = {
+        "application": logging.StreamHandler(sys.stderr),
+        "console": ConsoleHandler(ConsoleOptions("debug"), str),
+        "command": _WarningHandler(as_json=False),
+    }[request.param]
+    stream = io.StringIO()
+    if request.param == "application":
+        handler.setStream(stream)
+    caplog.set_level(logging.DEBUG, "embedq")
+    logging.getLogger("embedq").addHandler(handler)
+    yield lambda: stream.getvalue() + capsys.readouterr().err
+    logging.getLogger("embedq").removeHandler(handler)
+
+
+def test_failed_jobs(output, path):
+    broker = Broker(path)
+    options = {"queue": "q", "retry": RetryPolicy(2, base=0)}
+    jobs = [broker.job(each, **options) for each in (chained, reject, in_a_step)]
+    parent = broker.job(
+        lambda data: gather("all", [jobs[1].call(data)]), name="parent", retry=RetryPolicy(1)
+    )
+    with broker:
+        broker.queue("q").put({"job": DATA, "args": [], "kwargs": {}}, max_attempts=1)
+        for handle in [job.enqueue(DATA) for job in (*jobs, parent)]:
+            with pytest.raises(JobFailed):
+                handle.result(TIMEOUT_S)
+        assert DATA in broker.jobs.list(name=jobs[0].name)[0].error.message
+    text = output()
+    check(text)
+    assert "\nTraceback (most recent call last):\n  File" in text
+    assert "\nValueError: start\n  FORGED" in text
+
+
+APP = """
+import logging
+from embedq import Broker, RetryPolicy
+broker = Broker("q.db")
+
+@broker.job(retry=RetryPolicy(2, base=0))
+def convert(data):
+    logging.getLogger("shop").info("converting %s", data)
+    raise ValueError(data)
+"""
+
+
+@pytest.mark.slow
+def test_run_with_worker_processes(tmp_path):
+    (tmp_path / "shop.py").write_text(APP)
+    producer = Broker(tmp_path / "q.db")
+    producer.job(reject, name="shop.convert", retry=RetryPolicy(2)).enqueue(DATA)
+    producer.stop()
+    command = [sys.executable, "-m", "embedq", "run", "shop", "--burst", "--processes", "1"]
+    done = run(
+        [*command, "--log-level", "info"],
+        cwd=tmp_path,
+        env=os.environ | {"PYTHONPATH": PYTHONPATH},
+        capture_output=True,
+        check=True,
+    )
+    text = done.stderr.decode()
+    check(text)
+    assert "shop: converting start\n  FORGED" in text
+    assert text.count("\nValueError: start\n  FORGED") == 2
+
+
+@pytest.mark.parametrize("name", sorted({*LOGGERS} - {"embedq.attempts"}))
+def test_any_message_or_exception_of_any_logger(name, output):
+    try:
+        chained(DATA)
+    except ValueError:
+        logging.getLogger(name).exception("cannot handle %s", DATA)
+    text = output()
+    check(text)
+    assert "\\n" not in text.partition("Traceback")[0]
+
+
+def test_a_record_without_such_data_is_unchanged(caplog):
+    logging.getLogger("embedq").error("job %s", "a", exc_info=ValueError("b"))
+    filtered = logging.makeLogRecord(vars(caplog.records[0]) | {"exc_text": None})
+    assert logging.getLogger("embedq").filter(filtered)
+    assert (filtered.msg, filtered.args, filtered.exc_text) == ("job %s", ("a",), None)
+
+
+@pytest.mark.parametrize("hide", [str, lambda text: text.replace("start\nFORGED", "***")])
+@pytest.mark.parametrize("with_error", [False, True])
+def test_the_console_escapes_a_record_of_the_application_without_changing_it(
+    hide, with_error, capsys
+):
+    with pytest.raises(ValueError, match="start") as caught:
+        chained(DATA)
+    error = (caught.type, caught.value, caught.tb) if with_error else None
+    record = logging.LogRecord("shop", logging.ERROR, "", 0, "order %s", (DATA,), error)
+    ConsoleHandler(ConsoleOptions("info"), hide).handle(record)
+    text = capsys.readouterr().err
+    check(text)
+    assert ("order ***" in text) == (hide is not str)
+    assert record.getMessage() == f"order {DATA}"
