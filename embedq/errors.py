@@ -239,7 +239,7 @@ class JobFailed(JobError):
     """The job failed permanently. `details` has `id`, `reason`, `error_type` and `traceback`."""
 
     code = "job_failed"
-    hint = "fix the cause, then redrive the dead letter or enqueue the job again"
+    hint = "fix the cause, then run the job again with `embedq jobs redrive ID`"
 
 
 class JobCancelled(JobError):
@@ -414,7 +414,9 @@ class StoreCorrupt(StorageError):
     """The database is inconsistent or fails a checksum."""
 
     code = "store_corrupt"
-    hint = "stop the host, copy the file, then run `embedq salvage` or restore a backup"
+    hint = (
+        "stop the host, copy the file, then run `embedq salvage SOURCE TARGET` or restore a backup"
+    )
 
 
 class StoreClosed(StorageError):
@@ -435,7 +437,7 @@ class SchemaMissing(StorageError):
     """The database lacks required tables or indexes."""
 
     code = "schema_missing"
-    hint = "restore a backup, or run `embedq salvage` to rebuild the database"
+    hint = "restore a backup, or run `embedq salvage SOURCE TARGET` to rebuild the database"
 
 
 class NotAnEmbedqFile(StorageError):

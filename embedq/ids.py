@@ -19,7 +19,9 @@ _TAG_BYTES: Final = 10
 _SEQ_DIGITS: Final = 12
 _ID_CHARS: Final = _SEQ_DIGITS + 2 * _TAG_BYTES
 _HEX: Final = frozenset("0123456789abcdef")
-_OUTBOX_HINT: Final = "a relayed message has a new id, which queue.peek() and `embedq peek` show"
+_OUTBOX_HINT: Final = (
+    "a relayed message has a new id, which queue.peek() and `embedq peek QUEUE` show"
+)
 #: The header in which a job call that came from an outbox keeps the id of its handle.
 OUTBOX_ID_HEADER: Final = "outbox-id"
 

@@ -41,7 +41,7 @@ def _log_groups(node: Node, groups: Collection[tuple[str, str]]) -> None:
         if stats.waiting:
             ready = stats.waiting > stats.delayed
             hint = (
-                "; the queue is paused, so call resume() or run `embedq resume`"
+                "; the queue is paused, so call resume() or run `embedq resume QUEUE`"
                 if paused
                 else "; use broker.join() or --burst to finish the backlog first"
             )

@@ -141,7 +141,7 @@ class Join:
             for name in names:
                 _log.warning(
                     "join() is waiting for %s, which has no running consumer; start the consumers "
-                    "with `with broker:` or `embedq run`, or remove an unused group",
+                    "with `with broker:` or `embedq run MODULE`, or remove an unused group",
                     name,
                 )
 

@@ -165,7 +165,7 @@ def _path_problem(path: str) -> tuple[str, str] | None:
     try:
         mode = Path(path).stat().st_mode
     except (FileNotFoundError, NotADirectoryError):
-        hint = "check --db or the path setting; the application or `embedq put` creates the file"
+        hint = "check --db or the path setting; the application or the first put creates the file"
         return f"database file {path} does not exist", hint
     except OSError as error:
         hint = "check --db and the permissions of its parent directories"

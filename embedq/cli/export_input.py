@@ -24,7 +24,7 @@ _TABLES: Final = ("messages", "dead_letters", "history")
 #: Byte order marks, the padding of UTF-16 and UTF-32, and whitespace.
 _LEADING: Final = b"\xef\xbb\xbf\xff\xfe\0 \t\r\n"
 _PUT_HINT: Final = (
-    "for a file that `embedq export` did not write, use `embedq put --lines` or --csv"
+    "for a file that `embedq export` did not write, use `embedq put QUEUE - --lines` or --csv"
 )
 
 

@@ -190,7 +190,7 @@ dead = LazyGroup(
         "list": _command("dead.list_letters", "List dead letters."),
         "show": _command("dead.show", "Show a dead letter and its attempts."),
         "redrive": _command(
-            "dead.redrive", "Requeue messages. For jobs, use `embedq jobs redrive`."
+            "dead.redrive", "Requeue messages; for jobs, use `embedq jobs redrive ID`."
         ),
         "purge": _command("dead.purge", "Delete dead letters."),
     },

@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
+import shlex
+
 from embedq.errors import JobCancelled, JobError, JobFailed
 from embedq.message import ErrorInfo
 
 
-def job_error(name: str, id: str, state: str, reason: str, error: ErrorInfo | None) -> JobError:
-    """Return the exception for a job in state "failed" or "cancelled"."""
+def redrive_command(id: str, path: str) -> str:
+    """Return the command that redrives a job of the database at `path`, in backticks."""
+    if path == ":memory:":  # No other process can open it.
+        return f"`broker.jobs.redrive([{id!r}])`"
+    return f"`embedq jobs redrive {id} --db {shlex.quote(path)}`"
+
+
+def job_error(
+    name: str, id: str, state: str, reason: str, error: ErrorInfo | None, path: str
+) -> JobError:
+    """Return the exception for a job in state "failed" or "cancelled" in the database `path`."""
     label = f"job {name!r} ({id})"
     if state == "cancelled":
         return JobCancelled(f"{label} was cancelled", id=id)
@@ -16,7 +27,7 @@ def job_error(name: str, id: str, state: str, reason: str, error: ErrorInfo | No
         message += f"\n{error.traceback.rstrip()}\n{error.type}: {error.message}"
     return JobFailed(
         message,
-        hint=f"fix the cause, then run the job again with `embedq jobs redrive {id}`",
+        hint=f"fix the cause, then run the job again with {redrive_command(id, path)}",
         id=id,
         reason=reason.partition(":")[0],
         error_type=error and error.type,

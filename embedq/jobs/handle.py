@@ -333,7 +333,8 @@ class JobHandle(Serializable, Generic[R]):
         label = f"job {record.name!r} ({self.id})"
         if record.state != "succeeded":
             error = record.errors[-1] if record.errors else None
-            raise job_error(record.name, self.id, record.state, record.reason, error)
+            path = self._broker.holder.path
+            raise job_error(record.name, self.id, record.state, record.reason, error, path)
         if record.result is None:
             raise InvalidPayload(f"the result of {label} is damaged", hint="run `embedq check`")
         codec = self._codec_for(record.name)

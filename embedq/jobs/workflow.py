@@ -28,7 +28,7 @@ from embedq.jobs.call_digest import calls_differ, digest_calls
 from embedq.jobs.concurrency import afinish_steps, call_in_thread, finish_steps
 from embedq.jobs.context import CURRENT_JOB, current_job
 from embedq.jobs.continuation import continuation
-from embedq.jobs.failures import job_error
+from embedq.jobs.failures import job_error, redrive_command
 from embedq.jobs.handle import JobHandle
 from embedq.jobs.values import ValueCodec, type_codec
 from embedq.jobs.waits import JobSuspended, Waits
@@ -452,12 +452,14 @@ def _results(
                 continue
             failure = msgspec.json.decode(data, type=ChildFailure)
             id_ = backend.ids.encode(failure.first_seq or page.failed[index])
-            error = job_error(job.name, id_, failure.state, failure.reason, failure.error)
+            error = job_error(
+                job.name, id_, failure.state, failure.reason, failure.error, backend.path
+            )
             if isinstance(error, JobFailed):
                 error.hint = (
                     f"{wait.failed} of {wait.total} calls of gather {wait.name!r} did not "
                     "succeed; if the parent has failed too, fix the cause, then repeat them with "
-                    f"`embedq jobs redrive {waits.delivery.id}`"
+                    f"{redrive_command(waits.delivery.id, backend.path)}"
                 )
             if not return_exceptions:
                 raise error

@@ -50,8 +50,8 @@ class QueueCreator:
                     raise LimitExceeded(
                         f"cannot create queue {name!r}: this listener has reached the limit "
                         f"created_queues={self._limit}",
-                        hint="create it in the application or with `embedq serve --config`, or "
-                        "raise created_queues in the limits of the listener",
+                        hint="create it in the application or with `embedq serve --config FILE`, "
+                        "or raise created_queues in the limits of the listener",
                         limit="created_queues",
                     ) from None
                 self._created.add(name)

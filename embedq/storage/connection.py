@@ -164,7 +164,8 @@ def _opening_error(error: sqlite3.DatabaseError | UnicodeDecodeError, path: str)
     if error.sqlite_errorcode & 0xFF == sqlite3.SQLITE_NOTADB:
         return NotAnEmbedqFile(
             f"{path} is not an SQLite database, or its first page is damaged",
-            hint="check the path; if this was an embedq database, run `embedq salvage`",
+            hint="check the path; if this was an embedq database, "
+            "run `embedq salvage SOURCE TARGET`",
         )
     return translate_error(error, path)
 

@@ -32,11 +32,13 @@ _MAX_INTEGRITY_ERRORS: Final = 100
 _MAX_LISTED: Final = 5
 _LITESTREAM_TABLES: Final = frozenset({"table _litestream_lock", "table _litestream_seq"})
 
-_SALVAGE: Final = "stop the host and run `embedq salvage`, or restore a backup"
+_SALVAGE: Final = "stop the host and run `embedq salvage SOURCE TARGET`, or restore a backup"
 _DEAD_LETTERED: Final = (
     "the host dead-letters these messages when it reads them; others are unaffected"
 )
-_BUG: Final = "keep a copy of the file and report a bug; `embedq salvage` removes these rows"
+_BUG: Final = (
+    "keep a copy of the file and report a bug; `embedq salvage SOURCE TARGET` removes these rows"
+)
 
 
 #: Called with (current step, steps completed, total steps).
@@ -435,8 +437,8 @@ class _Check:
                 Severity.DAMAGE,
                 f"{count} messages in {where} are stranded: they are stored but will not be "
                 f"delivered (first seq: {first})",
-                "two hosts may have written to this file; stop the host and run `embedq salvage` "
-                "to recover the messages before you start it again",
+                "two hosts may have written to this file; stop the host and run "
+                "`embedq salvage SOURCE TARGET` to recover the messages before you start it again",
             )
 
     def _check_counts(self) -> None:
@@ -451,4 +453,6 @@ class _Check:
                 text = (
                     f"queue {name!r} has {count} rows in {table}, but its saved count is {saved}"
                 )
-                self._report(Severity.WARNING, text, "`embedq salvage` recomputes the counts")
+                self._report(
+                    Severity.WARNING, text, "`embedq salvage SOURCE TARGET` recomputes the counts"
+                )

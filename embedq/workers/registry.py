@@ -106,7 +106,7 @@ class Consumers:
                         raise InvalidOption(
                             f"{spec!r} runs Spark jobs on driver threads, so it cannot be "
                             "moved to worker processes",
-                            hint="use `embedq run` without --processes",
+                            hint="run the command without --processes",
                             argument="processes",
                         )
                     reference_to(spec.function, spec.queue, spec.group, spec.name)

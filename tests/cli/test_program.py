@@ -70,6 +70,14 @@ def test_the_examples_of_the_help_run(embedq, tmp_path):
         embedq.ok(*words[1:], stdin=data)
 
 
+def test_the_help_starts_with_jobs_and_lists_one_command_of_each_pair(embedq):
+    text = embedq.ok("--help").partition("\nJobs:\n")[2].partition("\nExit codes:")[0]
+    listed = re.findall(r"(?m)^  ([a-z]+)  ", text)
+    assert listed[0] == "run"
+    assert sorted(listed) == sorted(COMMANDS.keys() - {"worker", "queues"})
+    assert [p.name for p in ALL["run",].params] == [p.name for p in ALL["worker",].params]
+
+
 def test_the_exit_codes_are_in_the_help(embedq):
     text = " ".join(embedq.ok("--help").split())
     for code, meaning in MEANINGS.items():

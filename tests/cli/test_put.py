@@ -234,7 +234,7 @@ def test_putting_an_export_warns_and_names_import(embedq, mode):
     name = "out.csv" if mode == "--csv" else "out.jsonl"
     embedq.ok("export", "-o", name)
     result = embedq("put", "other", "--file", name, *mode.split())
-    assert (result.exit_code, "`embedq import`" in result.stderr) == (0, True)
+    assert (result.exit_code, "`embedq import FILE`" in result.stderr) == (0, True)
     assert "import" not in embedq("put", "other", "-", *mode.split(), stdin="1\n").stderr
 
 

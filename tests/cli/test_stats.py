@@ -129,6 +129,7 @@ def test_stranded_messages_are_reported(embedq):
         engine.pause(engine.queue("q"))
     assert embedq.json("queues")["queues"][0]["stranded"] == 2
     assert "paused, 2 stranded" in embedq.ok("queues")
+    assert "paused, 2 stranded" in embedq.ok("stats")
     assert "2 stranded messages" in embedq.ok("doctor")
 
 

@@ -418,7 +418,7 @@ def test_error_of_a_gather_names_the_job_to_redrive(app, box):
     box.run_until_idle()
     hint = handle.status().error.message.rpartition("hint: ")[2]
     assert "2 of 3 calls of gather 'all'" in hint
-    assert f"`embedq jobs redrive {handle.id}`" in hint
+    assert f"`broker.jobs.redrive([{handle.id!r}])`" in hint
 
 
 def in_a_thread():

@@ -262,7 +262,7 @@ class Supervisor:
         if path == ":memory:":
             raise InvalidOption(
                 "`embedq dev` cannot share an in-memory database with its child process",
-                hint="use a file path or --db, or use `embedq run`, which does not reload",
+                hint="use a file path or --db, or use `embedq run MODULE`, which does not reload",
             )
         if self._host is None:
             self._host = Broker(path, durability=message["durability"])
@@ -275,7 +275,7 @@ class Supervisor:
             self._log("host", f"{path}; watching {self._folders()}")
         elif path != self._path:
             raise InvalidOption(
-                f"the database path changed to {path}", hint="restart `embedq dev`"
+                f"the database path changed to {path}", hint="restart this command"
             )
 
     def _folders(self) -> str:

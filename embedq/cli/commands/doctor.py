@@ -349,7 +349,7 @@ def _structure_findings(found: Iterable[str]) -> Iterator[Finding]:
         yield Finding(
             Severity.DAMAGE,
             f"SQLite quick_check: {line}",
-            "stop the host, then run `embedq salvage` or restore a backup",
+            "stop the host, then run `embedq salvage SOURCE TARGET` or restore a backup",
         )
 
 

@@ -325,7 +325,7 @@ class _Importer:
     def _warn_about_export(self, name: str) -> None:
         self._note(
             f"warning: {name} was written by `embedq export`, and each whole record becomes a "
-            "body; use `embedq import` to restore the original messages"
+            "body; use `embedq import FILE` to restore the original messages"
         )
 
     def put_csv(self, source: Input, options: dict[str, Any]) -> None:

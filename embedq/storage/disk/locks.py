@@ -136,7 +136,7 @@ class DatabaseGuard:
             _log.warning(
                 "database %s: this system does not support open file description locks, so "
                 "confirmed messages can be lost if this process opens or copies the database's "
-                "files; use `embedq backup` for copies, or set sidecar=True",
+                "files; use `embedq backup TARGET` for copies, or set sidecar=True",
                 self._path,
             )
         return _marker_owner(fd) if marked else None

@@ -113,7 +113,8 @@ class ReadOnlyStore(DatabaseReader):
         if getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_NOTADB:
             return NotAnEmbedqFile(
                 f"{self.path} is not an SQLite database, or its first page is damaged",
-                hint="check the path; if this was an embedq database, run `embedq salvage`",
+                hint="check the path; if this was an embedq database, "
+                "run `embedq salvage SOURCE TARGET`",
             )
         return translate_error(error, self.path)
 
