@@ -68,7 +68,7 @@ class LazyGroup(click.Group):
         try:
             return super().resolve_command(ctx, args)
         except click.UsageError as error:
-            similar = get_close_matches(args[0], self.table.keys() - _UNLISTED.keys(), 1)
+            similar = get_close_matches(args[0], self.table, 1)
             if not similar:
                 raise
             text = f"{error.message} Did you mean {similar[0]!r}?"
