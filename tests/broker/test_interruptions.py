@@ -116,6 +116,17 @@ def test_last_attempt_is_dead_lettered_by_its_limit(host, queue, consumer, job, 
         assert host.names() == ["crashed_delivery", "dead"]
 
 
+def test_job_that_only_crashed_has_no_duration_and_is_listed_first(host):
+    host.engine.admin.job_register("q")
+    host.put(body=b'{"job":"crashes"}')
+    host.put(body=b'{"job":"a failure"}')
+    host.engine.nack(host.engine.claim(host.group, 2)[1])
+    host.engine.history.save()
+    host.restart()
+    found = [(each.name, each.p95_s is None) for each in host.engine.admin.job_stats("hour")]
+    assert found == [("crashes", True), ("a failure", False)]
+
+
 def test_limit_of_an_earlier_host_does_not_apply(host):
     host.engine.set_max_attempts(host.group, 1)
     host.restart()

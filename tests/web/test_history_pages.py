@@ -2,11 +2,13 @@
 
 import subprocess
 import sys
+import threading
 
 import pytest
 
 import embedq.web
-from embedq import Broker, RetryPolicy, UnsupportedOption
+from embedq import Broker, JobFailed, RetryPolicy, UnsupportedOption
+from embedq.broker.dispositions import AckWithResult
 from tests import processes
 from tests.web.harness import TOKEN, Client, dead_letter, text_of
 
@@ -61,3 +63,21 @@ def test_host_of_the_previous_release(path, release_envs):
                     broker.jobs.stats()
         finally:
             processes.kill(host)
+
+
+def test_job_that_always_times_out_is_listed_as_the_slowest(broker, client):
+    release = threading.Event()
+    hangs = broker.job(name="hangs", timeout=0.05, retry=RetryPolicy(1))(lambda: release.wait(60))
+    try:
+        with pytest.raises(JobFailed):
+            hangs.enqueue().result(60)
+    finally:
+        release.set()
+    engine = broker.backend
+    with engine.writer.entry, engine.writer.lock:
+        engine.history.record_successes(1, [AckWithResult(("fast",), run_us=1000)])
+    stats = broker.jobs.stats()
+    assert [each.name for each in stats] == ["hangs", "fast"]
+    assert stats[0].total_s == broker.jobs.list(name="hangs")[0].duration_s
+    for order in ("p95_s", "p50_s", "total_s"):
+        assert client.all_rows(f"/jobs/stats?sort={order}") == ["hangs", "fast"]

@@ -24,7 +24,8 @@ class JobStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         start: The start of the period or interval, in UTC.
         count: Attempts that succeeded or failed.
         failures: Attempts that failed, timed out or crashed, whether or not they were retried.
-        p50_s: The median duration of the successful attempts in seconds, or None.
+        p50_s: The median duration of the attempts in seconds, or None. An attempt that ended with
+            its host has no duration.
         p95_s: The 95th percentile of those durations, or None.
         total_s: The sum of those durations.
     """
@@ -72,11 +73,16 @@ def _starts(reader: DatabaseReader, period: str) -> range:
 
 
 def job_stats(reader: DatabaseReader, period: str) -> list[JobStats]:
-    """Return the statistics of each job that ran in a period, the highest p95 first."""
+    """Return the statistics of each job that ran in a period, the highest p95 first.
+
+    Jobs without a duration precede the others, because all their attempts have crashed.
+    """
     starts = _starts(reader, period)
     totals = reader.read(history.job_totals, starts)
     found = [_job_stats(name, starts[0], each) for name, each in totals.items()]
-    return sorted(found, key=lambda stats: (-(stats.p95_s or 0), stats.name))
+    return sorted(
+        found, key=lambda stats: (stats.p95_s is not None, -(stats.p95_s or 0), stats.name)
+    )
 
 
 def job_history(reader: DatabaseReader, name: str, period: str) -> list[JobStats]:

@@ -29,6 +29,7 @@ from embedq.storage.read.history import (
     JobTotals,
     QueueActivity,
 )
+from embedq.storage.read.job_failures import last_failure_ms
 from embedq.storage.read.jobs import JOB_GROUP
 from embedq.storage.writer import Task
 
@@ -75,7 +76,7 @@ class HistoryRecorder:
     def record_failures(self, leases: Iterable[Lease]) -> None:
         """Count failed attempts."""
         for lease in leases:
-            self.record_failure(lease.group, lease.seq)
+            self.record_failure(lease.group, lease.seq, timed=True)
 
     def record_interrupted(self, group: GroupState, seq: int, attempt: int) -> bool:
         """Count an attempt that ended with the previous host, or return False if it is counted."""
@@ -85,15 +86,21 @@ class HistoryRecorder:
         self.record_failure(group, seq)
         return True
 
-    def record_failure(self, group: GroupState, seq: int) -> None:
-        """Count one failed attempt."""
+    def record_failure(self, group: GroupState, seq: int, *, timed: bool = False) -> None:
+        """Count one failed attempt. `timed` means that it was recorded when it ended."""
         queue, store = group.queue.id, self._engine.store
         self._failed[queue] = self._failed.get(queue, 0) + 1
         if group.name != JOB_GROUP:
             return
         with suppress(StorageError):  # the settlement is already committed
             if name := job_name(store.query(lambda db: queries.call_body(db, queue, seq))):
-                _activity_of(self._minute(self._engine.now_ms()).jobs, queue, name).failed += 1
+                activity = _activity_of(self._minute(self._engine.now_ms()).jobs, queue, name)
+                activity.failed += 1
+                if timed and (ms := store.query(lambda db: last_failure_ms(db, seq))) is not None:
+                    activity.total_us += ms * 1000
+                    # Stored times are whole milliseconds, so 0 means less than one.
+                    bucket = bucket_of(ms * 1000 or 500)
+                    activity.durations[bucket] = activity.durations.get(bucket, 0) + 1
 
     def _minute(self, now: int) -> AddHistory:
         start = now - now % _STEP_MS

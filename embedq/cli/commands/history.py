@@ -68,7 +68,8 @@ def job_stats(common: GlobalOptions, name: str | None, period: str) -> None:
     """Show the attempts of each job, the slowest job first, or those of NAME for each interval.
 
     COUNT includes FAILURES, which are attempts that failed, timed out or crashed. P50, P95 and
-    TOTAL are the median, 95th percentile and sum of the durations of the successful attempts.
+    TOTAL are the median, 95th percentile and sum of the durations of all attempts, except those
+    that ended with their host.
     """
     admin = _admin(common)
     if name is None:

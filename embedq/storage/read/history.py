@@ -54,7 +54,7 @@ class QueueActivity(msgspec.Struct, gc=False):
 
 
 class JobActivity(msgspec.Struct, gc=False):
-    """The attempts of one job. The times are those of the attempts that succeeded.
+    """The attempts of one job. The times omit attempts that ended with their host.
 
     `durations` maps the buckets of `broker.monitoring.durations` to their counts.
     """
@@ -75,7 +75,7 @@ class JobActivity(msgspec.Struct, gc=False):
 
 
 class JobTotals(msgspec.Struct):
-    """The attempts of one job since the host started, and the time of those that succeeded."""
+    """The attempts of one job since the host started, and their total time."""
 
     succeeded: int = 0
     failed: int = 0

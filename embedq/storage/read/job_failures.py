@@ -39,6 +39,13 @@ def failures_of(db: sqlite3.Connection, seq: int) -> list[FailureRecord]:
     ]
 
 
+def last_failure_ms(db: sqlite3.Connection, seq: int) -> int | None:
+    """Return how long the latest failed attempt of a job took, or None if that is unknown."""
+    query = "SELECT max(0,failed-started) FROM job_failure WHERE seq=? ORDER BY id DESC LIMIT 1"
+    row = db.execute(query, (seq,)).fetchone()
+    return row[0] if row and type(row[0]) is int else None
+
+
 def outdated_failures(db: sqlite3.Connection, now: int, limit: int) -> list[int]:
     """Return the ids of failures that are older than `FAILURE_TTL_MS`."""
     query = "SELECT id FROM job_failure WHERE failed<=? LIMIT ?"

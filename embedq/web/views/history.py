@@ -34,7 +34,9 @@ def job_stats(context: Context) -> Response:
             total=next((job for job in jobs if job.name == name), None),
             intervals=admin.job_history(name, period),
         )
-    jobs.sort(key=lambda job: -(getattr(job, order) or 0))
+    # A job without a duration has only crashed, so it must not be listed as the fastest.
+    has_time = order.endswith("_s")
+    jobs.sort(key=lambda job: (has_time and job.p50_s is not None, -(getattr(job, order) or 0)))
     offset = context.integer("offset", 0)
     end = offset + PAGE_SIZE
     return context.render(
