@@ -7,6 +7,9 @@ import shlex
 from embedq.errors import JobCancelled, JobError, JobFailed
 from embedq.message import ErrorInfo
 
+#: A parent job stores only the start of a long message, so the error then precedes its traceback.
+_LONG_TRACEBACK = 1500
+
 
 def redrive_command(id: str, path: str) -> str:
     """Return the command that redrives a job of the database at `path`, in backticks."""
@@ -24,6 +27,9 @@ def job_error(
         return JobCancelled(f"{label} was cancelled", id=id)
     message = f"{label} failed ({reason.removesuffix(': ')})"
     if error is not None:
+        if len(error.traceback) > _LONG_TRACEBACK:
+            first_line = error.message.partition("\n")[0]
+            message += f"\n{error.type}: {first_line[:200]}"
         message += f"\n{error.traceback.rstrip()}\n{error.type}: {error.message}"
     return JobFailed(
         message,

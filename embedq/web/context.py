@@ -29,7 +29,7 @@ from embedq.support.printable import escape_controls
 from embedq.version import __version__
 from embedq.web import bodies
 from embedq.web.charts import chart
-from embedq.web.error_groups import ErrorIndex, fingerprint_of, last_error
+from embedq.web.error_groups import ErrorIndex, last_error
 from embedq.web.messages import MessageScanner
 from embedq.web.monitor import Monitor, Snapshot, rate
 from embedq.web.security import AccessPolicy, csrf_token, url_prefix
@@ -228,7 +228,6 @@ def _environment() -> jinja2.Environment:
         content_type=content_type,
         duration=duration,
         elapsed=humanize.elapsed,
-        fingerprint=fingerprint_of,
         iso=lambda time: humanize.iso(_milliseconds(time)),
         json=msgspec.json.encode,
         last_error=last_error,

@@ -1,4 +1,6 @@
-"""An in-memory index of dead letters by error fingerprint.
+"""An in-memory index of dead letters by error group.
+
+A group is a fingerprint, subdivided by job, consumer group, reason and underlying cause.
 
 Dead letters are immutable and their numbers only increase, so each one is read only once.
 """
@@ -9,6 +11,8 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from functools import lru_cache
+from hashlib import sha256
+from heapq import merge
 from typing import Final, NamedTuple
 
 import msgspec
@@ -17,8 +21,9 @@ from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage.read import browse
 from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.rows import DeadRow
-from embedq.support.fingerprints import error_location, fingerprint
+from embedq.support.fingerprints import LENGTH, error_location, fingerprint
 from embedq.support.locks import new_lock
+from embedq.web.error_causes import cause_key
 
 #: The number of new dead letters that one page request may index.
 INDEX_BUDGET: Final = 5000
@@ -44,22 +49,29 @@ def fingerprint_of(row: browse.DeadCause | DeadRow) -> str:
     return fingerprint(error.type, "" if by_frames else error.message, error.traceback)
 
 
+def subgroup_of(row: browse.DeadCause) -> str:
+    """Return a hash that separates unrelated dead letters with the same fingerprint."""
+    parts = (row.job, row.group, row.reason, cause_key(last_error(row)))
+    return sha256(ascii(parts).encode()).hexdigest()[:LENGTH]
+
+
 class ErrorGroup(NamedTuple):
-    """The dead letters of one queue with one fingerprint. `first` and `last` are numbers."""
+    """The dead letters of one queue with one cause. `first` and `last` are numbers."""
 
     size: int
     last: int
     first: int
     fingerprint: str
+    subgroup: str
 
 
 class ErrorIndex:
-    """The dead-letter numbers of one queue, by fingerprint. Thread-safe."""
+    """The dead-letter numbers of one queue, by fingerprint and subgroup. Thread-safe."""
 
     def __init__(self, queue: int) -> None:
         self._queue = queue
         self._lock = new_lock()
-        self._numbers: dict[str, array[int]] = {}
+        self._numbers: dict[tuple[str, str], array[int]] = {}
         self._ranked: list[ErrorGroup] | None = None
         self._last = 0
         #: The number of indexed dead letters.
@@ -76,7 +88,8 @@ class ErrorIndex:
             while added < budget:
                 rows = reader.read(browse.dead_causes, self._queue, self._last, _READ_BATCH)
                 for row in rows:
-                    self._numbers.setdefault(fingerprint_of(row), array("q")).append(row.number)
+                    key = fingerprint_of(row), subgroup_of(row)
+                    self._numbers.setdefault(key, array("q")).append(row.number)
                     self._last, self._ranked = row.number, None
                 self.size += len(rows)
                 added += len(rows)
@@ -99,26 +112,37 @@ class ErrorIndex:
 
     def discard(self, row: DeadRow) -> None:
         """Remove a dead letter that was redriven or purged."""
-        key = fingerprint_of(row)
         with self._lock:
-            numbers = self._numbers.get(key, array("q"))
-            index = bisect_left(numbers, row.id)
-            if index < len(numbers) and numbers[index] == row.id:
-                del numbers[index]
-                self.size, self._ranked = self.size - 1, None
-                if not numbers:
-                    del self._numbers[key]
+            for key, numbers in self._numbers.items():
+                index = bisect_left(numbers, row.id)
+                if index < len(numbers) and numbers[index] == row.id:
+                    del numbers[index]
+                    self.size, self._ranked = self.size - 1, None
+                    if not numbers:
+                        del self._numbers[key]
+                    return
 
     def groups(self) -> list[ErrorGroup]:
         """Return the groups, largest first."""
         with self._lock:
             if self._ranked is None:
-                groups = (ErrorGroup(len(n), n[-1], n[0], key) for key, n in self._numbers.items())
+                groups = (
+                    ErrorGroup(len(n), n[-1], n[0], *key) for key, n in self._numbers.items()
+                )
                 self._ranked = sorted(groups, reverse=True)
             return self._ranked
 
-    def numbers(self, key: str, upto: int | None = None) -> Sequence[int]:
-        """Return the numbers in one group, oldest first, optionally only those up to `upto`."""
+    def numbers(
+        self, fingerprint: str, subgroup: str | None = None, upto: int | None = None
+    ) -> Sequence[int]:
+        """Return the numbers in one group, oldest first, optionally only those up to `upto`.
+
+        Without `subgroup`, the group is all dead letters with the fingerprint.
+        """
         with self._lock:
-            numbers = self._numbers.get(key, array("q"))
+            if subgroup is None:
+                parts = (each for key, each in self._numbers.items() if key[0] == fingerprint)
+                numbers = array("q", merge(*parts))
+            else:
+                numbers = self._numbers.get((fingerprint, subgroup), array("q"))
             return numbers[: None if upto is None else bisect_right(numbers, upto)]

@@ -1,8 +1,11 @@
 """Grouping, redriving, purging and editing dead letters."""
 
+import threading
+
 import pytest
 
-from embedq.errors import InvalidPayload, UnknownMessage
+from embedq import RetryPolicy, gather, wait_for
+from embedq.errors import InvalidPayload, JobFailed, UnknownMessage
 from embedq.message import UniqueKey
 from embedq.support.fingerprints import fingerprint
 from embedq.web import error_groups
@@ -117,3 +120,70 @@ def test_redrive_reports_jobs_whose_unique_key_is_held(client, broker, orders, m
         response = client.post(action, **fields, body='{"job":"orders"}')
         assert (response.status_code, "unique key" in response.text) == (400, True)
     assert len(orders.dead) == 1
+
+
+def fail_all(*handles):
+    for handle in handles:
+        with pytest.raises(JobFailed):
+            handle.result(60)
+
+
+def test_timeouts_of_different_jobs_are_purged_separately(broker, client):
+    release = threading.Event()
+    options = {"queue": "jobs", "timeout": 0.02, "retry": RetryPolicy(1), "concurrency": 4}
+    scan, mail = (
+        broker.job(name=n, **options)(lambda: release.wait(60)) for n in ("scan", "mail")
+    )
+    try:
+        fail_all(scan.enqueue(), scan.enqueue(), mail.enqueue())
+    finally:
+        release.set()
+    page = client.page("/dead")
+    largest, _ = links(page, "/dead/group")
+    assert len(client.all_rows(largest)) == 2
+    # A link of an earlier release has only the fingerprint.
+    assert len(client.all_rows(f"/dead/group?queue=jobs&fingerprint={largest[-12:]}")) == 3
+    confirmation = client.follow(client.page(largest), "/dead/purge")
+    assert "Purge 2 dead letters?" in confirmation
+    assert "Job scan" in confirmation
+    client.submit(confirmation)
+    assert [job.name for job in broker.jobs.list(state="failed")] == ["mail"]
+
+
+def test_workflows_are_grouped_by_their_underlying_cause(broker, client):
+    def nested(depth, error):
+        return nested_again(depth, error) if depth else {}["key"] if error == "key" else 1 / 0
+
+    def nested_again(depth, error):
+        return nested(depth - 1, error)
+
+    @broker.job(name="child", retry=RetryPolicy(1))
+    def child(error: str, depth: int):
+        nested(depth, error)
+
+    @broker.job(name="parent", retry=RetryPolicy(1))
+    def parent(error: str, depth: int = 0):
+        if error in {"approval", "payment"}:
+            wait_for(error, timeout=0.001)
+        gather("children", [child.call(error, depth)])
+
+    calls = [("key",), ("zero",), ("key", 30), ("zero", 30), ("approval",), ("payment",)]
+    fail_all(*[parent.enqueue(*call) for call in calls * 2])
+    page = client.page("/dead")
+    groups = [client.page(url) for url in links(page, "/dead/group")]
+    parents = [text_of(group) for group in groups if "Job parent" in group]
+    assert ["2 dead letters" in text for text in parents] == [True] * len(calls)
+    assert sum("caused by child (KeyError: 'key')" in text for text in parents) == 2
+
+
+def test_chained_errors_and_consumer_groups_are_separate(client, orders):
+    for cause in (KeyError("sku"), OSError("down"), KeyError("price")):
+        error = ValueError("failed")
+        error.__cause__ = cause
+        dead_letter(orders, "body", error)
+    assert len(links(client.page("/dead"), "/dead/group")) == 2
+    orders.dead.purge()
+    orders.group("audit", start="end")
+    dead_letter(orders, "body")
+    fail_next(orders, ValueError("card declined"), "audit")
+    assert len(links(client.page("/dead"), "/dead/group")) == 2

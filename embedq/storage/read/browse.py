@@ -11,6 +11,7 @@ from embedq.limits import MIB
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
 from embedq.storage.read import queries
+from embedq.storage.read.jobs import JOB_NAME
 from embedq.storage.rows import DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
 
 #: A (due, seq) pair that orders messages within a listing.
@@ -64,12 +65,14 @@ class MessageRecord(NamedTuple):
 
 
 class DeadCause(NamedTuple):
-    """The columns of a dead letter that determine its fingerprint."""
+    """The columns of a dead letter that determine its error group. `job` can be empty."""
 
     number: int
     reason: str
     detail: str
     attempts: bytes | None
+    group: int
+    job: str
 
 
 def queue_by_name(db: Connection, name: str) -> tuple[QueueRow, list[GroupRow]] | None:
@@ -166,10 +169,20 @@ def dead_by_number(
 def dead_causes(db: Connection, queue: int, after: int, limit: int) -> list[DeadCause]:
     """Return the causes of a queue's dead letters with numbers above `after`, oldest first."""
     rows = db.execute(
-        "SELECT id,reason,detail,attempts FROM dead WHERE queue=? AND id>? ORDER BY id LIMIT ?",
-        (queue, after, limit),
+        "SELECT id,reason,detail,attempts,grp,"
+        "CASE WHEN (SELECT is_job FROM queue WHERE id=:queue) "
+        f"THEN substr({JOB_NAME},1,255) ELSE '' END "
+        "FROM dead m WHERE queue=:queue AND id>:after ORDER BY id LIMIT :limit",
+        {"queue": queue, "after": after, "limit": limit},
     )
     return [DeadCause._make(row) for row in rows]
+
+
+def dead_cause(db: Connection, queue: int, number: int) -> DeadCause | None:
+    """Return the cause of one dead letter, or None if it no longer exists."""
+    return next(
+        (row for row in dead_causes(db, queue, number - 1, 1) if row.number == number), None
+    )
 
 
 def dead_count(db: Connection, queue: int, upto: int) -> int:

@@ -22,16 +22,19 @@ from embedq.broker.dead_letters import (
 )
 from embedq.broker.features import Feature
 from embedq.errors import EmbedqError, InvalidPayload, UniqueKeyHeld, UnknownMessage
+from embedq.message import ErrorInfo
 from embedq.storage.read import browse
 from embedq.storage.read.reader import StoredQueue
 from embedq.storage.rows import DeadRow
-from embedq.support.humanize import pluralize
+from embedq.support.humanize import pluralize, truncate
 from embedq.web import bodies
 from embedq.web.context import PAGE_SIZE, Context
-from embedq.web.error_groups import INDEX_BUDGET, last_error
+from embedq.web.error_causes import causes_of
+from embedq.web.error_groups import INDEX_BUDGET, fingerprint_of, last_error, subgroup_of
 
 _REQUESTED_BY: Final = "dashboard"
 _BATCH_SIZE: Final = 500
+_CAUSES_SHOWN: Final = 3
 
 
 def group_list(context: Context) -> Response:
@@ -61,7 +64,7 @@ def group_list(context: Context) -> Response:
     context.hide_values_of(*(last.body for *_, last in rows))
     return context.render(
         "dead_groups.html",
-        rows=rows,
+        rows=[(*row, _describe(context, row[1], row[-1])) for row in rows],
         total=sum(stats.dead for stats in selected),
         indexed=indexed,
         indexing=budget <= 0,
@@ -71,20 +74,22 @@ def group_list(context: Context) -> Response:
 
 def group_detail(context: Context) -> Response:
     """Show the latest traceback of an error group and its dead letters, newest first."""
-    queue, key = context.reader.queue(context.text("queue")), context.text("fingerprint")
+    queue, selection = context.reader.queue(context.text("queue")), _selection(context)
     index, total = context.error_index(queue), context.queue_stats(queue.name).dead
     indexing = index.refresh(context.reader, total, INDEX_BUDGET) >= INDEX_BUDGET
-    numbers = index.numbers(key)
+    numbers = index.numbers(selection["fingerprint"], selection.get("subgroup"))
     before = context.integer("before", 0)
     stop = bisect_left(numbers, before) if before else len(numbers)
     shown = numbers[max(0, stop - PAGE_SIZE) : stop][::-1]
     rows = _rows(context, queue, shown, bodies.PREVIEW_BYTES)
+    latest = next(iter(_rows(context, queue, numbers[-1:], bodies.PREVIEW_BYTES)), None)
     return context.render(
         "dead_group.html",
         queue=queue,
-        fingerprint=key,
+        selection=selection,
+        scope=latest and _describe_selection(context, queue, latest),
         size=len(numbers),
-        latest=next(iter(_rows(context, queue, numbers[-1:], bodies.PREVIEW_BYTES)), None),
+        latest=latest,
         rows=rows,
         total=total,
         indexed=index.size,
@@ -100,8 +105,20 @@ def letter_detail(context: Context) -> Response:
         headers = msgspec.msgpack.decode(row.headers or b"\x80", type=dict[str, str])
     except (msgspec.MsgspecError, UnicodeDecodeError):
         headers = {}  # corrupt headers must not hide the rest of the dead letter
+    cause = context.reader.read(browse.dead_cause, queue.id, row.id)
+    group_url = (
+        context.url("/dead")
+        if cause is None
+        else context.url(
+            "/dead/group",
+            queue=queue.name,
+            subgroup=subgroup_of(cause),
+            fingerprint=fingerprint_of(row),
+        )
+    )
     return context.render(
         "dead_letter.html",
+        group_url=group_url,
         queue=queue,
         letter=row,
         group=_group_name(queue, row.group),
@@ -126,7 +143,7 @@ def confirm(context: Context) -> Response:
             raise UnknownMessage(
                 "these dead letters have already been redriven or purged", hint=""
             )
-        fields = {"queue": queue.name, "fingerprint": context.text("fingerprint")}
+        fields = {"queue": queue.name, **_selection(context)}
         count, back = len(numbers), context.url("/dead/group", **fields)
         row, fields["upto"] = latest[0], numbers[-1]
     subject = "It" if count == 1 else "They"
@@ -135,6 +152,8 @@ def confirm(context: Context) -> Response:
     else:
         verb, text = "Redrive", f"{subject} will be put back on {queue.name} and delivered again"
         text += f" to all {len(queue.groups)} groups." if len(queue.groups) > 1 else "."
+    if "number" not in fields and (scope := _describe_selection(context, queue, row)):
+        text = f"{scope}. {text}"
     return context.render(
         "confirm.html",
         title=f"{verb} {pluralize(count, 'dead letter')}?",
@@ -276,7 +295,37 @@ def _letter(context: Context) -> tuple[StoredQueue, DeadRow]:
 def _group_numbers(context: Context, queue: StoredQueue, upto: int | None) -> Sequence[int]:
     index = context.error_index(queue)
     index.refresh(context.reader, context.queue_stats(queue.name).dead)
-    return index.numbers(context.text("fingerprint"), upto)
+    return index.numbers(context.text("fingerprint"), context.params.get("subgroup"), upto)
+
+
+def _selection(context: Context) -> dict[str, str]:
+    """Return the parameters that select an error group."""
+    names = ("subgroup", "fingerprint") if "subgroup" in context.params else ("fingerprint",)
+    return {name: context.text(name) for name in names}
+
+
+def _describe_selection(context: Context, queue: StoredQueue, latest: DeadRow) -> str:
+    if "subgroup" in context.params:
+        return _describe(context, queue, latest)
+    return "All jobs and causes with this fingerprint"
+
+
+def _describe(context: Context, queue: StoredQueue, row: DeadRow) -> str:
+    """Describe what the subgroup of a dead letter has in common, or return ""."""
+    stored, error = context.reader.read(browse.dead_cause, queue.id, row.id), last_error(row)
+    parts = [f"job {stored.job}"] if stored is not None and stored.job else []
+    if [group.id for group in queue.groups] != [row.group]:
+        parts.append(f"group {_group_name(queue, row.group)}")
+    if row.reason not in {error.type, "max_attempts"}:
+        parts.append(row.reason.replace("_", " "))
+    shown = ErrorInfo(error.type, context.redact(error.message), context.redact(error.traceback))
+    for cause in causes_of(shown)[:_CAUSES_SHOWN]:
+        summary = truncate(f"{cause.type}: {cause.message}".removesuffix(": "), 120)
+        parts.append(
+            f"caused by {cause.jobs[-1]} ({summary})" if cause.jobs else f"caused by {summary}"
+        )
+    text = ", ".join(parts)
+    return text[:1].upper() + text[1:]
 
 
 def _group_name(queue: StoredQueue, group: int) -> str:
