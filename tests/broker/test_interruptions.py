@@ -9,6 +9,7 @@ from embedq import QueuePolicy
 from embedq.app.status_reader import StatusReader
 from embedq.broker import interruptions
 from embedq.broker.core import ExclusiveOpsTask
+from embedq.broker.dispositions import Nack
 from embedq.broker.host import open_engine
 from embedq.broker.refill import refill_index
 from embedq.ipc.host.progress_recovery import recover_progress
@@ -120,7 +121,7 @@ def test_job_that_only_crashed_has_no_duration_and_is_listed_first(host):
     host.engine.admin.job_register("q")
     host.put(body=b'{"job":"crashes"}')
     host.put(body=b'{"job":"a failure"}')
-    host.engine.nack(host.engine.claim(host.group, 2)[1])
+    host.engine.settle([(host.engine.claim(host.group, 2)[1], Nack())])
     host.engine.history.save()
     host.restart()
     found = [(each.name, each.p95_s is None) for each in host.engine.admin.job_stats("hour")]
