@@ -30,9 +30,9 @@ QUICK_JAVA = (
     "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:MetaspaceSize=256m "
     "-XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote"
 )
-#: Spark's libraries for Hive, machine learning and cluster managers, and their dependencies.
+#: Spark's libraries for Hive and cluster managers, and the dependencies of those and of MLlib.
 UNUSED_JARS = re.compile(
-    "spark-(graphx|hive|kubernetes|mllib|repl|yarn)|HikariCP|JLargeArrays|JTransforms|algebra|"
+    "spark-(graphx|hive|kubernetes|repl|yarn)|HikariCP|JLargeArrays|JTransforms|algebra|"
     "arpack|blas|breeze|cats|curator|datanucleus|derby|hive|javolution|jdo|jline|kubernetes|"
     "lapack|libfb303|libthrift|netty-tcnative|scala-compiler|spire|vertx|volcano|zookeeper"
 )

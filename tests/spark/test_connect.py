@@ -8,7 +8,7 @@ from queue import SimpleQueue
 import pytest
 
 import embedq.spark as eq
-from embedq import Broker, Delivery, RetryPolicy
+from embedq import Broker, Delivery, InvalidOption, RetryPolicy
 
 
 @dataclass
@@ -18,7 +18,7 @@ class Order:
 
 
 @pytest.mark.timeout(600)
-def test_reads_writes_streams_and_jobs(spark, tmp_path):
+def test_reads_writes_streams_jobs_and_pipelines(spark, tmp_path):
     from tests import processes
 
     package = spark._jvm.org.apache.spark.sql.connect.service
@@ -60,6 +60,34 @@ def check_jobs(spark, broker):
     assert jobs.stats().dead == 0
 
 
+def check_pipelines(spark, broker):
+    from embedq.spark.pipelines import archive, redrive, replay, report, triage
+
+    queue, copies = broker.queue("audit", retain="1d"), broker.queue("audit-copies")
+    queue.put_many([b"1", b"2", b"3"])
+    queue.get(0).ack()
+    queue.get(0).reject("no")
+    calls = []
+    local = archive(spark, queue, "archive", progress=lambda *counts: calls.append(counts))
+    assert (local.batches, local.rows, calls) == (1, 2, [(1, 2)])
+
+    spark.conf.set("fs.viewfs.mounttable.connect.linkFallback", Path.cwd().as_uri())
+    lake = "viewfs://connect/lake"
+    done = archive(spark, queue, lake, include="messages", group="lake")
+    assert (done.rows, done.offset > 0, queue.group("lake").stats().waiting) == (3, True, 0)
+    with pytest.raises(InvalidOption, match="separate folder"):
+        archive(spark, queue, lake, include="messages", subscribe="orders")
+    assert replay(spark, lake, copies).put == 3
+    assert [message.body for message in copies.peek(9)] == [b"1", b"2", b"3"]
+
+    with pytest.raises(InvalidOption, match="default file system"):
+        report(spark, "archive", f"{lake}/report")
+    written = report(spark, "viewfs://connect/archive", "report")
+    assert (written.deliveries, written.page.is_file()) == (2, True)
+    (cause,) = triage(spark, queue)
+    assert redrive(spark, queue, queue, [cause.fingerprint]) == 1
+
+
 if __name__ == "__main__":
     from pyspark.sql import SparkSession
 
@@ -67,4 +95,5 @@ if __name__ == "__main__":
     with Broker("q.db") as host:
         check_dataframes(client, host)
         check_jobs(client, host)
+        check_pipelines(client, host)
     client.stop()

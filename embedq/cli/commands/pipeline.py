@@ -11,8 +11,8 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from functools import wraps
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import click
 
@@ -37,7 +37,16 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def _pipeline_options(command: F) -> F:
-    """Add --conf, --quiet and the global options."""
+    """Add --master, --conf, --quiet and the global options. --master becomes part of `conf`."""
+
+    @wraps(command)
+    def with_master(
+        *args: object, master: str | None, conf: Sequence[str], **more: object
+    ) -> object:
+        settings = conf if master is None else (*conf, f"spark.master={master}")
+        return command(*args, conf=settings, **more)
+
+    decorated: Any = with_master
     for option in (
         click.option("--quiet", is_flag=True, help="Do not show progress."),
         click.option(
@@ -46,9 +55,14 @@ def _pipeline_options(command: F) -> F:
             multiple=True,
             help="A Spark setting, such as spark.driver.memory=4g. Repeatable.",
         ),
+        click.option(
+            "--master",
+            metavar="URL",
+            help="The Spark master, such as spark://host:7077. By default, Spark runs locally.",
+        ),
     ):
-        command = option(command)
-    return global_options(command)
+        decorated = option(decorated)
+    return cast("F", global_options(decorated))
 
 
 class _Session(NamedTuple):
@@ -142,7 +156,7 @@ _DATASETS = ("history", "messages", "dead")
     metavar="FOLDER",
     type=UserPath(),
     required=True,
-    help="The archive directory.",
+    help="The archive directory: a path, or a URI such as s3a://bucket/archive.",
 )
 @click.option(
     "--include",
@@ -184,6 +198,7 @@ def archive(
       embedq pipeline archive --include history --include messages --to archive
     """  # noqa: D301
     from embedq.spark.pipelines import archive as write  # noqa: PLC0415
+    from embedq.spark.pipelines.storage import is_uri  # noqa: PLC0415
 
     options = _source_options(common, queues)
     if allow_data_loss:
@@ -211,7 +226,7 @@ def archive(
             dataset: {"batches": result.batches, "rows": result.rows}
             for dataset, result in done.items()
         }
-        absolute = os.path.abspath(folder)  # noqa: PTH100
+        absolute = folder if is_uri(folder) else os.path.abspath(folder)  # noqa: PTH100
         output.print_json({"folder": absolute, "written": data, "warnings": warnings})
         return
     for dataset, result in done.items():
@@ -227,14 +242,14 @@ def archive(
     metavar="FOLDER",
     type=UserPath(),
     required=True,
-    help="The output directory.",
+    help="The output directory: a path or a URI.",
 )
 @click.option(
     "--from",
     "source",
     metavar="FOLDER",
     type=UserPath(),
-    help="Read this archive instead of the database.",
+    help="Read the archive at this path or URI instead of the database.",
 )
 @click.option("--title", metavar="TEXT", help="The report title.")
 @_pipeline_options
@@ -263,7 +278,7 @@ def report(
 
     if source is not None and queues:
         raise click.UsageError("QUEUE cannot be used with --from, which reads the whole archive")
-    given = Path(source) if source is not None else _source_options(common, queues)
+    given = source if source is not None else _source_options(common, queues)
     more = {} if title is None else {"title": title}
     with _spark_session(common, conf, quiet=quiet) as (spark, steps):
         done = write(spark, given, folder, progress=steps, **more)
@@ -426,7 +441,7 @@ _OUTCOMES = [outcome.name.lower() for outcome in Outcome]
     "source",
     metavar="FOLDER",
     type=UserPath(),
-    help="Read this archive instead of the database.",
+    help="Read the archive at this path or URI instead of the database.",
 )
 @click.option(
     "--since",
@@ -486,7 +501,7 @@ def replay(
             hint="choose another destination, or pass --same-queue",
             argument="to",
         )
-    given = Path(source) if source is not None else _source_options(common, queues)
+    given = source if source is not None else _source_options(common, queues)
     with (
         _destination(common, target) as to,
         _spark_session(common, conf, quiet=quiet) as (spark, steps),

@@ -6,6 +6,7 @@ import json
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -18,7 +19,9 @@ from embedq.spark.datasource.options import (
 )
 from embedq.spark.datasource.scanner import open_scanner
 from embedq.spark.dependencies import spark_version
-from embedq.spark.sessions import expose_embedq_errors, register, run_query
+from embedq.spark.pipelines.batches import Dataset
+from embedq.spark.pipelines.storage import Directory, not_shared, open_directory
+from embedq.spark.sessions import expose_embedq_errors, is_connect, register, run_query
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
@@ -36,6 +39,11 @@ _ROW_KEYS: Final = {
 }
 #: The column that offsets refer to.
 _POSITIONS: Final = {"messages": "seq", "history": "closed", "dead": "number"}
+
+#: The record of a dataset's subscription and the end offset of its last complete run. It remains
+#: when the checkpoint is removed. Releases up to 0.2.0 did not write it.
+_SUMMARY: Final = "_archive.json"
+_NUMBERING: Final = "numbering.json"
 
 _log = logging.getLogger("embedq.spark")
 
@@ -67,8 +75,9 @@ def archive(
 ) -> Archived:
     """Write the rows that were added since the last run to Parquet.
 
-    Each batch goes to `<folder>/<include>/batch=<number>`. The next run overwrites an interrupted
-    batch, so readers other than Spark also see each row once. Progress is stored in
+    Each batch goes to `<folder>/<include>/batch=<number>`. It is committed by a manifest, once the
+    rows that the driver sees there equal the rows that were read. The next run overwrites an
+    uncommitted batch, so readers other than Spark also see each row once. Progress is stored in
     `<folder>/_checkpoint`. If that is removed or outdated, the rows that the archive lacks are
     appended, and a warning is logged if some are no longer available. Do not run two archives on
     one folder concurrently.
@@ -76,11 +85,13 @@ def archive(
     Args:
         spark: The session.
         options: The queue, or read options. `include` defaults to "history" and
-            `startingOffsets` to "earliest". When archiving messages with a `group`, its offset is
-            committed after the last batch. `jobColumns` defaults to "true" for a new archive,
-            and otherwise to the setting of the archive's last batch.
-        folder: A local directory.
-        progress: Called after each batch with the batch count and the rows in that batch.
+            `startingOffsets` to "earliest". When archiving messages with a `group`, its offset
+            advances only past committed batches. `jobColumns` defaults to "true" for a new
+            archive, and otherwise to the setting of the archive's last batch.
+        folder: A directory that the driver and all executors share: a local path, or a URI such
+            as `"s3a://bucket/archive"`.
+        progress: Called for each batch with the batch count and the rows in that batch. Through
+            Spark Connect, the calls follow the last batch.
         **overrides: Read options to add or replace, such as `failOnDataLoss=False`.
 
     Returns:
@@ -88,177 +99,180 @@ def archive(
 
     Raises:
         MissingExtra: PySpark 4.0 or later is not installed.
-        InvalidOption: `folder` is a URL or contains an archive of different queues.
+        InvalidOption: `folder` is inaccessible, is not shared, or contains an archive of different
+            queues.
         MessagesGone: Rows were deleted before they were archived.
         NotRetained: A queue does not retain the rows to archive.
-        StreamingQueryException: The query failed. The two errors above are also instances of
-            this class.
+        StreamingQueryException: The query failed. The errors above are also instances of this
+            class if they end the query.
     """
     register(spark)
     from embedq.spark.datasource.reader import commit_offset  # noqa: PLC0415
 
-    target = local_folder(folder)
-    settings = resolve_options(options, overrides, "options")
-    settings = {"include": "history", "startingoffsets": "earliest"} | settings
-    if spark_version() >= (4, 2):
-        settings.setdefault("maxoffsetspertrigger", str(BATCH_ROWS))
-    checkpoint = target / "_checkpoint" / settings["include"]
-    keys = _ROW_KEYS.get(settings["include"].lower(), [])  # the source validates the option
-    batches = _Batches(target / settings["include"], checkpoint, keys)
-    settings.setdefault("jobcolumns", str(batches.has_job_columns()))
-    subscription = target / "_checkpoint" / f"{settings['include']}.json"
-    has_checkpoint = _last_logged(checkpoint / "offsets") >= 0
-    if not has_checkpoint:
-        _check_archived_queues(target, batches, settings)
-        subscription.unlink(missing_ok=True)  # no offset depends on it
-    _check_subscription(subscription, settings)
+    target = open_directory(spark, folder, "folder")
+    settings = _with_defaults(resolve_options(options, overrides, "options"))
+    state = _Archive(target, settings["include"])
+    if "jobcolumns" not in settings:
+        columns = state.dataset.columns()
+        settings["jobcolumns"] = str(columns is None or "job" in columns)
+    state.check_subscription(settings)
     with suppress(EmbedqError):  # the query raises the same error
-        _warn_of_gap(batches, parse_read_options(settings), has_checkpoint=has_checkpoint)
+        _warn_of_gap(state, parse_read_options(settings))
+    writer = state.writer()
     written: list[int] = []
 
-    def write(batch: DataFrame, number: int) -> None:
-        rows = batches.write(batch, number)
+    def report(rows: int) -> None:
         written.append(rows)
         if progress is not None:
             progress(len(written), rows)
+
+    def write(batch: DataFrame, number: int) -> None:
+        report(writer.write(batch, number))
 
     def start() -> StreamingQuery:
         return (
             spark.readStream.format("embedq")
             .options(**settings)
             .load()
-            .writeStream.foreachBatch(write)
-            .option("checkpointLocation", str(checkpoint))
+            .writeStream.foreachBatch(writer if is_connect(spark) else write)
+            .option("checkpointLocation", state.checkpoint.uri)
             .trigger(availableNow=True)
             .start()
         )
 
-    if spark_version() < (4, 2) and _has_unfinished_batch(checkpoint):
+    if spark_version() < (4, 2) and state.planned > state.finished:
         run_query(start)  # these versions run only one batch per query
     offset = _end_offset(run_query(start))
-    batches.mark_caught_up()
-    batches.save_manifest(_subscription(settings), offset)
+    if is_connect(spark):  # the writer ran on the server
+        for rows in state.new_row_counts():
+            report(rows)
+    state.record_run(settings, offset)
     if offset:
         # Spark commits a batch to the source only when the next one begins.
         commit_offset(parse_read_options(settings), offset)
     return Archived(len(written), sum(written), offset.get("seq", 0))
 
 
-class _Batches:
-    """The batch directories of an archive. A finished directory is never overwritten.
+def _with_defaults(settings: Mapping[str, str]) -> dict[str, str]:
+    defaults = {"include": "history", "startingoffsets": "earliest"}
+    if spark_version() >= (4, 2):
+        defaults["maxoffsetspertrigger"] = str(BATCH_ROWS)
+    return {**defaults, **settings}
 
-    A directory's number is Spark's batch number plus a shift. The shift grows when the checkpoint
-    is behind the archive, and until it has caught up, rows that are already archived are skipped.
 
-    The manifest records the subscription and the end offset of the last complete run. It is stored
-    with the batches, so that it remains when the checkpoint is removed. Releases up to 0.2.0 did
-    not write it.
-    """
+class _Archive:
+    """The state of one dataset and its checkpoint at the beginning of a run."""
 
-    def __init__(self, folder: Path, checkpoint: Path, keys: list[str]) -> None:
-        self.folder = folder
-        self._keys = keys
-        self._manifest_file = folder / "_archive.json"
-        self.manifest: dict[str, Any] = {}
-        if self._finished() and self._manifest_file.exists():
-            self.manifest = json.loads(self._manifest_file.read_text("utf-8"))
-        self._file = checkpoint / "numbering.json"
-        self._state = {"shift": 0, "behind": False}
-        if self._file.exists():
-            self._state = json.loads(self._file.read_text("utf-8"))
-        last = max(
-            (int(path.name.removeprefix("batch=")) for path in self._finished()), default=-1
-        )
-        if last > self._state["shift"] + _last_logged(checkpoint / "offsets"):
-            self._save(shift=last - _last_logged(checkpoint / "commits"), behind=True)
+    def __init__(self, folder: Directory, include: str) -> None:
+        self._folder = folder
+        self._include = include
+        self.dataset = Dataset(folder / include)
+        self.checkpoint = folder / "_checkpoint" / include
+        #: The numbers of the last batches that Spark began and finished, or -1.
+        self.planned, self.finished = self._last_logged("offsets"), self._last_logged("commits")
+        last = max(self.dataset.committed(), default=-1)
+        self.summary = (last >= 0 and self.dataset.directory.read_record(_SUMMARY)) or {}
+        self._numbering = self.checkpoint.read_record(_NUMBERING) or {"shift": 0, "behind": False}
+        if last > self._numbering["shift"] + self.planned:
+            self._numbering = {"shift": last - self.finished, "behind": True}
+            self.checkpoint.write_record(_NUMBERING, self._numbering)
 
-    def write(self, batch: DataFrame, number: int) -> int:
-        """Write one batch and return its row count."""
-        destination = self.folder / f"batch={number + self._state['shift']:08}"
-        if not _is_finished(destination):
-            if self._state["behind"]:
-                reader = batch.sparkSession.read.schema(batch.schema)
-                archived = reader.parquet(*map(str, self._finished()))
-                batch = batch.join(archived, self._keys, "anti").select(batch.columns)
-            # Delete the files before `_temporary`, so that a part never counts as finished.
-            for file in destination.glob("*.parquet"):
-                file.unlink()
-            batch.write.mode("overwrite").parquet(str(destination))
-        return _count_rows(destination)
+    def check_subscription(self, settings: Mapping[str, str]) -> None:
+        """Reject a changed subscription, because the stored offset would skip its older rows."""
+        checkpoints, name = self._folder / "_checkpoint", f"{self._include}.json"
+        requested = _subscription(settings)
+        recorded = checkpoints.read_record(name) if self.planned >= 0 else None
+        stored = recorded if self.planned >= 0 else self._archived_subscription(settings)
+        if stored is not None and stored != requested:
+            raise InvalidOption(
+                f"{str(self._folder)!r} contains an archive of {_format_options(stored)}, "
+                f"but this run requests {_format_options(requested)}",
+                hint="use a separate folder for each set of queues",
+                argument="folder",
+            )
+        if recorded is None:
+            checkpoints.write_record(name, requested)
 
-    def has_job_columns(self) -> bool:
-        """Return whether the last finished batch has the job columns, or True if there is none."""
-        from pyarrow import parquet  # noqa: PLC0415
+    def writer(self) -> _BatchWriter:
+        """Return the function that writes this run's batches."""
+        return _BatchWriter(str(self._folder), self._include, **self._numbering)
 
-        last = max(self._finished(), default=None)
-        return last is None or "job" in parquet.read_schema(next(last.glob("*.parquet"))).names
+    def new_row_counts(self) -> list[int]:
+        """Return the row count of each batch that Spark has finished during this run."""
+        numbers = range(self.finished + 1, self._last_logged("commits") + 1)
+        return [self.dataset.count_rows(n + self._numbering["shift"]) for n in numbers]
 
-    def mark_caught_up(self) -> None:
-        """Record that later batches contain only new rows."""
-        if self._state["behind"]:
-            self._save(behind=False)
-
-    def save_manifest(self, subscription: Mapping[str, str], offset: Mapping[str, Any]) -> None:
+    def record_run(self, settings: Mapping[str, str], offset: Mapping[str, Any]) -> None:
         """Record a complete run. An empty `offset` keeps the previous one."""
-        if self._finished():
-            offset = offset or self.manifest.get("offset", {})
-            _write_json(self._manifest_file, {"subscription": subscription, "offset": offset})
+        options = parse_read_options(settings)
+        # A run with an ending bound may have stopped before the last archived row.
+        if self._numbering["behind"] and options.end is None and options.until_ms is None:
+            self.checkpoint.write_record(_NUMBERING, self._numbering | {"behind": False})
+        offset = offset or self.summary.get("offset", {})
+        summary = {"subscription": _subscription(settings), "offset": offset}
+        if summary != self.summary and self.dataset.directory.exists():
+            self.dataset.directory.write_record(_SUMMARY, summary)
 
-    def queues(self) -> set[str]:
-        """Return the names of the queues that have archived rows."""
-        return {name for batch in self._finished() for name in _distinct(batch, "queue")}
-
-    def end_offset(self, column: str) -> dict[str, Any] | None:
-        """Return the manifest's offset, or else that of the last row, or else None."""
-        if self.manifest.get("offset"):
-            return dict(self.manifest["offset"])
-        for batch in sorted(self._finished(), reverse=True):
-            if positions := _distinct(batch, column):
-                return {"v": 1, "seq": max(positions)}
+    def _archived_subscription(self, settings: Mapping[str, str]) -> dict[str, str] | None:
+        """Return the summary's subscription, or the archived queues if `settings` omit one."""
+        if stored := self.summary.get("subscription"):
+            return dict(stored)
+        queues = self.dataset.queues()
+        if queues and not all(map(parse_read_options(settings).subscribes_to, queues)):
+            return {"subscribe": ",".join(sorted(queues))}
         return None
 
-    def _finished(self) -> list[Path]:
-        paths = self.folder.glob("batch=*")
-        return [p for p in paths if p.name.removeprefix("batch=").isdecimal() and _is_finished(p)]
-
-    def _save(self, **changes: int) -> None:
-        self._state |= changes
-        _write_json(self._file, self._state)
+    def _last_logged(self, log: str) -> int:
+        names = (self.checkpoint / log).names()
+        return max((int(name) for name in names if name.isdecimal()), default=-1)
 
 
-def _is_finished(batch: Path) -> bool:
-    """Return whether Spark has committed a directory."""
-    return not (batch / "_temporary").exists() and any(batch.glob("*.parquet"))
+@dataclass(frozen=True)
+class _BatchWriter:
+    """Writes the batches of a query. Spark Connect sends it to the server.
+
+    Attributes:
+        folder: The archive's path or URI.
+        include: The dataset.
+        shift: Added to Spark's batch numbers. It grows when the checkpoint is behind the archive,
+            so that a committed batch is never overwritten.
+        behind: Whether a batch may contain rows that are already archived.
+    """
+
+    folder: str
+    include: str
+    shift: int
+    behind: bool
+
+    def __call__(self, batch: DataFrame, number: int) -> None:
+        self.write(batch, number)
+
+    def write(self, batch: DataFrame, number: int) -> int:
+        """Commit one batch unless it is committed, and return its row count."""
+        target = open_directory(batch.sparkSession, self.folder, "folder")
+        if not (target / "_checkpoint" / f"{self.include}.json").exists():
+            raise not_shared(f"the Spark driver does not see this program's {self.folder!r}")
+        dataset, number = Dataset(target / self.include), number + self.shift
+        if dataset.is_committed(number):
+            return dataset.count_rows(number)
+        if self.behind and (archived := dataset.read(batch.schema)) is not None:
+            keys = _ROW_KEYS[self.include.lower()]
+            batch = batch.join(archived, keys, "anti").select(batch.columns)
+        return dataset.write(number, batch)
 
 
-def _count_rows(batch: Path) -> int:
-    from pyarrow import parquet  # noqa: PLC0415
-
-    return sum(parquet.read_metadata(file).num_rows for file in batch.glob("*.parquet"))
-
-
-def _distinct(batch: Path, column: str) -> list[Any]:
-    from pyarrow import parquet  # noqa: PLC0415
-
-    return list(parquet.read_table(batch, columns=[column])[column].unique().to_pylist())
-
-
-def _write_json(path: Path, value: object) -> None:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    temporary = path.with_suffix(".part")
-    temporary.write_text(json.dumps(value), "utf-8")
-    temporary.replace(path)
-
-
-def _warn_of_gap(batches: _Batches, options: ReadOptions, *, has_checkpoint: bool) -> None:
+def _warn_of_gap(state: _Archive, options: ReadOptions) -> None:
     """Log a warning if the query will skip unarchived rows instead of failing."""
     from embedq.spark.datasource.reader import Subscription  # noqa: PLC0415
 
+    dataset, has_checkpoint = state.dataset, state.planned >= 0
     if has_checkpoint and options.fail_on_data_loss:
         return
-    offset = batches.end_offset(_POSITIONS[options.feed])
-    if offset is None:
-        return
+    offset = state.summary.get("offset")
+    if not offset:
+        if (position := dataset.last_position(_POSITIONS[options.feed])) is None:
+            return
+        offset = {"v": 1, "seq": position}
     cause = None
     with open_scanner(options) as scanner:
         subscription = Subscription(scanner, options._replace(fail_on_data_loss=True))
@@ -275,7 +289,7 @@ def _warn_of_gap(batches: _Batches, options: ReadOptions, *, has_checkpoint: boo
     if cause is not None:
         _log.warning(
             "rows may be missing from the archive %r: %s; continuing because %s",
-            str(batches.folder),
+            str(dataset.directory),
             cause,
             "failOnDataLoss=false" if has_checkpoint else "the archive has no checkpoint",
         )
@@ -289,64 +303,13 @@ def _subscription(settings: Mapping[str, str]) -> dict[str, str]:
     return requested
 
 
-def _check_subscription(path: Path, settings: Mapping[str, str]) -> None:
-    """Reject a changed subscription, because the stored offset would skip its older rows."""
-    try:
-        stored = json.loads(path.read_text("utf-8"))
-    except FileNotFoundError:
-        _write_json(path, _subscription(settings))
-        return
-    if stored != _subscription(settings):
-        raise _changed_subscription(path.parents[1], stored, settings)
-
-
-def _check_archived_queues(folder: Path, batches: _Batches, settings: Mapping[str, str]) -> None:
-    """Reject a subscription that differs from the manifest's or omits an archived queue."""
-    if stored := batches.manifest.get("subscription"):
-        if stored != _subscription(settings):
-            raise _changed_subscription(folder, stored, settings)
-        return
-    queues = batches.queues()
-    if queues and not all(map(parse_read_options(settings).subscribes_to, queues)):
-        raise _changed_subscription(folder, {"subscribe": ",".join(sorted(queues))}, settings)
-
-
-def _changed_subscription(
-    folder: Path, stored: Mapping[str, str], settings: Mapping[str, str]
-) -> InvalidOption:
-    return InvalidOption(
-        f"{str(folder)!r} contains an archive of {_format_options(stored)}, "
-        f"but this run requests {_format_options(_subscription(settings))}",
-        hint="use a separate folder for each set of queues",
-        argument="folder",
-    )
-
-
 def _format_options(requested: Mapping[str, str]) -> str:
     return " ".join(f"{name}={value!r}" for name, value in requested.items())
-
-
-def _has_unfinished_batch(checkpoint: Path) -> bool:
-    return _last_logged(checkpoint / "offsets") > _last_logged(checkpoint / "commits")
-
-
-def _last_logged(log: Path) -> int:
-    """Return the last batch number in one of a checkpoint's logs, or -1."""
-    return max((int(file.name) for file in log.glob("*") if file.name.isdecimal()), default=-1)
 
 
 def _end_offset(query: StreamingQuery) -> dict[str, Any]:
     """Return the query's last end offset, or an empty dict if it has none."""
     last = query.lastProgress
-    return (json.loads(last.json)["sources"][0]["endOffset"] or {}) if last else {}
-
-
-def local_folder(folder: str | Path) -> Path:
-    """Return an absolute local path. Raises InvalidOption for a URL."""
-    if "://" in str(folder):
-        raise InvalidOption(
-            f"folder must be a local path, got {str(folder)!r}",
-            hint="use a local or mounted directory",
-            argument="folder",
-        )
-    return Path(folder).resolve()
+    offset = json.loads(last.json)["sources"][0]["endOffset"] if last else None
+    # Spark Connect returns the offset as JSON text.
+    return (json.loads(offset) if isinstance(offset, str) else offset) or {}

@@ -22,7 +22,9 @@ from embedq.spark.datasource.options import (
     resolve_source,
 )
 from embedq.spark.datasource.scanner import open_scanner
+from embedq.spark.pipelines.batches import Dataset
 from embedq.spark.pipelines.causes import with_fingerprints
+from embedq.spark.pipelines.storage import Directory, open_directory
 from embedq.spark.sessions import expose_embedq_errors, register
 from embedq.storage.read.scan import ScanSource
 
@@ -166,13 +168,14 @@ class ReplaySource:
     def __init__(self, spark: SparkSession, source: Source) -> None:
         self._spark = spark
         self._options: dict[str, str] | None = None
-        self._folder: Path | None = None
+        self._folder: Directory | None = None
         #: Source queues without `retain=`.
         self.unretained: list[str] = []
         if isinstance(source, Mapping):
             self._options = {name.lower(): value for name, value in source.items()}
         else:
-            self._folder = _folder(source)
+            self._folder = _archive_directory(spark, source)
+        self._archived_feeds: dict[ScanSource, DataFrame] = {}
 
     @property
     def place(self) -> str:
@@ -234,25 +237,21 @@ class ReplaySource:
         return self._spark.read.format("embedq").options(**settings).schema(schema).load()
 
     def _parquet(self, feed: ScanSource) -> DataFrame:
-        folder = cast("Path", self._folder) / feed
-        if not any(folder.glob("batch=*")):
-            raise InvalidOption(
-                f"the archive {self._folder} has no batches for include={feed}",
-                hint=f'run archive() with the option include="{feed}", or correct the path',
-                argument="source",
-            )
-        return self._spark.read.parquet(str(folder))
+        if feed not in self._archived_feeds:
+            rows = Dataset(cast("Directory", self._folder) / feed).read()
+            if rows is None:
+                raise InvalidOption(
+                    f"the archive {self._folder} has no batches for include={feed}",
+                    hint=f'run archive() with the option include="{feed}", or correct the path',
+                    argument="source",
+                )
+            self._archived_feeds[feed] = rows
+        return self._archived_feeds[feed]
 
 
-def _folder(source: object) -> Path:
-    if not isinstance(source, str | Path) or "://" in str(source):
-        raise InvalidOption(
-            f"source must be a local directory or read options, got {short_repr(source)}",
-            hint="pass queue.spark_options() or a directory written by archive()",
-            argument="source",
-        )
-    folder = Path(source).resolve()
-    if not folder.is_dir():
+def _archive_directory(spark: SparkSession, source: str | Path) -> Directory:
+    folder = open_directory(spark, source, "source")
+    if not folder.exists():
         raise InvalidOption(
             f"archive directory {folder} does not exist",
             hint="pass a directory written by archive()",
@@ -375,7 +374,7 @@ def replay(
 
     Args:
         spark: The session.
-        source: A queue, read options, or an archive directory.
+        source: A queue, read options, or the path or URI of an archive.
         to: The target queue, or its `spark_options()`.
         queues: Copy only from these queues.
         since: Copy messages put at or after this time. A timedelta means that long ago.

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import os
+import tempfile
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from embedq.clock import SystemClock
 from embedq.spark.datasource.options import QueueOrOptions, resolve_source
 from embedq.spark.dependencies import require
-from embedq.spark.pipelines.archiving import local_folder
+from embedq.spark.pipelines.storage import RemoteDirectory, local_path, open_directory
 from embedq.spark.sessions import expose_embedq_errors, register
 
 if TYPE_CHECKING:
@@ -24,7 +25,7 @@ Progress = Callable[[str], None]
 
 
 class Reported(NamedTuple):
-    """The result of `report`.
+    """The result of `report`. Local files are `Path` objects, and other files are URIs.
 
     Attributes:
         page: The HTML file.
@@ -34,9 +35,9 @@ class Reported(NamedTuple):
         letters: The number of dead letters analyzed.
     """
 
-    page: Path
-    plots: tuple[Path, ...]
-    tables: tuple[Path, ...]
+    page: Path | str
+    plots: tuple[Path | str, ...]
+    tables: tuple[Path | str, ...]
     deliveries: int
     letters: int
 
@@ -58,8 +59,9 @@ def report(
 
     Args:
         spark: The session.
-        source: An archive directory, a queue, or read options.
-        folder: A local output directory.
+        source: The path or URI of an archive, a queue, or read options.
+        folder: The path or URI of the output directory. Spark Connect can write only to a local
+            path or to the default file system of its server.
         title: The page title.
         progress: Called with a description of each step before it starts.
         **overrides: Read options to add or replace, such as `startingTimestamp` and
@@ -70,18 +72,39 @@ def report(
 
     Raises:
         MissingExtra: PySpark 4.0 or later, matplotlib or Jinja is not installed.
-        InvalidOption: `source` is not an archive, `folder` is a URL, or an option is invalid.
+        InvalidOption: `source` is not an archive, a URI is inaccessible, or an option is invalid.
     """
     require("pyspark", "pyarrow", "matplotlib", "jinja2")
     register(spark)
     from embedq.spark.pipelines.reports.aggregation import aggregate  # noqa: PLC0415
     from embedq.spark.pipelines.reports.loading import load_input  # noqa: PLC0415
 
-    target = local_folder(folder)
+    target = local_path(folder) or cast("RemoteDirectory", open_directory(spark, folder, "folder"))
+    if isinstance(target, RemoteDirectory):
+        target.check_uploads()
     notify = progress or (lambda _: None)
     data = aggregate(load_input(spark, resolve_source(source, overrides)), notify)
     notify("writing tables, plots and the page")
-    return write_report(data, target, title=title)
+    if isinstance(target, Path):
+        return write_report(data, target, title=title)
+    with tempfile.TemporaryDirectory() as temporary:
+        return _upload(write_report(data, Path(temporary), title=title), target)
+
+
+def _upload(local: Reported, folder: RemoteDirectory) -> Reported:
+    """Copy a report, the page last, and return it with the URIs of the copies."""
+
+    def copy(directory: RemoteDirectory, *files: Path | str) -> tuple[str, ...]:
+        for file in files:
+            directory.upload(Path(file))
+        return tuple((directory / Path(file).name).uri for file in files)
+
+    images = folder / "plots"
+    for name in images.names():
+        if name.endswith(".png"):
+            images.remove(name)
+    tables, plots = copy(folder / "tables", *local.tables), copy(images, *local.plots)
+    return local._replace(page=copy(folder, local.page)[0], plots=plots, tables=tables)
 
 
 def write_report(data: ReportData, folder: Path, *, title: str) -> Reported:

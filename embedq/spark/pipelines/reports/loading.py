@@ -10,6 +10,8 @@ from embedq.errors import InvalidOption
 from embedq.spark.datasource.options import ReadOptions, parse_read_options
 from embedq.spark.datasource.reader import Subscription
 from embedq.spark.datasource.scanner import open_scanner
+from embedq.spark.pipelines.batches import Dataset
+from embedq.spark.pipelines.storage import Directory, open_directory
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
@@ -51,27 +53,26 @@ def load_input(spark: SparkSession, source: str | Path | Mapping[str, str]) -> R
     """Create the input DataFrames without reading them. Raises InvalidOption."""
     if isinstance(source, Mapping):
         return _load_queues(spark, source)
-    return _load_archive(spark, Path(source).resolve())
+    return _load_archive(spark, open_directory(spark, source, "source"))
 
 
-def _load_archive(spark: SparkSession, folder: Path) -> ReportInput:
+def _load_archive(spark: SparkSession, folder: Directory) -> ReportInput:
     history, dead = folder / "history", folder / "dead"
     checkpoint = folder / "_checkpoint"
-    if not any(path.is_dir() for path in (history, dead, checkpoint)):
+    if not any(path.exists() for path in (history, dead, checkpoint)):
         raise InvalidOption(
             f"{str(folder)!r} is not an archive: it contains neither history/ nor dead/",
             hint="pass a directory written by archive(), or queue.spark_options()",
             argument="source",
         )
 
-    def rows(path: Path, schema: str) -> DataFrame:
-        if not path.is_dir():  # the archive is empty
-            return spark.createDataFrame([], schema)
-        return spark.read.schema(schema).parquet(str(path))
+    def rows(path: Directory, schema: str) -> DataFrame:
+        found = Dataset(path).read(schema)
+        return spark.createDataFrame([], schema) if found is None else found
 
     failures = rows(history, _FAILURE_SCHEMA)
     # Archived dead letters remain in the archive after a redrive.
-    has_dead_letters = dead.is_dir() or (checkpoint / "dead").is_dir()
+    has_dead_letters = dead.exists() or (checkpoint / "dead").exists()
     return ReportInput(
         rows(history, _DELIVERY_SCHEMA),
         failures.where(failures.outcome.isin(*_FAILURE_OUTCOMES)),

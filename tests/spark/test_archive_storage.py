@@ -1,0 +1,162 @@
+"""Archives and reports in any file system, and the commit of a batch."""
+
+import json
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from embedq import Broker, InvalidOption
+from embedq.spark import pipelines
+from embedq.spark.pipelines import storage
+from embedq.spark.pipelines.batches import Dataset
+from tests.spark.test_pipelines import archived
+
+#: Hadoop caches a file system by its authority.
+_authorities = (f"lake{n}" for n in count())
+KINDS = (storage.LocalDirectory, storage.HadoopDirectory, storage.ConnectDirectory)
+
+
+@pytest.fixture
+def lake(spark, tmp_path):
+    """The URI of a non-local Hadoop file system whose files are in `tmp_path / "lake"`."""
+    authority = next(_authorities)
+    (tmp_path / "lake").mkdir()
+    mount = f"fs.viewfs.mounttable.{authority}.linkFallback"
+    spark.conf.set(mount, (tmp_path / "lake").as_uri())
+    yield f"viewfs://{authority}"
+    spark.conf.unset(mount)
+
+
+@pytest.mark.parametrize(
+    ("location", "path"),
+    [
+        ("archive", "archive"),
+        ("a:/b", "a:/b"),
+        ("old:/b", "old:/b"),
+        ("./dbfs:/b", "dbfs:/b"),
+        (Path("hdfs:/b"), "hdfs:/b"),
+        ("file:///a%20b/", "/a%20b"),
+        ("FILE:/a", "/a"),
+        ("file://host/a", None),
+        ("dbfs:/b", None),
+        ("hdfs:///b", None),
+        ("old://b", None),
+        ("s3a://bucket", None),
+    ],
+)
+def test_location_is_a_path_or_a_uri(location, path, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "old:").mkdir()
+    assert storage.local_path(location) == (path and tmp_path.resolve() / path)
+
+
+def test_every_kind_of_directory_reads_what_the_others_wrote(spark, tmp_path):
+    uri = f"file://{tmp_path}/a b%20[c]+é"
+    local, hadoop, connect = every = [kind(spark, uri) for kind in KINDS]
+    for each in every:
+        assert (each.exists(), each.names(), each.read_record("x")) == (False, [], None)
+    # Each kind replaces the record of each other kind.
+    for number, writer in enumerate([local, hadoop, connect, local, connect, hadoop, local]):
+        writer.write_record("_state/record.json", {"é": number})
+        assert [each.read_record("_state/record.json") for each in every] == [{"é": number}] * 3
+    spark.range(0, 5, 1, 2).selectExpr("string(id) id").write.parquet((local / "rows").uri)
+    for each in every:
+        assert (each.exists(), each.names(), (each / "rows").count_rows()) == (True, ["rows"], 5)
+        assert (each / "rows").names() == sorted(p.name for p in tmp_path.rglob("part-*.parquet"))
+
+
+class Interrupted(Exception):
+    pass
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_batch_is_invisible_until_its_last_step(spark, tmp_path, monkeypatch, kind):
+    """Interrupt a batch before each of its steps. The previous batch has no manifest."""
+    dataset = Dataset(kind(spark, f"file://{tmp_path}"))
+    first, second = (spark.range(n, n + 4, 1, 2).selectExpr("string(id) id") for n in (0, 4))
+    first.write.parquet(str(tmp_path / "batch=00000000"))
+    steps_left = 0
+
+    def step(method):
+        def interruptible(*args):
+            nonlocal steps_left
+            if (steps_left := steps_left - 1) < 0:
+                raise Interrupted
+            return method(*args)
+
+        return interruptible
+
+    for name in ("write_record", "count_rows", "sync"):
+        monkeypatch.setattr(kind, name, step(getattr(kind, name)))
+    # The second attempt writes the record of its start, which later attempts do not repeat.
+    for steps_left in (0, 1, 1, 2):  # noqa: B007
+        with pytest.raises(Interrupted):
+            dataset.write(1, second)
+        assert list(dataset.committed()) == [0]
+    assert dataset.read("id string").count() == 4
+    monkeypatch.undo()
+    assert dataset.write(1, second) == dataset.count_rows(1) == 4
+    assert sorted(row.id for row in dataset.read().collect()) == list("01234567")
+    assert archived(tmp_path, "id") == list("01234567")
+    assert dataset.write(2, second.where("id < '0'")) == 0
+    assert dataset.is_committed(2)
+
+
+def test_group_advances_only_past_verified_rows(spark, lake, tmp_path, monkeypatch):
+    """One executor's file is missing, and then a file is duplicated."""
+    folder, uri = tmp_path / "lake/archive/messages", f"{lake}/archive"
+    count_rows = storage.HadoopDirectory.count_rows
+    with Broker(tmp_path / "q.db") as broker:
+        queue, copies = broker.queue("orders"), broker.queue("copies")
+        queue.put_many([b"a", b"b", b"c", b"d"])
+        options = {"include": "messages", "group": "lake", "minPartitions": 2}
+        for seen, damage in [
+            (2, Path.unlink),
+            (6, lambda file: file.with_name("copy.parquet").write_bytes(file.read_bytes())),
+        ]:
+
+            def damaged(batch, damage=damage):
+                damage(max(folder.rglob("*.parquet")))
+                return count_rows(batch)
+
+            with monkeypatch.context() as patch:
+                patch.setattr(storage.HadoopDirectory, "count_rows", damaged)
+                with pytest.raises(InvalidOption, match=f"wrote 4 rows to .* sees {seen}"):
+                    pipelines.archive(spark, queue, uri, **options)
+            assert queue.stats().stored == queue.group("lake").stats().waiting == 4
+            with pytest.raises(InvalidOption, match="has no batches"):
+                pipelines.replay(spark, uri, copies)
+        assert pipelines.archive(spark, queue, uri, **options).rows == 4
+        assert queue.group("lake").stats().waiting == 0
+    assert archived(folder, "body") == [b"a", b"b", b"c", b"d"]
+    manifest = json.loads((folder / "batch=00000000/_commit/manifest.json").read_text())
+    assert manifest["rows"] == 4
+    assert manifest["files"] == sorted(file.name for file in folder.rglob("*.parquet"))
+
+
+def test_plain_path_is_local_whatever_the_default_file_system(spark, lake, tmp_path):
+    with Broker(tmp_path / "q.db") as broker:
+        queue = broker.queue("orders", retain="1d")
+        queue.put_many([1, 2])
+        queue.get(0).ack()
+        spark.conf.set("fs.defaultFS", lake)
+        try:
+            assert pipelines.archive(spark, queue, tmp_path / "archive").rows == 1
+            assert list((tmp_path / "lake").iterdir()) == []
+            # An archive that was moved to another file system continues.
+            (tmp_path / "archive").rename(tmp_path / "lake/archive")
+            queue.get(0).ack()
+            assert pipelines.archive(spark, queue, f"{lake}/archive").rows == 1
+            (tmp_path / "lake/report/plots").mkdir(parents=True)
+            (tmp_path / "lake/report/plots/old.png").touch()
+            done = pipelines.report(spark, f"{lake}/archive", f"{lake}/report")
+        finally:
+            spark.conf.unset("fs.defaultFS")
+    assert (done.deliveries, done.page) == (2, f"{lake}/report/report.html")
+    files = (tmp_path / "lake/report").rglob("[!.]*.*")
+    assert {f"{lake}/{file.relative_to(tmp_path / 'lake')}" for file in files} == {
+        done.page,
+        *done.plots,
+        *done.tables,
+    }
