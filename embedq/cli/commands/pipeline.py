@@ -24,7 +24,7 @@ from embedq.cli.options import GlobalOptions, global_options, pass_global_option
 from embedq.cli.output import Steps
 from embedq.cli.values import UserPath, parse_period
 from embedq.errors import InvalidOption
-from embedq.ipc.address import is_address
+from embedq.ipc.address import is_address, is_key_variable
 from embedq.lifecycle import Outcome, Reason
 from embedq.names import check_queue_name
 from embedq.support.printable import escape_controls
@@ -118,7 +118,11 @@ def _location_options(common: GlobalOptions, queues: Sequence[str]) -> dict[str,
     with database.open_backend(common) as backend:
         for name in queues:
             database.require_queue(backend, name)
-    return {"endpoint": settings.path, "keys": os.path.realpath(settings.keys or "")}
+    keys = os.fspath(settings.keys or "")
+    return {
+        "endpoint": settings.path,
+        "keys": keys if is_key_variable(keys) else os.path.realpath(keys),
+    }
 
 
 def _subscribe_options(queues: Sequence[str]) -> dict[str, str]:
