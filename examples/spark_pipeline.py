@@ -3,7 +3,7 @@
     python examples/spark_pipeline.py            # the modules of the standard library
     python examples/spark_pipeline.py FOLDER     # the Python files below a folder
 
-On a cluster, executors connect over TCP with a key (see "Clusters" in docs/spark.md):
+On a cluster, executors connect over TCP with a key (see docs/spark.md#running-on-a-cluster):
 
     export EMBEDQ_ENDPOINT=tcp://127.0.0.1:5555 EMBEDQ_KEYS=keys
     python examples/spark_pipeline.py --master 'local-cluster[2,1,1024]'

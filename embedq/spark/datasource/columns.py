@@ -394,7 +394,7 @@ def _schema_error(message: str) -> InvalidOption:
         message,
         hint=(
             "pass a subset of the source columns to .schema(), or omit it and use select() and "
-            "cast(); docs/spark.md lists the columns"
+            "cast(); docs/reference/spark.md lists the columns"
         ),
         argument="schema",
     )

@@ -90,7 +90,7 @@ def invalid_option(option: str, value: object, requirement: str) -> InvalidOptio
     """Create the error for an invalid option value."""
     return InvalidOption(
         f"{option} {requirement}, got {short_repr(value)}",
-        hint=f"correct the option `{option}`; see docs/spark.md",
+        hint=f"correct the option `{option}`; see docs/reference/spark.md",
         argument=option,
     )
 
