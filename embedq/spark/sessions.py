@@ -70,8 +70,7 @@ def session(
     Args:
         app_name: The Spark application name.
         master: The master URL, or the `sc://` URL of a Spark Connect server. The setting
-            "spark.master" overrides it. Defaults to the master in PYSPARK_SUBMIT_ARGS or MASTER,
-            or else to local mode on all available cores.
+            "spark.master" overrides it. Defaults to local mode on all available cores.
         **conf: Spark settings, such as `**{"spark.driver.memory": "2g"}`.
 
     Returns:
@@ -181,7 +180,7 @@ def _py_files_on_python_path(spark: SparkSession) -> Iterator[None]:
         return
     from pyspark import SparkFiles  # noqa: PLC0415
 
-    context = spark.sparkContext
+    context: Any = spark.sparkContext
     paths = [str(Path(SparkFiles.getRootDirectory(), name)) for name in context._python_includes]
     with _SESSION_LOCK:
         before = context.environment

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import os
-import re
-import shlex
 from collections.abc import Mapping
-from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
@@ -29,8 +26,6 @@ _DEFAULTS: Final = {
 _TASK_ATTEMPTS: Final = 4
 _LOG4J_CONFIG: Final = Path(__file__).with_name("log4j2.properties")
 _JAVA_OPTIONS: Final = "spark.driver.extraJavaOptions"
-#: Other programs also use the variable MASTER, so its value must be one of Spark's URLs.
-_MASTER_URL: Final = re.compile(r"local(-cluster)?\[.+\]|yarn|(spark|k8s)://.+")
 
 
 def requested_settings(master: str | None, conf: Mapping[str, object]) -> dict[str, str]:
@@ -76,8 +71,8 @@ def classic_settings(requested: Mapping[str, str]) -> dict[str, str]:
     if is_submitted():
         return {**_DEFAULTS, **requested}
     cores = str(_cores())
-    master = requested.get(MASTER) or _master_from_environment()
-    defaults = {**_DEFAULTS, MASTER: master or f"local[{cores},{_TASK_ATTEMPTS}]"}
+    master = requested.get(MASTER) or f"local[{cores},{_TASK_ATTEMPTS}]"
+    defaults = {**_DEFAULTS, MASTER: master}
     if is_local(defaults):
         defaults |= {
             "spark.ui.enabled": "false",
@@ -89,21 +84,6 @@ def classic_settings(requested: Mapping[str, str]) -> dict[str, str]:
     logging = f"-Dlog4j2.configurationFile={_LOG4J_CONFIG.as_uri()}"
     java_options = f"{logging} {requested.get(_JAVA_OPTIONS, '')}".strip()
     return {**defaults, **requested, _JAVA_OPTIONS: java_options}
-
-
-def _master_from_environment() -> str | None:
-    """Return the master that spark-submit would take from PYSPARK_SUBMIT_ARGS or MASTER."""
-    words: list[str] = []
-    for word in shlex.split(os.environ.get("PYSPARK_SUBMIT_ARGS", "")):
-        words += word.split("=", 1) if word.startswith("--") else [word]
-    option = setting = None
-    for name, value in pairwise(words):
-        if name == "--master":
-            option = value
-        elif name in {"--conf", "-c"} and value.startswith(f"{MASTER}="):
-            setting = value.partition("=")[2]
-    variable = os.environ.get("MASTER", "")
-    return option or setting or (variable if _MASTER_URL.fullmatch(variable) else None)
 
 
 def _cores() -> int:

@@ -41,22 +41,14 @@ CLUSTER = "spark://master:7077"
 
 @pytest.fixture
 def environment(monkeypatch):
-    for name in ("MASTER", "PYSPARK_SUBMIT_ARGS", "PYSPARK_GATEWAY_PORT", "SPARK_REMOTE"):
+    for name in ("PYSPARK_GATEWAY_PORT", "SPARK_REMOTE"):
         monkeypatch.delenv(name, raising=False)
     return monkeypatch
 
 
 @pytest.mark.parametrize("url", [CLUSTER, "yarn", "local[3]"])
-@pytest.mark.parametrize(
-    "source",
-    ["argument", "setting", "MASTER", "--master {}", "--master={}", "--conf spark.master={}"],
-)
+@pytest.mark.parametrize("source", ["argument", "setting"])
 def test_local_defaults_apply_only_to_a_local_master(environment, source, url):
-    if source == "MASTER":
-        environment.setenv("MASTER", url)
-    elif source.startswith("--"):
-        environment.setenv("MASTER", "local[9]")
-        environment.setenv("PYSPARK_SUBMIT_ARGS", f"{source.format(url)} pyspark-shell")
     requested = settings.requested_settings(
         url if source == "argument" else None, {"spark.master": url} if source == "setting" else {}
     )
@@ -66,8 +58,9 @@ def test_local_defaults_apply_only_to_a_local_master(environment, source, url):
     assert ("spark.sql.shuffle.partitions" in chosen) == url.startswith("local")
 
 
-def test_master_variable_of_another_program_is_ignored(environment):
-    environment.setenv("MASTER", "localhost")
+def test_master_is_local_unless_the_program_names_another(environment):
+    environment.setenv("MASTER", CLUSTER)
+    environment.setenv("PYSPARK_SUBMIT_ARGS", f"--master {CLUSTER} pyspark-shell")
     assert settings.classic_settings({})["spark.master"].startswith("local[")
 
 
