@@ -9,6 +9,7 @@ from itertools import count
 from queue import SimpleQueue
 from statistics import median
 from time import perf_counter
+from unittest.mock import patch
 
 from pyspark.sql import DataFrame, SparkSession, functions as f
 
@@ -16,6 +17,7 @@ import embedq.spark
 from benchmarks.measure import TIMEOUT_S, Case, Run, wait_until
 from embedq import Broker
 from embedq.spark.pipelines import archive, report
+from embedq.spark.pipelines.batches import Dataset
 
 BATCH = 10_000
 SEVEN_COLUMNS = (
@@ -153,6 +155,33 @@ def pipelines(run: Run) -> dict[str, float]:
         return {"archive s": archived - started, "report s": perf_counter() - archived}
 
 
+def verification(run: Run) -> dict[str, float]:
+    """Archive messages as usual, and without counting, syncing or committing the batches."""
+    spark, rows, numbers = _session(), run.count(200_000), count()
+
+    def unverified(dataset: Dataset, number: int, batch: DataFrame) -> int:
+        batch.write.mode("overwrite").parquet((dataset.directory / f"batch={number:08}").uri)
+        return 0
+
+    def one_pass(root: object, write: object) -> Callable[[], object]:
+        def write_archive() -> None:
+            with patch.object(Dataset, "write", write):
+                archive(spark, options, f"{root}/{next(numbers)}", include="messages")
+
+        return write_archive
+
+    spark.conf.set("fs.viewfs.mounttable.lake.linkFallback", run.folder.as_uri())
+    with Broker(run.path, durability="normal") as broker:
+        options = _fill(broker, rows)
+        passes = {
+            "archive by path": one_pass(run.folder, Dataset.write),
+            "unverified by path": one_pass(run.folder, unverified),
+            "archive by URI": one_pass("viewfs://lake", Dataset.write),
+            "unverified by URI": one_pass("viewfs://lake", unverified),
+        }
+        return _interleave(rows, passes)
+
+
 def cancel(run: Run) -> float:
     """Return the longest time from `cancel_job` to the handler's exception, after a warm-up."""
     spark, latencies = _session(), []
@@ -184,6 +213,7 @@ CASES: dict[str, Case] = {
     "write": write,
     "write stall": write_stall,
     "pipelines": pipelines,
+    "verification": verification,
     "cancel ms": cancel,
 }
 RATIOS = [
@@ -192,4 +222,6 @@ RATIOS = [
     ("typed read", "from_json"),
     ("atomic write", "direct write"),
     ("typed write stall s", "raw write stall s"),
+    ("archive by path", "unverified by path"),
+    ("archive by URI", "unverified by URI"),
 ]
