@@ -58,6 +58,22 @@ def test_archive_is_incremental_and_can_be_reported_on(pipeline):
     assert "<title>Ours" in Path(result["page"]).read_text(encoding="utf-8")
 
 
+def test_commands_accept_a_master_and_uris(pipeline, tmp_path, monkeypatch):
+    from embedq.spark import sessions
+
+    settings, start = [], sessions.temporary_session
+    monkeypatch.setattr(
+        sessions,
+        "temporary_session",
+        lambda name, conf: settings.append(conf) or start(name, conf),
+    )
+    uri, spark = f"file://{tmp_path}/archive", ["--master", "yarn", "--conf", "spark.a=b"]
+    assert pipeline("archive", "--to", uri, "--include", "dead", *spark, "--json")["folder"] == uri
+    assert settings == [{"spark.a": "b", "spark.master": "yarn"}]
+    assert pipeline("replay", "orders", "--from", uri, "--to", "b", "--dead", "--json")["put"] == 2
+    assert "hadoop-aws" in pipeline("archive", "--to", "s3a://bucket/archive", code=2)
+
+
 def test_archive_can_omit_the_job_columns(pipeline):
     from pyarrow import parquet
 
