@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from typing import Final
 
@@ -32,5 +33,5 @@ def is_endpoint(text: str, *, to_bind: bool) -> bool:
 
 
 def is_key_variable(keys: object) -> bool:
-    """Return whether a `keys` value names an environment variable."""
-    return isinstance(keys, str) and keys.startswith(KEY_VARIABLE)
+    """Return whether a `keys` value names an environment variable rather than an existing path."""
+    return isinstance(keys, str) and keys.startswith(KEY_VARIABLE) and not os.path.lexists(keys)

@@ -126,6 +126,12 @@ def test_invalid_key_variable_is_reported_without_the_key(monkeypatch, name, val
     assert "abab" not in f"{caught.value} {caught.value.hint} {caught.value.details}"
 
 
+def test_existing_folder_is_not_taken_for_a_key_variable(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    make_keys(tmp_path / "env:prod", "ada")
+    assert keys.client_keys("env:prod").host == keys.host_keys("env:prod").pair.public
+
+
 def test_host_requires_a_key_folder():
     with pytest.raises(InvalidOption, match="host cannot"):
         keys.host_keys("env:KEY")
