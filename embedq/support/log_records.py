@@ -6,6 +6,7 @@ another record: only the lines that structure a traceback start in the first col
 
 import logging
 import traceback
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
@@ -26,6 +27,14 @@ LOGGERS: Final = (
     "embedq.workers",
 )
 
+_hide: Callable[[str], str] = str
+
+
+def redact_before_escaping(hide: Callable[[str], str]) -> None:
+    """Apply `hide` to a text that must be escaped, because its patterns may not match later."""
+    global _hide  # noqa: PLW0603  # like the loggers, this belongs to the process
+    _hide = hide
+
 
 def _prepare(record: logging.LogRecord) -> bool:
     vars(record).setdefault("event", "")
@@ -34,12 +43,14 @@ def _prepare(record: logging.LogRecord) -> bool:
         # `AttemptLog` applies `log_text` to each part, because its messages include tracebacks.
         if record.name != "embedq.attempts":
             message = record.getMessage()
-            if (safe := log_text(message)) != message:
-                record.msg, record.args = safe, ()
+            if log_text(message) != message:
+                record.msg, record.args = log_text(_hide(message)), ()
         if record.exc_info and (error := record.exc_info[1]) is not None and not record.exc_text:
             parts = traceback.format_exception(type(error), error, record.exc_info[2])
-            if (safe := traceback_text(parts)) != "".join(parts).removesuffix("\n"):
-                record.exc_text = safe  # Formatters print this instead of formatting the error.
+            whole = "".join(parts).removesuffix("\n")
+            if (safe := traceback_text(parts)) != whole:
+                # Formatters print this instead of formatting the error.
+                record.exc_text = safe if (hidden := _hide(whole)) == whole else log_text(hidden)
     return True
 
 

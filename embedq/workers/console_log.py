@@ -11,7 +11,7 @@ from contextlib import suppress
 from datetime import datetime
 from typing import ClassVar, Final, Literal, NamedTuple
 
-from embedq.support.log_records import LOGGERS, traceback_text
+from embedq.support.log_records import LOGGERS, redact_before_escaping, traceback_text
 from embedq.support.log_routing import TextHandler
 from embedq.support.printable import escape_controls, log_text
 
@@ -62,6 +62,7 @@ class ConsoleHandler(TextHandler):
         for previous in [each for each in root.handlers if isinstance(each, cls)]:
             root.removeHandler(previous)
         root.addHandler(handler)
+        redact_before_escaping(hide)
         cls.installed = options
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -97,7 +98,8 @@ class ConsoleHandler(TextHandler):
             return hidden
         if record.exc_info and hidden == whole and not record.stack_info:
             parts = traceback.format_exception(*record.exc_info)
-            return f"{log_text(record.message)}\n{traceback_text(parts)}"
+            if record.exc_text == "".join(parts).removesuffix("\n"):  # no filter has changed it
+                return f"{log_text(record.message)}\n{traceback_text(parts)}"
         return log_text(hidden)
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from embedq import Broker, JobFailed, Reject, RetryPolicy, gather, step
 from embedq.cli.output import _WarningHandler
+from embedq.support import log_records
 from embedq.support.log_records import LOGGERS
 from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
 from tests.processes import PYTHONPATH, TIMEOUT_S, run
@@ -143,3 +144,27 @@ def test_the_console_escapes_a_record_of_the_application_without_changing_it(
     check(text)
     assert ("order ***" in text) == (hide is not str)
     assert record.getMessage() == f"order {DATA}"
+
+
+@pytest.mark.parametrize("name", ["embedq", "embedq.ipc", "shop"])
+@pytest.mark.parametrize("secret", ["key:\nhunter2", "key:\r\n  hunter2\nhunter3"])
+def test_the_console_redacts_a_record_before_it_is_escaped(name, secret, monkeypatch, capsys):
+    root = logging.getLogger()
+    monkeypatch.setattr(root, "handlers", [])
+    monkeypatch.setattr(root, "level", root.level)
+    monkeypatch.setattr(ConsoleHandler, "installed", None)
+    monkeypatch.setattr(log_records, "_hide", str, raising=False)
+    options = ConsoleOptions("error", overrides=False)
+    ConsoleHandler.install(options, lambda text: text.replace(secret, "***"))
+    logging.getLogger(name).error("bad %s\nFORGED", secret, exc_info=ValueError(secret))
+    text = capsys.readouterr().err
+    check(text)
+    assert (text.count("***"), "hunter" in text) == (2, False)
+
+
+def test_the_console_prints_the_traceback_that_a_filter_has_redacted(capsys):
+    error = (ValueError, ValueError("hunter2"), None)
+    record = logging.LogRecord("shop", logging.ERROR, "", 0, "failed", (), error)
+    record.exc_text = "ValueError: ***"
+    ConsoleHandler(ConsoleOptions("info"), str).handle(record)
+    assert capsys.readouterr().err.endswith("ValueError: ***\n")
