@@ -338,7 +338,7 @@ def _jobs(backend: Backend) -> list[Metric]:
     )
     durations = Metric(
         "embedq_job_duration_seconds",
-        "Duration of attempts. The quantiles cover the last hour.",
+        "Duration of successful attempts. The quantiles cover the last hour.",
         "summary",
     )
     recent = {stats.name: stats for stats in backend.admin.job_stats("hour")}
@@ -351,7 +351,7 @@ def _jobs(backend: Backend) -> list[Metric]:
         for quantile, value in (("0.5", stats.p50_s), ("0.95", stats.p95_s)) if stats else ():
             if value is not None:
                 durations.add_sample(durations.name, {**labels, "quantile": quantile}, value)
-        durations.add_sample(f"{durations.name}_count", labels, total.succeeded + total.failed)
+        durations.add_sample(f"{durations.name}_count", labels, total.succeeded)
         durations.add_sample(f"{durations.name}_sum", labels, total.total_us / 1e6)
     return [attempts, failures, durations] if attempts.samples else []
 

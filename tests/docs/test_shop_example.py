@@ -237,13 +237,15 @@ def find_the_jobs_of_an_order(shop, page, number):
 
 def find_the_slowest_job(shop, page):
     """Which job is the slowest depends on the load, so only the order of the rows is checked."""
-    *timed, report = shop.cli("jobs", "stats")["jobs"]
+    jobs = shop.cli("jobs", "stats")["jobs"]
+    timed = [job for job in jobs if job["p95_s"] is not None]
+    (report,) = [job for job in jobs if job["p95_s"] is None]
     assert sorted(job["name"] for job in timed) == JOBS
     assert timed == sorted(timed, key=lambda job: -job["p95_s"])
     assert (report["name"], report["failures"]) == ("tasks.send_sales_report", 1)
     page.goto("jobs")
     follow(page, "link", "Statistics")
-    assert listed(page) == [job["name"] for job in (*timed, report)]
+    assert listed(page) == [job["name"] for job in jobs]
 
 
 def find_the_failures(shop, page):

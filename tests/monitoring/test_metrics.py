@@ -89,7 +89,7 @@ def test_job_figures(clock):
         assert quantiles == pytest.approx([1, 4], rel=0.05)
         clock.advance(7200)
         assert sample("job_duration_seconds", quantile="0.5") is None
-        assert sample("job_duration_seconds_count") == 4
+        assert sample("job_duration_seconds_count") == 3
 
 
 @pytest.mark.broker(virtual_time=True)

@@ -70,7 +70,8 @@ def test_every_kind_of_failure_counts_and_a_release_does_not(engine, clock):
     broken, fast, slow = engine.admin.job_stats("hour")
     assert counts([fast, slow, broken]) == {"fast": (21, 1), "slow": (1, 0), "broken": (2, 2)}
     assert (fast.p50_s, fast.p95_s, fast.total_s) == pytest.approx((0.01, 20, 40.18), rel=0.05)
-    assert (broken.p95_s, broken.total_s) == pytest.approx((31, 31), rel=0.05)
+    assert (broken.p50_s, broken.p95_s, broken.total_s, slow.failed_p95_s) == (None, None, 0, None)
+    assert broken.failed_p95_s == pytest.approx(31, rel=0.05)
     last = engine.admin.queue_history("q", "hour")[-1]
     assert (last.put, last.acked, last.failed, last.backlog) == (25, 21, 3, 3)
 

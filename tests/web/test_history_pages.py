@@ -78,6 +78,7 @@ def test_job_that_always_times_out_is_listed_as_the_slowest(broker, client):
         engine.history.record_successes(1, [AckWithResult(("fast",), run_us=1000)])
     stats = broker.jobs.stats()
     assert [each.name for each in stats] == ["hangs", "fast"]
-    assert stats[0].total_s == broker.jobs.list(name="hangs")[0].duration_s
-    for order in ("p95_s", "p50_s", "total_s"):
+    duration_s = broker.jobs.list(name="hangs")[0].duration_s
+    assert stats[0].failed_p95_s == pytest.approx(duration_s, rel=0.05)
+    for order in ("p95_s", "p50_s", "failed_p95_s"):
         assert client.all_rows(f"/jobs/stats?sort={order}") == ["hangs", "fast"]

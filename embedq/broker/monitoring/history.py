@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -24,10 +25,11 @@ class JobStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         start: The start of the period or interval, in UTC.
         count: Attempts that succeeded or failed.
         failures: Attempts that failed, timed out or crashed, whether or not they were retried.
-        p50_s: The median duration of the attempts in seconds, or None. An attempt that ended with
-            its host has no duration.
+        p50_s: The median duration of the successful attempts in seconds, or None.
         p95_s: The 95th percentile of those durations, or None.
         total_s: The sum of those durations.
+        failed_p95_s: The 95th percentile of the durations of the failed attempts, or None. An
+            attempt that ended with its host has no duration.
     """
 
     name: str
@@ -37,6 +39,7 @@ class JobStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     p50_s: float | None
     p95_s: float | None
     total_s: float
+    failed_p95_s: float | None = None
 
 
 class QueueInterval(Serializable, msgspec.Struct, frozen=True, kw_only=True):
@@ -73,16 +76,19 @@ def _starts(reader: DatabaseReader, period: str) -> range:
 
 
 def job_stats(reader: DatabaseReader, period: str) -> list[JobStats]:
-    """Return the statistics of each job that ran in a period, the highest p95 first.
-
-    Jobs without a duration precede the others, because all their attempts have crashed.
-    """
+    """Return the statistics of each job that ran in a period, the slowest first."""
     starts = _starts(reader, period)
     totals = reader.read(history.job_totals, starts)
     found = [_job_stats(name, starts[0], each) for name, each in totals.items()]
-    return sorted(
-        found, key=lambda stats: (stats.p95_s is not None, -(stats.p95_s or 0), stats.name)
-    )
+    return sorted(found, key=lambda stats: (-slowness(stats, stats.p95_s), stats.name))
+
+
+def slowness(stats: JobStats, successful_s: float | None) -> float:
+    """Return the duration by which a job is ranked: that of its failures if it has no success.
+
+    A job without any duration has only crashed, and is ranked as the slowest.
+    """
+    return successful_s or stats.failed_p95_s or math.inf
 
 
 def job_history(reader: DatabaseReader, name: str, period: str) -> list[JobStats]:
@@ -95,14 +101,17 @@ def job_history(reader: DatabaseReader, name: str, period: str) -> list[JobStats
 
 
 def _job_stats(name: str, start: int, activity: JobActivity) -> JobStats:
+    succeeded = {key: count for key, count in activity.durations.items() if key >= 0}
+    failed = {~key: count for key, count in activity.durations.items() if key < 0}
     return JobStats(
         name=name,
         start=datetime.fromtimestamp(start / 1000, UTC),
         count=activity.succeeded + activity.failed,
         failures=activity.failed,
-        p50_s=percentile(activity.durations, 50),
-        p95_s=percentile(activity.durations, 95),
+        p50_s=percentile(succeeded, 50),
+        p95_s=percentile(succeeded, 95),
         total_s=activity.total_us / 1e6,
+        failed_p95_s=percentile(failed, 95),
     )
 
 

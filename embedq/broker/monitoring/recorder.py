@@ -97,9 +97,8 @@ class HistoryRecorder:
                 activity = _activity_of(self._minute(self._engine.now_ms()).jobs, queue, name)
                 activity.failed += 1
                 if timed and (ms := store.query(lambda db: last_failure_ms(db, seq))) is not None:
-                    activity.total_us += ms * 1000
                     # Stored times are whole milliseconds, so 0 means less than one.
-                    bucket = bucket_of(ms * 1000 or 500)
+                    bucket = ~bucket_of(ms * 1000 or 500)
                     activity.durations[bucket] = activity.durations.get(bucket, 0) + 1
 
     def _minute(self, now: int) -> AddHistory:

@@ -68,8 +68,8 @@ def job_stats(common: GlobalOptions, name: str | None, period: str) -> None:
     """Show the attempts of each job, the slowest job first, or those of NAME for each interval.
 
     COUNT includes FAILURES, which are attempts that failed, timed out or crashed. P50, P95 and
-    TOTAL are the median, 95th percentile and sum of the durations of all attempts, except those
-    that ended with their host.
+    TOTAL are the median, 95th percentile and sum of the durations of the successful attempts.
+    FAILED_P95 is the 95th percentile for the failures, and ranks a job without a success.
     """
     admin = _admin(common)
     if name is None:
@@ -84,12 +84,13 @@ def job_stats(common: GlobalOptions, name: str | None, period: str) -> None:
         (
             each.name if name is None else _start(each),
             *map(number, (each.count, each.failures)),
-            *map(elapsed, (each.p50_s, each.p95_s, each.total_s or None)),
+            *map(elapsed, (each.p50_s, each.p95_s, each.total_s or None, each.failed_p95_s)),
         )
         for each in found
         if each.count
     ]
-    head = ("JOB" if name is None else "START", "COUNT", "FAILURES", "P50", "P95", "TOTAL")
+    first = "JOB" if name is None else "START"
+    head = (first, "COUNT", "FAILURES", "P50", "P95", "TOTAL", "FAILED_P95")
     empty = f"no attempts in the last {period}"
     if not rows and (hint := name_hint(admin, name)):
         empty += f": {hint}"

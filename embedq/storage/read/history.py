@@ -54,9 +54,10 @@ class QueueActivity(msgspec.Struct, gc=False):
 
 
 class JobActivity(msgspec.Struct, gc=False):
-    """The attempts of one job. The times omit attempts that ended with their host.
+    """The attempts of one job. The times are those of the attempts that succeeded.
 
-    `durations` maps the buckets of `broker.monitoring.durations` to their counts.
+    `durations` maps the buckets of `broker.monitoring.durations` to their counts. Failed attempts
+    have the negative keys `~bucket`.
     """
 
     succeeded: int = 0
@@ -75,7 +76,7 @@ class JobActivity(msgspec.Struct, gc=False):
 
 
 class JobTotals(msgspec.Struct):
-    """The attempts of one job since the host started, and their total time."""
+    """The attempts of one job since the host started, and the time of those that succeeded."""
 
     succeeded: int = 0
     failed: int = 0

@@ -18,7 +18,7 @@ from embedq.web.context import PAGE_SIZE, Context
 if TYPE_CHECKING:
     from embedq.broker.admin import Admin
 
-_ORDERS: Final = ("p95_s", "p50_s", "total_s", "count", "failures")
+_ORDERS: Final = ("p95_s", "p50_s", "total_s", "failed_p95_s", "count", "failures")
 
 
 def job_stats(context: Context) -> Response:
@@ -34,9 +34,10 @@ def job_stats(context: Context) -> Response:
             total=next((job for job in jobs if job.name == name), None),
             intervals=admin.job_history(name, period),
         )
-    # A job without a duration has only crashed, so it must not be listed as the fastest.
-    has_time = order.endswith("_s")
-    jobs.sort(key=lambda job: (has_time and job.p50_s is not None, -(getattr(job, order) or 0)))
+    if order in {"p50_s", "p95_s"}:
+        jobs.sort(key=lambda job: -history.slowness(job, getattr(job, order)))
+    else:
+        jobs.sort(key=lambda job: -(getattr(job, order) or 0))
     offset = context.integer("offset", 0)
     end = offset + PAGE_SIZE
     return context.render(
