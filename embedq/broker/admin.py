@@ -52,7 +52,6 @@ from embedq.broker.monitoring.stats import (
 from embedq.broker.offsets import commit_offset, group_position, register_offset_group, seek_group
 from embedq.broker.purge import cancel_messages, purge_group, purge_queue, remove_group
 from embedq.broker.registry import ensure_group, get_group, get_queue, pause_queue
-from embedq.broker.saved_limits import set_attempt_limits
 from embedq.broker.settle import settle_by_seq
 from embedq.broker.staging import (
     Published,
@@ -181,12 +180,14 @@ class Admin:
 
     def bound_attempts(self, queue: str, group: str, limit: int) -> None:
         """Override the queue's default `max_attempts` for one group; 0 means unlimited."""
-        set_attempt_limits(self._engine, self._group(queue, group), override=limit)
+        self._group(queue, group).max_attempts_override = limit
 
     @requires(Feature.JOB_ATTEMPTS)
     def set_job_attempts(self, queue: str, group: str, limits: dict[str, int | None]) -> None:
         """Set attempt limits by job name; 0 means unlimited, and None the queue's default."""
-        set_attempt_limits(self._engine, self._group(queue, group), jobs=limits)
+        found = self._group(queue, group)
+        with self._engine.writer.entry, self._engine.writer.lock:
+            found.update_job_attempts(limits)
 
     @requires(Feature.LIMITS)
     def set_limits(self, queue: str, group: str, limits: list[DeliveryLimit]) -> None:

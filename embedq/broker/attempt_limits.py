@@ -18,7 +18,7 @@ class AttemptLimits:
     """The base of the host's and the clients' groups. A limit of 0 means unlimited.
 
     The limit of the called job takes precedence over the consumer's, and that over the queue's.
-    Consumers set the limits when they start and after a failover. See also `saved_limits`.
+    Consumers set the limits when they start and after a failover; they are not persisted.
     """
 
     __slots__ = ("_lowest_job_limit", "job_attempts", "max_attempts_override")

@@ -8,7 +8,7 @@ from zlib import crc32
 
 from embedq.broker.acks import DropLeasesTask, RejectTask, ReleaseTask
 from embedq.broker.core import CompositeTask, Core, emit_message_event
-from embedq.broker.crash_reports import host_crash_error, host_crash_summary
+from embedq.broker.crash_reports import crash_summary, host_crash_error, host_crash_summary
 from embedq.broker.dead_letters import record_dead_letter
 from embedq.broker.encoding import checksum
 from embedq.broker.expiry import EXPIRED_DETAIL, expire_ahead
@@ -26,6 +26,7 @@ from embedq.broker.state import (
 )
 from embedq.errors import GroupNotFound
 from embedq.lifecycle import Outcome, Reason
+from embedq.message import ErrorInfo
 from embedq.storage.ops import MoveToDead, Op, Redelivery, Start
 from embedq.storage.rows import Stored
 from embedq.storage.writer import Task
@@ -195,21 +196,28 @@ class ClaimTask(Task):
         for seq, entry in others:
             crashed = bool(policy.max_crashes) and entry.crashes >= policy.max_crashes
             if crashed or group.is_exhausted(seq, entry):
-                last_crashed = entry.crashes and entry.open_outcome is Outcome.CRASHED
+                outcome, error = self._last_interruption(seq, entry)
+                last_crashed = entry.crashes and outcome is Outcome.CRASHED
                 reason = Reason.CRASHED if crashed or last_crashed else Reason.MAX_ATTEMPTS
                 detail = f"{entry.attempt} attempts started, {entry.crashes} crashes"
                 if entry.crashed_epoch:
                     detail += (
                         f"; last crash: {host_crash_summary(self._engine, entry.crashed_epoch)}"
                     )
-                op = MoveToDead(
-                    self._group.id, seq, now, reason, detail, "host", entry.open_outcome
-                )
-                op.error = host_crash_error(self._engine, entry.crashed_epoch)
+                elif error is not None and outcome is Outcome.CRASHED:
+                    detail += f"; last crash: {crash_summary(ErrorInfo.decode(error))}"
+                op = MoveToDead(group.id, seq, now, reason, detail, "host", outcome, error)
                 self._dead_letters.append((op, entry))
             else:
                 rest.append((seq, entry))
         return rest
+
+    def _last_interruption(self, seq: int, entry: Entry) -> tuple[Outcome, bytes | None]:
+        """Return the outcome and error of the last attempt, if it crashed or timed out."""
+        row = None if entry.crashed_epoch else self._engine.store.latest(self._group.id, seq)
+        if row is not None and row.outcome in {Outcome.CRASHED, Outcome.TIMED_OUT}:
+            return Outcome(row.outcome), row.error
+        return entry.open_outcome, host_crash_error(self._engine, entry.crashed_epoch)
 
     def _register(self, start: Start) -> None:
         """Create the leases now, so that later tasks in the same commit see them."""

@@ -45,8 +45,8 @@ class MaintenanceHooks(Protocol):
     def expiry(self) -> ExpiryHooks:
         """The scanner for expired messages."""
 
-    def report_interruptions(self) -> None:
-        """Emit the pending events about interrupted attempts. Takes the writer lock."""
+    def report_interruptions(self, group: GroupState) -> None:
+        """Emit a group's pending events about interrupted attempts. Takes the writer lock."""
 
     def wake_at(self, due: int | None) -> None:
         """Wake the maintenance thread by `due` (ms). Requires the writer lock."""

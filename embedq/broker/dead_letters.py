@@ -621,33 +621,22 @@ def _batches(
 
 
 def record_dead_letter(
-    engine: Core,
-    group: GroupState,
-    op: MoveToDead,
-    key: str | None,
-    *,
-    logged: bool = False,
-    emit: bool = True,
+    engine: Core, group: GroupState, op: MoveToDead, key: str | None, *, logged: bool = False
 ) -> None:
     """Count a committed dead letter and unblock its ordering key. Requires the writer lock.
 
-    `logged` means that a worker has already logged the failure. Without `emit`, the caller must
-    call `emit_dead_letter`.
+    `logged` means that a worker has already logged the failure.
     """
     if op.dead_id is not None:
         group.queue.dead += 1 - op.replaced
-        if emit:
-            emit_dead_letter(engine, group, op, logged=logged)
+        _emit_dead(engine, group, op, logged=logged)
         engine.job_waiters.wake((op.seq,))
         group.count_settled(1, op.removed)
     if key is not None:
         advance_key(engine, group, key, op.seq)
 
 
-def emit_dead_letter(
-    engine: Core, group: GroupState, op: MoveToDead, *, logged: bool = False
-) -> None:
-    """Emit `dead` for a new dead letter, and log it unless a worker has."""
+def _emit_dead(engine: Core, group: GroupState, op: MoveToDead, *, logged: bool) -> None:
     detail = op.detail
     if op.reason is Reason.MAX_ATTEMPTS and op.error is not None:
         error = ErrorInfo.decode(op.error)

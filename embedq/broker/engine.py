@@ -35,7 +35,6 @@ from embedq.broker.recalls import Recalls
 from embedq.broker.redaction import Redact, safe_redactor
 from embedq.broker.refill import advance_key, rebuild_index
 from embedq.broker.retries import expire_leases
-from embedq.broker.saved_limits import set_attempt_limits
 from embedq.broker.settle import Settlement, SettlePairs, settle_by_seq
 from embedq.broker.single import AckOneTask, claim_one
 from embedq.broker.state import (
@@ -241,7 +240,7 @@ class Engine:
 
     def set_max_attempts(self, group: GroupState, limit: int) -> None:
         """Override the queue's default `max_attempts` for one group; 0 means unlimited."""
-        set_attempt_limits(self, group, override=limit)
+        group.max_attempts_override = limit
 
     def set_job_attempts(self, group: GroupState, limits: Mapping[str, int | None]) -> None:
         """Set attempt limits by job name, for calls without their own. See `AttemptLimits`."""

@@ -4,34 +4,33 @@ A delivery that an earlier host left open becomes a failed attempt as soon as it
 to have exited, whether or not its group has a consumer. For the previous host and for local
 clients that have exited, this is when the database is opened. Other holders may reconnect, so
 their deliveries are left alone until the grace periods have ended.
+
+The process that records an attempt may be a command or a producer, which has neither the
+consumer's attempt limits nor its event listeners. The group's next claim therefore decides
+whether the message is dead-lettered.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from embedq.broker.core import Core, emit_message_event
 from embedq.broker.crash_reports import crash_summary, describe_crash
-from embedq.broker.dead_letters import emit_dead_letter, record_dead_letter
 from embedq.broker.failure_log import log_crash
 from embedq.broker.lease_recovery import left_open, open_delivery_outcome
 from embedq.broker.redaction import Redact, encode_error
 from embedq.broker.refill import rebuild_index, recover_leases
-from embedq.broker.saved_limits import SavedLimits
 from embedq.broker.state import GroupState
-from embedq.lifecycle import Outcome, Reason
+from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
-from embedq.storage.ops import Fail, MoveToDead, Op
+from embedq.storage import statements as sql
+from embedq.storage.ops import Fail, Op
 from embedq.storage.rows import DeliveryRow
 from embedq.storage.writer import Task
 
 #: Seconds after the start at which the IPC server has stopped waiting for clients to reconnect.
 SWEEP_AFTER_S: Final = 6.0
-#: Seconds after the start at which local clients have reconnected and subscribed to events.
-_REPORT_AFTER_S: Final = 1.0
 _BATCH_SIZE: Final = 500
 
 
@@ -55,33 +54,38 @@ class Interruptions:
 
     def __init__(self, engine: Core) -> None:
         self._engine = engine
-        self._limits = SavedLimits(engine)
         self._swept = engine.store.epoch == 1
-        self._reports: deque[Callable[[], object]] = deque()
+        self._unreported: dict[GroupState, list[Interruption]] = {}
 
     def record(self, found: Sequence[Interruption], redact: Redact | None) -> None:
         """Commit failed attempts. Their events wait for `report`, as nobody has subscribed yet."""
         for start in range(0, len(found), _BATCH_SIZE):
             batch = found[start : start + _BATCH_SIZE]
-            self._engine.writer.run(
-                _RecordTask(self._engine, batch, self._limits, redact, self._reports)
-            )
+            self._engine.writer.run(_RecordTask(self._engine, batch, redact, self._unreported))
 
-    def report(self) -> None:
-        """Emit the events and log records of the recorded attempts. Takes the writer lock."""
-        if self._reports:
+    def report(self, group: GroupState) -> None:
+        """Emit the events and log records for a group that has a consumer. Takes the lock."""
+        if group in self._unreported:
             with self._engine.writer.entry, self._engine.writer.lock:
-                while self._reports:
-                    self._reports.popleft()()
+                self._engine.writer.settle()
+                for found in self._unreported.pop(group, ()):
+                    _log_retry(self._engine, group, found)
+                    _emit_events(self._engine, group, found)
+
+    def close(self) -> None:
+        """Emit the events of the groups that had no consumer. Takes the writer lock."""
+        if self._unreported:
+            with self._engine.writer.entry, self._engine.writer.lock:
+                while self._unreported:
+                    group, attempts = self._unreported.popitem()
+                    for found in attempts:
+                        _emit_events(self._engine, group, found)
 
     def run(self) -> None:
-        """Run the steps that are due. Maintenance calls this on each pass."""
-        age = self._engine.monotonic() - self._engine.opened_at
-        if not self._swept and age >= SWEEP_AFTER_S:
+        """Resolve the remaining deliveries once the grace periods have ended."""
+        if not self._swept and self._engine.monotonic() - self._engine.opened_at >= SWEEP_AFTER_S:
             self._sweep()
             self._swept = True
-        if age >= _REPORT_AFTER_S:
-            self.report()
 
     def _sweep(self) -> None:
         """Resolve the open deliveries that no client has presented."""
@@ -104,21 +108,13 @@ class Interruptions:
                 recover_leases(self._engine, group)
                 lease = group.leases.get(row.seq)
                 if lease is not None and lease.entry is not None and lease.counter == row.counter:
-                    # No consumer may have set the group's limits in this host.
-                    lease.entry.max_attempts = self._limits.limit_of(group, row)
-
-
-class _Planned(NamedTuple):
-    group: GroupState
-    found: Interruption
-    limit: int
-    op: Fail | MoveToDead
+                    lease.entry.defers_limit = True
 
 
 class _RecordTask(Task):
-    """Close interrupted deliveries, and dead-letter the messages that have reached a limit."""
+    """Close interrupted deliveries as failed attempts."""
 
-    __slots__ = ("_engine", "_found", "_limits", "_planned", "_redact", "_reports")
+    __slots__ = ("_engine", "_found", "_planned", "_redact", "_unreported")
 
     exclusive = True  # `prepare` reads the deliveries from the store
 
@@ -126,61 +122,55 @@ class _RecordTask(Task):
         self,
         engine: Core,
         found: Sequence[Interruption],
-        limits: SavedLimits,
         redact: Redact | None,
-        reports: deque[Callable[[], object]],
+        unreported: dict[GroupState, list[Interruption]],
     ) -> None:
         super().__init__(64 * len(found))
         self._engine = engine
         self._found = found
-        self._limits = limits
         self._redact = redact
-        self._reports = reports
+        self._unreported = unreported
 
     def prepare(self) -> Sequence[Op]:
-        groups = {group.id: group for group in self._engine.groups()}
-        self._planned: list[_Planned] = []
+        engine, now = self._engine, self._engine.now_ms()
+        groups = {group.id: group for group in engine.groups()}
+        self._planned: list[tuple[GroupState, Interruption]] = []
+        ops = []
         for found in self._found:
             row, group = found.row, groups.get(found.row.group)
             if group is None or row.seq in group.leases:
                 continue
-            if self._engine.store.latest(row.group, row.seq) == row:
-                # If the limit is unknown, the next claim applies the limit of its consumer.
-                limit = self._limits.limit_of(group, row) or 0
-                self._planned.append(_Planned(group, found, limit, self._op(group, found, limit)))
-        return [each.op for each in self._planned]
-
-    def _op(self, group: GroupState, found: Interruption, limit: int) -> Fail | MoveToDead:
-        row, outcome, now = found.row, found.outcome, self._engine.now_ms()
-        error = encode_error(found.cause, self._redact, self._engine.limits)
-        crashed = outcome is Outcome.CRASHED
-        crashes = row.crashes + crashed
-        if not (0 < limit <= row.attempt or 0 < (group.queue.policy.max_crashes or 0) <= crashes):
-            return Fail(group.id, row.seq, row.attempt, now, outcome, now, error)
-        reason = Reason.CRASHED if crashed else Reason.MAX_ATTEMPTS
-        detail = f"{row.attempt} attempts started, {crashes} crashes; last crash: {_cause(found)}"
-        return MoveToDead(group.id, row.seq, now, reason, detail, "host", outcome, error=error)
+            if engine.store.latest(row.group, row.seq) == row:
+                error = encode_error(found.cause, self._redact, engine.limits)
+                ops.append(Fail(group.id, row.seq, row.attempt, now, found.outcome, now, error))
+                self._planned.append((group, found))
+        return ops
 
     def apply(self) -> None:
-        engine = self._engine
-        for planned in self._planned:
-            group, (row, _, _), _, op = planned
+        for group, found in self._planned:
             # A refill that loaded the open delivery has already reported it.
-            if engine.history.record_interrupted(group, row.seq, row.attempt):
-                self._reports.append(partial(_report_attempt, engine, planned))
-            if isinstance(op, MoveToDead) and op.dead_id is not None:
-                record_dead_letter(engine, group, op, None, emit=False)
-                self._reports.append(partial(emit_dead_letter, engine, group, op))
-        for group in {each.group for each in self._planned}:  # also unblocks ordering keys
-            rebuild_index(engine, group)
+            if self._engine.history.record_interrupted(group, found.row.seq, found.row.attempt):
+                self._unreported.setdefault(group, []).append(found)
+        for group in {group for group, _ in self._planned}:
+            rebuild_index(self._engine, group)
 
 
 def _cause(found: Interruption) -> str:
     return "unknown cause" if found.cause is None else crash_summary(found.cause)
 
 
-def _report_attempt(engine: Core, planned: _Planned) -> None:
-    group, found, limit, op = planned
+def _log_retry(engine: Core, group: GroupState, found: Interruption) -> None:
+    """Log a crash, unless the next claim dead-letters the message and logs that instead."""
+    seq, attempt, crashes = found.row.seq, found.row.attempt, found.row.crashes + 1
+    waiting = engine.store.query(lambda db: db.execute(sql.WAITING, (seq,)).fetchone())
+    if found.outcome is not Outcome.CRASHED or waiting is None:
+        return
+    limit = own if type(own := waiting[-1]) is int else group.max_attempts_for(seq)
+    if not (0 < limit <= attempt or 0 < (group.queue.policy.max_crashes or 0) <= crashes):
+        log_crash(engine, group, seq, limit, attempt=attempt, crashes=crashes, cause=_cause(found))
+
+
+def _emit_events(engine: Core, group: GroupState, found: Interruption) -> None:
     seq, attempt, crashes = found.row.seq, found.row.attempt, found.row.crashes + 1
     if found.outcome is not Outcome.CRASHED:
         emit_message_event(engine, "lease_expired", group, seq, attempt=attempt)
@@ -189,6 +179,4 @@ def _report_attempt(engine: Core, planned: _Planned) -> None:
     emit_message_event(
         engine, "crashed_delivery", group, seq, attempt=attempt, crashes=crashes, cause=cause
     )
-    if isinstance(op, Fail):
-        log_crash(engine, group, seq, limit, attempt=attempt, crashes=crashes, cause=cause)
-        emit_message_event(engine, "suspect", group, seq, crashes=crashes)
+    emit_message_event(engine, "suspect", group, seq, crashes=crashes)

@@ -179,11 +179,11 @@ class Maintenance:
         self._wake.set()
         if self._thread is not None:
             self._thread.join()
-        self.report_interruptions()
+        self.interruptions.close()
 
-    def report_interruptions(self) -> None:
-        """Emit the pending events about interrupted attempts. Takes the writer lock."""
-        self.interruptions.report()
+    def report_interruptions(self, group: GroupState) -> None:
+        """Emit a group's pending events about interrupted attempts. Takes the writer lock."""
+        self.interruptions.report(group)
 
     # Maintenance steps
 

@@ -41,6 +41,7 @@ class Entry:
         "attempt",
         "crashed_epoch",
         "crashes",
+        "defers_limit",
         "key",
         "max_attempts",
         "open_outcome",
@@ -63,6 +64,7 @@ class Entry:
         self.key = key
         self.max_attempts = max_attempts
         self.suspect = False
+        self.defers_limit = False  # leased under an earlier host, with an unknown attempt limit
         self.resumed_at = 0  # when the job's suspension ended, in ms
         self.crashed_epoch = 0  # epoch of the host that left the latest delivery open
         self.open_outcome = Outcome.CRASHED  # the outcome to record for that delivery

@@ -25,7 +25,7 @@ from embedq.storage.rows import SUSPENDED, LastDelivery, Load, LoadDue, Waiting
 def refill_index(engine: Core, group: GroupState, source: int | Timeline, limit: int) -> None:
     """Load one chunk from the `source` that `needs_refill` returned. Takes the writer lock."""
     reentry.check(group.loading_guard, group.loading)
-    engine.maintenance.report_interruptions()  # before the events of the next attempts
+    engine.maintenance.report_interruptions(group)  # before the events of the next attempts
     with group.loading_guard, group.loading:
         if group.index.limiter is not None:  # a refill precedes the first claim
             with engine.writer.entry, engine.writer.lock:

@@ -104,6 +104,8 @@ class Lease:
         if own is not None:
             return own
         message = getattr(self, "message", None)
+        if message is None and self.entry is not None and self.entry.defers_limit:
+            return 0  # the next claim applies the limit of its consumer
         return self.group.max_attempts_for(self.seq, b"" if message is None else message.body)
 
     @property

@@ -205,8 +205,6 @@ class SqlStore(ABC):
         self.last_seq: int = get("seq_reserved") or 0
         put("epoch", self.epoch)
         put("clean", 0)
-        if get(sql.ATTEMPTS_SINCE) is None:
-            put(sql.ATTEMPTS_SINCE, self.epoch)
         put("seq_reserved", self.last_seq + SEQ_BLOCK)
         self._execute(sql.COMMIT)
         self._reserved = self._ceiling = self.last_seq + SEQ_BLOCK

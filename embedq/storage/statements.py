@@ -227,9 +227,6 @@ SESSION_FIND = "SELECT id,requests FROM session WHERE token=?"
 SESSIONS_CLOSED = "SELECT id FROM session WHERE token IS NULL AND epoch<?"
 SESSIONS_NAMED = "SELECT DISTINCT session FROM delivery WHERE session IS NOT NULL"
 SESSION_NAME = "SELECT id,name FROM session WHERE id=?"
-#: The first epoch for which `meta` has all attempt limits that consumers have set.
-ATTEMPTS_SINCE = "attempts:since"
-META_ATTEMPTS = "SELECT key,value FROM meta WHERE key>'attempts:' AND key<'attempts;'"
 #: Crash reports of earlier hosts. ";" is the character after ":".
 META_CRASH_REPORTS = "SELECT key,value FROM meta WHERE key>='death:' AND key<'death;'"
 META_DELETE = "DELETE FROM meta WHERE key=?"
@@ -309,8 +306,3 @@ def split_rows(count: int) -> list[tuple[int, int]]:
             cuts.append((start, size))
             start += size
     return cuts
-
-
-def attempts_key(epoch: int, group: int) -> str:
-    """Return the `meta` key of a group's attempt limits. The keys sort by epoch."""
-    return f"attempts:{epoch:019d}:{group}"

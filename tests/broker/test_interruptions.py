@@ -1,6 +1,5 @@
 """The attempts that a crashed host left open are recorded without a consumer."""
 
-import sqlite3
 from contextlib import closing
 
 import pytest
@@ -101,20 +100,37 @@ def test_attempt_is_closed_at_opening_and_retried_first(host, options, listener)
         (2, 2, 2, 1, True),
     ],
 )
-def test_last_attempt_is_dead_lettered_by_its_limit(host, queue, consumer, job, message, is_last):
+def test_last_attempt_is_dead_lettered_by_the_next_claim(
+    host, queue, consumer, job, message, is_last
+):
     host.engine.queue("q", QueuePolicy(max_attempts=queue))
     host.engine.admin.job_register("q")
+    host.engine.set_max_attempts(host.group, 1)  # the limit of the previous deployment
+    first, following = host.put(2, b'{"job":"j"}', ordering_key="k", max_attempts=message)
+    host.claim()
+    host.restart()
+    host.engine.maintenance.run_once()
+    assert (host.outcomes(first), host.dead(), host.names()) == ([Outcome.CRASHED], [], [])
     if consumer is not None:
         host.engine.set_max_attempts(host.group, consumer)
     if job is not None:
         host.engine.set_job_attempts(host.group, {"j": job})
-    _, following = host.put(2, b'{"job":"j"}', ordering_key="k", max_attempts=message)
-    host.claim()
-    host.restart()
+    assert host.claim() == [(following, 1) if is_last else (first, 2)]
     assert host.dead() == ["crashed"] * is_last
-    if is_last:
-        assert host.claim() == [(following, 1)]
-        assert host.names() == ["crashed_delivery", "dead"]
+    assert host.names() == ["crashed_delivery", "suspect"] + ["dead"] * is_last
+
+
+@pytest.mark.parametrize(("listener", "reason"), [(False, "crashed"), (True, "max_attempts")])
+def test_dead_event_reaches_the_consumer_after_a_command_opened_the_file(host, listener, reason):
+    host.put(max_attempts=1)
+    host.claim(session=host.engine.listener_session if listener else None)
+    host.restart()
+    host.engine.close()
+    assert [event.name for event in host.events if event.name == "dead"] == []
+    host.open()
+    assert (host.claim(), host.names()) == ([], ["dead"])
+    assert host.events[0].fields["reason"] == reason
+    assert ": the host (*** " in host.events[0].fields["detail"]
 
 
 def test_job_that_only_crashed_has_no_duration_and_is_listed_first(host):
@@ -124,29 +140,10 @@ def test_job_that_only_crashed_has_no_duration_and_is_listed_first(host):
     host.engine.settle([(host.engine.claim(host.group, 2)[1], Nack())])
     host.engine.history.save()
     host.restart()
-    found = [(each.name, each.p95_s is None) for each in host.engine.admin.job_stats("hour")]
+    found = [
+        (each.name, each.failed_p95_s is None) for each in host.engine.admin.job_stats("hour")
+    ]
     assert found == [("crashes", True), ("a failure", False)]
-
-
-def test_limit_of_an_earlier_host_does_not_apply(host):
-    host.engine.set_max_attempts(host.group, 1)
-    host.restart()
-    host.put()
-    host.claim()
-    host.restart()
-    assert host.dead() == []
-
-
-def test_unknown_limit_is_left_to_the_next_claim(host):
-    host.engine.queue("q", QueuePolicy(max_attempts=1))
-    (seq,) = host.put()
-    host.claim()
-    host.die()
-    with closing(sqlite3.connect(host.path)) as db, db:  # release 0.3.0 saves no limits
-        db.execute("DELETE FROM meta WHERE key LIKE 'attempts:%'")
-    host.open()
-    assert (host.outcomes(seq), host.dead()) == ([Outcome.CRASHED], [])
-    assert (host.claim(), host.dead()) == ([], ["crashed"])
 
 
 def test_crashes_are_counted_once_however_many_hosts_follow(host):
@@ -155,7 +152,7 @@ def test_crashes_are_counted_once_however_many_hosts_follow(host):
         assert (host.dead(), host.claim()) == ([], [(1, attempt)])
         host.restart()
         host.restart()
-    assert host.dead() == ["crashed"]
+    assert (host.claim(), host.dead()) == ([], ["crashed"])
 
 
 def test_unstarted_prefetched_message_costs_no_attempt(host):
@@ -199,6 +196,11 @@ def test_client_that_never_reconnects_loses_its_deliveries(tmp_path, monkeypatch
         hosts.open()
         seqs = put(hosts, 2)
         Client(hosts).claim(2, started=1)
-        hosts.open(grace_s=0.01)
+        hosts.open(serve=False, grace_s=0.01)
+        hosts.engine.set_max_attempts(hosts.group, 1)  # applies until the consumer starts
+        hosts.server.start()
         read = hosts.engine.reader.deliveries
         wait_until(lambda: [(e.seq, e.outcome) for e in read(seqs)] == [(1, Outcome.CRASHED)])
+        hosts.engine.set_max_attempts(hosts.group, 2)
+        (lease,) = wait_until(lambda: hosts.engine.claim(hosts.group, 1))
+        assert (lease.seq, lease.attempt, lease.max_attempts) == (1, 2, 2)

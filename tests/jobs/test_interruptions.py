@@ -106,7 +106,7 @@ def test_killed_host_interrupts_only_its_own_jobs(tmp_path, start):
 
     # The command is the next host. It records the attempts, but not that of the client.
     run_cli(path, "jobs", "cancel", ids["thread"])
-    expected |= {"thread": "cancelled", "last": "failed", "parent": "queued"}
+    expected |= {"thread": "cancelled"}
     assert states(reader) == expected
 
     client.send_signal(signal.SIGCONT)

@@ -154,16 +154,3 @@ class AdvanceOffset(Op, msgspec.Struct):
                 tx.execute(sql.COLLECT_DELIVERIES, window)
                 tx.workflows.note_ended_between(group.queue, *window)
         group.floor = self.floor
-
-
-class SaveAttemptLimits(Op, msgspec.Struct):
-    """Save a group's encoded attempt limits for this epoch, and delete those of earlier epochs."""
-
-    group: int
-    limits: bytes
-
-    def execute(self, tx: Transaction) -> None:
-        earlier = (sql.attempts_key(0, 0), sql.attempts_key(tx.epoch, 0))
-        tx.execute("DELETE FROM meta WHERE key>? AND key<?", earlier)
-        tx.execute(sql.META_SET, (sql.ATTEMPTS_SINCE, tx.epoch))
-        tx.execute(sql.META_SET, (sql.attempts_key(tx.epoch, self.group), self.limits))
