@@ -91,7 +91,7 @@ def queue_detail(context: Context) -> Response:
     seqs = list(dict.fromkeys(seq for _, seq in positions[:PAGE_SIZE]))
     rows = [
         (record, group_statuses(record, queue.groups, reader.now_ms()))
-        for record in reader.read_status(browse.messages, seqs, bodies.PREVIEW_BYTES)
+        for record in reader.read(browse.messages, seqs, bodies.PREVIEW_BYTES)
     ]
     context.hide_values_of(*(record.row.body for record, _ in rows))
     return context.render(
@@ -132,7 +132,7 @@ def _positions(
         if context.snapshot.backend and not any(group.leased for group in stats.groups):
             return []
         after = max(after, _settled_upto(context, queue))
-        return reader.read_status(browse.leased, queue.id, after, limit)
+        return reader.read(browse.leased, queue.id, after, limit)
     unsettled = tab == "backlog" and stats.length < stats.stored
     if unsettled:
         after = max(after, _settled_upto(context, queue))
@@ -154,7 +154,7 @@ def message_detail(context: Context) -> Response:
     """Show a stored message, or redirect to its dead letter."""
     reader, message_id = context.reader, context.text("id")
     seq = reader.ids.decode(message_id)
-    records = reader.read_status(browse.messages, [seq], None)
+    records = reader.read(browse.messages, [seq], None)
     letters = reader.read(browse.dead_by_seq, seq)
     if not records and not letters:
         raise UnknownMessage(
