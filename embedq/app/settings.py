@@ -18,7 +18,7 @@ from embedq.app.options import invalid_value
 from embedq.broker.redaction import Patterns, Redact
 from embedq.clock import parse_duration
 from embedq.errors import InsecureListener, InvalidOption
-from embedq.ipc.address import is_address, is_endpoint, is_key_variable
+from embedq.ipc.address import check_key_location, is_address, is_endpoint, is_key_variable
 from embedq.limits import Limits
 from embedq.policy import Duration
 from embedq.support.textfile import expand_path, parse_file, read_text
@@ -126,6 +126,7 @@ def _parse_endpoint(value: object, label: str) -> str:
 
 
 def _parse_keys(value: object, label: str) -> str:
+    check_key_location(value)
     text = os.fspath(value) if isinstance(value, str | os.PathLike) else ""
     if not isinstance(text, str) or not text or "\0" in text:
         raise invalid_value(label, value, "a path", "specify the directory that contains the keys")

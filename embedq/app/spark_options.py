@@ -16,7 +16,7 @@ from embedq.app.backend import BackendHolder
 from embedq.app.options import invalid_value
 from embedq.app.settings import MEMORY
 from embedq.errors import InvalidOption
-from embedq.ipc.address import is_address
+from embedq.ipc.address import check_key_location, is_address
 
 _OPTION_NAME: Final = re.compile("[A-Za-z][A-Za-z0-9.]*")
 _EXPECTED: Final = "a string, number, boolean, path or JSON-compatible mapping"
@@ -60,6 +60,8 @@ def _to_string(name: str, value: object) -> str | None:
             hint="option names are camelCase, such as maxHold",
             argument=name,
         )
+    if name.lower() == "keys":
+        check_key_location(value)
     kind: Any = type(value)
     if value is None or kind is str:
         return value  # type: ignore[return-value]

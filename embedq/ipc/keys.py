@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from embedq.errors import InsecurePermissions, InvalidOption, UnsupportedPlatform
-from embedq.ipc.address import KEY_VARIABLE, is_key_variable
+from embedq.ipc.address import KEY_VARIABLE, check_key_location, is_key_variable
 from embedq.support.standard_descriptors import open_descriptor
 from embedq.support.textfile import decode_text
 
@@ -173,7 +173,14 @@ def client_keys(path: str | os.PathLike[str]) -> ClientKeys:
     check_curve()
     if is_key_variable(path):
         return _keys_from_variable(str(path).removeprefix(KEY_VARIABLE))
+    check_key_location(os.fspath(path))
     path = Path(path)
+    if not path.exists() and _VARIABLE_VALUE.fullmatch(os.environ.get(path.name, "")):
+        raise InvalidOption(
+            f"key file {path} does not exist",
+            hint=f"to use the environment variable, write keys='{KEY_VARIABLE}{path.name}'",
+            argument="keys",
+        )
     file = _find_client_secret(path) if path.is_dir() else path
     _check_folder(file.parent)
     pair = _read_pair(file, "embedq keys new NAME --host KEY")
@@ -196,7 +203,8 @@ def _keys_from_variable(name: str) -> ClientKeys:
         raise InvalidOption(
             f"environment variable {name} {problem}",
             hint='set it to "secret=$(cat NAME.secret),host=$(cat host.public)" in every process '
-            f"that connects; for Spark executors, use spark.executorEnv.{name}",
+            f"that connects; for Spark, set it and spark.executorEnv.{name} before the session "
+            "starts",
             argument="keys",
         )
     secret = parse(found[1], f"`secret` in environment variable {name}")

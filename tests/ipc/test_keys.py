@@ -132,6 +132,33 @@ def test_existing_folder_is_not_taken_for_a_key_variable(tmp_path, monkeypatch):
     assert keys.client_keys("env:prod").host == keys.host_keys("env:prod").pair.public
 
 
+@pytest.mark.parametrize("value", [f"secret={'ab' * 32},host={'cd' * 32}", "ab" * 32])
+def test_key_in_place_of_its_location_is_refused_without_the_key(tmp_path, monkeypatch, value):
+    from embedq.spark.datasource.options import resolve_options
+
+    def from_environment():
+        monkeypatch.setenv("EMBEDQ_KEYS", value)
+        Broker(tmp_path / "other.db").stats()
+
+    with Broker(tmp_path / "q.db") as broker:
+        for call in (
+            lambda: keys.client_keys(value),
+            lambda: Broker(tmp_path / "other.db", keys=value),
+            lambda: broker.queue("orders").spark_options(keys=value),
+            lambda: resolve_options({"Keys": value}, {}, "options"),
+            from_environment,
+        ):
+            with pytest.raises(InvalidOption, match="contains a key") as caught:
+                call()
+            assert "abab" not in f"{caught.value} {caught.value.details}"
+
+
+def test_variable_name_without_the_prefix_gets_a_hint(monkeypatch):
+    monkeypatch.setenv("QUEUE_KEYS", "secret=a,host=b")
+    with pytest.raises(InvalidOption, match="keys='env:QUEUE_KEYS'"):
+        keys.client_keys("QUEUE_KEYS")
+
+
 def test_host_requires_a_key_folder():
     with pytest.raises(InvalidOption, match="host cannot"):
         keys.host_keys("env:KEY")

@@ -12,6 +12,7 @@ from typing import Final, Literal, NamedTuple, Protocol, TypeVar, cast, runtime_
 
 from embedq.clock import parse_duration
 from embedq.errors import InvalidName, InvalidOption, short_repr
+from embedq.ipc.address import check_key_location
 from embedq.lifecycle import Outcome, Reason
 from embedq.names import check_group_name, check_queue_name
 from embedq.storage.read.scan import ScanSource
@@ -105,6 +106,7 @@ def resolve_options(
     merged: Mapping[str, object]
     if isinstance(queue, Mapping):
         merged = {name.lower(): value for name, value in (*queue.items(), *overrides.items())}
+        check_key_location(merged.get("keys"))
     elif isinstance(queue, SparkQueue):
         merged = queue.spark_options(**overrides)
     else:

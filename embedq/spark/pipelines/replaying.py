@@ -24,7 +24,7 @@ from embedq.spark.datasource.options import (
 from embedq.spark.datasource.scanner import open_scanner
 from embedq.spark.pipelines.batches import Dataset
 from embedq.spark.pipelines.causes import with_fingerprints
-from embedq.spark.pipelines.storage import Directory, open_directory
+from embedq.spark.pipelines.storage import Directory, open_archive
 from embedq.spark.sessions import expose_embedq_errors, register
 from embedq.storage.read.scan import ScanSource
 
@@ -174,7 +174,7 @@ class ReplaySource:
         if isinstance(source, Mapping):
             self._options = {name.lower(): value for name, value in source.items()}
         else:
-            self._folder = _archive_directory(spark, source)
+            self._folder = open_archive(spark, source)
         self._archived_feeds: dict[ScanSource, DataFrame] = {}
 
     @property
@@ -198,9 +198,7 @@ class ReplaySource:
         names = {subscription.info.queues[number]: number for number in subscription.queues}
         missing = set(filters.queues) - names.keys()
         if missing:
-            raise invalid_option(
-                "queues", min(missing), "must name queues that the source subscribes to"
-            )
+            raise _unknown_queue(min(missing), "the source", sorted(names))
         found = [name for name in names if not filters.queues or name in filters.queues]
         self.unretained = [name for name in found if names[name] not in subscription.info.retained]
         if filters.feed == "history" and self.unretained:
@@ -219,9 +217,7 @@ class ReplaySource:
         names = sorted(found[0])
         missing = set(filters.queues) - set(names)
         if missing:
-            raise invalid_option(
-                "queues", min(missing), f"must name queues in {self._folder} ({', '.join(names)})"
-            )
+            raise _unknown_queue(min(missing), str(self._folder), names)
         return [name for name in names if not filters.queues or name in filters.queues]
 
     def feed(
@@ -249,15 +245,12 @@ class ReplaySource:
         return self._archived_feeds[feed]
 
 
-def _archive_directory(spark: SparkSession, source: str | Path) -> Directory:
-    folder = open_directory(spark, source, "source")
-    if not folder.exists():
-        raise InvalidOption(
-            f"archive directory {folder} does not exist",
-            hint="pass a directory written by archive()",
-            argument="source",
-        )
-    return folder
+def _unknown_queue(name: str, source: str, names: Sequence[str]) -> InvalidOption:
+    return InvalidOption(
+        f"queues must name queues in {source}, got {short_repr(name)}",
+        hint=f"choose from: {', '.join(names)}" if names else "choose a source that has rows",
+        argument="queues",
+    )
 
 
 def select(reader: ReplaySource, filters: ReplayFilter, now: datetime) -> DataFrame:

@@ -76,10 +76,23 @@ def open_directory(
         raise InvalidOption(
             f"Spark cannot access {str(location)!r}: {cause[:_MAX_CAUSE_CHARS]}",
             hint="correct the URI, or give Spark the connector and the settings of this file "
-            "system; for example, s3a:// requires the package org.apache.hadoop:hadoop-aws",
+            "system; for example, s3a:// requires spark.jars.packages="
+            "org.apache.hadoop:hadoop-aws:VERSION, where VERSION is Spark's Hadoop version",
             argument=argument,
         ) from error
     return directory
+
+
+def open_archive(spark: SparkSession, source: str | os.PathLike[str]) -> Directory:
+    """Return the directory of an archive that is to be read. Raises InvalidOption."""
+    folder = open_directory(spark, source, "source")
+    if not folder.exists():
+        raise InvalidOption(
+            f"{str(folder)!r} is not an archive: the directory does not exist",
+            hint="pass a directory written by archive()",
+            argument="source",
+        )
+    return folder
 
 
 def read_parquet(

@@ -11,7 +11,7 @@ from embedq.spark.datasource.options import ReadOptions, parse_read_options
 from embedq.spark.datasource.reader import Subscription
 from embedq.spark.datasource.scanner import open_scanner
 from embedq.spark.pipelines.batches import Dataset
-from embedq.spark.pipelines.storage import Directory, open_directory
+from embedq.spark.pipelines.storage import Directory, open_archive
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
@@ -53,7 +53,7 @@ def load_input(spark: SparkSession, source: str | Path | Mapping[str, str]) -> R
     """Create the input DataFrames without reading them. Raises InvalidOption."""
     if isinstance(source, Mapping):
         return _load_queues(spark, source)
-    return _load_archive(spark, open_directory(spark, source, "source"))
+    return _load_archive(spark, open_archive(spark, source))
 
 
 def _load_archive(spark: SparkSession, folder: Directory) -> ReportInput:
