@@ -99,7 +99,10 @@ class AckWithResultsTask(AckTask):
     def ops(self) -> Sequence[Op]:
         """Return the results, followed by the ack that deletes their messages."""
         results = [(lease.seq, lease.attempt, self._results[lease]) for lease in self._valid]
-        return (save_results_op(results, self._engine.now_ms()), *super().ops())
+        save = save_results_op(results, self._engine.now_ms())
+        # Only `Prefetched` settles for several workers at once, and it sorts the leases by worker.
+        save.has_one_worker = self._valid[0].prefetched_by is self._valid[-1].prefetched_by
+        return (save, *super().ops())
 
     def apply(self) -> None:
         """Apply the ack and wake the callers that wait for these jobs."""

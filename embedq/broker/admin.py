@@ -572,9 +572,11 @@ class Admin:
         return self._engine.store.query(lambda db: job_queries.step_result(db, seq, name))
 
     @requires(Feature.JOBS)
-    def job_save_step(self, queue: str, seq: int, token: int, name: str, result: bytes) -> None:
+    def job_save_step(
+        self, queue: str, seq: int, token: int, name: str, result: bytes, run_ms: int | None = None
+    ) -> None:
         """Store a step's result. Raises StaleLease unless `token` is the job's current lease."""
-        op = SaveStep(seq, name, self._engine.now_ms(), result)
+        op = SaveStep(seq, name, self._engine.now_ms(), result, run_ms)
         job_tasks.commit_fenced(self._engine, queue, seq, token, op)
 
     @requires(Feature.LATE_STEPS)

@@ -18,6 +18,7 @@ class Feature(Enum):
     HISTORY = "job statistics and the history of queues"
     JOB_ATTEMPTS = "attempt limits by job name"
     JOB_DISCOVERY = "listing job queues and their waiting calls"
+    JOB_INSPECTION = "timelines, reasons for waiting and running jobs"
     JOB_SEARCH = "searching and counting jobs"
     JOBS = "jobs and schedules"
     JOIN = "join()"

@@ -90,6 +90,8 @@ class StepCall:
         #: When the next attempt is due, if a backoff precedes it.
         self._due: int | None = None
         self._is_in_history = self._is_replayed = False
+        #: The monotonic time at which the latest call of the function began.
+        self._started = 0.0
 
     def run(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
         """Return the result of the step."""
@@ -217,6 +219,7 @@ class StepCall:
         if waits.has_history is not False and backend.supports(Feature.STEP_HISTORY):
             waits.has_history = write_fenced(delivery, backend.admin.job_start_step, self._name)
             self._is_in_history = waits.has_history
+        self._started = backend.monotonic()
 
     def _replayed(self, stored: StepError) -> BaseException | _Cancelled:
         if stored.state == "interrupted":
@@ -379,8 +382,10 @@ class StepCall:
         After a failure or timeout, the result is still stored unless another attempt has started.
         """
         delivery, backend = self._delivery, self._delivery.backend
+        is_timed = backend.supports(Feature.JOB_INSPECTION)
+        run_ms = to_ms(backend.monotonic() - self._started) if is_timed else None
         try:
-            write_fenced(delivery, backend.admin.job_save_step, self._name, result)
+            write_fenced(delivery, backend.admin.job_save_step, self._name, result, run_ms)
         except StaleLease:
             has_failed = self._waits.has_failed or delivery.cancelled.reason == "timeout"
             if has_failed and backend.supports(Feature.LATE_STEPS):

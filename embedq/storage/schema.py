@@ -409,6 +409,12 @@ ALTER TABLE job_wait ADD COLUMN position INTEGER;
 ALTER TABLE job_wait ADD COLUMN steps INTEGER;
 -- 1: a job that has started can compensate first.
 ALTER TABLE job_cancellation ADD COLUMN cleanup INTEGER NOT NULL DEFAULT 0;
+-- The name of the session that ran the last attempt.
+ALTER TABLE job ADD COLUMN worker TEXT;
+-- The name of the session that ran the attempt.
+ALTER TABLE job_failure ADD COLUMN worker TEXT;
+-- ms: how long the successful call of the function took.
+ALTER TABLE job_step ADD COLUMN duration INTEGER;
 
 -- The calls of steps that have failed, and that later runs of the job must not simply repeat.
 CREATE TABLE job_step_error (

@@ -29,7 +29,8 @@ def store_results(run: Run, total: int) -> None:
     with closing(sqlite3.connect(run.path)) as db, db:
         db.execute(
             "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i+1 FROM n LIMIT ?) "
-            "INSERT INTO job "
+            "INSERT INTO job(seq,state,name,queue,enqueued,started,finished,expires,attempts,"
+            "priority,successor,crc,headers,body,result) "
             "SELECT i,'succeeded','add','add',0,0,0,?+i,1,0,NULL,?,NULL,?,? FROM n",
             (total, int(1000 * (time() + 3600)), crc32(b"3"), CALL, b"3"),
         )

@@ -25,9 +25,9 @@ FAILURES_PER_JOB: Final = 20
 #: `FAILURES_MAX` is enforced once per this many failures.
 _TRIM_EVERY: Final = 100
 
-_INSERT: Final = "INSERT INTO job_failure(seq,origin,attempt,started,failed,error)"
+_INSERT: Final = "INSERT INTO job_failure(seq,origin,attempt,started,failed,error,worker)"
 _RECORD: Final = f"""
-{_INSERT} SELECT d.seq,d.seq,d.attempt,d.started,?,?
+{_INSERT} SELECT d.seq,d.seq,d.attempt,d.started,?,?,(SELECT name FROM session WHERE id=d.session)
 FROM queue q CROSS JOIN delivery d
 WHERE q.id=? AND q.is_job AND d.seq=? AND d.grp=? AND d.attempt BETWEEN ? AND ? AND d.ended IS NULL
 """
@@ -78,7 +78,7 @@ def move_failures(tx: Transaction, letter: DeadRow, new: int) -> None:
         elif last.ended_ms is None and last.outcome is not None:  # imported without its times
             attempt, error = last.attempt, last.error or error
     values = (new, letter.seq, attempt, started, letter.died, error.encode())
-    _trim(tx, new, tx.execute(f"{_INSERT} VALUES (?,?,?,?,?,?)", values).lastrowid or 0)
+    _trim(tx, new, tx.execute(f"{_INSERT} VALUES (?,?,?,?,?,?,NULL)", values).lastrowid or 0)
 
 
 def _trim(tx: Transaction, seq: int, newest: int) -> None:

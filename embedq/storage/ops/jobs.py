@@ -17,14 +17,20 @@ from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.job_failures import delete_orphaned_failures, keep_failed_calls
 from embedq.storage.ops.step_runs import EndStep, delete_orphaned_step_runs
 from embedq.storage.read import jobs as job_queries, journal
-from embedq.storage.read.jobs import DETAIL_TABLES, JOB_NAME
+from embedq.storage.read.jobs import DETAIL_TABLES, JOB_GROUP, JOB_NAME
 from embedq.storage.workflow_tracker import set_state
 
 #: How long a cancelled job is kept, and how often the old id of a redriven job is checked: a week.
 RECORD_TTL_MS: Final = 7 * 24 * 3600 * 1000
 _INSERT: Final = (
     "INSERT OR REPLACE INTO job(state,finished,seq,name,started,expires,attempts,crc,result,"
-    "successor,queue,enqueued,priority,headers,body) SELECT"
+    "successor,worker,queue,enqueued,priority,headers,body) SELECT"
+)
+#: The worker that is running the job with the given seq.
+_WORKER: Final = (
+    "(SELECT s.name FROM delivery d CROSS JOIN consumer_group g ON g.id=d.grp "
+    "CROSS JOIN session s ON s.id=d.session "
+    f"WHERE d.seq={{}} AND d.ended IS NULL AND g.name='{JOB_GROUP}')"
 )
 _MESSAGE_COLUMNS: Final = "q.name,m.put_at,m.priority,m.headers,m.body"
 _RESULT_VALUES: Final = 8
@@ -58,10 +64,11 @@ class SaveJobSignatures(Op, msgspec.Struct):
 
 
 @cache
-def _insert_results(rows: int) -> str:
+def _insert_results(rows: int, *, has_one_worker: bool) -> str:
+    worker = _WORKER.format("?" if has_one_worker else "m.seq")
     values = ",".join(["(?,?,?,?,?,?,?,?)"] * rows)
     return (
-        f"{_INSERT} 'succeeded',v.*,NULL,{_MESSAGE_COLUMNS} FROM (VALUES {values}) v "
+        f"{_INSERT} 'succeeded',v.*,NULL,{worker},{_MESSAGE_COLUMNS} FROM (VALUES {values}) v "
         "CROSS JOIN msg m ON m.seq=v.column2 CROSS JOIN queue q ON q.id=m.queue"
     )
 
@@ -70,11 +77,13 @@ class SaveResults(Op, msgspec.Struct):
     """Store the results of jobs that are acknowledged later in the same commit.
 
     `values` repeats end time, seq, name, start time, expiry time, attempt, CRC-32 and result.
-    `pages` estimates the number of pages written.
+    `pages` estimates the number of pages written. If the jobs have one worker, its name is looked
+    up once instead of for each job.
     """
 
     values: list[object]
     pages: int
+    has_one_worker: bool = False
 
     def execute(self, tx: Transaction) -> None:
         """Copy each call from its message and add the result."""
@@ -84,7 +93,9 @@ class SaveResults(Op, msgspec.Struct):
             values = self.values[_RESULT_VALUES * start : _RESULT_VALUES * (start + size)]
             if are_small:  # sqlite3 looks for an adapter for bytes, but not for a bytearray
                 values[_RESULTS] = map(bytearray, cast("list[bytes]", values[_RESULTS]))
-            tx.execute(_insert_results(size), values)
+            if self.has_one_worker:
+                values.insert(0, values[1])
+            tx.execute(_insert_results(size, has_one_worker=self.has_one_worker), values)
 
 
 class SaveCancellation(Op, msgspec.Struct):
@@ -98,7 +109,8 @@ class SaveCancellation(Op, msgspec.Struct):
     def execute(self, tx: Transaction) -> None:
         """Copy the call from its message."""
         tx.execute(
-            f"{_INSERT} 'cancelled',?,m.seq,{JOB_NAME},?,?,?,0,x'',NULL,{_MESSAGE_COLUMNS} "
+            f"{_INSERT} 'cancelled',?,m.seq,{JOB_NAME},?,?,?,0,x'',NULL,"
+            f"{_WORKER.format('m.seq')},{_MESSAGE_COLUMNS} "
             "FROM msg m JOIN queue q ON q.id=m.queue WHERE m.seq=?",
             (self.now, self.started, self.now + RECORD_TTL_MS, self.attempts, self.seq),
         )
@@ -111,11 +123,13 @@ class SaveStep(Op, msgspec.Struct):
     name: str
     finished: int
     result: bytes
+    duration: int | None = None
 
     def execute(self, tx: Transaction) -> None:
         tx.execute(
-            "INSERT OR IGNORE INTO job_step(seq,name,finished,crc,result) VALUES (?,?,?,?,?)",
-            (self.seq, self.name, self.finished, crc32(self.result), self.result),
+            "INSERT OR IGNORE INTO job_step(seq,name,finished,crc,result,duration) "
+            "VALUES (?,?,?,?,?,?)",
+            (self.seq, self.name, self.finished, crc32(self.result), self.result, self.duration),
         )
         EndStep(self.seq, self.name, self.finished, failed=False).execute(tx)
 
@@ -260,7 +274,7 @@ def record_redrive(db: sqlite3.Connection, old: int, new: int, now: int, *, resu
     if job_queries.is_pending(db, old):  # the dead letter is another group's
         return False
     is_job = db.execute(
-        f"{_INSERT} 'redriven',?,?,'',NULL,?,0,0,x'',m.seq,q.name,m.put_at,0,NULL,x'' "
+        f"{_INSERT} 'redriven',?,?,'',NULL,?,0,0,x'',m.seq,NULL,q.name,m.put_at,0,NULL,x'' "
         f"FROM msg m JOIN queue q ON q.id=m.queue WHERE m.seq=? AND q.is_job "
         "AND NOT EXISTS (SELECT 1 FROM job WHERE seq=?)",
         (now, old, now + RECORD_TTL_MS, new, old),

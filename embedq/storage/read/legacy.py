@@ -6,6 +6,9 @@ import sqlite3
 
 from embedq.storage import format2, schema
 
+#: Queries name the indexes of `job`, which a view lacks. Readers check for its added columns.
+_NOT_EMULATED = "job"
+
 
 def emulate_current_format(connection: sqlite3.Connection) -> None:
     """Supply the tables and columns that a file lacks, as temporary tables and views.
@@ -29,7 +32,7 @@ def emulate_current_format(connection: sqlite3.Connection) -> None:
             if each.table in created or each.statement.startswith("CREATE TABLE"):
                 created.add(each.table)
                 execute(each.statement.replace(f" {each.name} ", f" temp.{each.name} ", 1))
-            elif each.column and each.table in stored:
+            elif each.column and each.table in stored and each.table != _NOT_EMULATED:
                 name, default = each.column.split()[0], each.column.partition(" DEFAULT ")[2]
                 value = format2.META_VALUES.get((each.table, name), "NULL")
                 selected = f"ifnull({value},{default or 'NULL'}) AS {name}"
