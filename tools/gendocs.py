@@ -34,6 +34,7 @@ API: Final = """
     embedq.broker.monitoring.stats:BrokerStats embedq.broker.monitoring.stats:QueueStats
     embedq.broker.monitoring.stats:GroupStats embedq.broker.monitoring.history:QueueInterval
     embedq.broker.monitoring.history:JobStats
+    embedq.app.worker_info:WorkerInfo embedq.app.worker_info:RunningJob
     embedq:Job embedq:JobCall embedq:JobHandle embedq:JobStatus embedq.jobs.registry:Jobs
     embedq.jobs.status:ScheduleStatus embedq:step embedq:current_job
     embedq:gather embedq:wait_for embedq:sleep embedq:continue_as

@@ -8,6 +8,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, ClassVar, TypeAlias
 
@@ -219,6 +220,14 @@ class BackendHolder:
         if memory is None:
             return OfflineBackend(StatusReader(self.path, self.clock), self.settings.redact)
         return OfflineBackend(memory.reader(self.clock), self.settings.redact)
+
+    def observed_host(self) -> AbstractContextManager[Backend | None]:
+        """Return the backend or, after `close`, a connection to another host if there is one."""
+        if not self._stopped or (self._closed_memory is None and not is_file(self.path)):
+            return nullcontext(self.backend)
+        from embedq.ipc.client.observer import observe_host  # noqa: PLC0415
+
+        return observe_host(self.path) if self._closed_memory is None else nullcontext()
 
     def queue_reader(self, name: str) -> Backend | OfflineBackend:
         """Return `reader`, creating the queue first unless it is deleted or the broker stopped."""

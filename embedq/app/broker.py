@@ -41,6 +41,7 @@ if TYPE_CHECKING:
 
     from embedq.app.listeners import BrokerListener, ListenerService
     from embedq.app.outbox.outbox import Outbox
+    from embedq.app.worker_info import WorkerInfo
     from embedq.broker.backend import Backend
     from embedq.broker.monitoring.history import QueueInterval
     from embedq.jobs.handle import JobHandle
@@ -736,6 +737,19 @@ class Broker:
         return self.holder.reader.admin.stats(running=running, stuck=stuck)
 
     astats = async_variant(stats)
+
+    def workers(self) -> list[WorkerInfo]:
+        """Return each process that runs jobs or consumers, with its running jobs.
+
+        Raises:
+            NoHost: The process that hosts the database does not respond.
+        """
+        from embedq.app.worker_info import list_workers  # noqa: PLC0415
+
+        with self.holder.observed_host() as host:
+            return [] if host is None else list_workers(host)
+
+    aworkers = async_variant(workers)
 
     def history(
         self, period: Literal["hour", "day", "week"] = "hour", *, queue: str | None = None

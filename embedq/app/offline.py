@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import NoReturn
 
 from embedq.broker.admin import GroupInfo, QueueInfo
+from embedq.broker.jobs.blockers import stored_blockers
 from embedq.broker.monitoring import history
 from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
 from embedq.broker.redaction import Redact
@@ -35,6 +37,7 @@ class OfflineAdmin:
         self.queues = store.queues
         self.dead_rows = store.dead
         self.dead_letter = store.dead_letter
+        self.job_blockers = partial(stored_blockers, store)
         self.job_get = store.job_get
         self.job_list = store.job_list
         self.job_scan = store.job_scan

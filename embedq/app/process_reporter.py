@@ -9,7 +9,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import PurePath
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
+
+from msgspec.structs import replace
 
 from embedq.broker.features import Feature
 from embedq.broker.monitoring.processes import (
@@ -25,6 +27,7 @@ from embedq.workers.services import Service, ServiceFactory, ServiceThread
 
 if TYPE_CHECKING:
     from embedq.broker.backend import Backend
+    from embedq.ipc.client.engine import RemoteEngine
     from embedq.net.listener import ListenerStats
     from embedq.workers.manager import ConsumerManager
     from embedq.workers.spec import ConsumerSpec
@@ -55,7 +58,7 @@ class ProcessReporter(ServiceFactory):
         key = os.urandom(8).hex()
         reported = False
         while not thread.stopped:
-            info = self._describe()
+            info = replace(self._describe(), session=cast("RemoteEngine", backend).session)
             if (info.consumers or info.listeners) and backend.supports(Feature.MONITORING):
                 with suppress(EmbedqError):  # a failover is in progress
                     backend.admin.report_process(key, info)

@@ -29,6 +29,7 @@ from embedq.broker.features import Feature
 from embedq.broker.idle import IdleState, IdleWait, Target
 from embedq.broker.imported import ImportedLetter, import_dead_letters
 from embedq.broker.jobs import schedules, suspension, tasks as job_tasks
+from embedq.broker.jobs.blockers import Blockers, host_blockers
 from embedq.broker.jobs.declarations import Declarations
 from embedq.broker.jobs.run_now import run_now
 from embedq.broker.jobs.waiting import await_job, wait_for_job
@@ -40,6 +41,7 @@ from embedq.broker.monitoring.consumer_metrics import ConsumerMetrics
 from embedq.broker.monitoring.counts_report import CountsReport, host_counts
 from embedq.broker.monitoring.delivery_status import DeliveryStatus, summarize_deliveries
 from embedq.broker.monitoring.processes import ProcessInfo
+from embedq.broker.monitoring.running import ProcessActivity, process_activity
 from embedq.broker.monitoring.stats import (
     BrokerStats,
     GroupStats,
@@ -75,6 +77,7 @@ from embedq.storage.read import (
     journal,
     outbox as outbox_queries,
     scan,
+    timeline,
     workflows,
 )
 from embedq.storage.read.history import JobTotals
@@ -337,6 +340,11 @@ class Admin:
         """Return the running brokers with their consumers and listeners."""
         return self._engine.process_registry.processes()
 
+    @requires(Feature.JOB_INSPECTION)
+    def process_activity(self) -> list[ProcessActivity]:
+        """Like `processes`, with the messages that each is handling."""
+        return process_activity(self._engine)
+
     @requires(Feature.MONITORING)
     def report_metrics(self, increments: list[ConsumerMetrics]) -> None:
         """Add what a process's consumers have measured since their previous report."""
@@ -448,6 +456,16 @@ class Admin:
     def job_get(self, seq: int) -> JobRecord | None:
         """Return a job, or None if it does not exist or has expired."""
         return job_tasks.observe_job(self._engine, seq)
+
+    @requires(Feature.JOB_INSPECTION)
+    def job_blockers(self, seq: int) -> Blockers | None:
+        """Return what prevents the delivery of a job, or None unless it is waiting."""
+        return host_blockers(self._engine, seq)
+
+    @requires(Feature.JOB_INSPECTION)
+    def job_timeline(self, seq: int) -> timeline.TimelineRecord:
+        """Return the latest steps and waits of a job, and the workers of its attempts."""
+        return self._engine.reader.job_timeline(seq)
 
     @requires(Feature.JOBS)
     def job_list(

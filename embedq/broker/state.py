@@ -581,6 +581,13 @@ class GroupState(AttemptLimits):
         self.isolated = True
         return 1
 
+    def waits_for_suspects(self, seq: int) -> bool:
+        """Return whether the isolation of suspects makes a message wait for a current lease."""
+        index, entry = self.index, self.index.entries.get(seq)
+        is_next = self.suspect_may_run and self._is_final_attempt(index.suspects[0])
+        is_behind = entry is not None and entry.suspect and index.suspect_leased
+        return bool(self.leases) and (self.isolated or is_next or is_behind)
+
     @property
     def suspect_may_run(self) -> bool:
         """Whether a suspect is waiting and no other suspect is leased."""

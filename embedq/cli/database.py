@@ -9,7 +9,7 @@ import os
 import stat
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeGuard
 
@@ -191,6 +191,14 @@ def open_reader(common: GlobalOptions) -> ReadOnlyStore | RemoteReader:
     if not is_address(load_settings(common).path):
         return open_readonly(common)
     return RemoteReader(click.get_current_context().with_resource(open_backend(common)))
+
+
+def observed_host(view: ReadOnlyStore | RemoteReader) -> AbstractContextManager[Backend | None]:
+    """Return a connection to the host of a reader's database, or None if there is no host."""
+    from embedq.cli.remote_reader import RemoteReader  # noqa: PLC0415
+    from embedq.ipc.client.observer import observe_host  # noqa: PLC0415
+
+    return nullcontext(view.host) if isinstance(view, RemoteReader) else observe_host(view.path)
 
 
 @contextmanager

@@ -281,6 +281,7 @@ SECTIONS: Final = {
         "dev": _command("dev", "Run an application and reload it when its code changes."),
         "jobs": _group(jobs),
         "schedules": _group(schedules),
+        "workers": _command("workers", "List the worker processes and their running jobs."),
         "web": _command("web", "Serve the web dashboard."),
     },
     "Queues and messages": {

@@ -30,6 +30,8 @@ class RemoteReader:
         self.job_list = admin.job_list
         self.job_scan = admin.job_scan
         self.job_signatures = admin.job_signatures
+        self.job_timeline = admin.job_timeline
+        self.host = backend
         self.outbox_job = admin.outbox_job
         self.schedule_list = admin.schedule_list
         self.stored_counts = admin.stored_counts

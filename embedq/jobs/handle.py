@@ -98,6 +98,25 @@ class JobHandle(Serializable, Generic[R]):
         status = job_status(record, self._broker.holder.reader.ids)
         return status if record.seq else replace(status, id=self.id)
 
+    def why_waiting(self) -> str | None:
+        """Return a sentence that says why the job is not running.
+
+        The sentence is meant for people, and its wording may change. Use `status` for polling.
+
+        Returns:
+            The sentence, or None if the job is running or has finished.
+        """
+        from embedq.jobs import explanation  # noqa: PLC0415  # lazy import
+
+        holder, record = self._broker.holder, self._record()
+        if not record.seq:
+            return None if record.state in FINAL_STATES else explanation.IN_OUTBOX
+        reader, is_sandbox = holder.reader, not holder.runtime.requires_start
+        parts = explanation.explain(
+            record, holder.observed_host, reader.admin.job_blockers, is_sandbox=is_sandbox
+        )
+        return explanation.as_text(parts, reader.ids, reader.now_ms())
+
     def result(self, timeout: Duration | None = None) -> R:
         """Wait for the job to finish and return its result.
 
@@ -239,6 +258,7 @@ class JobHandle(Serializable, Generic[R]):
 
     asignal = async_variant(signal)
     astatus = async_variant(status)
+    awhy_waiting = async_variant(why_waiting)
     acancel = async_variant(cancel)
     arun_now = async_variant(run_now)
 

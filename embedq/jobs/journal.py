@@ -141,8 +141,8 @@ class Journal:
         """Record an error that is stored if the job reaches a wait."""
         if self.is_supported:
             elapsed_ms = to_ms(SystemClock.monotonic() - self._started)
-            data = encode_error(error)
-            stored = StepError(name, number, "caught", data, 1, self.now_ms(), elapsed_ms)
+            data, now = encode_error(error), self._delivery.backend.now_ms()
+            stored = StepError(name, number, "caught", data, 1, now, elapsed_ms)
             self.unsaved.append((stored, step.outer))
             counts = (self.action_count, self.wait_count)
             self._last_unsaved = Failure(error, "caught", name, number, *counts, None)

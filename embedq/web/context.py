@@ -168,7 +168,7 @@ class Context:
         seconds = (self.reader.now_ms() - _milliseconds(time)) / 1000
         return f"{duration(max(0, seconds))} ago" if seconds > -1 else f"in {duration(-seconds)}"
 
-    def seconds_since(self, time: datetime) -> float:
+    def seconds_since(self, time: int | datetime) -> float:
         """Return the seconds that have passed since a time."""
         return (self.reader.now_ms() - _milliseconds(time)) / 1000
 

@@ -1,11 +1,14 @@
 """The dashboard in headless Chromium."""
 
+import os
+import threading
 from contextlib import contextmanager
 
 import pytest
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
+from tests.polling import wait_until
 from tests.web.browser import new_page
 from tests.web.harness import TOKEN, crawl, dead_letter, fill_every_field, serve
 
@@ -88,3 +91,27 @@ def test_live_updates_keyboard_and_theme(broker, dashboard, orders):
         orders.get().ack()
         page.get_by_text("no longer stored").wait_for()
         assert page.get_by_text("hello").is_visible()
+
+
+def test_find_why_a_job_waits_and_what_the_workers_do(broker, dashboard):
+    finish = threading.Event()
+    job = broker.job(lambda order: finish.wait(), name="charge", concurrency=2)
+    first, second = (job.using(ordering_key="account").enqueue(order) for order in (1, 2))
+    try:
+        wait_until(lambda: first.status().state == "running")
+        with open_page(dashboard) as page:
+            page.get_by_role("link", name="Jobs", exact=True).click()
+            page.locator("tr", has_text="order=2").get_by_role("link").first.click()
+            assert "has the same ordering key" in page.locator("#why").inner_text()
+            page.locator("#why").get_by_role("link").click()
+            page.wait_for_url(f"**/job?id={first.id}")
+            page.get_by_text(f"host-{os.getpid()}").wait_for()
+
+            page.get_by_role("link", name="Workers").click()
+            card = page.locator(".card", has_text=f"pid {os.getpid()} on {os.uname().nodename}")
+            assert first.id[-8:] in card.locator(".running tbody").inner_text()
+            finish.set()
+            second.result(60)
+            card.locator(".running").wait_for(state="detached")
+    finally:
+        finish.set()

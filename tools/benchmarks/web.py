@@ -30,6 +30,7 @@ PAGES = {
     "jobs": "/jobs",
     "scrape": "/metrics",
 }
+JOB_PAGES = {"waiting job": "/job?id={id}", "waiting list": "/jobs", "workers": "/workers"}
 #: The interval at which an open page refreshes.
 REFRESH_S = 2.0
 
@@ -105,6 +106,27 @@ def pages(run: Run) -> dict[str, float]:
     return results | {name: median(each[name] for each in rounds) for name in rounds[0]}
 
 
+def waiting_jobs(run: Run) -> dict[str, float]:
+    """Time the pages of jobs that wait behind a running job with the same limit key."""
+    requests = {}
+    with ExitStack() as stack:
+        for size, jobs in SIZES.items():
+            sized, finish = run._replace(folder=run.folder / size), threading.Event()
+            broker = stack.enter_context(Broker(sized.path, durability="normal"))
+            stack.callback(finish.set)
+            limits: dict[str, Any] = {"concurrency_per_key": 1, "limit_key": lambda _: "key"}
+            job = broker.job(name="hold", **limits)(lambda _, finish=finish: finish.wait())
+            for _ in range(0, run.count(jobs), 1000):
+                last = broker.jobs.enqueue_many(job.call(n) for n in range(1000))[-1]
+            _, get = stack.enter_context(dashboard(sized))
+            for name, template in JOB_PAGES.items():
+                url = template.format(id=last.id)
+                requests[f"{name} ms, {size}"] = partial(milliseconds, get, url)
+            stack.callback(broker.queue("hold").pause)
+        rounds = [{name: requests[name]() for name in sorted(requests)} for _ in range(15)]
+    return {name: median(each[name] for each in rounds) for name in rounds[0]}
+
+
 def throughput(run: Run) -> dict[str, float]:
     """Put and consume while the dashboard is alternately suspended and showing the queue."""
     broker = Broker(run.path, durability="normal")
@@ -139,6 +161,10 @@ def throughput(run: Run) -> dict[str, float]:
     return {"no dashboard": median(closed), "open dashboard": median(opened)}
 
 
-CASES: dict[str, Case] = {"pages": pages, "open dashboard": throughput}
-RATIOS = [(f"{name} ms, 1M", f"{name} ms, 100k") for name in PAGES]
+CASES: dict[str, Case] = {
+    "pages": pages,
+    "waiting jobs": waiting_jobs,
+    "open dashboard": throughput,
+}
+RATIOS = [(f"{name} ms, 1M", f"{name} ms, 100k") for name in (*PAGES, *JOB_PAGES)]
 RATIOS.append(("open dashboard", "no dashboard"))

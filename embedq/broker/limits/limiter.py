@@ -17,6 +17,7 @@ import heapq
 import logging
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -39,6 +40,8 @@ _log = logging.getLogger("embedq")
 
 #: Messages that one claim examines before it releases the writer lock.
 _SCAN_BATCH: Final = 256
+#: Waiting messages that `computed_keys` examines.
+_KEY_SEARCH: Final = 10_000
 #: Seconds of real time after which messages share one key if no worker has computed their keys.
 KEY_TIMEOUT_S: Final = 30.0
 #: The shared index entry of plain, fresh messages in a backlog.
@@ -196,6 +199,15 @@ class Limiter:
     def needs_keys(self) -> bool:
         """Whether messages are waiting for a worker to compute their keys."""
         return any(scope.unknown for scope in self._scopes.values())
+
+    def computed_keys(self, waiting: int) -> dict[int, str]:
+        """Return the keys of the leased messages, and that of `waiting` if it is found soon."""
+        keys = self._computed_keys | {seq: key for seq, (_, key) in self._running.items()}
+        backlogs = (each.backlogs for each in self._scopes.values() if each.limit.computed_key)
+        ranks = ((key, rank) for each in backlogs for key, heap in each.items() for rank in heap)
+        found = islice(ranks, _KEY_SEARCH)
+        keys.update((waiting, key) for key, rank in found if rank & SEQ_MASK == waiting)
+        return keys
 
     def key_requests(self) -> list[int]:
         """Return the seqs whose keys are needed first."""

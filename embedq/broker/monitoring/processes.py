@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Sequence
+from typing import Final, Protocol
 
 import msgspec
 
@@ -54,6 +54,17 @@ class ProcessInfo(msgspec.Struct, frozen=True, kw_only=True):
     started_ms: int
     consumers: tuple[ConsumerInfo, ...] = ()
     listeners: tuple[ListenerInfo, ...] = ()
+    #: The session of a client. It is 0 in the host, and in releases up to 0.3.0.
+    session: int = 0
+
+
+class ClientSession(Protocol):
+    """A session of the IPC server. `supervisor` is the token of a worker process's parent."""
+
+    id: int
+    pid: int
+    token: bytes
+    supervisor: bytes | None
 
 
 class ProcessRegistry:
@@ -65,6 +76,8 @@ class ProcessRegistry:
         self._reports: dict[str, tuple[float, ProcessInfo]] = {}
         #: Describes the host's own broker on demand, so that the host needs no reporting thread.
         self.describe_host: Callable[[], ProcessInfo] | None = None
+        #: Replaced by the IPC server.
+        self.client_sessions: Callable[[], Sequence[ClientSession]] = tuple
 
     def report(self, key: str, info: ProcessInfo | None) -> None:
         """Replace the report stored under `key`, or remove it if `info` is None."""

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
+from datetime import datetime
+from functools import partial
 from typing import Any
 
 import click
 
+from embedq.broker.jobs.blockers import Blockers, stored_blockers
 from embedq.cli import database, output
 from embedq.cli.formatting import (
     ABSENT,
@@ -34,11 +38,19 @@ from embedq.cli.options import (
     pass_global_options,
     redaction_options,
 )
+from embedq.cli.remote_reader import RemoteReader
+from embedq.errors import UnsupportedOption
+from embedq.jobs.explanation import as_text, explain
 from embedq.jobs.handle import existing, job_seq
+from embedq.jobs.parameters import format_arguments
 from embedq.jobs.search import JobSearch, as_listed, find_job
 from embedq.jobs.status import ChildCounts, JobStatus, SignalStatus, job_status
+from embedq.jobs.timeline import Entry, Timeline, TimelineBuilder, failure_workers
 from embedq.storage.read import jobs as job_queries
+from embedq.storage.read.job_failures import FailureRecord
 from embedq.storage.read.jobs import JobProgress, JobRecord
+from embedq.storage.read.readonly import ReadOnlyStore
+from embedq.storage.read.timeline import LATEST_ENTRIES, EntryRecord, TimelineRecord
 from embedq.support.humanize import elapsed
 from embedq.support.printable import escape_controls
 
@@ -92,6 +104,7 @@ def list_jobs(
     if common.json:
         output.print_json({"jobs": [each.to_dict() for each in statuses], "before": position})
         return
+    signatures = _signatures(view)
     rows = [
         (
             status.id,
@@ -100,7 +113,7 @@ def list_jobs(
             str(status.attempts),
             age(max(0, now - record.enqueued) / 1000),
             elapsed(status.duration_s),
-            truncate(_arguments(status), 30) or ABSENT,
+            truncate(format_arguments(record, signatures.get(record.name, ())), 30) or ABSENT,
             truncate(_wait(status) or _summary(record)),
         )
         for record, status in zip(records, statuses, strict=True)
@@ -139,46 +152,60 @@ def count(common: GlobalOptions, /, **filters: Any) -> None:  # noqa: ANN401
 @global_options
 @pass_global_options
 def show(common: GlobalOptions, job_id: str) -> None:
-    """Show a job's arguments, progress, steps, children, signals, and result or errors.
+    """Show a job's arguments, why it is waiting, its timeline, and its result or errors.
 
     In all job commands, ID can also be the short id that the dashboard displays.
     """
     view, job_id = database.open_reader(common), full_id(common, job_id)
     seq = job_seq(view.ids, job_id, view.outbox_job)
-    record = database.output_redactor(common, view).job(existing(find_job(view, seq), job_id))
-    status = job_status(record, view.ids)
+    redactor, stored = (
+        database.output_redactor(common, view),
+        existing(find_job(view, seq), job_id),
+    )
+    record, signatures, history = redactor.job(stored), _signatures(view), _history(view, stored)
+    timeline = TimelineBuilder(stored, redactor, view.ids, signatures, view.now_ms()).build(
+        history
+    )
+    status, why = job_status(record, view.ids), _why_waiting(view, record)
+    workers = failure_workers(record, history)
     if common.json:
         document = status.to_dict()
+        document.update(
+            why_waiting=why, worker=history.worker or None, timeline=timeline.to_dict()
+        )
+        for failure, worker in zip(document["failures"], workers, strict=True):
+            failure["worker"] = worker
         if status.expired:
             del document["result"]  # null would be a valid result
         output.print_json(document)
         return
-    wait = status.waiting_for
+    wait, arguments = status.waiting_for, format_arguments(record, signatures.get(record.name, ()))
     pairs = [
         ("id", status.id),
-        ("job", status.name if status.expired else f"{status.name}({_arguments(status)})"),
+        ("job", status.name if status.expired else f"{status.name}({arguments})"),
         ("queue", status.queue),
         ("state", status.state),
+        ("why", why or ABSENT),
+        ("cancellation", timeline.cancellation or ABSENT),
         ("waiting for", _wait(status) or ABSENT),
         ("parent", status.parent_id or ABSENT),
         ("children", ABSENT if status.children is None else _children(status.children)),
         ("attempts", str(status.attempts)),
+        ("worker", history.worker or ABSENT),
         ("enqueued", timestamp(record.enqueued)),
         ("times out" if wait and wait.kind != "sleep" else "due", timestamp(record.due)),
         ("started", timestamp(record.started)),
         ("finished", timestamp(record.finished)),
         ("duration", elapsed(status.duration_s)),
         ("progress", _progress(status.progress)),
-        *[("step", f"{name} (finished {timestamp(at)})") for name, at in record.steps],
         *[("signal", _signal(each)) for each in status.signals],
-        *[
-            ("failure", f"{timestamp(f.failed)}, attempt {f.attempt}: {error_summary(f.error)}")
-            for f in record.failures
-        ],
+        *[("failure", _failure(*each)) for each in zip(record.failures, workers, strict=True)],
         ("result", _result(record)),
         ("reason", status.reason or ABSENT),
     ]
     output.echo(fields([pair for pair in pairs if pair[1] != ABSENT]))
+    if timeline.entries:
+        output.echo(f"\n{_timeline_table(timeline)}")
     if status.children is not None:
         output.note(
             f"list the children with `embedq jobs list --parent {status.id}`", as_json=False
@@ -189,9 +216,59 @@ def show(common: GlobalOptions, job_id: str) -> None:
         output.echo("\n".join(map(escape_controls, text.split("\n"))))
 
 
-def _arguments(status: JobStatus) -> str:
-    named = (f"{name}={_json(value)}" for name, value in status.kwargs.items())
-    return ", ".join([*map(_json, status.args), *named])
+def _signatures(view: ReadOnlyStore | RemoteReader) -> dict[str, list[str]]:
+    try:
+        return view.job_signatures()
+    except UnsupportedOption:  # a remote host of an older version
+        return {}
+
+
+def _history(view: ReadOnlyStore | RemoteReader, record: JobRecord) -> TimelineRecord:
+    try:
+        return view.job_timeline(record.seq)
+    except UnsupportedOption:  # such a host does not tell steps from waits, or their outcomes
+        steps = record.steps[-LATEST_ENTRIES:]
+        entries = [EntryRecord("step", name, "ended", finished=at) for name, at in steps]
+        return TimelineRecord(entries, len(record.steps))
+
+
+def _why_waiting(view: ReadOnlyStore | RemoteReader, record: JobRecord) -> str | None:
+    def stored(seq: int) -> Blockers | None:
+        return None if isinstance(view, RemoteReader) else stored_blockers(view, seq)
+
+    parts = explain(record, partial(database.observed_host, view), stored)
+    return as_text(parts, view.ids, view.now_ms())
+
+
+def _failure(failure: FailureRecord, worker: str | None) -> str:
+    attempt = f"attempt {failure.attempt}{f' on {worker}' if worker else ''}"
+    return f"{timestamp(failure.failed)}, {attempt}: {error_summary(failure.error)}"
+
+
+def _timeline_table(timeline: Timeline) -> str:
+    rows = [row for entry in timeline.entries for row in _timeline_rows(entry, "")]
+    lines = [table(("TIME", "KIND", "NAME", "OUTCOME", "DURATION", "DETAIL"), rows, "DURATION")]
+    if timeline.omitted:
+        lines.append(f"earlier entries that are not shown: {number(timeline.omitted)}")
+    return "\n".join(lines)
+
+
+def _timeline_rows(entry: Entry, indent: str) -> Iterator[tuple[str, ...]]:
+    due = entry.due_at and f"due {_time(entry.due_at)}"
+    yield (
+        _time(entry.started_at or entry.finished_at),
+        indent + entry.kind,
+        indent + truncate(entry.name),
+        entry.outcome.replace("_", " "),
+        elapsed(entry.duration_s),
+        "; ".join(filter(None, [entry.id, entry.detail, due, entry.error])),
+    )
+    for child in entry.children:
+        yield from _timeline_rows(child, "  ")
+
+
+def _time(time: datetime | None) -> str:
+    return timestamp(None if time is None else round(time.timestamp() * 1000))
 
 
 def _json(value: object) -> str:
@@ -222,8 +299,7 @@ def _children(counts: ChildCounts) -> str:
 
 def _signal(signal: SignalStatus) -> str:
     value = "(too large to show)" if signal.omitted else _json(signal.value)
-    sent = timestamp(round(signal.sent_at.timestamp() * 1000))
-    return f"{signal.name} = {value} (sent {sent})"
+    return f"{signal.name} = {value} (sent {_time(signal.sent_at)})"
 
 
 def _summary(record: JobRecord) -> str:

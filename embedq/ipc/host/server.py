@@ -285,6 +285,8 @@ class Server:
             grace_s=self._grace_s,
             on_empty=self._on_empty,
         )
+        by_token = self._sessions.by_token
+        self._engine.process_registry.client_sessions = lambda: list(by_token.values())
         self._requests = RequestHandler(
             self._engine,
             self._handlers,

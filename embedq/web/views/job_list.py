@@ -16,6 +16,7 @@ from embedq.broker.backend import Backend
 from embedq.errors import short_repr
 from embedq.jobs import actions
 from embedq.jobs.handle import job_seq
+from embedq.jobs.parameters import format_arguments
 from embedq.jobs.search import ERRORS, Count, JobSearch, Scan, as_listed, make_filter
 from embedq.jobs.status import job_status
 from embedq.jobs.suggestions import similar_names, values_alone
@@ -91,9 +92,12 @@ def job_list(context: Context) -> Response:
     counts = search(replace(selection, errors=False)).counts(_COUNT_MAX, _COUNT_S)
     by_state = [counts[state] for state in STATES]
     total = Count(sum(each.jobs for each in by_state), all(each.exact for each in by_state))
+    records = [as_listed(context.redact.job(each)) for each in shown]
+    signatures = reader.job_signatures()
     return context.render(
         "jobs.html",
-        jobs=[job_status(as_listed(context.redact.job(each)), reader.ids) for each in shown],
+        jobs=[job_status(each, reader.ids) for each in records],
+        arguments=[format_arguments(each, signatures.get(each.name, ())) for each in records],
         state=_tab(context),
         counts={tab: _count_label(count) for tab, count in {"all": total, **counts}.items()},
         filters=_filter_params(context),

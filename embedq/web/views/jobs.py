@@ -3,19 +3,27 @@
 from __future__ import annotations
 
 import secrets
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from http import HTTPStatus
 from typing import NamedTuple
 
 from starlette.responses import Response
 
-from embedq.errors import EmbedqError, JobNotFound
+from embedq.broker.backend import Backend
+from embedq.broker.jobs.blockers import stored_blockers
+from embedq.errors import EmbedqError, JobNotFound, NoHost
 from embedq.ids import is_outbox_id
 from embedq.jobs import actions, search
+from embedq.jobs.explanation import explain
 from embedq.jobs.handle import existing, job_seq
+from embedq.jobs.parameters import named_arguments
 from embedq.jobs.status import job_status, schedule_status
+from embedq.jobs.timeline import TimelineBuilder, failure_workers
 from embedq.storage.read import browse, jobs as job_queries
 from embedq.storage.read.jobs import JobRecord
 from embedq.web.context import PAGE_SIZE, Context
+from embedq.web.time_axis import time_axis
 
 
 class JobLink(NamedTuple):
@@ -45,19 +53,35 @@ def _seq(context: Context, job_id: str) -> int:
 
 
 def job_detail(context: Context) -> Response:
-    """Show a job's arguments, progress, steps, children, signals and result or error."""
+    """Show a job's arguments, why it is waiting, its timeline, and its result or error."""
     reader, job_id = context.reader, context.text("id")
     record = existing(find_job(context, job_id), job_id)
     letters = reader.read(browse.dead_by_seq, record.seq)
     groups = reader.queue(record.queue).groups if letters else []
     job_group = next((each.id for each in groups if each.name == job_queries.JOB_GROUP), None)
+    shown, signatures = context.redact.job(record), reader.job_signatures()
+    history, now = reader.job_timeline(record.seq), reader.now_ms()
+    timeline = TimelineBuilder(record, context.redact, reader.ids, signatures, now).build(history)
+    unnamed, named = named_arguments(shown, signatures.get(shown.name, ()))
     return context.render(
         "job.html",
-        job=job_status(context.redact.job(record), reader.ids),
+        job=job_status(shown, reader.ids),
+        why=explain(shown, partial(_host, context), partial(stored_blockers, reader)),
+        timeline=timeline,
+        axis=time_axis(timeline.entries),
+        worker=history.worker,
+        failure_workers=failure_workers(record, history),
+        arguments={"args": unnamed, "kwargs": named} if unnamed else named,
         has_result=record.result is not None,
         parent=None if record.parent is None else job_link(context, record.parent),
         letter=next((each for each in letters if each.group == job_group), None),
     )
+
+
+def _host(context: Context) -> AbstractContextManager[Backend | None]:
+    if context.snapshot.unresponsive:
+        raise NoHost("the host has not answered the request for statistics")
+    return nullcontext(context.snapshot.backend)
 
 
 def run_now(context: Context) -> Response:

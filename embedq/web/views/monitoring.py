@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from http import HTTPStatus
 
 from starlette.responses import PlainTextResponse, Response
 
-from embedq.errors import EmbedqError
+from embedq.app.worker_info import activity_of
+from embedq.broker.monitoring.running import ProcessActivity
+from embedq.errors import EmbedqError, HostGone, NoHost, StoreClosed
 from embedq.metrics import render
 from embedq.web.context import Context
 
 
 def workers(context: Context) -> Response:
-    """List the consumers and listeners of all processes."""
-    return context.render("workers.html", processes=context.snapshot.processes or [])
+    """List the running jobs, consumers and listeners of all processes."""
+    snapshot = context.snapshot
+    found: list[ProcessActivity] = []
+    if snapshot.backend is not None and snapshot.processes is not None:
+        with suppress(NoHost, HostGone, StoreClosed):  # the next refresh reports it
+            found = activity_of(snapshot.backend)
+    return context.render("workers.html", activities=found)
 
 
 def metrics(context: Context) -> Response:

@@ -1,0 +1,117 @@
+"""The result of `Broker.workers`. All datetimes are in UTC."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from embedq.broker.features import Feature
+from embedq.broker.monitoring.running import ProcessActivity
+from embedq.support.serializable import Serializable
+
+if TYPE_CHECKING:
+    from embedq.broker.backend import Backend
+
+
+class RunningJob(Serializable, msgspec.Struct, frozen=True, kw_only=True):
+    """A job or message whose handler is running.
+
+    Attributes:
+        id: The job or message id.
+        name: The job's name, or None for a message of an ordinary consumer.
+        queue: The queue name.
+        attempt: The number of this attempt.
+        worker: The name under which the attempt is recorded.
+        pid: The process that runs the handler, which can be a member of a process pool.
+        started_at: When the attempt started, or was resumed.
+        running_s: The seconds since then.
+    """
+
+    id: str
+    name: str | None
+    queue: str
+    attempt: int
+    worker: str
+    pid: int
+    started_at: datetime
+    running_s: float
+
+
+class WorkerInfo(Serializable, msgspec.Struct, frozen=True, kw_only=True):
+    """A process that runs jobs or consumers, together with its process pools.
+
+    A process without consumers, such as one that calls `get`, is listed while it holds a message.
+    It has no `hostname`, `version` or `started_at`.
+
+    Attributes:
+        pid: The process id, or 0 if the process has not reconnected since a failover.
+        hostname: The name of its machine.
+        program: The name of its script or package.
+        version: Its version of embedq.
+        started_at: When its broker started.
+        queues: The queues that it consumes.
+        concurrency: The total concurrency of its consumers.
+        running: The number of running jobs and messages. Prefetched ones are not running.
+        jobs: Up to 100 of them as `RunningJob`, the longest-running first. None if the host runs
+            embedq 0.3.0 or earlier.
+    """
+
+    pid: int
+    hostname: str
+    program: str
+    version: str
+    started_at: datetime | None
+    queues: list[str]
+    concurrency: int
+    running: int
+    jobs: list[RunningJob] | None
+
+
+def activity_of(host: Backend) -> list[ProcessActivity]:
+    """Return what each process is doing. Raises UnsupportedOption for a host of release 0.1.0."""
+    if host.supports(Feature.JOB_INSPECTION):
+        return host.admin.process_activity()
+    return [
+        ProcessActivity(process, sum(each.running for each in process.consumers))
+        for process in host.admin.processes()
+    ]
+
+
+def list_workers(host: Backend) -> list[WorkerInfo]:
+    """Return the processes that have consumers or running messages."""
+    found = activity_of(host)
+    return [_worker(each, host) for each in found if each.process.consumers or each.running]
+
+
+def _worker(activity: ProcessActivity, host: Backend) -> WorkerInfo:
+    process, now = activity.process, host.now_ms()
+    jobs = [
+        RunningJob(
+            id=host.ids.encode(each.seq),
+            name=each.job,
+            queue=each.queue,
+            attempt=each.attempt,
+            worker=each.worker,
+            pid=each.pid,
+            started_at=_datetime(each.started),
+            running_s=max(0, now - each.started) / 1000,
+        )
+        for each in activity.listed or ()
+    ]
+    return WorkerInfo(
+        pid=process.pid,
+        hostname=process.hostname,
+        program=process.program,
+        version=process.version,
+        started_at=_datetime(process.started_ms) if process.version else None,
+        queues=sorted({each.queue for each in process.consumers}),
+        concurrency=sum(each.concurrency for each in process.consumers),
+        running=activity.running,
+        jobs=None if activity.listed is None else jobs,
+    )
+
+
+def _datetime(ms: int) -> datetime:
+    return datetime.fromtimestamp(ms / 1000, UTC)

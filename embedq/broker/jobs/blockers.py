@@ -1,0 +1,228 @@
+"""Find what prevents the delivery of one job.
+
+This runs only on request, and its cost does not depend on the number of waiting jobs.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+
+from embedq.broker.core import Core
+from embedq.broker.jobs.tasks import observe_job
+from embedq.broker.limits.limiter import Limiter
+from embedq.broker.limits.options import JOB_HEADER, DeliveryLimit, Rate
+from embedq.broker.state import GroupState
+from embedq.storage import statements as sql
+from embedq.storage.read import limits as limit_queries
+from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, JOB_NAME, JobRecord
+from embedq.storage.read.reader import DatabaseReader
+
+BlockerKind = Literal[
+    "due",
+    "retry",
+    "step_retry",
+    "wait",
+    "paused",
+    "ordering_key",
+    "rate",
+    "rate_per_key",
+    "concurrency_per_key",
+    "unknown_key",
+    "crash_suspect",
+    "store_stopped",
+]
+
+_MESSAGE: Final = f"""
+SELECT m.queue,q.paused,m.okey,g.id,g.floor,g.limits FROM msg m CROSS JOIN queue q ON q.id=m.queue
+LEFT JOIN consumer_group g ON g.queue=m.queue AND g.name='{JOB_GROUP}' WHERE m.seq=?
+"""  # noqa: S608  # only constants are interpolated
+
+
+class Blocker(msgspec.Struct, frozen=True):
+    """One reason why a job cannot start.
+
+    Attributes:
+        kind: The reason.
+        until: When it ends, in milliseconds, if that is known.
+        holder: The seq and name of a job that must finish first.
+        limit: The rate or concurrency that is reached.
+    """
+
+    kind: BlockerKind
+    until: int | None = None
+    holder: tuple[int, str] | None = None
+    limit: Rate | int | None = None
+
+
+class Blockers(msgspec.Struct, frozen=True):
+    """The reasons for one job, and the leases and waiting claims of its consumer group."""
+
+    reasons: list[Blocker] = []
+    leases: int = 0
+    claims: int = 0
+
+
+class _GroupView(NamedTuple):
+    """What only the host's memory has."""
+
+    leased: list[int] = []  # noqa: RUF012
+    #: The limit keys that workers have computed, by seq.
+    limit_keys: Mapping[int, str] = {}
+    #: The message that holds the job's ordering key, if that key is active.
+    key_holder: int | None = None
+    #: A leased message that prevents the delivery because of an earlier crash.
+    isolating: int | None = None
+    claims: int = 0
+
+
+def is_waiting(record: JobRecord) -> bool:
+    """Return whether a job is neither running nor finished."""
+    return record.state != "running" and record.state not in FINAL_STATES
+
+
+def record_blockers(record: JobRecord, now: int) -> list[Blocker]:
+    """Return the reason that the record of a waiting job shows by itself, if there is one."""
+    if record.state == "suspended":
+        return [Blocker("wait", record.due)]
+    if record.due is not None and record.due > now:
+        return [Blocker("retry" if record.state == "retrying" else "due", record.due)]
+    return []
+
+
+def host_blockers(engine: Core, seq: int) -> Blockers | None:
+    """Implement `Admin.job_blockers`."""
+    record = observe_job(engine, seq)
+    if record is None or not is_waiting(record):
+        return None
+    view = _GroupView()
+    with engine.writer.entry, engine.writer.lock:
+        engine.writer.settle()
+        queue = engine.queues.get(record.queue)
+        for group in queue.groups if queue else ():
+            if group.name == JOB_GROUP:
+                row = engine.store.query(lambda db: db.execute(_MESSAGE, (record.seq,)).fetchone())
+                view = _view_of(group, record.seq, row and row[2])
+    reasons = engine.reader.read(_reasons, record, engine.now_ms(), view)
+    if engine.store.stopped is not None:
+        reasons.append(Blocker("store_stopped"))
+    return Blockers(reasons, len(view.leased), view.claims)
+
+
+def _view_of(group: GroupState, seq: int, ordering_key: str | None) -> _GroupView:
+    index, limiter = group.index, group.index.limiter
+    isolating = None
+    if group.waits_for_suspects(seq):
+        isolating = max(group.leases.values(), key=lambda lease: lease.is_suspect).seq
+    return _GroupView(
+        [each for each in group.leases if each != seq],
+        limiter.computed_keys(seq) if isinstance(limiter, Limiter) else {},
+        None if ordering_key is None else index.keys.get(ordering_key),
+        isolating,
+        len(group.waiters),
+    )
+
+
+def stored_blockers(reader: DatabaseReader, seq: int) -> Blockers | None:
+    """Like `host_blockers`, for a database without a host."""
+    record = reader.job_get(seq)
+    if record is None or not is_waiting(record):
+        return None
+    return Blockers(reader.read(_reasons, record, reader.now_ms(), _GroupView()))
+
+
+def _reasons(
+    db: sqlite3.Connection, record: JobRecord, now: int, view: _GroupView
+) -> list[Blocker]:
+    seq, reasons = record.seq, record_blockers(record, now)
+    query = "SELECT 1 FROM job_wait WHERE id=? AND kind='backoff'"
+    if record.wait is not None and db.execute(query, (record.wait.id,)).fetchone():
+        reasons = [Blocker("step_retry", record.due)]
+    row = db.execute(_MESSAGE, (seq,)).fetchone()
+    if row is None:
+        return reasons
+    queue, paused, key, group, floor, limits = row
+    holder = view.key_holder
+    if holder is None and key is not None:
+        holder, *_ = db.execute(sql.LOAD_KEY, (queue, key, floor or 0, group)).fetchone() or [None]
+    is_due = not reasons
+    if paused:
+        reasons.append(Blocker("paused"))
+    if holder is not None and holder != seq:
+        reasons.append(Blocker("ordering_key", holder=_named(db, holder)))
+    if is_due and limits:
+        reasons += _limit_blockers(db, record, _Limits(group, limits), view, now)
+    if is_due and view.isolating is not None:
+        reasons.append(Blocker("crash_suspect", holder=_named(db, view.isolating)))
+    return reasons
+
+
+def _named(db: sqlite3.Connection, seq: int) -> tuple[int, str]:
+    row = db.execute(f"SELECT {JOB_NAME} FROM msg m WHERE seq=?", (seq,)).fetchone()  # noqa: S608
+    return seq, row[0] if row else ""
+
+
+class _Limits:
+    """The stored limits of a group. The limiter stores its usage with each delivery."""
+
+    def __init__(self, group: int, encoded: str) -> None:
+        self._group = group
+        self._by_scope: dict[tuple[str, str] | None, DeliveryLimit] = {None: DeliveryLimit()}
+        with suppress(ValueError, TypeError):  # the host also ignores damaged limits
+            limits = msgspec.json.decode(encoded, type=list[DeliveryLimit])
+            self._by_scope.update((limit.scope, limit) for limit in limits)
+
+    def classify(
+        self, db: sqlite3.Connection, seqs: list[int], computed: Mapping[int, str]
+    ) -> Iterator[tuple[int, DeliveryLimit, str | None]]:
+        """Yield the limit and key of each message, as `Limiter` selects them."""
+        scopes = sorted(filter(None, self._by_scope))
+        stored = limit_queries.headers_of(db, seqs, [v for k, v in scopes if k == JOB_HEADER])
+        for seq in seqs:
+            encoded, job = stored.get(seq, (b"", ""))
+            headers: dict[str, str] = {}
+            with suppress(ValueError):
+                headers = msgspec.msgpack.decode(encoded, type=dict[str, str])
+            headers |= {JOB_HEADER: job} if job else {}
+            matching = [scope for scope in scopes if headers.get(scope[0], "") == scope[1]]
+            limit = self._by_scope[matching[-1] if matching else None]
+            missing = computed.get(seq) if limit.computed_key else ""
+            yield seq, limit, headers.get(limit.key_header, missing)
+
+    def full_until(
+        self, db: sqlite3.Connection, limit: DeliveryLimit, key: str | None, now: int
+    ) -> int | None:
+        """Return when the rate of a key, or with None of all keys, allows the next delivery."""
+        rate = limit.rate if key is None else limit.rate_per_key
+        if rate is None:
+            return None
+        row = db.execute(
+            "SELECT expires FROM (SELECT expires,sum(deliveries) OVER (ORDER BY expires DESC) n "
+            "FROM rate_usage WHERE grp=? AND expires>? AND window=?) WHERE n>=? "
+            "ORDER BY expires DESC LIMIT 1",
+            (self._group, now, msgspec.json.encode((limit.scope, key)).decode(), rate.count),
+        ).fetchone()
+        return None if row is None else min(int(row[0]), now + rate.period_ms)
+
+
+def _limit_blockers(
+    db: sqlite3.Connection, record: JobRecord, limits: _Limits, view: _GroupView, now: int
+) -> Iterator[Blocker]:
+    ((_, limit, key),) = limits.classify(db, [record.seq], view.limit_keys)
+    if (until := limits.full_until(db, limit, None, now)) is not None:
+        yield Blocker("rate", until, limit=limit.rate)
+    elif key is None and view.claims:  # otherwise, an idle worker would have received the job
+        yield Blocker("unknown_key")
+    if key is None:
+        return
+    if (until := limits.full_until(db, limit, key, now)) is not None:
+        yield Blocker("rate_per_key", until, limit=limit.rate_per_key)
+    if (slots := limit.concurrency_per_key) is not None:
+        leased = limits.classify(db, view.leased, view.limit_keys)
+        holders = [seq for seq, *same in leased if same == [limit, key]]
+        if len(holders) >= slots:
+            yield Blocker("concurrency_per_key", holder=_named(db, min(holders)), limit=slots)

@@ -1,0 +1,65 @@
+"""The command `embedq workers`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import click
+
+from embedq.app.worker_info import WorkerInfo, list_workers
+from embedq.cli import database, output
+from embedq.cli.formatting import ABSENT, age, number, table, truncate
+from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.support.printable import escape_controls
+
+_JOB_COLUMNS = ("ID", "JOB", "QUEUE", "ATTEMPT", "RUNNING", "WORKER", "PID")
+
+
+@click.command()
+@global_options
+@pass_global_options
+def workers(common: GlobalOptions) -> None:
+    """List the processes that run jobs or consumers, and what each is running.
+
+    RUNNING is the time since the attempt started. To start a worker, use `embedq run`.
+    """
+    with database.observed_host(database.open_reader(common)) as host:
+        found = [] if host is None else list_workers(host)
+    if common.json:
+        output.print_json({"workers": [each.to_dict() for each in found]})
+    elif found:
+        output.echo("\n\n".join("\n".join(_lines(each)) for each in found))
+    else:
+        output.echo("no workers are running")
+        output.note("start one with `embedq run myapp:broker`", as_json=False)
+
+
+def _lines(worker: WorkerInfo) -> Iterator[str]:
+    where = f" on {worker.hostname}" if worker.hostname else ""
+    title = (
+        f"{worker.program}, pid {worker.pid or 'unknown'}{where}: {number(worker.running)} running"
+    )
+    if worker.queues:
+        title += f", concurrency {number(worker.concurrency)}"
+        title += f", queues {truncate(', '.join(worker.queues), 100)}"
+    yield escape_controls(title)
+    rows = [
+        (
+            job.id,
+            ABSENT if job.name is None else truncate(job.name),
+            job.queue,
+            str(job.attempt),
+            age(job.running_s),
+            job.worker,
+            str(job.pid or ABSENT),
+        )
+        for job in worker.jobs or ()
+    ]
+    if rows:
+        yield from (
+            f"  {line}" for line in table(_JOB_COLUMNS, rows, "ATTEMPT RUNNING").split("\n")
+        )
+    if worker.running and worker.jobs is None:
+        yield "  the host runs an older version of embedq, which cannot list the running jobs"
+    elif worker.running > len(rows):
+        yield f"  and {number(worker.running - len(rows))} more"

@@ -1,0 +1,187 @@
+"""The sentence that says why a job is not running."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from embedq.broker.features import Feature
+from embedq.broker.jobs.blockers import Blocker, Blockers, is_waiting, record_blockers
+from embedq.broker.limits.options import Rate
+from embedq.errors import HostGone, NoHost, StoreClosed, short_repr
+from embedq.ids import MessageIds
+from embedq.jobs.unknown import unknown_calls
+from embedq.storage.read.jobs import JOB_GROUP, Backlog, JobRecord
+from embedq.support.humanize import age, iso, pluralize
+
+if TYPE_CHECKING:
+    from embedq.broker.backend import Backend
+
+IN_OUTBOX: Final = "The call is in the application's outbox, and no relay has moved it yet."
+_TIMED: Final = frozenset({"due", "retry", "step_retry", "wait"})
+_NAME_CHARS: Final = 100
+
+
+class Time(NamedTuple):
+    """A time in a sentence, in milliseconds."""
+
+    ms: int
+
+
+class OtherJob(NamedTuple):
+    """A job that a sentence refers to."""
+
+    seq: int
+    name: str
+
+
+#: Text, and the values that the dashboard renders as a local time or a link.
+Parts = list[str | Time | OtherJob]
+
+
+def explain(
+    record: JobRecord,
+    connect: Callable[[], AbstractContextManager[Backend | None]],
+    stored: Callable[[int], Blockers | None],
+    *,
+    is_sandbox: bool = False,
+) -> Parts:
+    """Return why a job is not running, or an empty list if it is running or has finished.
+
+    Args:
+        record: The job. The sentence quotes no other application data, except names of jobs.
+        connect: Provides the host, or None if there is none. It can raise NoHost.
+        stored: Returns the reasons that the database has without a host.
+        is_sandbox: Whether handlers run only while a test waits.
+    """
+    if not is_waiting(record):
+        return []
+    clauses: list[Parts] | None = None
+    last: Parts = ["the application is not running"]
+    try:
+        with connect() as host:
+            if host is not None:
+                clauses = list(_ask_host(record, host, is_sandbox=is_sandbox))
+    except (NoHost, HostGone, StoreClosed):
+        last = ["the process that hosts the database is not responding"]
+    if clauses is None:
+        reasons = (stored(record.seq) or Blockers()).reasons
+        clauses = [*(_clause(each, record) for each in reasons), last]
+    parts = [part for clause in clauses for part in ("; ", *clause)][1:]
+    return parts and [f"{parts[0]}"[0].upper() + f"{parts[0]}"[1:], *parts[1:], "."]
+
+
+def as_text(parts: Parts, ids: MessageIds, now_ms: int) -> str | None:
+    """Return a sentence as plain text, or None if it is empty."""
+
+    def text(part: str | Time | OtherJob) -> str:
+        if isinstance(part, OtherJob):
+            return f"{short_repr(part.name, _NAME_CHARS)} ({ids.encode(part.seq)})"
+        if isinstance(part, Time):
+            left = f" (in {age((part.ms - now_ms) / 1000)})" if part.ms > now_ms else ""
+            return f"{str(iso(part.ms))[:19].replace('T', ' ')} UTC{left}"
+        return part
+
+    return "".join(map(text, parts)) or None
+
+
+def _ask_host(record: JobRecord, host: Backend, *, is_sandbox: bool) -> Iterator[Parts]:
+    is_current = host.supports(Feature.JOB_INSPECTION)
+    found = host.admin.job_blockers(record.seq) if is_current else _from_older_host(record, host)
+    if found is None:
+        return
+    yield from (_clause(each, record) for each in found.reasons)
+    queue = f"queue {record.queue!r}"
+    if is_sandbox:
+        if not found.reasons:
+            yield ["the sandbox runs jobs only while the test waits, as in run_until_idle()"]
+        return
+    if problem := _worker_problem(record, host, found):
+        yield [problem]
+    elif found.leases and not found.claims and _TIMED.isdisjoint(r.kind for r in found.reasons):
+        yield [f"all workers of {queue} are busy"]
+    elif found.reasons:
+        return
+    elif not found.claims:
+        yield [f"the workers of {queue} are starting, stopping or blocked"]
+    elif is_current:
+        yield [f"the job is ready, and waits for its turn in {queue}"]
+    else:
+        yield ["the job waits for its turn, a limit or an ordering key"]
+        yield ["the host runs an older version of embedq, which does not report the reason"]
+
+
+def _from_older_host(record: JobRecord, host: Backend) -> Blockers:
+    stats = host.admin.queue_stats(record.queue)
+    reasons = record_blockers(record, host.now_ms()) + [Blocker("paused")] * stats.paused
+    group = stats.group(JOB_GROUP)
+    return Blockers(reasons) if group is None else Blockers(reasons, group.leased, group.waiters)
+
+
+def _worker_problem(record: JobRecord, host: Backend, found: Blockers) -> str:
+    """Return the clause for a job that no running process can run, or ""."""
+    processes = host.admin.processes() if host.supports(Feature.MONITORING) else []
+    wanted = (record.queue, JOB_GROUP)
+    if not any((c.queue, c.group) == wanted for each in processes for c in each.consumers):
+        # A worker can claim before the host has its first report.
+        return "" if found.leases or found.claims else f"no worker consumes queue {record.queue!r}"
+    if unknown_calls([Backlog(record.queue, record.name, 1)], processes):
+        name = short_repr(record.name, _NAME_CHARS)
+        return f"no worker of queue {record.queue!r} knows a job named {name}"
+    return ""
+
+
+def _clause(blocker: Blocker, record: JobRecord) -> Parts:
+    if blocker.kind == "wait":
+        return _wait_clause(record)
+    until, holder = Time(blocker.until or 0), OtherJob(*blocker.holder or (0, ""))
+    limit = _rate(blocker.limit) if isinstance(blocker.limit, Rate) else blocker.limit
+    step = short_repr(record.wait.name if record.wait else "", _NAME_CHARS)
+    clauses: dict[str, Parts] = {
+        "due": ["the job is not due until ", until],
+        "retry": [f"attempt {record.attempts} has failed, and the retry is due at ", until],
+        "step_retry": [f"step {step} has failed, and its retry is due at ", until],
+        "paused": [f"queue {record.queue!r} is paused"],
+        "ordering_key": ["job ", holder, " has the same ordering key and must finish first"],
+        "rate": [f"the rate limit of {limit} is reached until ", until],
+        "rate_per_key": [f"the job's key has reached its rate limit of {limit} until ", until],
+        "concurrency_per_key": [
+            f"the job's key has reached its concurrency limit of {limit} and is held by job ",
+            holder,
+            f" and {pluralize(limit - 1, 'other')}"
+            if isinstance(limit, int) and limit > 1
+            else "",
+        ],
+        "unknown_key": ["the job's key has reached a limit, or a worker has yet to compute it"],
+        "crash_suspect": [
+            "job ",
+            holder,
+            " must finish first, because jobs that a crash has interrupted are retried separately",
+        ],
+        "store_stopped": ["the database has stopped after an error, which `embedq doctor` shows"],
+    }
+    return clauses[blocker.kind]
+
+
+def _wait_clause(record: JobRecord) -> Parts:
+    if (wait := record.wait) is None:
+        return ["the job is suspended"]
+    name = short_repr(wait.name, _NAME_CHARS)
+    if wait.kind == "sleep":
+        return [f"the job sleeps in {name} until ", Time(wait.deadline or 0)]
+    text = f"the job waits for the signal {name}"
+    if wait.kind == "gather":
+        unfinished = wait.total - wait.succeeded - wait.failed
+        children = "its child" if wait.total == 1 else f"{unfinished:,} of {wait.total:,} children"
+        text = f"the job waits for {children} in gather {name}"
+    return [text] if wait.deadline is None else [f"{text}, at most until ", Time(wait.deadline)]
+
+
+def _rate(rate: Rate) -> str:
+    for unit, size in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000)):
+        if rate.period_ms % size == 0:
+            return (
+                f"{rate.count:,}/{'' if rate.period_ms == size else rate.period_ms // size}{unit}"
+            )
+    return str(rate)

@@ -1,0 +1,48 @@
+"""Display the arguments of a stored call with the parameter names that the application stored."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from embedq.storage.read.jobs import JobRecord
+
+
+class _Call(msgspec.Struct):
+    args: list[Any] = []
+    kwargs: dict[str, Any] = {}
+    offset: object = 0
+
+
+def named_arguments(
+    record: JobRecord, parameters: Sequence[str]
+) -> tuple[list[Any], dict[str, Any]]:
+    """Return the unnamed and the named arguments of a job, which the caller has redacted.
+
+    A variadic parameter is named `*name`. If the call does not fit `parameters`, as after a change
+    of the signature, all positional arguments remain unnamed.
+    """
+    try:
+        call = msgspec.json.decode(b"{}" if record.expired else record.body or b"{}", type=_Call)
+    except (ValueError, RecursionError):  # any producer can put a malformed body
+        return [], {}
+    names = parameters[max(0, call.offset) if isinstance(call.offset, int) else 0 :]
+    values = call.args
+    if len(values) >= len(names) > 1 and names[-1].startswith("*"):
+        values = [*values[: len(names) - 1], values[len(names) - 1 :]]
+    elif len(values) > len(names) or (names and names[0].startswith("*")):
+        return call.args, call.kwargs
+    named = dict(zip(names, values, strict=False))
+    if not named.keys().isdisjoint(call.kwargs):
+        return call.args, call.kwargs
+    return [], named | call.kwargs
+
+
+def format_arguments(record: JobRecord, parameters: Sequence[str]) -> str:
+    """Return the arguments of a redacted job as text, such as `order=4711, to="ann"`."""
+    unnamed, named = named_arguments(record, parameters)
+    pairs = [("", each) for each in unnamed] + [(f"{name}=", each) for name, each in named.items()]
+    return ", ".join(name + json.dumps(value, ensure_ascii=False) for name, value in pairs)

@@ -1,0 +1,218 @@
+"""Read the steps, waits, children and workers of one job for display. Times are milliseconds."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import suppress
+from itertools import islice
+from typing import Any, Final, Literal
+
+import msgspec
+
+from embedq.message import AttemptRecord, ErrorInfo
+from embedq.storage.read import jobs, journal
+from embedq.storage.read.jobs import JOB_GROUP, JobRecord
+from embedq.storage.read.journal import CleanupState
+
+EntryKind = Literal["step", "gather", "signal", "sleep"]
+
+#: A timeline has the latest entries, and a few earlier ones that did not succeed.
+LATEST_ENTRIES: Final = 100
+EARLIER_FAILURES: Final = 20
+CHILDREN_PER_GATHER: Final = 5
+CHILDREN_MAX: Final = 50
+
+_WAITS: Final = "FROM job_wait WHERE seq=:seq AND name<>'' AND kind<>'backoff'"
+_WAIT_COLUMNS: Final = "id,kind,name,state,started,finished,deadline,total,succeeded,failed,steps"
+#: A step that has succeeded after its retries has one entry, which counts them.
+_ERRORS: Final = (
+    "FROM job_step_error e WHERE seq=:seq AND NOT (state='retrying' AND EXISTS "
+    "(SELECT 1 FROM job_step s WHERE s.seq=e.seq AND s.name=e.name))"
+)
+_STEPS: Final = """
+SELECT name,finished,duration,(SELECT max(attempts) FROM job_step_error e
+  WHERE e.seq=s.seq AND e.name=s.name AND state='retrying')
+FROM job_step s WHERE id IN (SELECT id FROM job_step WHERE seq=:seq ORDER BY +id DESC LIMIT :limit)
+ORDER BY id DESC
+"""
+
+
+class ChildRecord(msgspec.Struct, frozen=True):
+    """A child of a gather. `state` is None until it has ended, and `job` once it has expired."""
+
+    seq: int
+    state: str | None
+    job: JobRecord | None
+
+
+class EntryRecord(msgspec.Struct):
+    """A step, the error of a step, or a wait.
+
+    `state` is "done" for a step, a `StepErrorState` for an error, and otherwise a `WaitState`.
+    `due` is the deadline of a wait or the next attempt of a step.
+    """
+
+    kind: EntryKind
+    name: str
+    state: str
+    started: int | None = None
+    finished: int | None = None
+    due: int | None = None
+    failed_attempts: int = 0
+    error: ErrorInfo | None = None
+    #: How many children a gather has, and how many have succeeded and failed.
+    counts: tuple[int, int, int] | None = None
+    children: list[ChildRecord] = []
+
+
+class TimelineRecord(msgspec.Struct, frozen=True):
+    """Some of a job's `total` entries, oldest first, and the workers of its attempts."""
+
+    entries: list[EntryRecord] = []
+    total: int = 0
+    cleanup: CleanupState | None = None
+    continuations: int = 0
+    #: The worker of the latest attempt, or "" if it is unknown.
+    worker: str = ""
+    #: The attempt, time and worker of each stored failure.
+    failure_workers: list[tuple[int, int, str]] = []
+
+
+class _StoredError(msgspec.Struct):
+    """The displayed part of the output of `jobs.stored_errors`."""
+
+    classes: list[tuple[str, str]] = msgspec.field(name="class")
+    text: str
+
+
+#: The time, the number of steps that had finished, a tie-breaker, and the entry.
+_Ordered = tuple[int, int, int, EntryRecord]
+_ERROR_RANK, _STEP_RANK = -1, 1 << 62
+
+
+def load(db: sqlite3.Connection, seq: int, now: int) -> TimelineRecord:
+    """Return the timeline of a job. Its size is bounded."""
+    values = {"seq": seq, "limit": LATEST_ENTRIES}
+    steps, waits, errors = db.execute(
+        "SELECT (SELECT count(*) FROM job_step WHERE seq=:seq),"
+        f"(SELECT count(*) {_WAITS}),(SELECT count(*) {_ERRORS})",
+        values,
+    ).fetchone()
+    found = _waits(db, values)
+    found += _errors(db, values, found, steps) + _steps(db, values, steps)
+    found.sort(key=lambda each: each[:3])
+    earlier = [each for each in found[:-LATEST_ENTRIES] if not _has_succeeded(each[3])]
+    found = earlier[-EARLIER_FAILURES:] + found[-LATEST_ENTRIES:]
+    _add_children(db, [(wait, entry) for _, _, wait, entry in found if entry.counts], now)
+    state = journal.get_state(db, seq)
+    query = "SELECT attempt,failed,worker FROM job_failure WHERE seq=? AND worker IS NOT NULL"
+    return TimelineRecord(
+        [each[3] for each in found],
+        steps + waits + errors,
+        state.cleanup,
+        state.continuations,
+        _last_worker(db, seq),
+        db.execute(query, (seq,)).fetchall(),
+    )
+
+
+def _has_succeeded(entry: EntryRecord) -> bool:
+    return entry.state == "done" and (entry.counts is None or entry.counts[0] == entry.counts[1])
+
+
+def _steps(db: sqlite3.Connection, values: dict[str, int], count: int) -> list[_Ordered]:
+    found: list[_Ordered] = []
+    for name, finished, duration, retries in db.execute(_STEPS, values).fetchall():
+        started = None if duration is None else finished - duration
+        entry = EntryRecord("step", name, "done", started, finished, None, retries or 0)
+        count -= 1
+        found.append((finished, count, _STEP_RANK, entry))
+    return found
+
+
+def _waits(db: sqlite3.Connection, values: dict[str, int]) -> list[_Ordered]:
+    rows: set[Any] = set()
+    for condition in ("1", "(state<>'done' OR succeeded<total)"):
+        query = f"SELECT {_WAIT_COLUMNS} {_WAITS} AND {condition} ORDER BY +id DESC LIMIT :limit"
+        rows.update(db.execute(query, values))
+    found: list[_Ordered] = []
+    for id_, kind, name, state, started, finished, deadline, *counts, steps in rows:
+        entry = EntryRecord(kind, name, state, started, finished, deadline)
+        entry.counts = tuple(counts) if kind == "gather" else None
+        found.append((started, steps or 0, id_, entry))
+    return found
+
+
+def _errors(
+    db: sqlite3.Connection, values: dict[str, int], waits: list[_Ordered], steps: int
+) -> list[_Ordered]:
+    rows = db.execute(
+        "SELECT name,state,attempts,first_failed,due,result FROM job_step_error WHERE id IN "
+        f"(SELECT id {_ERRORS} ORDER BY +id DESC LIMIT :limit) ORDER BY id",
+        values,
+    ).fetchall()
+    found: list[_Ordered] = []
+    for name, state, attempts, failed, due, data in rows:
+        retry_at = due if state == "retrying" else None
+        entry = EntryRecord("step", name, state, failed or None, None, retry_at, attempts)
+        with suppress(ValueError, TypeError, IndexError, RecursionError):  # it may be damaged
+            stored = msgspec.json.decode(data, type=_StoredError)
+            entry.error = ErrorInfo(
+                ".".join(stored.classes[0]).removeprefix("builtins."), stored.text
+            )
+        # Within one millisecond, an error precedes the wait that has stored it.
+        before = min((count for time, count, _, _ in waits if time >= failed), default=steps)
+        found.append((failed, before, _ERROR_RANK, entry))
+    return found
+
+
+def _add_children(
+    db: sqlite3.Connection, gathers: list[tuple[int, EntryRecord]], now: int
+) -> None:
+    """Add a few children to the latest gathers: failed ones first, then unfinished ones."""
+    remaining = CHILDREN_MAX
+    for wait, entry in reversed(gathers):
+        total, succeeded, failed = entry.counts or (0, 0, 0)
+        conditions = {
+            "state<>'succeeded'": failed,
+            "state IS NULL": total - succeeded - failed,
+            "state='succeeded'": succeeded,
+        }
+        limit = min(CHILDREN_PER_GATHER, remaining)
+        query = "SELECT position,seq,state FROM job_child WHERE wait=? AND {} LIMIT ?"
+        rows = (
+            row
+            for condition, count in conditions.items()
+            for row in db.execute(query.format(condition), (wait, min(count, limit))).fetchall()
+        )
+        for _, seq, state in sorted(islice(rows, limit)):
+            entry.children.append(ChildRecord(seq, state, listed_job(db, seq, now)))
+        remaining -= len(entry.children)
+
+
+def listed_job(db: sqlite3.Connection, seq: int, now: int) -> JobRecord | None:
+    """Return a job as a list has it: without its steps, its result and large arguments."""
+    values = {"seq": seq, "now": now, "size": jobs.LISTED_BYTES}
+    for source in (jobs.FINISHED, jobs.PENDING, jobs.FAILED):
+        if row := db.execute(f"{source} AND m.seq=:seq", values).fetchone():
+            return jobs.to_record(db, row)
+    return None
+
+
+def _last_worker(db: sqlite3.Connection, seq: int) -> str:
+    columns = {row[1] for row in db.execute("PRAGMA table_info(job)")}  # see `legacy`
+    column = "worker" if "worker" in columns else "NULL"
+    row = db.execute(f"SELECT {column} FROM job WHERE seq=?", (seq,)).fetchone()
+    if row is not None:
+        return str(row[0] or "")
+    own = f"grp IN (SELECT id FROM consumer_group WHERE name='{JOB_GROUP}')"
+    row = db.execute(f"SELECT attempts FROM dead WHERE seq=? AND {own}", (seq,)).fetchone()
+    if row is not None:
+        with suppress(ValueError, TypeError, IndexError):
+            return msgspec.msgpack.decode(row[0], type=list[AttemptRecord])[-1].worker
+    row = db.execute(
+        "SELECT (SELECT name FROM session WHERE id=session) FROM delivery "
+        f"WHERE seq=? AND +{own} AND attempt>0 ORDER BY attempt DESC LIMIT 1",
+        (seq,),
+    ).fetchone()
+    return str((row and row[0]) or "")

@@ -1,0 +1,290 @@
+"""`JobHandle.why_waiting` and `Broker.workers`, with their commands."""
+
+import asyncio
+import itertools
+import os
+import re
+import subprocess
+import sys
+import threading
+import time
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+import embedq
+from embedq import Broker, RetryPolicy
+from embedq.broker.jobs import blockers
+from embedq.broker.retries import CrashTask
+from embedq.message import ErrorInfo
+from embedq.testing import Sandbox
+from tests import processes
+from tests.cli.conftest import Command
+from tests.jobs import deploy
+from tests.polling import wait_until
+from tests.processes import TIMEOUT_S
+
+CAUSES = {
+    "due": "not due until",
+    "paused": "is paused",
+    "ordering key": "same ordering key",
+    "rate": "the rate limit of 1/h",
+    "rate per key": "its rate limit of 1/h",
+    "concurrency per key": "concurrency limit of 1",
+    "busy": "are busy",
+}
+COMBINATIONS = [
+    *((each,) for each in CAUSES),
+    *(pytest.param(each, marks=pytest.mark.slow) for each in itertools.combinations(CAUSES, 2)),
+    tuple(CAUSES),
+]
+
+
+def named_causes(handle):
+    sentence = (handle.why_waiting() or "").lower()
+    return {cause for cause, text in CAUSES.items() if text in sentence}
+
+
+def await_state(handle, state):
+    wait_until(lambda: handle.status().state == state)
+
+
+@pytest.mark.parametrize("causes", COMBINATIONS, ids="+".join)
+@pytest.mark.broker(virtual_time=True)
+def test_named_causes_are_true_and_removing_them_lets_the_job_run(broker, clock, causes):
+    finish, active = threading.Event(), set(causes)
+    options = {"concurrency": 1 if "busy" in active else 2}
+    if "rate" in active:
+        options["rate"] = "1/h"
+    if "rate per key" in active:
+        options.update(rate_per_key="1/h", limit_key=lambda _: "key")
+    if "concurrency per key" in active:
+        options.update(concurrency_per_key=1, limit_key=lambda _: "key")
+    broker.job(lambda: None, name="other", queue="q")
+    job = broker.job(lambda hold: hold and finish.wait(), name="work", queue="q", **options)
+    job = job.using(ordering_key="key") if "ordering key" in active else job
+    queue, held = broker.queue("q"), {"ordering key", "concurrency per key", "busy"}
+    try:
+        first = job.enqueue(True)
+        await_state(first, "running")
+        assert first.why_waiting() is None
+        if "paused" in active:
+            queue.pause()
+        handle = (job.using(delay="1d") if "due" in active else job).enqueue(False)
+        remedies = [
+            ({"due"}, handle.run_now),
+            ({"rate", "rate per key"}, lambda: clock.advance(3601)),
+            (held, lambda: (finish.set(), await_state(first, "succeeded"))),
+            ({"paused"}, queue.resume),
+        ]
+        for removed, remedy in remedies:
+            if not active & removed:
+                continue
+            # Limits and busy workers are not named until the job is due.
+            expected = active & {"due", "paused", "ordering key"} if "due" in active else active
+            wait_until(lambda expected=expected: named_causes(handle) == expected)
+            assert handle.status().attempts == 0
+            if expected & held - {"busy"}:
+                assert first.id in handle.why_waiting()
+            remedy()
+            active -= removed
+        queue.pause()
+        queue.resume()  # wakes the consumers, which do not notice that the virtual clock has moved
+        await_state(handle, "succeeded")
+        assert handle.why_waiting() is None
+    finally:
+        finish.set()
+
+
+def test_waits_retries_and_the_sandbox():
+    broker, later = Broker(":memory:"), RetryPolicy(base="1m", jitter="none")
+
+    @broker.job(name="work", retry=later)
+    def work(kind: str) -> None:
+        {
+            "sleep": lambda: embedq.sleep("nap", "1h"),
+            "signal": lambda: embedq.wait_for("go"),
+            "gather": lambda: embedq.gather("all", [work.call("signal"), work.call("signal")]),
+            "step": lambda: embedq.step.using(retry=later)("charge", lambda: 1 / 0),
+            "retry": lambda: 1 / 0,
+        }[kind]()
+
+    with Sandbox() as sandbox:
+        expected = {
+            "sleep": r"sleeps in 'nap' until .* UTC \(in 1h 0m\)\.$",
+            "signal": r"^The job waits for the signal 'go'\.$",
+            "gather": "2 of 2 children in gather 'all'",
+            "step": "Step 'charge' has failed, and its retry is due at",
+            "retry": "Attempt 1 has failed, and the retry is due at",
+        }
+        handles = {kind: work.enqueue(kind) for kind in expected}
+        assert "sandbox" in handles["sleep"].why_waiting()
+        sandbox.advance(0)
+        for kind, pattern in expected.items():
+            assert re.search(pattern, handles[kind].why_waiting())
+        assert broker.workers() == []
+
+
+def test_missing_worker_unknown_name_and_stopped_application(path):
+    broker, run = Broker(path, durability="normal"), Command(path)
+    job = broker.job(lambda: None, name="work", queue="q")
+    handle = job.enqueue()
+    assert handle.why_waiting() == "No worker consumes queue 'q'."
+    with broker:
+        handle.result(TIMEOUT_S)
+        unknown = broker.get_job(broker.queue("q").put({"job": "renamed"}).id)
+        await_state(unknown, "retrying")
+        assert "knows a job named 'renamed'" in unknown.why_waiting()
+        broker.queue("q").pause()
+        handle = job.enqueue()
+    expected = "Queue 'q' is paused; the application is not running."
+    assert handle.why_waiting() == run.json("jobs", "show", handle.id)["why_waiting"] == expected
+    assert broker.workers() == run.json("workers")["workers"] == []
+    assert "no workers" in run.ok("workers")
+    with Broker(path) as other:  # the stopped broker asks this host
+        other.wait_until_served()
+        assert handle.why_waiting() == "Queue 'q' is paused; no worker consumes queue 'q'."
+
+
+def test_key_that_a_worker_has_computed(broker):
+    finish = threading.Event()
+    limits = {"concurrency": 2, "concurrency_per_key": 1, "limit_key": str}
+    broker.job(lambda tenant: finish.wait(), name="work", queue="q", **limits)
+    try:
+        first, second = (broker.queue("q").put({"job": "work", "args": ["a"]}) for _ in "12")
+        wait_until(lambda: first.id in (broker.get_job(second.id).why_waiting() or ""))
+    finally:
+        finish.set()
+
+
+def test_crash_suspects_and_prefetched_leases(engine):
+    queue = engine.queue("q")
+    engine.admin.job_register("q")
+    group = engine.group(queue)
+    engine.put_many(queue, [b'{"job":"work"}'] * 2)
+    leases = engine.claim(group, 2)
+    engine.writer.run(CrashTask(engine, group, leases, ErrorInfo("Crash", "")))
+    (lease,) = engine.claim(group, 2)
+    assert engine.admin.job_blockers(leases[1].seq).reasons == [
+        blockers.Blocker("crash_suspect", holder=(lease.seq, "work"))
+    ]
+
+    class Progress:
+        def finished(self, leases):
+            return [state] * len(leases)
+
+    lease.prefetched_by = Progress()
+    for state, count in [(False, 0), (None, 1), (True, 0)]:  # noqa: B007
+        assert sum(each.running for each in engine.admin.process_activity()) == count
+    lease.prefetched_by = None
+
+
+def test_cost_does_not_depend_on_the_waiting_jobs(idle):
+    job = idle.job(lambda n: n, name="work", rate="1/h").using(ordering_key="key")
+    engine, costs = idle.backend.local_engine, []
+    for count in (10, 2000):
+        seq = engine.ids.decode(idle.jobs.enqueue_many(map(job.call, range(count)))[-1].id)
+        record, steps = engine.reader.job_get(seq), []
+
+        def measure(db, record=record, steps=steps):
+            db.set_progress_handler(lambda: steps.append(1), 10)
+            try:
+                return blockers._reasons(db, record, engine.now_ms(), blockers._GroupView())
+            finally:
+                db.set_progress_handler(None, 0)
+
+        assert [each.kind for each in engine.reader.read(measure)] == ["ordering_key"]
+        costs.append(len(steps))
+    assert costs[1] <= costs[0] + 5
+
+
+def hold(wait: bool) -> None:
+    while wait and not (deploy.folder() / "finish").exists():
+        time.sleep(0.01)
+
+
+async def ahold(wait: bool) -> None:
+    await asyncio.to_thread(hold, wait)
+
+
+def declare(broker, pool):
+    options = {"pool": "process"} if pool == "process" else {}
+    return broker.job(ahold if pool == "async" else hold, name="hold", concurrency=1, **options)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["thread", "async", "process"])
+@pytest.mark.parametrize("role", ["host", "client"])
+def test_running_jobs_of_each_pool(job_folder, role, pool):
+    with ExitStack() as stack:
+        if role == "client":
+            stack.enter_context(Broker(job_folder / "q.db")).wait_until_served()
+        broker, job = deploy.deploy(declare, pool)
+        # The fast calls start prefetching, so the calls behind the slow one are leased with it.
+        handles = broker.jobs.enqueue_many(job.call(n == 60) for n in range(100))
+        stack.enter_context(broker).wait_until_served()
+        stack.callback((job_folder / "finish").touch)
+        slow, last, run = handles[60], handles[-1], Command(job_folder / "q.db")
+        await_state(slow, "running")
+        wait_until(lambda: last.why_waiting() == "All workers of queue 'hold' are busy.")
+        (worker,) = wait_until(lambda: [each for each in broker.workers() if each.hostname])
+        (running,) = worker.jobs
+        assert (worker.pid, worker.hostname) == (os.getpid(), os.uname().nodename)
+        assert (running.id, running.name, running.attempt) == (slow.id, "hold", 1)
+        assert (running.pid == os.getpid()) == (pool != "process")
+        assert run.json("workers")["workers"][0]["jobs"][0]["id"] == slow.id
+        assert slow.id in run.ok("workers")
+        assert "are busy" in run.ok("jobs", "show", last.id)
+        (job_folder / "finish").touch()
+        last.result(TIMEOUT_S)
+        for each in (handles[0], handles[50], slow):
+            assert run.json("jobs", "show", each.id)["worker"] == running.worker
+
+
+RELEASED = """
+import threading, embedq
+broker = embedq.Broker("q.db")
+job = broker.job(lambda: threading.Event().wait(), name="hold", concurrency=1)
+broker.start()
+job.enqueue()
+broker.wait_until_served()
+print("ready", flush=True)
+input()
+"""
+
+
+@contextmanager
+def released(path, env):
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    command = [sys.executable, "-c", RELEASED]
+    with subprocess.Popen(command, cwd=path.parent, env=env, **pipes) as process:
+        try:
+            processes.lines_until(process, "ready")
+            yield process
+        finally:
+            processes.kill(process)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])
+def test_released_host(path, release_envs, version):
+    with released(path, release_envs[version]) as host, Broker(path, role="client") as broker:
+        wait_until(lambda: broker.jobs.list(state="running"))
+        handle, run = broker.get_job(broker.queue("hold").put({"job": "hold"}).id), Command(path)
+        wait_until(lambda: "are busy" in handle.why_waiting())
+        assert "are busy" in run.ok("jobs", "show", handle.id)
+        (worker,) = wait_until(lambda: [each for each in broker.workers() if each.running])
+        assert (worker.pid, worker.jobs) == (host.pid, None)
+        assert "older version" in run.ok("workers")
+
+
+@pytest.mark.slow
+def test_released_worker_is_listed_with_its_job(path, release_envs):
+    with Broker(path) as broker:
+        broker.wait_until_served()
+        with released(path, release_envs["0.3.0"]) as process:
+            (worker,) = wait_until(lambda: [w for w in broker.workers() if w.jobs and w.hostname])
+            assert (worker.pid, worker.jobs[0].name) == (process.pid, "hold")
+
+
+deploy.declare_in_worker()
