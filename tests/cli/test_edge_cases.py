@@ -19,6 +19,7 @@ ARGUMENTS = {
     "get": (["q"], ["q", "--count", "0"]),
     "peek": (["q"], ["q", "--after", "x"]),
     "queues": ([], ["q"]),
+    "workers": ([], ["q"]),
     "stats": (["q"], ["nobody"]),
     "dead list": (["q"], ["q", "--reason", "bored"]),
     "dead show": (["q", "ID"], ["q", "0" * 32]),

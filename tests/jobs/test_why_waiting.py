@@ -198,12 +198,12 @@ def test_cost_does_not_depend_on_the_waiting_jobs(idle):
     assert costs[1] <= costs[0] + 5
 
 
-def hold(wait: bool) -> None:
+def hold(wait):
     while wait and not (deploy.folder() / "finish").exists():
         time.sleep(0.01)
 
 
-async def ahold(wait: bool) -> None:
+async def ahold(wait):
     await asyncio.to_thread(hold, wait)
 
 

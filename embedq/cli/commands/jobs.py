@@ -254,7 +254,7 @@ def _timeline_table(timeline: Timeline) -> str:
 
 
 def _timeline_rows(entry: Entry, indent: str) -> Iterator[tuple[str, ...]]:
-    due = entry.due_at and f"due {_time(entry.due_at)}"
+    due = f"due {_time(entry.due_at)}" if entry.due_at else ""
     yield (
         _time(entry.started_at or entry.finished_at),
         indent + entry.kind,
