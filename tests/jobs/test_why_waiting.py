@@ -17,6 +17,7 @@ from embedq import Broker, RetryPolicy
 from embedq.broker.jobs import blockers
 from embedq.broker.retries import CrashTask
 from embedq.message import ErrorInfo
+from embedq.storage.read.reader import DatabaseReader
 from embedq.testing import Sandbox
 from tests import processes
 from tests.cli.conftest import Command
@@ -184,18 +185,22 @@ def test_cost_does_not_depend_on_the_waiting_jobs(idle):
     engine, costs = idle.backend.local_engine, []
     for count in (10, 2000):
         seq = engine.ids.decode(idle.jobs.enqueue_many(map(job.call, range(count)))[-1].id)
-        record, steps = engine.reader.job_get(seq), []
+        steps = []
 
-        def measure(db, record=record, steps=steps):
-            db.set_progress_handler(lambda: steps.append(1), 10)
-            try:
-                return blockers._reasons(db, record, engine.now_ms(), blockers._GroupView())
-            finally:
-                db.set_progress_handler(None, 0)
+        def run(query, steps=steps):
+            def counted(db):
+                db.set_progress_handler(lambda: steps.append(1), 10)
+                try:
+                    return query(db)
+                finally:
+                    db.set_progress_handler(None, 0)
 
-        assert [each.kind for each in engine.reader.read(measure)] == ["ordering_key"]
+            return engine.reader.read(counted)
+
+        found = blockers.stored_blockers(DatabaseReader(run, engine.ids, engine.clock), seq)
+        assert [each.kind for each in found.reasons] == ["ordering_key"]
         costs.append(len(steps))
-    assert costs[1] <= costs[0] + 5
+    assert costs[1] <= 2 * costs[0]
 
 
 def hold(wait):

@@ -5,10 +5,9 @@ This runs only on request, and its cost does not depend on the number of waiting
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import Final, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -17,9 +16,8 @@ from embedq.broker.jobs.tasks import observe_job
 from embedq.broker.limits.limiter import Limiter
 from embedq.broker.limits.options import JOB_HEADER, DeliveryLimit, Rate
 from embedq.broker.state import GroupState
-from embedq.storage import statements as sql
-from embedq.storage.read import limits as limit_queries
-from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, JOB_NAME, JobRecord
+from embedq.storage.read import blockers as queries, limits as limit_queries
+from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, JobRecord
 from embedq.storage.read.reader import DatabaseReader
 
 BlockerKind = Literal[
@@ -36,11 +34,6 @@ BlockerKind = Literal[
     "crash_suspect",
     "store_stopped",
 ]
-
-_MESSAGE: Final = f"""
-SELECT m.queue,q.paused,m.okey,g.id,g.floor,g.limits FROM msg m CROSS JOIN queue q ON q.id=m.queue
-LEFT JOIN consumer_group g ON g.queue=m.queue AND g.name='{JOB_GROUP}' WHERE m.seq=?
-"""  # noqa: S608  # only constants are interpolated
 
 
 class Blocker(msgspec.Struct, frozen=True):
@@ -99,15 +92,14 @@ def host_blockers(engine: Core, seq: int) -> Blockers | None:
     record = observe_job(engine, seq)
     if record is None or not is_waiting(record):
         return None
-    view = _GroupView()
+    view, message = _GroupView(), engine.reader.read(queries.waiting_message, record.seq)
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
         queue = engine.queues.get(record.queue)
         for group in queue.groups if queue else ():
             if group.name == JOB_GROUP:
-                row = engine.store.query(lambda db: db.execute(_MESSAGE, (record.seq,)).fetchone())
-                view = _view_of(group, record.seq, row and row[2])
-    reasons = engine.reader.read(_reasons, record, engine.now_ms(), view)
+                view = _view_of(group, record.seq, message.ordering_key if message else None)
+    reasons = _reasons(engine.reader, record, view)
     if engine.store.stopped is not None:
         reasons.append(Blocker("store_stopped"))
     return Blockers(reasons, len(view.leased), view.claims)
@@ -132,38 +124,30 @@ def stored_blockers(reader: DatabaseReader, seq: int) -> Blockers | None:
     record = reader.job_get(seq)
     if record is None or not is_waiting(record):
         return None
-    return Blockers(reader.read(_reasons, record, reader.now_ms(), _GroupView()))
+    return Blockers(_reasons(reader, record, _GroupView()))
 
 
-def _reasons(
-    db: sqlite3.Connection, record: JobRecord, now: int, view: _GroupView
-) -> list[Blocker]:
-    seq, reasons = record.seq, record_blockers(record, now)
-    query = "SELECT 1 FROM job_wait WHERE id=? AND kind='backoff'"
-    if record.wait is not None and db.execute(query, (record.wait.id,)).fetchone():
+def _reasons(reader: DatabaseReader, record: JobRecord, view: _GroupView) -> list[Blocker]:
+    now, read = reader.now_ms(), reader.read
+    reasons = record_blockers(record, now)
+    if record.wait is not None and read(queries.is_backoff, record.wait.id):
         reasons = [Blocker("step_retry", record.due)]
-    row = db.execute(_MESSAGE, (seq,)).fetchone()
-    if row is None:
+    if (message := read(queries.waiting_message, record.seq)) is None:
         return reasons
-    queue, paused, key, group, floor, limits = row
-    holder = view.key_holder
-    if holder is None and key is not None:
-        holder, *_ = db.execute(sql.LOAD_KEY, (queue, key, floor or 0, group)).fetchone() or [None]
-    is_due = not reasons
-    if paused:
+    holder, is_due = view.key_holder, not reasons
+    if holder is None and message.ordering_key is not None:
+        holder = read(queries.first_of_key, message)
+    if message.paused:
         reasons.append(Blocker("paused"))
-    if holder is not None and holder != seq:
-        reasons.append(Blocker("ordering_key", holder=_named(db, holder)))
-    if is_due and limits:
-        reasons += _limit_blockers(db, record, _Limits(group, limits), view, now)
+    if holder is not None and holder != record.seq:
+        reasons.append(Blocker("ordering_key", holder=read(queries.with_name, holder)))
+    if is_due and message.limits:
+        reasons += _limit_blockers(
+            reader, record, _Limits(message.group, message.limits), view, now
+        )
     if is_due and view.isolating is not None:
-        reasons.append(Blocker("crash_suspect", holder=_named(db, view.isolating)))
+        reasons.append(Blocker("crash_suspect", holder=read(queries.with_name, view.isolating)))
     return reasons
-
-
-def _named(db: sqlite3.Connection, seq: int) -> tuple[int, str]:
-    row = db.execute(f"SELECT {JOB_NAME} FROM msg m WHERE seq=?", (seq,)).fetchone()  # noqa: S608
-    return seq, row[0] if row else ""
 
 
 class _Limits:
@@ -177,11 +161,13 @@ class _Limits:
             self._by_scope.update((limit.scope, limit) for limit in limits)
 
     def classify(
-        self, db: sqlite3.Connection, seqs: list[int], computed: Mapping[int, str]
+        self, reader: DatabaseReader, seqs: list[int], computed: Mapping[int, str]
     ) -> Iterator[tuple[int, DeliveryLimit, str | None]]:
         """Yield the limit and key of each message, as `Limiter` selects them."""
         scopes = sorted(filter(None, self._by_scope))
-        stored = limit_queries.headers_of(db, seqs, [v for k, v in scopes if k == JOB_HEADER])
+        stored = reader.read(
+            limit_queries.headers_of, seqs, [v for k, v in scopes if k == JOB_HEADER]
+        )
         for seq in seqs:
             encoded, job = stored.get(seq, (b"", ""))
             headers: dict[str, str] = {}
@@ -194,35 +180,35 @@ class _Limits:
             yield seq, limit, headers.get(limit.key_header, missing)
 
     def full_until(
-        self, db: sqlite3.Connection, limit: DeliveryLimit, key: str | None, now: int
+        self, reader: DatabaseReader, limit: DeliveryLimit, key: str | None, now: int
     ) -> int | None:
         """Return when the rate of a key, or with None of all keys, allows the next delivery."""
         rate = limit.rate if key is None else limit.rate_per_key
         if rate is None:
             return None
-        row = db.execute(
-            "SELECT expires FROM (SELECT expires,sum(deliveries) OVER (ORDER BY expires DESC) n "
-            "FROM rate_usage WHERE grp=? AND expires>? AND window=?) WHERE n>=? "
-            "ORDER BY expires DESC LIMIT 1",
-            (self._group, now, msgspec.json.encode((limit.scope, key)).decode(), rate.count),
-        ).fetchone()
-        return None if row is None else min(int(row[0]), now + rate.period_ms)
+        window = msgspec.json.encode((limit.scope, key)).decode()
+        until = reader.read(queries.window_full_until, self._group, window, rate.count, now)
+        return None if until is None else min(until, now + rate.period_ms)
 
 
 def _limit_blockers(
-    db: sqlite3.Connection, record: JobRecord, limits: _Limits, view: _GroupView, now: int
+    reader: DatabaseReader, record: JobRecord, limits: _Limits, view: _GroupView, now: int
 ) -> Iterator[Blocker]:
-    ((_, limit, key),) = limits.classify(db, [record.seq], view.limit_keys)
-    if (until := limits.full_until(db, limit, None, now)) is not None:
+    ((_, limit, key),) = limits.classify(reader, [record.seq], view.limit_keys)
+    if (until := limits.full_until(reader, limit, None, now)) is not None:
         yield Blocker("rate", until, limit=limit.rate)
     elif key is None and view.claims:  # otherwise, an idle worker would have received the job
         yield Blocker("unknown_key")
     if key is None:
         return
-    if (until := limits.full_until(db, limit, key, now)) is not None:
+    if (until := limits.full_until(reader, limit, key, now)) is not None:
         yield Blocker("rate_per_key", until, limit=limit.rate_per_key)
     if (slots := limit.concurrency_per_key) is not None:
-        leased = limits.classify(db, view.leased, view.limit_keys)
+        leased = limits.classify(reader, view.leased, view.limit_keys)
         holders = [seq for seq, *same in leased if same == [limit, key]]
         if len(holders) >= slots:
-            yield Blocker("concurrency_per_key", holder=_named(db, min(holders)), limit=slots)
+            yield Blocker(
+                "concurrency_per_key",
+                holder=reader.read(queries.with_name, min(holders)),
+                limit=slots,
+            )

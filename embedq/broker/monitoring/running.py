@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sqlite3
 from collections.abc import Mapping, Sequence
 from itertools import groupby
 from typing import Final
@@ -12,21 +11,10 @@ import msgspec
 
 from embedq.broker.core import Core
 from embedq.broker.monitoring.processes import ClientSession, ProcessInfo
-from embedq.storage.read.jobs import JOB_GROUP, JOB_NAME
+from embedq.storage.read.running import OpenDelivery, names_of, open_deliveries
 
 #: How many running messages are listed per process.
 LISTED_MAX: Final = 100
-
-_OPEN: Final = """
-SELECT d.seq,d.grp,d.attempt,d.started,d.session,ifnull(s.name,'')
-FROM json_each(?) j CROSS JOIN delivery d
-  ON d.seq=json_extract(j.value,'$[0]') AND d.grp=json_extract(j.value,'$[1]')
-LEFT JOIN session s ON s.id=d.session WHERE d.ended IS NULL ORDER BY d.started,d.seq
-"""
-_NAMES: Final = f"""
-SELECT q.name,CASE WHEN q.is_job AND g.name='{JOB_GROUP}' THEN {JOB_NAME} END
-FROM msg m CROSS JOIN queue q ON q.id=m.queue CROSS JOIN consumer_group g WHERE m.seq=? AND g.id=?
-"""  # noqa: S608  # only constants are interpolated
 
 
 class RunningRecord(msgspec.Struct, frozen=True):
@@ -55,36 +43,35 @@ class ProcessActivity(msgspec.Struct):
 def process_activity(engine: Core) -> list[ProcessActivity]:
     """Implement `Admin.process_activity`."""
     registry = engine.process_registry
-    processes, running = registry.processes(), _running(engine)
-    clients = {each.id: each for each in registry.client_sessions()}
+    found = [ProcessActivity(each, 0, []) for each in registry.processes()]
+    reported, clients = found.copy(), {each.id: each for each in registry.client_sessions()}
+    owners: dict[int, ProcessActivity] = {}
+    listed: list[tuple[OpenDelivery, int]] = []
+    for row in engine.reader.read(open_deliveries, _running(engine)):
+        if (session := row.session) == engine.listener_session:
+            continue
+        is_own = session == engine.session or row.worker == f"host-{os.getpid()}"
+        pid = clients[session].pid if session in clients else os.getpid() if is_own else 0
+        if session not in owners:
+            if (owner := _owner(reported, clients, session, pid)) is None:
+                found.append(owner := ProcessActivity(_unreported(row.worker, pid), 0, []))
+            owners[session] = owner
+        owners[session].running += 1
+        if owners[session].running <= LISTED_MAX:
+            listed.append((row, pid))
+    names = engine.reader.read(names_of, [row for row, _ in listed])
+    for (row, pid), name in zip(listed, names, strict=True):
+        if name is None:  # it has finished in the meantime
+            owners[row.session].running -= 1
+        elif (records := owners[row.session].listed) is not None:
+            records.append(
+                RunningRecord(row.seq, *name, row.attempt, row.started, row.worker, pid)
+            )
+    return found
 
-    def read(db: sqlite3.Connection) -> list[ProcessActivity]:
-        found = [ProcessActivity(each, 0, []) for each in processes]
-        by_session: dict[int, ProcessActivity] = {}
-        for seq, group, attempt, started, session, name in db.execute(
-            _OPEN, (running,)
-        ).fetchall():
-            if session == engine.listener_session:
-                continue
-            is_own = session == engine.session or name == f"host-{os.getpid()}"
-            pid = clients[session].pid if session in clients else os.getpid() if is_own else 0
-            if session not in by_session:
-                owner = _owner(found[: len(processes)], clients, session, pid)
-                if owner is None:
-                    found.append(owner := ProcessActivity(_unreported(name, pid), 0, []))
-                by_session[session] = owner
-            activity = by_session[session]
-            activity.running += 1
-            if activity.listed is not None and activity.running <= LISTED_MAX:
-                queue, job = db.execute(_NAMES, (seq, group)).fetchone() or ("", None)
-                activity.listed.append(RunningRecord(seq, queue, job, attempt, started, name, pid))
-        return found
 
-    return engine.reader.read(read)
-
-
-def _running(engine: Core) -> str:
-    """Return, as JSON, the seq and group of each lease whose handler has started and not ended."""
+def _running(engine: Core) -> list[tuple[int, int]]:
+    """Return the seq and group of each lease whose handler has started and not ended."""
     found: list[tuple[int, int]] = []
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
@@ -94,7 +81,7 @@ def _running(engine: Core) -> str:
                 states = [None] * len(leases) if source is None else source.finished(leases)
                 pairs = zip(leases, states, strict=True)
                 found += [(lease.seq, group.id) for lease, state in pairs if state is None]
-    return msgspec.json.encode(found).decode()
+    return found
 
 
 def _owner(

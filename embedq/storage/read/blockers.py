@@ -1,0 +1,63 @@
+"""Queries for the reasons why one job is waiting. Each uses an index."""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import NamedTuple
+
+from embedq.storage import statements as sql
+from embedq.storage.read.jobs import JOB_GROUP, JOB_NAME
+
+
+class WaitingMessage(NamedTuple):
+    """A job's message and its consumer group, whose id is 0 if it does not exist."""
+
+    queue: int
+    paused: int
+    ordering_key: str | None
+    group: int
+    floor: int
+    limits: str | None
+
+
+def waiting_message(db: sqlite3.Connection, seq: int) -> WaitingMessage | None:
+    """Return a job's message, or None if it has been deleted."""
+    row = db.execute(
+        "SELECT m.queue,q.paused,m.okey,ifnull(g.id,0),ifnull(g.floor,0),g.limits FROM msg m "
+        "CROSS JOIN queue q ON q.id=m.queue LEFT JOIN consumer_group g "
+        f"ON g.queue=m.queue AND g.name='{JOB_GROUP}' WHERE m.seq=?",
+        (seq,),
+    ).fetchone()
+    return None if row is None else WaitingMessage(*row)
+
+
+def first_of_key(db: sqlite3.Connection, message: WaitingMessage) -> int | None:
+    """Return the first unsettled message with the same ordering key."""
+    values = (message.queue, message.ordering_key, message.floor, message.group)
+    row = db.execute(sql.LOAD_KEY, values).fetchone()
+    return None if row is None else int(row[0])
+
+
+def is_backoff(db: sqlite3.Connection, wait: int) -> bool:
+    """Return whether a wait precedes the retry of a step."""
+    query = "SELECT 1 FROM job_wait WHERE id=? AND kind='backoff'"
+    return db.execute(query, (wait,)).fetchone() is not None
+
+
+def with_name(db: sqlite3.Connection, seq: int) -> tuple[int, str]:
+    """Return the seq and the name of an unfinished job."""
+    row = db.execute(f"SELECT {JOB_NAME} FROM msg m WHERE seq=?", (seq,)).fetchone()
+    return seq, row[0] if row else ""
+
+
+def window_full_until(
+    db: sqlite3.Connection, group: int, window: str, count: int, now: int
+) -> int | None:
+    """Return when a rate window will have fewer than `count` deliveries, or None if it has."""
+    row = db.execute(
+        "SELECT expires FROM (SELECT expires,sum(deliveries) OVER (ORDER BY expires DESC) AS n "
+        "FROM rate_usage WHERE grp=? AND expires>? AND window=?) WHERE n>=? "
+        "ORDER BY expires DESC LIMIT 1",
+        (group, now, window, count),
+    ).fetchone()
+    return None if row is None else int(row[0])
