@@ -114,7 +114,7 @@ def waiting_jobs(run: Run) -> dict[str, float]:
             sized, finish = run._replace(folder=run.folder / size), threading.Event()
             broker = stack.enter_context(Broker(sized.path, durability="normal"))
             stack.callback(finish.set)
-            limits: dict[str, Any] = {"concurrency_per_key": 1, "limit_key": lambda _: "key"}
+            limits: dict[str, Any] = {"concurrency_per_key": 1, "limit_key": lambda *_: "key"}
             job = broker.job(name="hold", **limits)(lambda _, finish=finish: finish.wait())
             for _ in range(0, run.count(jobs), 1000):
                 last = broker.jobs.enqueue_many(job.call(n) for n in range(1000))[-1]
