@@ -342,7 +342,10 @@ class JobHandle(Serializable, Generic[R]):
                 "declares the outbox; if one is running, `embedq doctor` shows its relay's error"
             )
         if seconds <= 0:
-            hint = f"; check that a worker is running for queue {record.queue!r}"
+            hint = (
+                f"; check that a worker is running for queue {record.queue!r}, or call "
+                "why_waiting() for the reason"
+            )
             raise TimeoutError(
                 f"job {record.name!r} ({self.id}) is still {record.state}"
                 + (hint if record.state == "queued" else "")

@@ -57,6 +57,7 @@ EQUIVALENTS: Final[dict[str, dict[str, str]]] = {
         "countdown delay": f"{_PER_CALL}`job.using(delay=60).enqueue(*args)`",
         "eta at": f"{_PER_CALL}`job.using(at=when).enqueue(*args)`",
         "expires ttl": f"{_PER_CALL}`job.using(ttl=60).enqueue(*args)`",
+        "ordering_key": f'{_PER_CALL}`job.using(ordering_key="account-7").enqueue(*args)`',
     },
     "job.using": {
         "countdown": "use `job.using(delay=60)`",

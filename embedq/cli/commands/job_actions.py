@@ -45,7 +45,8 @@ def run_now(common: GlobalOptions, /, job_ids: tuple[str, ...], **filters: Any) 
     The jobs still wait for a worker, for their limits and for their ordering keys.
     """
     expected = (
-        "only delayed and retrying jobs can be run now; use `embedq jobs redrive` for failed ones"
+        "only delayed and retrying jobs can be run now; use `embedq jobs redrive` for failed "
+        "ones, and `embedq jobs show ID` to see why a job is waiting"
     )
     selected = _select(common, job_ids, filters, ("delayed", "retrying"), expected)
     _apply(common, selected, actions.run_now, "due now", expected if job_ids else None)

@@ -31,7 +31,7 @@ def workers(common: GlobalOptions) -> None:
         output.echo("\n\n".join("\n".join(_lines(each)) for each in found))
     else:
         output.echo("no workers are running")
-        output.note("start one with `embedq run myapp:broker`", as_json=False)
+        output.note("start one with `embedq run MODULE:broker`", as_json=False)
 
 
 def _lines(worker: WorkerInfo) -> Iterator[str]:
