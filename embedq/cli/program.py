@@ -103,10 +103,15 @@ class Program(LazyGroup):
         sys.exit(_run_command(run, as_json=wants_json(arguments)))
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
-        """List the commands by section, without importing them."""
-        width = max(map(len, self.table))
-        for heading, table in SECTIONS.items():
-            with formatter.section(heading):
+        """List the commands in groups, without importing them.
+
+        Tools that parse the help expect one "Commands" section in which every line is indented.
+        """
+        width, separator = max(map(len, self.table)), ""
+        with formatter.section("Commands"):
+            for heading, table in SECTIONS.items():
+                formatter.write(f"{separator}  [{heading}]\n")
+                separator = "  \n"
                 formatter.write_dl([(name.ljust(width), row.help) for name, row in table.items()])
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
@@ -312,18 +317,13 @@ SECTIONS: Final = {
         "keys": _group(keys),
         "users": _group(users),
     },
-    "Help": {
+    "Other": {
         "help": _command("help.show_help", "Show the help of a command."),
+        "worker": _command("run.worker", "Like run, but also connects to a host if role is host."),
+        "queues": _command("stats.queues", "Like stats, but with one row per queue."),
     },
 }
-#: Variants of listed commands. Only the reference describes them.
-_UNLISTED: Final = {
-    "worker": _command("run.worker", "Like run, but also connects to a host if role is host."),
-    "queues": _command("stats.queues", "Like stats, but with one row per queue."),
-}
-COMMANDS: Final = {
-    name: entry for table in (*SECTIONS.values(), _UNLISTED) for name, entry in table.items()
-}
+COMMANDS: Final = {name: entry for table in SECTIONS.values() for name, entry in table.items()}
 
 _HELP: Final = """Background jobs and durable message queues in one SQLite file.
 

@@ -42,7 +42,7 @@ def test_invalid_consumer_option_is_named_and_registers_nothing(options):
         {"max_attempts": "3"},
         {"max_attempts": 0},
         {"base": "fast"},
-        {"base": "20m"},
+        {"base": "20m", "cap": "10m"},
         {"cap": None},
         {"factor": "2"},
         {"factor": 0.5},

@@ -70,11 +70,12 @@ def test_the_examples_of_the_help_run(embedq, tmp_path):
         embedq.ok(*words[1:], stdin=data)
 
 
-def test_the_help_starts_with_jobs_and_lists_one_command_of_each_pair(embedq):
-    text = embedq.ok("--help").partition("\nJobs:\n")[2].partition("\nExit codes:")[0]
+def test_the_help_lists_every_command_in_one_section_that_starts_with_jobs(embedq):
+    text = embedq.ok("--help").partition("\nCommands:\n")[2].partition("\n\n")[0]
     listed = re.findall(r"(?m)^  ([a-z]+)  ", text)
-    assert listed[0] == "run"
-    assert sorted(listed) == sorted(COMMANDS.keys() - {"worker", "queues"})
+    assert text.startswith("  [Jobs]\n  run ")
+    assert listed[-2:] == ["worker", "queues"]
+    assert sorted(listed) == sorted(COMMANDS)
     assert [p.name for p in ALL["run",].params] == [p.name for p in ALL["worker",].params]
 
 
