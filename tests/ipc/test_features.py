@@ -20,6 +20,7 @@ from tests.processes import line_of
 
 #: Subtract each feature that is added later.
 FEATURES_OF_0_3_0 = set(Feature) - {
+    Feature.JOB_INSPECTION,
     Feature.JOURNAL,
     Feature.LATE_STEPS,
     Feature.QUEUE_DEFAULTS,
