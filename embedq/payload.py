@@ -7,7 +7,6 @@ import dataclasses
 import inspect
 import math
 import re
-import sys
 import types
 import typing
 from collections.abc import Callable, Iterator
@@ -18,6 +17,7 @@ from typing import Any, Final, TypeVar, overload
 import msgspec
 
 from embedq.errors import InvalidPayload
+from embedq.support.imports import imported_module
 from embedq.support.pydantic_dump import DUMP_OPTIONS, check_secrets, dump_model
 from embedq.support.roundtrip import (
     BINARY_TYPES,
@@ -166,7 +166,7 @@ def _find_custom_type(info: object, seen: set[int]) -> str | None:
 
 
 def _is_path(cls: object) -> bool:
-    pathlib = sys.modules.get("pathlib")  # Importing it here would slow down start-up.
+    pathlib = imported_module("pathlib")  # Importing it here would slow down start-up.
     return pathlib is not None and isinstance(cls, type) and issubclass(cls, pathlib.PurePath)
 
 
@@ -225,10 +225,14 @@ def _encode_custom(obj: Any) -> object:  # noqa: ANN401
 
 def _builtin_scalar(obj: Any) -> object:  # noqa: ANN401
     """Return the built-in value of a str, int or float subclass or a NumPy number, or None."""
-    for base, method in ((str, "__str__"), (int, "__int__"), (float, "__float__")):
-        if isinstance(obj, base):
-            return getattr(base, method)(obj)  # A subclass can override the conversion.
-    numpy = sys.modules.get("numpy")
+    # A subclass can override the conversion.
+    if isinstance(obj, str):
+        return str.__str__(obj)
+    if isinstance(obj, int):
+        return int.__int__(obj)
+    if isinstance(obj, float):
+        return float.__float__(obj)
+    numpy = imported_module("numpy")
     if numpy is not None and isinstance(obj, numpy.generic) and obj.dtype.kind in "biuf":
         return float(obj) if obj.dtype.kind == "f" else obj.item()
     return None
@@ -433,8 +437,8 @@ def _json_parser(annotation: Any) -> Callable[[bytes], object]:  # noqa: ANN401
 def _pydantic_parser(annotation: object) -> Callable[[bytes], object] | None:
     """Return a parser for a type that has pydantic models in a union, which msgspec rejects."""
     with suppress(TypeError, NameError, RuntimeError):
-        if "pydantic" in sys.modules and _mentions_model(annotation):
-            return _accept_names(sys.modules["pydantic"].TypeAdapter(annotation).validate_json)
+        if (pydantic := imported_module("pydantic")) is not None and _mentions_model(annotation):
+            return _accept_names(pydantic.TypeAdapter(annotation).validate_json)
     return None
 
 

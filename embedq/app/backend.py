@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import sys
 import threading
 import weakref
 from collections.abc import Callable, Mapping, Sequence
@@ -36,6 +35,7 @@ from embedq.errors import (
 from embedq.events import Events, Listener, check_listener
 from embedq.limits import Limits, queue_defaults_of, unsupported_values
 from embedq.support.fork import detect_fork, immortalise, on_fork
+from embedq.support.imports import imported_module
 from embedq.support.locks import LazyRLock, new_lock
 
 if TYPE_CHECKING:
@@ -313,7 +313,7 @@ class BackendHolder:
 
     def _close_when_child_exits(self) -> None:
         """Register an exit handler in a `multiprocessing` child, which skips those of `atexit`."""
-        multiprocessing = sys.modules.get("multiprocessing")
+        multiprocessing = imported_module("multiprocessing")
         if multiprocessing is None or multiprocessing.parent_process() is None:
             return
         if self._finalizer_pid != os.getpid():

@@ -2,7 +2,6 @@
 
 import logging
 import re
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -11,6 +10,7 @@ from typing import Any, Final
 
 from embedq.broker.redaction import Redact, safe_redactor
 from embedq.payload import encode, find_changes
+from embedq.support.imports import imported_module
 from embedq.support.printable import escape_controls
 from embedq.support.roundtrip import RoundTripError, UndecodableError
 
@@ -58,7 +58,7 @@ class BodySampler:
             changes = list(islice(found, _TRACKED_MAX))
         except Exception as error:  # noqa: BLE001  # Decoding runs application code.
             changes = [UndecodableError("", f"decoding raised {type(error).__qualname__}")]
-        if changes and "pydantic" in sys.modules:
+        if changes and imported_module("pydantic") is not None:
             with suppress(Exception):
                 verified = encode(body, self._type, exact=exact)
                 state.check_all = True

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import sys
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -17,6 +16,7 @@ from embedq.app.options import invalid_value
 from embedq.app.settings import MEMORY
 from embedq.errors import InvalidOption
 from embedq.ipc.address import check_key_location, is_address
+from embedq.support.imports import imported_module
 
 _OPTION_NAME: Final = re.compile("[A-Za-z][A-Za-z0-9.]*")
 _EXPECTED: Final = "a string, number, boolean, path or JSON-compatible mapping"
@@ -45,7 +45,7 @@ def build_spark_options(
         options["subscribePattern"] = re.escape(queue)  # `subscribe` is a comma-separated list
     else:
         options["subscribe"] = queue
-    if "pyspark.sql" in sys.modules:
+    if imported_module("pyspark.sql") is not None:
         # In an unactivated virtual environment, Spark's workers would not find embedq.
         from embedq.spark.sessions import register_if_undiscoverable  # noqa: PLC0415  # optional
 

@@ -21,6 +21,7 @@ from typing import Any, Final, Protocol
 from embedq.app.backend import BackendHolder
 from embedq.app.settings import MEMORY
 from embedq.support.fork import immortalise
+from embedq.support.imports import imported_module
 
 _log = logging.getLogger("embedq")
 
@@ -41,7 +42,7 @@ class _Broker(Protocol):
 @cache
 def install_hooks(brokers: Callable[[], Iterable[_Broker]]) -> None:
     """Register the fork hooks if this process is a uWSGI master."""
-    uwsgi: Any = sys.modules.get("uwsgi")
+    uwsgi = imported_module("uwsgi")
     if not hasattr(uwsgi, "worker_id"):
         return
     if not getattr(uwsgi, "has_threads", True):

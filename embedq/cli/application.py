@@ -14,6 +14,7 @@ from typing import Final
 
 from embedq.app.broker import Broker, all_brokers
 from embedq.errors import UsageError
+from embedq.support.imports import imported_module
 from embedq.workers import origin
 
 _HINT: Final = "pass the module and the name of its broker, such as shop.queues:broker"
@@ -57,7 +58,7 @@ def load(reference: str) -> Broker:
 
 def _flask_factory(module: ModuleType) -> str | None:
     """Return the name of a function in the module that calls embedq's `init_app`."""
-    flask = sys.modules.get("embedq.contrib.flask")
+    flask = imported_module("embedq.contrib.flask")
     if flask is None:
         return None
     for name, each in vars(module).items():

@@ -7,7 +7,6 @@ import a module that a message names.
 from __future__ import annotations
 
 import builtins
-import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -30,6 +29,7 @@ from embedq.jobs.status import to_datetime
 from embedq.jobs.values import UNTYPED
 from embedq.message import ErrorInfo
 from embedq.policy import RetryPolicy
+from embedq.support.imports import imported_module
 from embedq.support.locks import new_rlock
 from embedq.workers.outcomes import PermanentFailure
 from embedq.workers.signature import inspect_signature
@@ -88,7 +88,7 @@ def _without_django_sentry_event() -> Iterator[None]:
     That record is not redacted, and is an error even if the attempt is retried. embedq reports
     the final failure itself.
     """
-    new_scope = getattr(sys.modules.get("sentry_sdk"), "new_scope", None)
+    new_scope = getattr(imported_module("sentry_sdk"), "new_scope", None)
     if new_scope is None:
         yield
         return

@@ -206,7 +206,7 @@ def _instance(cls: Any, stored: dict[str, Any]) -> BaseException:  # noqa: ANN40
         args = (*args, members)
     elif _is_pydantic_error(cls):  # it has no other constructor
         title, details = cast("Any", _value(stored["pydantic"]))
-        custom = sys.modules["pydantic_core"].PydanticCustomError
+        custom = importlib.import_module("pydantic_core").PydanticCustomError
         lines = [
             each | {"type": custom(each["type"], each["msg"], each.get("ctx"))} for each in details
         ]

@@ -30,6 +30,7 @@ from embedq.errors import EmbedqError, SparkFailed
 from embedq.spark import settings
 from embedq.spark.dependencies import require, require_data_source
 from embedq.spark.java import java_home
+from embedq.support.imports import imported_module
 from embedq.support.locks import new_rlock
 from embedq.support.standard_descriptors import reserve_standard_descriptors
 
@@ -294,7 +295,7 @@ def running_session() -> SparkSession | None:
 
 def _connect_session() -> SparkSession | None:
     """Return this process's Spark Connect session, without contacting its server."""
-    module = sys.modules.get("pyspark.sql.connect.session")
+    module = imported_module("pyspark.sql.connect.session")
     if module is None:
         return None
     sessions = (module.SparkSession.getActiveSession(), module.SparkSession._default_session)

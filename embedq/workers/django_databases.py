@@ -12,11 +12,12 @@ from __future__ import annotations
 import inspect
 import os
 import re
-import sys
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import msgspec
+
+from embedq.support.imports import imported_module
 
 _ADDRESS: Final = ("NAME", "HOST", "PORT", "USER")
 _FILE_NAME: Final = "django-databases.json"
@@ -55,7 +56,7 @@ def _text(value: object) -> str:
 
 def _is_test_process() -> bool:
     """Return whether `setup_test_environment` is active, as under every Django test runner."""
-    state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
+    state = getattr(imported_module("django.test.utils"), "_TestState", None)
     return hasattr(state, "saved_data")
 
 
@@ -87,7 +88,7 @@ def _test_may_use(alias: str) -> bool:
         return False
     if test_case := inspect.getclosurevars(guard).nonlocals.get("cls"):
         return alias in getattr(test_case, "databases", ())
-    return "pytest_django" in sys.modules and "PYTEST_CURRENT_TEST" in os.environ
+    return imported_module("pytest_django") is not None and "PYTEST_CURRENT_TEST" in os.environ
 
 
 def use(databases: Databases, *, only_real: bool = False) -> None:

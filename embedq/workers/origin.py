@@ -6,10 +6,11 @@ import ast
 import importlib
 import inspect
 import operator
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from types import FrameType
 from typing import Final, NamedTuple
+
+from embedq.support.imports import is_importing
 
 #: The names under which Flask's command line finds an application factory.
 _FACTORY_NAMES: Final = frozenset({"create_app", "make_app"})
@@ -44,8 +45,7 @@ class Origin(NamedTuple):
     @property
     def is_importing(self) -> bool:
         """Whether this process has started to import the module and has not finished."""
-        spec = getattr(sys.modules.get(self.module), "__spec__", None)
-        return bool(getattr(spec, "_initializing", False))
+        return is_importing(self.module)
 
     def __str__(self) -> str:
         """Omit the arguments, which may be secret."""

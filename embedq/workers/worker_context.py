@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
-import sys
 import threading
 import time
 from typing import TYPE_CHECKING, Final
+
+from embedq.support.imports import imported_module
 
 if TYPE_CHECKING:
     from embedq.ipc.client.engine import RemoteEngine
@@ -28,7 +29,7 @@ _IMPORT_POLL_S: Final = 0.05
 
 def is_worker() -> bool:
     """Whether this is a worker process, including while it imports the application."""
-    multiprocessing = sys.modules.get("multiprocessing.process")
+    multiprocessing = imported_module("multiprocessing.process")
     return multiprocessing is not None and str(multiprocessing.current_process().name).startswith(
         WORKER_NAME_PREFIX
     )
@@ -40,7 +41,7 @@ def is_importing_handlers() -> bool:
     return (
         CURRENT_WORKER.backend is None
         and is_worker()
-        and sys.modules["multiprocessing.process"].parent_process() is not None
+        and imported_module("multiprocessing.process").parent_process() is not None
     )
 
 
@@ -57,7 +58,7 @@ def exit_if_importing() -> None:
 
 def _is_importing_main() -> bool:
     return is_worker() and hasattr(
-        sys.modules["multiprocessing.process"].current_process(), "_inheriting"
+        imported_module("multiprocessing.process").current_process(), "_inheriting"
     )
 
 

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Final
+
+from embedq.support.imports import imported_module
 
 CREATE_HINT: Final = "create the outbox tables with outbox.create_table() or with a migration"
 
 
 def is_instance(value: object, module: str, *names: str) -> bool:
     """Return whether `value` is an instance of one of the named classes of a module."""
-    loaded = sys.modules.get(module)
+    loaded = imported_module(module)
     return isinstance(value, tuple(filter(None, (getattr(loaded, name, None) for name in names))))
 
 
