@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import groupby
+from operator import attrgetter
+from typing import Final
 from zlib import crc32
 
 from embedq.broker.core import Core
@@ -15,6 +18,8 @@ from embedq.broker.state import GroupState, Lease
 from embedq.lifecycle import Outcome, Reason
 from embedq.storage.ops import Ack as AckOp, MoveToDead, Op, Release, SaveResults, ToTail
 from embedq.storage.writer import Task
+
+_session_of: Final = attrgetter("session")
 
 
 class SettleTask(Task):
@@ -98,11 +103,13 @@ class AckWithResultsTask(AckTask):
 
     def ops(self) -> Sequence[Op]:
         """Return the results, followed by the ack that deletes their messages."""
-        results = [(lease.seq, lease.attempt, self._results[lease]) for lease in self._valid]
-        save = save_results_op(results, self._engine.now_ms())
-        # Only `Prefetched` settles for several workers at once, and it sorts the leases by worker.
-        save.has_one_worker = self._valid[0].prefetched_by is self._valid[-1].prefetched_by
-        return (save, *super().ops())
+        acks, now = self._results, self._engine.now_ms()
+        ops: list[Op] = []
+        for session, leases in groupby(self._valid, _session_of):
+            results = [(lease.seq, lease.attempt, acks[lease]) for lease in leases]
+            ops.append(save_results_op(results, now, session))
+        ops += super().ops()
+        return ops
 
     def apply(self) -> None:
         """Apply the ack and wake the callers that wait for these jobs."""
@@ -113,7 +120,9 @@ class AckWithResultsTask(AckTask):
         self._engine.job_waiters.wake(lease.seq for lease in self._valid)
 
 
-def save_results_op(results: Sequence[tuple[int, int, AckWithResult]], now: int) -> SaveResults:
+def save_results_op(
+    results: Sequence[tuple[int, int, AckWithResult]], now: int, session: int | None
+) -> SaveResults:
     """Return the operation that stores (seq, attempt, ack) triples. It must precede the ack."""
     values: list[object] = []
     size = 144 * len(results)
@@ -124,7 +133,7 @@ def save_results_op(results: Sequence[tuple[int, int, AckWithResult]], now: int)
         finished = finished if finished < now else now  # noqa: FURB136  # faster than min()
         values += (finished, seq, name, started, now + ttl_ms, attempt, crc32(value), value)
         size += len(value)
-    return SaveResults(values, pages=2 + (size >> 12))
+    return SaveResults(values, 2 + (size >> 12), session)
 
 
 class RejectTask(SettleTask):

@@ -142,7 +142,7 @@ class ClaimTask(Task):
         self.should_retry = True
         self._start = start = Start(group.id, now, self._session, counter, [seq], [])
         start.reads = not group.queue.has_large_bodies
-        lease = Lease(group, seq, 1, counter, engine.monotonic() + self._lease_s)
+        lease = Lease(group, seq, 1, counter, engine.monotonic() + self._lease_s, self._session)
         lease.prefetched_by = self._prefetch
         lease.liveness_check = self._liveness_check
         self.leases = [lease]  # set first, so that an interrupted caller can release it
@@ -223,14 +223,14 @@ class ClaimTask(Task):
         """Create the leases now, so that later tasks in the same commit see them."""
         group = self._group
         deadline = self._engine.monotonic() + self._lease_s
-        counter = start.counter
+        counter, session = start.counter, self._session
         leases = [
-            Lease(group, seq, 1, number, deadline)
+            Lease(group, seq, 1, number, deadline, session)
             for number, seq in enumerate(start.fresh, counter)
         ]
         counter += len(leases)
         for number, (seq, entry) in enumerate(self._others, counter):
-            lease = Lease(group, seq, entry.attempt + 1, number, deadline)
+            lease = Lease(group, seq, entry.attempt + 1, number, deadline, session)
             lease.entry = entry
             leases.append(lease)
         if self._order:

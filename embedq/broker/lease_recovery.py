@@ -82,7 +82,7 @@ def _restore_lease(
 ) -> Lease:
     deadline = engine.monotonic() + group.queue.policy.lease_ms / 1000
     entry.attempt, entry.crashes = row.attempt, row.crashes
-    lease = Lease(group, row.seq, row.attempt, counter, deadline)
+    lease = Lease(group, row.seq, row.attempt, counter, deadline, row.session)
     lease.entry = entry
     group.add_lease(lease)
     group.rescan_keys |= entry.key is not None  # the previous host may have run a seek

@@ -107,7 +107,7 @@ class Handoff:
 
 
 def _new_lease(options: ClaimOptions, message: Stored, counter: int, deadline: float) -> Lease:
-    lease = Lease(options.group, message.seq, 1, counter, deadline)
+    lease = Lease(options.group, message.seq, 1, counter, deadline, options.session)
     lease.liveness_check = options.liveness_check
     lease.message = message
     if message.priority or message.key is not None:

@@ -75,7 +75,8 @@ class ClaimOneTask(ClaimTask):
         counter = engine.next_counter(1)
         self._start = start = Start(group.id, now, engine.session, counter, [seq], [])
         start.reads = not queue.has_large_bodies
-        lease = Lease(group, seq, 1, counter, engine.monotonic() + queue.policy.lease_ms / 1000)
+        deadline = engine.monotonic() + queue.policy.lease_ms / 1000
+        lease = Lease(group, seq, 1, counter, deadline, engine.session)
         self.leases = [lease]  # set first, so that an interrupted caller can release it
         group.leases[seq] = lease
         return (start,)

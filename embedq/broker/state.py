@@ -67,19 +67,28 @@ class Lease:
         "message",
         "prefetched_by",
         "seq",
+        "session",
     )
 
     #: Set before the claim returns.
     message: Stored
 
     def __init__(
-        self, group: GroupState, seq: int, attempt: int, counter: int, deadline: float
+        self,
+        group: GroupState,
+        seq: int,
+        attempt: int,
+        counter: int,
+        deadline: float,
+        session: int | None = None,
     ) -> None:
         self.group = group
         self.seq = seq
         self.attempt = attempt
         self.counter = counter
         self.deadline = deadline
+        #: The session of the delivery's row. Set only in the host.
+        self.session = session
         #: The index entry, unless the message was plain and fresh.
         self.entry: Entry | None = None
         #: The lease is renewed at each deadline while this returns true.

@@ -14,9 +14,12 @@ import pytest
 
 import embedq
 from embedq import Broker, RetryPolicy
+from embedq.broker.core import ExclusiveOpsTask
+from embedq.broker.dispositions import AckWithResult
 from embedq.broker.jobs import blockers
 from embedq.broker.retries import CrashTask
 from embedq.message import ErrorInfo
+from embedq.storage.ops import OpenSession
 from embedq.storage.read.reader import DatabaseReader
 from embedq.testing import Sandbox
 from tests import processes
@@ -178,6 +181,22 @@ def test_crash_suspects_and_prefetched_leases(engine):
     for state, count in [(False, 0), (None, 1), (True, 0)]:  # noqa: B007
         assert sum(each.running for each in engine.admin.process_activity()) == count
     lease.prefetched_by = None
+
+
+@pytest.mark.parametrize("owners", ["ab", "aba", "aabb"])
+def test_one_commit_records_the_worker_of_each_job(engine, owners):
+    queue = engine.queue("q")
+    engine.admin.job_register("q")
+    group, ack = engine.group(queue), AckWithResult(("work", b"1", 0, 60_000))
+    for version in "12":  # the second round renames the sessions
+        opened = {name: OpenSession(name + version, 0, name.encode()) for name in "ab"}
+        engine.writer.run(ExclusiveOpsTask(list(opened.values())))
+        engine.put_many(queue, [b'{"job":"work"}'] * len(owners))
+        leases = [engine.claim(group, session=opened[name].id)[0] for name in owners]
+        assert engine.settle([(lease, ack) for lease in leases]) == []
+        query = "SELECT worker FROM job ORDER BY seq"
+        stored = engine.store.query(lambda db, query=query: db.execute(query).fetchall())
+        assert stored[-len(owners) :] == [(name + version,) for name in owners]
 
 
 def test_cost_does_not_depend_on_the_waiting_jobs(idle):

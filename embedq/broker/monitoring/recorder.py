@@ -20,7 +20,7 @@ from embedq.broker.state import GroupState, Lease
 from embedq.errors import StorageError
 from embedq.limits import LIMITS
 from embedq.storage.ops import AddHistory, Op
-from embedq.storage.read import history, queries
+from embedq.storage.read import history
 from embedq.storage.read.history import (
     ALL_QUEUES,
     JOB_NAMES_MAX,
@@ -29,7 +29,7 @@ from embedq.storage.read.history import (
     JobTotals,
     QueueActivity,
 )
-from embedq.storage.read.job_failures import last_failure_ms
+from embedq.storage.read.job_failures import failed_call
 from embedq.storage.read.jobs import JOB_GROUP
 from embedq.storage.writer import Task
 
@@ -93,10 +93,11 @@ class HistoryRecorder:
         if group.name != JOB_GROUP:
             return
         with suppress(StorageError):  # the settlement is already committed
-            if name := job_name(store.query(lambda db: queries.call_body(db, queue, seq))):
+            body, ms = store.query(lambda db: failed_call(db, queue, seq))
+            if name := job_name(body):
                 activity = _activity_of(self._minute(self._engine.now_ms()).jobs, queue, name)
                 activity.failed += 1
-                if timed and (ms := store.query(lambda db: last_failure_ms(db, seq))) is not None:
+                if timed and ms is not None:
                     # Stored times are whole milliseconds, so 0 means less than one.
                     bucket = ~bucket_of(ms * 1000 or 500)
                     activity.durations[bucket] = activity.durations.get(bucket, 0) + 1

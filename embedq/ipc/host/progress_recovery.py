@@ -135,14 +135,13 @@ class _RecoverProgress(Task):
         self._acks: dict[GroupState, Ack] = {}
         self._released: Counter[int] = Counter()
         ops: list[Op] = []
-        results: list[tuple[int, int, AckWithResult]] = []
         for row in self._open:
             group, session = groups.get(row.group), row.session or 0
             if group is None or not is_unique_counter(row.counter):
                 continue
             progress = self._progress[session].get(row.counter)
             if (ack := self._results.get(row.counter)) is not None:
-                results.append((row.seq, row.attempt, ack))
+                ops.append(save_results_op([(row.seq, row.attempt, ack)], now, row.session))
                 progress = Progress.DONE
             if progress is None:
                 ops.append(Release(group.id, [(row.seq, row.attempt)]))
@@ -155,8 +154,6 @@ class _RecoverProgress(Task):
             else:
                 continue  # see `_record_interruptions`
             self._rows.append((group, row))
-        if results:
-            ops.append(save_results_op(results, now))
         return [*ops, *self._acks.values()]
 
     def apply(self) -> None:

@@ -36,6 +36,15 @@ class Transaction:
         self.last_session = 0
         #: Sessions of this epoch that have had no delivery, and can be deleted when they close.
         self.unused_sessions: set[int | None] = set()
+        #: The cache of `session_name`. Opening a session, which can rename it, clears the cache.
+        self.session_names: dict[int | None, str | None] = {}
+
+    def session_name(self, session: int | None) -> str | None:
+        """Return the name of a session, or None if it does not exist."""
+        if session not in self.session_names:
+            row = self.execute("SELECT name FROM session WHERE id=?", (session,)).fetchone()
+            self.session_names[session] = row[0] if row else None
+        return self.session_names[session]
 
     def note_settled(self, group: int, seqs: Iterable[int]) -> None:
         """Report messages that a group has settled, in case they are parents or children."""

@@ -26,11 +26,11 @@ _INSERT: Final = (
     "INSERT OR REPLACE INTO job(state,finished,seq,name,started,expires,attempts,crc,result,"
     "successor,worker,queue,enqueued,priority,headers,body) SELECT"
 )
-#: The worker that is running the job with the given seq.
+#: The worker that is running the job of message `m`.
 _WORKER: Final = (
     "(SELECT s.name FROM delivery d CROSS JOIN consumer_group g ON g.id=d.grp "
     "CROSS JOIN session s ON s.id=d.session "
-    f"WHERE d.seq={{}} AND d.ended IS NULL AND g.name='{JOB_GROUP}')"
+    f"WHERE d.seq=m.seq AND d.ended IS NULL AND g.name='{JOB_GROUP}')"
 )
 _MESSAGE_COLUMNS: Final = "q.name,m.put_at,m.priority,m.headers,m.body"
 _RESULT_VALUES: Final = 8
@@ -64,11 +64,10 @@ class SaveJobSignatures(Op, msgspec.Struct):
 
 
 @cache
-def _insert_results(rows: int, *, has_one_worker: bool) -> str:
-    worker = _WORKER.format("?" if has_one_worker else "m.seq")
+def _insert_results(rows: int) -> str:
     values = ",".join(["(?,?,?,?,?,?,?,?)"] * rows)
     return (
-        f"{_INSERT} 'succeeded',v.*,NULL,{worker},{_MESSAGE_COLUMNS} FROM (VALUES {values}) v "
+        f"{_INSERT} 'succeeded',v.*,NULL,?,{_MESSAGE_COLUMNS} FROM (VALUES {values}) v "
         "CROSS JOIN msg m ON m.seq=v.column2 CROSS JOIN queue q ON q.id=m.queue"
     )
 
@@ -77,13 +76,12 @@ class SaveResults(Op, msgspec.Struct):
     """Store the results of jobs that are acknowledged later in the same commit.
 
     `values` repeats end time, seq, name, start time, expiry time, attempt, CRC-32 and result.
-    `pages` estimates the number of pages written. If the jobs have one worker, its name is looked
-    up once instead of for each job.
+    `pages` estimates the number of pages written. `session` is the worker that ran the jobs.
     """
 
     values: list[object]
     pages: int
-    has_one_worker: bool = False
+    session: int | None = None
 
     def execute(self, tx: Transaction) -> None:
         """Copy each call from its message and add the result."""
@@ -93,9 +91,8 @@ class SaveResults(Op, msgspec.Struct):
             values = self.values[_RESULT_VALUES * start : _RESULT_VALUES * (start + size)]
             if are_small:  # sqlite3 looks for an adapter for bytes, but not for a bytearray
                 values[_RESULTS] = map(bytearray, cast("list[bytes]", values[_RESULTS]))
-            if self.has_one_worker:
-                values.insert(0, values[1])
-            tx.execute(_insert_results(size, has_one_worker=self.has_one_worker), values)
+            values.insert(0, tx.session_name(self.session))
+            tx.execute(_insert_results(size), values)
 
 
 class SaveCancellation(Op, msgspec.Struct):
@@ -110,7 +107,7 @@ class SaveCancellation(Op, msgspec.Struct):
         """Copy the call from its message."""
         tx.execute(
             f"{_INSERT} 'cancelled',?,m.seq,{JOB_NAME},?,?,?,0,x'',NULL,"
-            f"{_WORKER.format('m.seq')},{_MESSAGE_COLUMNS} "
+            f"{_WORKER},{_MESSAGE_COLUMNS} "
             "FROM msg m JOIN queue q ON q.id=m.queue WHERE m.seq=?",
             (self.now, self.started, self.now + RECORD_TTL_MS, self.attempts, self.seq),
         )

@@ -40,6 +40,7 @@ class OpenSession(Op, msgspec.Struct):
 
     def execute(self, tx: Transaction) -> None:
         self.requests = b""
+        tx.session_names.clear()
         values = (self.name, tx.epoch, self.opened, self.awaited)
         if self.token is not None:
             tx.execute(SESSION_EXPIRE_TOKENS, (tx.epoch - 1, self.opened - SESSION_TTL_MS))

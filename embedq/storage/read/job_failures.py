@@ -39,11 +39,19 @@ def failures_of(db: sqlite3.Connection, seq: int) -> list[FailureRecord]:
     ]
 
 
-def last_failure_ms(db: sqlite3.Connection, seq: int) -> int | None:
-    """Return how long the latest failed attempt of a job took, or None if that is unknown."""
-    query = "SELECT max(0,failed-started) FROM job_failure WHERE seq=? ORDER BY id DESC LIMIT 1"
-    row = db.execute(query, (seq,)).fetchone()
-    return row[0] if row and type(row[0]) is int else None
+def failed_call(db: sqlite3.Connection, queue: int, seq: int) -> tuple[bytes, int | None]:
+    """Return a job's call and the milliseconds that its latest failed attempt took, if known.
+
+    The call is b"" unless the message or dead letter is in a job queue.
+    """
+    body, ms = db.execute(
+        "SELECT COALESCE((SELECT body FROM msg WHERE seq=:seq),"
+        "(SELECT body FROM dead WHERE seq=:seq)),"
+        "(SELECT failed-started FROM job_failure WHERE seq=:seq ORDER BY id DESC LIMIT 1) "
+        "FROM queue WHERE id=:queue AND is_job<>0",
+        {"seq": seq, "queue": queue},
+    ).fetchone() or (None, None)
+    return body or b"", max(0, ms) if type(ms) is int else None
 
 
 def outdated_failures(db: sqlite3.Connection, now: int, limit: int) -> list[int]:
