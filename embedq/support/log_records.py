@@ -5,6 +5,7 @@ another record: only the lines that structure a traceback start in the first col
 """
 
 import logging
+import re
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
@@ -27,6 +28,9 @@ LOGGERS: Final = (
     "embedq.workers",
 )
 
+#: A conversion specifier, whose group is its type, or an escaped percent sign.
+_SPECIFIER: Final = re.compile(r"%[-#+ .0-9]*(.)")
+
 _hide: Callable[[str], str] = str
 
 
@@ -44,7 +48,7 @@ def _prepare(record: logging.LogRecord) -> bool:
         if record.name != "embedq.attempts":
             message = record.getMessage()
             if log_text(message) != message:
-                record.msg, record.args = log_text(_hide(message)), ()
+                _escape(record, log_text(_hide(message)))
         if record.exc_info and (error := record.exc_info[1]) is not None and not record.exc_text:
             parts = traceback.format_exception(type(error), error, record.exc_info[2])
             whole = "".join(parts).removesuffix("\n")
@@ -52,6 +56,26 @@ def _prepare(record: logging.LogRecord) -> bool:
                 # Formatters print this instead of formatting the error.
                 record.exc_text = safe if (hidden := _hide(whole)) == whole else log_text(hidden)
     return True
+
+
+def _escape(record: logging.LogRecord, message: str) -> None:
+    """Make a record format as `message`. Error trackers group by `msg`, so keep it if possible."""
+    with suppress(Exception):
+        if isinstance(record.args, tuple):
+            kinds = [kind for kind in _SPECIFIER.findall(record.msg) if kind != "%"]
+            record.args = tuple(
+                _escaped_argument(each) if kind == "s" else each
+                for kind, each in zip(kinds, record.args, strict=True)
+            )
+            if record.getMessage() == message:
+                return
+    # The template has a line break, or a line break or a secret is not within one argument.
+    record.msg, record.args = message, ()
+
+
+def _escaped_argument(value: object) -> object:
+    text = str(value)
+    return value if log_text(text) == text else log_text(_hide(text))
 
 
 def traceback_text(parts: list[str]) -> str:

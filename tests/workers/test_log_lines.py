@@ -168,3 +168,22 @@ def test_the_console_prints_the_traceback_that_a_filter_has_redacted(capsys):
     record.exc_text = "ValueError: ***"
     ConsoleHandler(ConsoleOptions("info"), str).handle(record)
     assert capsys.readouterr().err.endswith("ValueError: ***\n")
+
+
+@pytest.mark.parametrize("data", [DATA, ValueError(DATA)])
+def test_a_record_keeps_its_template_and_its_other_arguments(data, caplog):
+    template, other = "%d%% of %s: %r, %-5s (%.1f)", object()
+    logging.getLogger("embedq").error(template, 5, other, data, data, 0.5)
+    [record] = caplog.records
+    assert record.msg == template
+    assert (*record.args[:3], record.args[4]) == (5, other, data, 0.5)
+    check(record.getMessage())
+
+
+@pytest.mark.parametrize(
+    "call",
+    [(DATA,), ("%sFORGED", "a\n"), ("a\n%s", "FORGED"), ("%(a)s", {"a": DATA}), ("%*s", 1, DATA)],
+)
+def test_a_message_is_escaped_whole_if_escaping_its_arguments_is_not_enough(call, caplog):
+    logging.getLogger("embedq").error(*call)
+    check(caplog.records[0].getMessage())
