@@ -1,14 +1,16 @@
 """Archives and reports in any file system, and the commit of a batch."""
 
 import json
+import threading
 from itertools import count
 from pathlib import Path
 
 import pytest
 
 from embedq import Broker, InvalidOption
+from embedq.errors import SparkFailed
 from embedq.spark import pipelines
-from embedq.spark.pipelines import storage
+from embedq.spark.pipelines import batches, storage
 from embedq.spark.pipelines.batches import Dataset
 from tests.spark.test_pipelines import archived
 
@@ -160,3 +162,38 @@ def test_plain_path_is_local_whatever_the_default_file_system(spark, lake, tmp_p
         *done.plots,
         *done.tables,
     }
+
+
+@pytest.mark.parametrize(
+    ("names", "committed"),
+    [
+        (["part-0.parquet"], True),
+        (["part-0.parquet", "_temporary"], False),
+        (["_SUCCESS"], False),
+        (["_SUCCESS", "desktop.ini"], False),
+    ],
+)
+def test_batch_of_a_release_is_committed_by_the_rule_of_that_release(tmp_path, names, committed):
+    (tmp_path / "batch=00000000").mkdir()
+    for name in names:
+        (tmp_path / "batch=00000000" / name).touch()
+    assert Dataset(storage.LocalDirectory(None, f"file://{tmp_path}")).is_committed(0) == committed
+
+
+def test_batch_stays_uncommitted_if_spark_never_reports_its_row_count(
+    spark, tmp_path, monkeypatch
+):
+    from pyspark.sql import Observation
+
+    dataset = Dataset(storage.LocalDirectory(spark, f"file://{tmp_path}"))
+    rows, released = spark.range(0, 2, 1, 1).selectExpr("string(id) id"), threading.Event()
+    # A classic session waits for a lost event, and Spark Connect returns no metrics.
+    for get in (lambda _: released.wait() and {}, lambda _: {}):
+        with monkeypatch.context() as patch:
+            patch.setattr(Observation, "get", property(get))
+            patch.setattr(batches, "_COUNT_TIMEOUT_S", 0.05)
+            with pytest.raises(SparkFailed):
+                dataset.write(0, rows)
+        released.set()
+        assert not dataset.is_committed(0)
+    assert dataset.write(0, rows) == 2

@@ -103,6 +103,7 @@ def archive(
             queues.
         MessagesGone: Rows were deleted before they were archived.
         NotRetained: A queue does not retain the rows to archive.
+        SparkFailed: Spark did not report the row count of a batch within five minutes.
         StreamingQueryException: The query failed. The errors above are also instances of this
             class if they end the query.
     """

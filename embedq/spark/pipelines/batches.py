@@ -16,17 +16,22 @@ committed if Spark finished writing it.
 from __future__ import annotations
 
 import re
+import threading
+from concurrent.futures import Future
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
+from embedq.errors import SparkFailed
 from embedq.spark.pipelines.storage import Directory, not_shared, read_parquet
 
 if TYPE_CHECKING:
-    from pyspark.sql import DataFrame
+    from pyspark.sql import DataFrame, Observation
     from pyspark.sql.types import StructType
 
 _STARTED: Final = "_started/batch.json"
 _MANIFEST: Final = "_commit/manifest.json"
 _BATCH: Final = re.compile(r"batch=([0-9]{8,})")
+_COUNT_TIMEOUT_S: Final = 300.0
 
 
 class Dataset:
@@ -54,12 +59,18 @@ class Dataset:
         batch = self._batch(number)
         if batch.read_record(_MANIFEST):
             return True
-        if not batch.names() or (batch / "_temporary").exists():
+        has_files = any(name.endswith(".parquet") for name in batch.names())
+        if not has_files or (batch / "_temporary").exists():
             return False
         return self.directory.read_record(_STARTED) != {"batch": number}
 
     def write(self, number: int, rows: DataFrame) -> int:
-        """Write, verify and commit a batch, and return its row count. Raises InvalidOption."""
+        """Write, verify and commit a batch, and return its row count.
+
+        Raises:
+            InvalidOption: The driver does not see the rows that the executors wrote.
+            SparkFailed: Spark did not report how many rows it wrote.
+        """
         from pyspark.sql import Observation, functions as f  # noqa: PLC0415
 
         batch, observation = self._batch(number), Observation()
@@ -68,7 +79,7 @@ class Dataset:
             self.directory.write_record(_STARTED, {"batch": number})
         counted = rows.observe(observation, f.count(f.lit(1)).alias("rows"))
         counted.write.mode("overwrite").parquet(batch.uri)
-        read, visible = observation.get["rows"], batch.count_rows()
+        read, visible = _observed_rows(observation, batch), batch.count_rows()
         if visible != read:
             raise not_shared(
                 f"the executors wrote {read:,} rows to {str(batch)!r}, "
@@ -115,3 +126,28 @@ class Dataset:
         if found and not self.is_committed(found[-1]):
             found.pop()
         return {number: self._batch(number) for number in found}
+
+
+def _observed_rows(observation: Observation, batch: Directory) -> int:
+    """Return the row count of a finished write. Raises SparkFailed if it does not arrive.
+
+    Spark can deliver the count through its listener bus, which drops events when it is full.
+    `Observation.get` has no timeout, so it runs in a thread that can be abandoned.
+    """
+    metrics: Future[dict[str, Any]] = Future()
+
+    def get() -> None:
+        try:
+            metrics.set_result(observation.get)
+        except Exception as error:  # noqa: BLE001  # raised in the caller
+            metrics.set_exception(error)
+
+    threading.Thread(target=get, name="embedq-row-count", daemon=True).start()
+    with suppress(TimeoutError, KeyError):  # Spark Connect returns no metrics instead of waiting.
+        return int(metrics.result(_COUNT_TIMEOUT_S)["rows"])
+    raise SparkFailed(
+        f"Spark wrote {str(batch)!r} but did not report its row count, which is expected within "
+        f"{_COUNT_TIMEOUT_S:g} s; the batch is not committed",
+        hint="run the archive again; if the driver's log reports dropped events, increase "
+        "spark.scheduler.listenerbus.eventqueue.capacity",
+    )
