@@ -119,16 +119,16 @@ def _launch_jvm(chosen: Mapping[str, str]) -> None:
     from pyspark import SparkConf, SparkContext  # noqa: PLC0415
 
     _prepare_environment()
-    local = settings.is_local(chosen)
-    if not local and SparkContext._active_spark_context is None and SparkContext._jvm is not None:
+    is_idle = SparkContext._active_spark_context is None and SparkContext._jvm is not None
+    if is_idle and settings.needs_external_address(chosen):
         system = getattr(SparkContext._jvm, "java.lang.System")
-        if system.getProperty("spark.driver.bindAddress") == settings.LOOPBACK:
+        if system.getProperty(settings.BIND_ADDRESS) == settings.LOOPBACK:
             stop_jvm()  # it would announce the loopback address to the executors
     # These settings become command-line arguments, which other users can read.
     public = [item for item in chosen.items() if not item[0].startswith("spark.executorEnv.")]
     # Without this variable, Spark looks for an external address and prints a warning. Other child
     # processes must not inherit it, because they may be drivers of a cluster.
-    temporary = local and "SPARK_LOCAL_IP" not in os.environ
+    temporary = settings.is_local(chosen) and "SPARK_LOCAL_IP" not in os.environ
     if temporary:
         os.environ["SPARK_LOCAL_IP"] = settings.LOOPBACK
     try:
@@ -459,9 +459,7 @@ def _responds(gateway: object) -> bool:
 
 
 @contextmanager
-def temporary_session(
-    app_name: str, conf: dict[str, str], *, master: str | None = None
-) -> Iterator[SparkSession]:
+def temporary_session(app_name: str, conf: dict[str, str]) -> Iterator[SparkSession]:
     """Yield the running session, or start one that is stopped when the block exits.
 
     A new session prints nothing unless EMBEDQ_DEBUG is set. embedq errors that Spark wrapped are
@@ -476,7 +474,7 @@ def temporary_session(
     quiet = not os.environ.get("EMBEDQ_DEBUG")
     with _silence_py4j(quiet=quiet), _translate_errors():
         try:
-            yield _start(app_name, master, conf, quiet=quiet)
+            yield _start(app_name, conf, quiet=quiet)
         finally:
             if (client := _connect_session()) is not None:
                 with suppress(Exception):  # the server may be unreachable
@@ -485,16 +483,14 @@ def temporary_session(
             stop_jvm()
 
 
-def _start(
-    app_name: str, master: str | None, conf: dict[str, str], *, quiet: bool
-) -> SparkSession:
+def _start(app_name: str, conf: dict[str, str], *, quiet: bool) -> SparkSession:
     if not quiet:
-        return session(app_name, master=master, **conf)
+        return session(app_name, master=None, **conf)
     with tempfile.TemporaryFile() as captured:
         try:
             # The JVM and its Python workers inherit the redirected descriptor.
             with _redirect_stderr(captured):
-                spark = session(app_name, master=master, **conf)
+                spark = session(app_name, master=None, **conf)
         except EmbedqError:
             raise
         except Exception as error:

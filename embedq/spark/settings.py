@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
@@ -11,7 +12,9 @@ from embedq.errors import InvalidOption, short_repr
 
 MASTER: Final = "spark.master"
 REMOTE: Final = "spark.remote"
+BIND_ADDRESS: Final = "spark.driver.bindAddress"
 LOOPBACK: Final = "127.0.0.1"
+_LOOPBACK_MASTER: Final = re.compile(r"spark://(localhost|127\.[0-9.]+|\[::1\]):[0-9]+")
 #: The defaults that a Spark Connect client can also set.
 SQL_DEFAULTS: Final = {"spark.sql.session.timeZone": "UTC"}
 _DEFAULTS: Final = {
@@ -66,6 +69,14 @@ def is_local(settings: Mapping[str, str]) -> bool:
     return settings.get(MASTER, "").startswith("local")
 
 
+def needs_external_address(settings: Mapping[str, str]) -> bool:
+    """Return whether the driver must choose an address that other machines can reach."""
+    if is_local(settings) or _LOOPBACK_MASTER.fullmatch(settings.get(MASTER, "")):
+        return False
+    bound = settings.get(BIND_ADDRESS)
+    return bound is None or (bound != LOOPBACK and "spark.driver.host" not in settings)
+
+
 def classic_settings(requested: Mapping[str, str]) -> dict[str, str]:
     """Add the master and its defaults to the settings of a session that runs its own driver."""
     if is_submitted():
@@ -76,7 +87,7 @@ def classic_settings(requested: Mapping[str, str]) -> dict[str, str]:
     if is_local(defaults):
         defaults |= {
             "spark.ui.enabled": "false",
-            "spark.driver.bindAddress": LOOPBACK,
+            BIND_ADDRESS: LOOPBACK,
             "spark.driver.host": LOOPBACK,
             "spark.sql.shuffle.partitions": cores,
             "spark.default.parallelism": cores,

@@ -64,6 +64,25 @@ def test_master_is_local_unless_the_program_names_another(environment):
     assert settings.classic_settings({})["spark.master"].startswith("local[")
 
 
+@pytest.mark.parametrize(
+    ("master", "conf", "expected"),
+    [
+        ("local[2]", {}, False),
+        ("spark://localhost:7077", {}, False),
+        ("spark://127.0.0.1:7077", {}, False),
+        ("spark://[::1]:7077", {}, False),
+        ("yarn", {"spark.driver.bindAddress": "127.0.0.1"}, False),
+        ("yarn", {"spark.driver.bindAddress": "0.0.0.0", "spark.driver.host": "a"}, False),
+        ("yarn", {"spark.driver.bindAddress": "0.0.0.0"}, True),
+        ("yarn", {"spark.driver.host": "a"}, True),
+        ("spark://localhost.example:7077", {}, True),
+        ("yarn", {}, True),
+    ],
+)
+def test_local_jvm_is_replaced_only_if_its_address_is_unusable(master, conf, expected):
+    assert settings.needs_external_address({"spark.master": master, **conf}) == expected
+
+
 def test_submitted_master_is_kept(environment):
     environment.setenv("PYSPARK_GATEWAY_PORT", "1")
     assert not settings.classic_settings({}).keys() & {"spark.master", "spark.driver.host"}
