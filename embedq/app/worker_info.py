@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from embedq.broker.features import Feature
 from embedq.broker.monitoring.running import ProcessActivity
+from embedq.jobs.status import to_datetime
 from embedq.support.serializable import Serializable
 
 if TYPE_CHECKING:
@@ -95,7 +96,7 @@ def _worker(activity: ProcessActivity, host: Backend) -> WorkerInfo:
             attempt=each.attempt,
             worker=each.worker,
             pid=each.pid,
-            started_at=_datetime(each.started),
+            started_at=to_datetime(each.started),
             running_s=max(0, now - each.started) / 1000,
         )
         for each in activity.listed or ()
@@ -105,13 +106,9 @@ def _worker(activity: ProcessActivity, host: Backend) -> WorkerInfo:
         hostname=process.hostname,
         program=process.program,
         version=process.version,
-        started_at=_datetime(process.started_ms) if process.version else None,
+        started_at=to_datetime(process.started_ms) if process.version else None,
         queues=sorted({each.queue for each in process.consumers}),
         concurrency=sum(each.concurrency for each in process.consumers),
         running=activity.running,
         jobs=None if activity.listed is None else jobs,
     )
-
-
-def _datetime(ms: int) -> datetime:
-    return datetime.fromtimestamp(ms / 1000, UTC)

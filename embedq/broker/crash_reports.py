@@ -111,6 +111,11 @@ def _describe_exit_code(name: str, code: int) -> ErrorInfo:
     return ErrorInfo.capped(kind, f"{name} was killed by {kind}{hint}")
 
 
+def is_observed_exit(error: ErrorInfo) -> bool:
+    """Return whether a crash was recorded when it happened, which requires a running host."""
+    return error.message.startswith("the worker") and error.type != "WorkerDied"
+
+
 def crash_summary(error: ErrorInfo) -> str:
     """Return the error type and its message up to the first semicolon."""
     return f"{error.type}: {error.message.partition(';')[0]}"

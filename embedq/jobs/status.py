@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any, overload
+from typing import Any, Literal, overload
 
 import msgspec
 
+from embedq.broker.crash_reports import is_observed_exit
 from embedq.ids import MessageIds
 from embedq.message import ErrorInfo
 from embedq.storage.read.jobs import (
@@ -56,14 +57,14 @@ class WaitStatus(Serializable, msgspec.Struct, frozen=True):
 
     Attributes:
         name: The name of the step.
-        kind: "gather", "signal" or "sleep".
+        kind: "gather", "signal", "sleep", or "retry" for the backoff of a step that has failed.
         started_at: When the job first reached the step.
-        deadline: When the sleep ends or the wait times out, or None.
+        deadline: When the sleep ends, the retry is due or the wait times out, or None.
         children: The progress of a gather, or None.
     """
 
     name: str
-    kind: WaitKind
+    kind: Literal[WaitKind, "retry"]
     started_at: datetime
     deadline: datetime | None
     children: ChildCounts | None
@@ -89,7 +90,7 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
             "cancelled".
         args: The positional arguments, as JSON values.
         kwargs: The keyword arguments, as JSON values.
-        attempts: The number of attempts that have started.
+        attempts: The number of attempts that have started. A suspension does not end an attempt.
         priority: The priority from 0 to 9.
         headers: The message headers.
         enqueued_at: When the job was enqueued.
@@ -101,7 +102,8 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         result: The return value of a successful job, as a JSON value.
         error: The `type`, `message` and `traceback` of the latest error, until the job succeeds.
         reason: Why a failed job was dead-lettered.
-        duration_s: How long the last attempt of a successful or failed job took, or None.
+        duration_s: How long the last attempt of a finished job ran. None if the job was cancelled
+            while it waited, or if its process died at an unknown time.
         failures: The `attempt`, `started_at`, `failed_at` and `error` of up to 20 failed attempts
             of the past week, oldest first. They remain after a retry or a redrive.
         expired: Whether the result and the arguments have expired, and the job is listed only for
@@ -251,13 +253,16 @@ def _wait_status(record: JobRecord) -> WaitStatus | None:
         return None
     counts = ChildCounts(wait.total, wait.succeeded, wait.failed) if wait.total else None
     started, deadline = to_datetime(wait.started), to_datetime(wait.deadline)
-    return WaitStatus(wait.name, wait.kind, started, deadline, counts)
+    kind: Literal[WaitKind, "retry"] = "retry" if wait.is_backoff else wait.kind
+    return WaitStatus(wait.name, kind, started, deadline, counts)
 
 
 def _duration_s(record: JobRecord) -> float | None:
-    ended = record.ended if record.state == "failed" else record.finished
-    if record.state == "cancelled" or record.started is None or ended is None:
+    ended = record.finished if record.state == "succeeded" else record.ended
+    if record.started is None or ended is None:
         return None
+    if record.crashed and not any(map(is_observed_exit, record.errors[-1:])):
+        return None  # the time until the next host started is not part of the attempt
     return max(0, ended - record.started) / 1000
 
 

@@ -203,6 +203,6 @@ def test_salvaged_job_continues_with_its_history(job, path, clock, damage):
     assert salvage(path, copy.path, clock=clock).dropped == {}
     with copy.broker:
         copy.handle = copy.broker.get_job(job.handle.id)
-        assert copy.handle.status().attempts == 0
+        assert copy.handle.status().attempts == 1
         copy.finish()
     assert (exported(copy.path), problems(copy.path)) == (HISTORY, [])

@@ -36,7 +36,7 @@ def test_backoff_uses_no_attempt_and_no_worker(app, box, caplog):
     handle = job.enqueue()
     box.run_until_idle()
     wait = handle.status().waiting_for
-    assert (wait.name, wait.kind, wait.deadline) == ("charge", "sleep", started + timedelta(0, 60))
+    assert (wait.name, wait.kind, wait.deadline) == ("charge", "retry", started + timedelta(0, 60))
     assert "failed attempt 1 with ConnectionError; retrying in 60.0 s" in caplog.text
     assert (handle.result(), box.now - started) == (3, timedelta(minutes=3))
     status = handle.status()

@@ -71,7 +71,7 @@ def test_status_shows_the_wait_the_parent_and_the_progress(app, box):
     handle = app.job(lambda: gather("all", calls, timeout="2h"), name="parent").enqueue()
     box.run_until_idle()
     status = handle.status()
-    assert (status.state, status.attempts, status.finished) == ("suspended", 0, False)
+    assert (status.state, status.attempts, status.finished) == ("suspended", 1, False)
     wait = status.waiting_for
     assert (wait.name, wait.kind, wait.started_at) == ("all", "gather", box.now)
     assert wait.deadline == status.run_at == box.now + timedelta(hours=2)

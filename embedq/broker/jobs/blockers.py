@@ -5,11 +5,13 @@ This runs only on request, and its cost does not depend on the number of waiting
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from typing import Literal, NamedTuple
+from functools import partial
+from typing import Final, Literal, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from embedq.broker.core import Core
 from embedq.broker.jobs.tasks import observe_job
@@ -19,6 +21,8 @@ from embedq.broker.state import GroupState
 from embedq.storage.read import blockers as queries, limits as limit_queries
 from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, JobRecord
 from embedq.storage.read.reader import DatabaseReader
+
+_CHILDREN_EXAMINED: Final = 20
 
 BlockerKind = Literal[
     "due",
@@ -53,11 +57,15 @@ class Blocker(msgspec.Struct, frozen=True):
 
 
 class Blockers(msgspec.Struct, frozen=True):
-    """The reasons for one job, and the leases and waiting claims of its consumer group."""
+    """The reasons for one job, and the leases and waiting claims of its consumer group.
+
+    `child` is a child of the job's gather that is not running either.
+    """
 
     reasons: list[Blocker] = []
     leases: int = 0
     claims: int = 0
+    child: JobRecord | None = None
 
 
 class _GroupView(NamedTuple):
@@ -81,7 +89,8 @@ def is_waiting(record: JobRecord) -> bool:
 def record_blockers(record: JobRecord, now: int) -> list[Blocker]:
     """Return the reason that the record of a waiting job shows by itself, if there is one."""
     if record.state == "suspended":
-        return [Blocker("wait", record.due)]
+        is_backoff = record.wait is not None and record.wait.is_backoff
+        return [Blocker("step_retry" if is_backoff else "wait", record.due)]
     if record.due is not None and record.due > now:
         return [Blocker("retry" if record.state == "retrying" else "due", record.due)]
     return []
@@ -102,7 +111,22 @@ def host_blockers(engine: Core, seq: int) -> Blockers | None:
     reasons = _reasons(engine.reader, record, view)
     if engine.store.stopped is not None:
         reasons.append(Blocker("store_stopped"))
-    return Blockers(reasons, len(view.leased), view.claims)
+    child = _waiting_child(engine.reader, record, partial(observe_job, engine))
+    return Blockers(reasons, len(view.leased), view.claims, child)
+
+
+def _waiting_child(
+    reader: DatabaseReader, parent: JobRecord, get: Callable[[int], JobRecord | None]
+) -> JobRecord | None:
+    if parent.wait is None:
+        return None
+    for seq in reader.read(queries.unfinished_children, parent.wait.id, _CHILDREN_EXAMINED):
+        if (child := get(seq)) is not None and is_waiting(child):
+            # A sentence needs none of the application's data, which would have to be redacted.
+            return replace(
+                child, body=None, headers=None, errors=[], failures=[], signals=[], steps=[]
+            )
+    return None
 
 
 def _view_of(group: GroupState, seq: int, ordering_key: str | None) -> _GroupView:
@@ -124,14 +148,13 @@ def stored_blockers(reader: DatabaseReader, seq: int) -> Blockers | None:
     record = reader.job_get(seq)
     if record is None or not is_waiting(record):
         return None
-    return Blockers(_reasons(reader, record, _GroupView()))
+    child = _waiting_child(reader, record, reader.job_get)
+    return Blockers(_reasons(reader, record, _GroupView()), child=child)
 
 
 def _reasons(reader: DatabaseReader, record: JobRecord, view: _GroupView) -> list[Blocker]:
     now, read = reader.now_ms(), reader.read
     reasons = record_blockers(record, now)
-    if record.wait is not None and read(queries.is_backoff, record.wait.id):
-        reasons = [Blocker("step_retry", record.due)]
     if (message := read(queries.waiting_message, record.seq)) is None:
         return reasons
     holder, is_due = view.key_holder, not reasons

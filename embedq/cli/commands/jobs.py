@@ -193,7 +193,7 @@ def show(common: GlobalOptions, job_id: str) -> None:
         ("attempts", str(status.attempts)),
         ("worker", history.worker or ABSENT),
         ("enqueued", timestamp(record.enqueued)),
-        ("times out" if wait and wait.kind != "sleep" else "due", timestamp(record.due)),
+        ("times out" if wait and wait.kind in {"gather", "signal"} else "due", timestamp(record.due)),
         ("started", timestamp(record.started)),
         ("finished", timestamp(record.finished)),
         ("duration", elapsed(status.duration_s)),
@@ -288,7 +288,7 @@ def _result(record: JobRecord) -> str:
 def _wait(status: JobStatus) -> str:
     if (wait := status.waiting_for) is None:
         return ""
-    text = f"{wait.kind} {_json(wait.name)}"
+    text = f"{'retry of step' if wait.kind == 'retry' else wait.kind} {_json(wait.name)}"
     return text if wait.children is None else f"{text}: {_children(wait.children)}"
 
 

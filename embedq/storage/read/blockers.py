@@ -38,10 +38,10 @@ def first_of_key(db: sqlite3.Connection, message: WaitingMessage) -> int | None:
     return None if row is None else int(row[0])
 
 
-def is_backoff(db: sqlite3.Connection, wait: int) -> bool:
-    """Return whether a wait precedes the retry of a step."""
-    query = "SELECT 1 FROM job_wait WHERE id=? AND kind='backoff'"
-    return db.execute(query, (wait,)).fetchone() is not None
+def unfinished_children(db: sqlite3.Connection, wait: int, limit: int) -> list[int]:
+    """Return unfinished children of a gather, starting with the last, which usually runs last."""
+    query = "SELECT seq FROM job_child WHERE wait=? AND state IS NULL ORDER BY position DESC"
+    return [seq for (seq,) in db.execute(f"{query} LIMIT ?", (wait, limit))]
 
 
 def with_name(db: sqlite3.Connection, seq: int) -> tuple[int, str]:

@@ -15,6 +15,7 @@ from zlib import crc32
 import msgspec
 
 from embedq.errors import InvalidOption, InvalidPayload, short_repr
+from embedq.lifecycle import Outcome
 from embedq.message import AttemptRecord, Draft, ErrorInfo
 from embedq.storage.read import journal, ranges, workflows
 from embedq.storage.read.job_failures import FailureRecord, failures_of
@@ -60,6 +61,8 @@ _CALL: Final = (
     "m.priority, CASE WHEN length(m.headers)<=:size THEN m.headers END, "
     "CASE WHEN length(m.body)<=:size THEN m.body END"
 )
+#: 1 if an attempt has started and has no row, because the job is suspended or was just resumed.
+_CONTINUES: Final = f"CASE WHEN d.due={SUSPENDED} OR (d.attempt=0 AND d.due>0) THEN 1 ELSE 0 END"
 # Each of these queries returns the leading fields of JobRecord, then error data.
 FINISHED: Final = f"""
 SELECT seq, name, queue, state, {_CALL}, attempts, enqueued, NULL, started, finished, '', NULL
@@ -76,7 +79,7 @@ SELECT m.seq AS seq, {JOB_NAME} AS name, q.name AS queue,
   CASE WHEN d.attempt AND d.ended IS NULL THEN 'running'
     WHEN d.due={SUSPENDED} THEN 'suspended' WHEN d.attempt THEN 'retrying'
     WHEN m.due>:now THEN 'delayed' ELSE 'queued' END AS state,
-  {_CALL}, ifnull(d.attempt,0), m.put_at, CASE WHEN d.due>0 THEN d.due ELSE m.due END,
+  {_CALL}, ifnull(d.attempt,0)+{_CONTINUES}, m.put_at, CASE WHEN d.due>0 THEN d.due ELSE m.due END,
   CASE WHEN d.attempt THEN d.started END, NULL, '',
   (SELECT error FROM delivery WHERE seq=m.seq AND grp=g.id AND attempt>0 AND error IS NOT NULL
     ORDER BY attempt DESC LIMIT 1)
@@ -145,7 +148,8 @@ class JobRecord(msgspec.Struct):
     result: bytes | None = None
     failures: list[FailureRecord] = []
     expired: bool = False
-    #: When the last attempt of a failed job ended. The job may have expired in its queue later.
+    #: When the last attempt of a failed job ended, or when a running job was cancelled. A failed
+    #: job may have expired in its queue later.
     ended: int | None = None
     #: What a suspended job waits for.
     wait: workflows.WaitRecord | None = None
@@ -155,6 +159,8 @@ class JobRecord(msgspec.Struct):
     signals: list[workflows.SignalRecord] = []
     #: The names of the job's positional parameters. Only a search for `name=value` reads them.
     parameters: list[str] = []
+    #: Whether the last attempt of a failed job crashed. `ended` is then when that was detected.
+    crashed: bool = False
 
     def __post_init__(self) -> None:
         if self.wait is not None:  # see `ipc.rpc`, which sends this state as "delayed"
@@ -218,9 +224,10 @@ def is_pending(db: sqlite3.Connection, seq: int) -> bool:
 def pending_attempts(db: sqlite3.Connection, seqs: list[int]) -> list[tuple[int, int | None, int]]:
     """Return those of `seqs` that are unfinished, with their latest start time and attempt."""
     return db.execute(
-        "SELECT m.seq,max(d.started),ifnull(max(d.attempt),0) FROM json_each(?) "
+        "SELECT m.seq,max(CASE WHEN d.attempt>0 THEN d.started END),"
+        f"COALESCE(max(d.attempt+{_CONTINUES}),0) FROM json_each(?) "
         f"CROSS JOIN msg m ON m.seq=value {_JOIN_GROUP} LEFT JOIN delivery d "
-        f"ON d.seq=m.seq AND d.grp=g.id AND d.attempt>0 WHERE {_UNSETTLED} GROUP BY m.seq",
+        f"ON d.seq=m.seq AND d.grp=g.id WHERE {_UNSETTLED} GROUP BY m.seq",
         (str(seqs),),
     ).fetchall()
 
@@ -444,6 +451,8 @@ def to_record(db: sqlite3.Connection, row: tuple[Any, ...]) -> JobRecord:
     if record.state == "suspended":
         record.wait = workflows.last_wait(db, record.seq)
         record.due = None if record.wait is None else record.wait.deadline
+    elif record.state == "cancelled" and finished_worker(db, record.seq):
+        record.ended = record.finished
     progress = db.execute("SELECT report FROM job_progress WHERE seq=?", row[:1]).fetchone()
     with suppress(msgspec.DecodeError, UnicodeError):  # damaged details must not hide the job
         if errors is not None and record.state != "failed":
@@ -451,13 +460,21 @@ def to_record(db: sqlite3.Connection, row: tuple[Any, ...]) -> JobRecord:
         elif errors is not None:
             for attempt in msgspec.msgpack.decode(errors, type=list[AttemptRecord]):
                 record.attempts, record.started = attempt.attempt, attempt.started_ms
-                record.ended = attempt.ended_ms
+                record.ended, record.crashed = attempt.ended_ms, attempt.outcome is Outcome.CRASHED
                 if attempt.ended_ms is None and attempt.outcome is not None:
                     record.started = None  # imported without its times
                 record.errors += [attempt.error] if attempt.error else []
         if progress is not None:
             record.progress = msgspec.json.decode(progress[0], type=JobProgress)
     return record
+
+
+def finished_worker(db: sqlite3.Connection, seq: int) -> str | None:
+    """Return the worker that was running a job when it succeeded or was cancelled, if known."""
+    # In a file of an earlier format, `worker` refers to the outer query. See `legacy`.
+    query = "SELECT (SELECT worker FROM job WHERE seq=?) FROM (SELECT NULL AS worker) AS fallback"
+    worker: str | None = db.execute(query, (seq,)).fetchone()[0]
+    return worker
 
 
 def is_intact(crc: object, result: object) -> bool:

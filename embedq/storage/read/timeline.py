@@ -200,11 +200,8 @@ def listed_job(db: sqlite3.Connection, seq: int, now: int) -> JobRecord | None:
 
 
 def _last_worker(db: sqlite3.Connection, seq: int) -> str:
-    columns = {row[1] for row in db.execute("PRAGMA table_info(job)")}  # see `legacy`
-    column = "worker" if "worker" in columns else "NULL"
-    row = db.execute(f"SELECT {column} FROM job WHERE seq=?", (seq,)).fetchone()
-    if row is not None:
-        return str(row[0] or "")
+    if db.execute("SELECT 1 FROM job WHERE seq=?", (seq,)).fetchone():
+        return str(jobs.finished_worker(db, seq) or "")
     own = f"grp IN (SELECT id FROM consumer_group WHERE name='{JOB_GROUP}')"
     row = db.execute(f"SELECT attempts FROM dead WHERE seq=? AND {own}", (seq,)).fetchone()
     if row is not None:

@@ -51,6 +51,8 @@ class WaitRecord(msgspec.Struct):
     digest: str = ""
     position: int | None = None
     value: bytes | None = None
+    #: Whether a sleep precedes the retry of a step. Only `last_wait` sets it.
+    is_backoff: bool = False
 
 
 class SignalRecord(msgspec.Struct, frozen=True):
@@ -95,9 +97,13 @@ def get_wait(db: sqlite3.Connection, seq: int, name: str) -> WaitRecord | None:
 
 def last_wait(db: sqlite3.Connection, seq: int) -> WaitRecord | None:
     """Return the wait that a job reached last. A redrive can reopen an earlier one."""
-    query = f"SELECT {WAIT_COLUMNS} FROM job_wait WHERE seq=? AND name<>''"
+    query = f"SELECT {WAIT_COLUMNS},kind FROM job_wait WHERE seq=? AND name<>''"
     row = db.execute(f"{query} ORDER BY state='open' DESC,id DESC LIMIT 1", (seq,)).fetchone()
-    return None if row is None else WaitRecord(*row)
+    if row is None:
+        return None
+    wait = WaitRecord(*row[:-1])
+    wait.is_backoff = row[-1] == "backoff"
+    return wait
 
 
 def has_step_after(db: sqlite3.Connection, wait: int) -> bool:
