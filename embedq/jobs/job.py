@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import functools
 import inspect
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import datetime
 from hashlib import blake2b
 from typing import (
@@ -120,7 +120,7 @@ class Job(Generic[P, C, R]):
         check_key(self.name, "job name")
         self.queue = options.get("queue", self.name)
         self.is_async = is_async(function)
-        self.retry = options.get("retry")
+        self.retry_policy = options.get("retry")
         self.timeout = parse_timeout(options.get("timeout"))
         self.store_result = options.get("store_result", True)
         self.result_ttl_ms = _result_ttl_ms(options.get("result_ttl", "1d"))
@@ -218,7 +218,22 @@ class Job(Generic[P, C, R]):
 
     def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
         """Return the message body for a call."""
-        return self.codec.encode(args, kwargs)
+        try:
+            return self.codec.encode(args, kwargs)
+        except TypeError as error:
+            if (hint := self._misplaced_option_hint(kwargs)) is None:
+                raise
+            raise TypeError(f"{error}\nhint: {hint}") from None
+
+    def _misplaced_option_hint(self, keywords: Iterable[str]) -> str | None:
+        """Return the hint for a keyword that is an option of a call, and not a parameter."""
+        from embedq.support.equivalents import keyword_hint  # noqa: PLC0415  # lazy import
+
+        parameters = self.codec.signature.parameters
+        if any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
+            return None
+        unknown = [name for name in keywords if name not in parameters]
+        return keyword_hint(unknown, EnqueueOptions.__annotations__)
 
     def positional_names(self) -> list[str]:
         """Return the parameters that take a call's positional arguments, such as `a` and `*b`."""

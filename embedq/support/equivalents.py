@@ -143,6 +143,10 @@ EQUIVALENTS: Final[dict[str, dict[str, str]]] = {
         "map starmap": _ENQUEUE_MANY,
         "apply call_local": "call the job directly: `job(*args, **kwargs)`",
         "request": _CURRENT_JOB,
+        "retry": (
+            "inside the job, use `raise embedq.Retry(delay=60)`; other exceptions are also "
+            "retried by default"
+        ),
         "update_state": "inside the job, use `embedq.current_job().progress(3, 10)`",
         "AsyncResult": _GET_JOB,
     },
@@ -185,6 +189,14 @@ def option_hint(call: str, name: str, known: Collection[str]) -> str:
     if meant is None:
         return f"valid options: {', '.join(known)}"
     return foreign.get(meant) or f"did you mean {meant}=?"
+
+
+def keyword_hint(names: Iterable[str], options: Collection[str]) -> str | None:
+    """Return the hint for unknown keywords of `enqueue`, if one is an option of `Job.using`."""
+    known = hints("job.using") | {name: f"use job.using({name}=...).enqueue()" for name in options}
+    del known["transaction"]  # its error has a hint already
+    found = (known[name] for name in names if name in known)
+    return next((f"enqueue() takes only the function's arguments; {each}" for each in found), None)
 
 
 def misspelled(name: str, candidates: Iterable[str]) -> str | None:

@@ -104,6 +104,23 @@ def test_example_runs(code, tmp_path, monkeypatch):
             exec(code, names)
 
 
+@pytest.mark.parametrize("method", ["enqueue", "call"])
+def test_option_that_is_passed_as_an_argument(broker, method):
+    use = getattr(broker.job(lambda number: number, name="plain"), method)
+    for name in [*hints("job.using"), *EnqueueOptions.__annotations__]:
+        with pytest.raises(TypeError) as caught:
+            use(1, **{name: 1})
+        assert hints("job.using").get(name, f"job.using({name}=") in str(caught.value)
+    with pytest.raises(TypeError, match=r"using\(delay=60\)"):
+        use(countdown=1)  # reported as a missing argument
+    for function in (lambda n, countdown: countdown, lambda n, **named: named["countdown"]):
+        job = broker.job(function, name=str(id(function)))
+        assert job.enqueue(1, countdown=3).result(TIMEOUT_S) == 3
+        with pytest.raises(TypeError) as caught:
+            getattr(job, method)(countdown=3)
+        assert "hint" not in str(caught.value)
+
+
 def test_examples_with_an_outbox_and_a_running_broker(tmp_path):
     assert {RUN, *OUTBOX} <= set(EXAMPLES)
     broker = Broker(tmp_path / "q.db")
