@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from embedq.broker.features import Feature
 from embedq.broker.monitoring.processes import (
+    LISTED_MAX,
     REPORT_INTERVAL_S,
     ConsumerInfo,
     ListenerInfo,
@@ -91,6 +92,7 @@ class ProcessReporter(ServiceFactory):
                     stuck=pool.stuck,
                     pids=tuple(getattr(pool, "pids", ())),
                     jobs=pool.spec.jobs,
+                    calls=() if pool.spec.jobs is None else (*pool.running_calls()[:LISTED_MAX],),
                 )
                 for pool in pools.values()
             ),

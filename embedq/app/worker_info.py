@@ -28,6 +28,7 @@ class RunningJob(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         pid: The process that runs the handler, which can be a member of a process pool.
         started_at: When the attempt started, or was resumed.
         running_s: The seconds since then.
+        cancelled: Whether the job was cancelled by force. It occupies its worker until it returns.
     """
 
     id: str
@@ -38,6 +39,7 @@ class RunningJob(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     pid: int
     started_at: datetime
     running_s: float
+    cancelled: bool = False
 
 
 class WorkerInfo(Serializable, msgspec.Struct, frozen=True, kw_only=True):
@@ -98,6 +100,7 @@ def _worker(activity: ProcessActivity, host: Backend) -> WorkerInfo:
             pid=each.pid,
             started_at=to_datetime(each.started),
             running_s=max(0, now - each.started) / 1000,
+            cancelled=each.cancelled,
         )
         for each in activity.listed or ()
     ]

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import os
 import stat
+import threading
 import time
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeGuard
 
@@ -18,7 +19,14 @@ import click
 from embedq.cli.options import GlobalOptions
 from embedq.cli.output import Progress, note
 from embedq.clock import Clock, SystemClock
-from embedq.errors import EmbedqError, InvalidOption, QueueNotFound, StoreInUse
+from embedq.errors import (
+    EmbedqError,
+    InvalidOption,
+    NoHost,
+    QueueNotFound,
+    StoreClosed,
+    StoreInUse,
+)
 from embedq.ipc.address import is_address
 
 if TYPE_CHECKING:
@@ -33,6 +41,8 @@ if TYPE_CHECKING:
     from embedq.storage.read.reader import StoredQueue
     from embedq.storage.read.readonly import ReadOnlyStore
 
+#: Seconds after which a read-only command stops waiting for a connected host.
+OBSERVE_TIMEOUT_S: Final = 3.0
 MEMORY: Final = ":memory:"
 _REDACT_FUNCTION: Final = "EMBEDQ_REDACT_FUNCTION"
 
@@ -193,12 +203,34 @@ def open_reader(common: GlobalOptions) -> ReadOnlyStore | RemoteReader:
     return RemoteReader(click.get_current_context().with_resource(open_backend(common)))
 
 
-def observed_host(view: ReadOnlyStore | RemoteReader) -> AbstractContextManager[Backend | None]:
-    """Return a connection to the host of a reader's database, or None if there is no host."""
+@contextmanager
+def observed_host(view: ReadOnlyStore | RemoteReader) -> Iterator[Backend | None]:
+    """Yield a connection to the host of a reader's database, or None if there is no host.
+
+    Raises NoHost if a local host stops responding. Its connection can stay open in that case.
+    """
     from embedq.cli.remote_reader import RemoteReader  # noqa: PLC0415
     from embedq.ipc.client.observer import observe_host  # noqa: PLC0415
 
-    return nullcontext(view.host) if isinstance(view, RemoteReader) else observe_host(view.path)
+    if isinstance(view, RemoteReader):
+        yield view.host
+        return
+    with observe_host(view.path) as host:
+        if host is None:
+            yield None
+            return
+        deadline = threading.Timer(OBSERVE_TIMEOUT_S, host.close)
+        deadline.start()
+        try:
+            yield host
+        except StoreClosed:
+            raise NoHost(
+                f"the host of {view.path} has not responded in {OBSERVE_TIMEOUT_S:g} s",
+                hint="check whether its process is blocked, and try again",
+            ) from None
+        finally:
+            deadline.cancel()
+            deadline.join()
 
 
 @contextmanager

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from embedq.broker.features import Feature
@@ -21,6 +23,8 @@ if TYPE_CHECKING:
 IN_OUTBOX: Final = "The call is in the application's outbox, and no relay has moved it yet."
 _TIMED: Final = frozenset({"due", "retry", "step_retry", "wait"})
 _NAME_CHARS: Final = 100
+#: The generations of children whose reasons are included.
+_DEPTH: Final = 3
 
 
 class Time(NamedTuple):
@@ -38,6 +42,8 @@ class OtherJob(NamedTuple):
 
 #: Text, and the values that the dashboard renders as a local time or a link.
 Parts = list[str | Time | OtherJob]
+#: The clauses for one job, and a child that is not running either.
+_Answer = tuple[list[Parts], JobRecord | None]
 
 
 def explain(
@@ -45,14 +51,17 @@ def explain(
     connect: Callable[[], AbstractContextManager[Backend | None]],
     stored: Callable[[int], Blockers | None],
     *,
+    hide: Callable[[JobRecord], JobRecord] = lambda record: record,
     is_sandbox: bool = False,
 ) -> Parts:
     """Return why a job is not running, or an empty list if it is running or has finished.
 
     Args:
-        record: The job. The sentence quotes no other application data, except names of jobs.
-        connect: Provides the host, or None if there is none. It can raise NoHost.
+        record: The job, already redacted. The sentence quotes only names of jobs and waits.
+        connect: Provides the host, or None if there is none. After any error, the sentence has
+            only the stored reasons.
         stored: Returns the reasons that the database has without a host.
+        hide: Redacts a child of the job.
         is_sandbox: Whether handlers run only while a test waits.
     """
     if not is_waiting(record):
@@ -62,13 +71,16 @@ def explain(
     try:
         with connect() as host:
             if host is not None:
-                clauses = list(_ask_host(record, host, is_sandbox=is_sandbox))
+                ask = partial(_ask_host, host, is_sandbox=is_sandbox)
+                clauses = _with_child(record, ask, hide)
     except (NoHost, HostGone, StoreClosed):
         last = ["the process that hosts the database is not responding"]
+    except Exception as error:  # noqa: BLE001 - the job must remain readable without its host
+        cause = str(error).partition("\n")[0].removesuffix(".") or type(error).__name__
+        last = [f"the process that hosts the database cannot be reached ({cause})"]
     if clauses is None:
-        reasons = (stored(record.seq) or Blockers()).reasons
-        clauses = [*(_clause(each, record) for each in reasons), last]
-    parts = [part for clause in clauses for part in ("; ", *clause)][1:]
+        clauses = [*_with_child(record, partial(_ask_database, stored), hide), last]
+    parts = _join(clauses, "; ")
     return parts and [f"{parts[0]}"[0].upper() + f"{parts[0]}"[1:], *parts[1:], "."]
 
 
@@ -86,20 +98,58 @@ def as_text(parts: Parts, ids: MessageIds, now_ms: int) -> str | None:
     return "".join(map(text, parts)) or None
 
 
-def _ask_host(record: JobRecord, host: Backend, *, is_sandbox: bool) -> Iterator[Parts]:
+def _join(clauses: list[Parts], separator: str) -> Parts:
+    return [part for clause in clauses for part in (separator, *clause)][1:]
+
+
+def _with_child(
+    record: JobRecord,
+    ask: Callable[[JobRecord], _Answer],
+    hide: Callable[[JobRecord], JobRecord],
+    depth: int = _DEPTH,
+) -> list[Parts]:
+    """Return the clauses for a job, and one for a waiting child of its gather."""
+    clauses, child = ask(record)
+    if child is None or not depth:
+        return clauses
+    if not (reasons := _with_child(hide(child), ask, hide, depth - 1)):
+        return clauses
+    for reason in reasons:
+        reason[0] = re.sub("^the job('s)?", lambda m: "its" if m[1] else "it", f"{reason[0]}")
+    name = OtherJob(child.seq, child.name)
+    return [*clauses, ["its child ", name, " is waiting because ", *_join(reasons, ", and ")]]
+
+
+def _ask_database(stored: Callable[[int], Blockers | None], record: JobRecord) -> _Answer:
+    found = stored(record.seq) or Blockers()
+    return [_clause(each, record) for each in found.reasons], found.child
+
+
+def _ask_host(host: Backend, record: JobRecord, *, is_sandbox: bool) -> _Answer:
     is_current = host.supports(Feature.JOB_INSPECTION)
     found = host.admin.job_blockers(record.seq) if is_current else _from_older_host(record, host)
     if found is None:
-        return
+        return [], None
+    return list(_host_clauses(record, host, found, is_sandbox=is_sandbox)), found.child
+
+
+def _host_clauses(
+    record: JobRecord, host: Backend, found: Blockers, *, is_sandbox: bool
+) -> Iterator[Parts]:
     yield from (_clause(each, record) for each in found.reasons)
     queue = f"queue {record.queue!r}"
     if is_sandbox:
         if not found.reasons:
             yield ["the sandbox runs jobs only while the test waits, as in run_until_idle()"]
         return
+    is_current = host.supports(Feature.JOB_INSPECTION)
+    needs_worker = not found.claims and _TIMED.isdisjoint(each.kind for each in found.reasons)
     if problem := _worker_problem(record, host, found):
         yield [problem]
-    elif found.leases and not found.claims and _TIMED.isdisjoint(r.kind for r in found.reasons):
+    elif needs_worker and is_current and (cancelled := _cancelled_job(host, record.queue)):
+        yield [f"all workers of {queue} are busy"]
+        yield ["job ", cancelled, " was cancelled, but its function has not returned"]
+    elif needs_worker and found.leases:
         yield [f"all workers of {queue} are busy"]
     elif found.reasons:
         return
@@ -110,6 +160,13 @@ def _ask_host(record: JobRecord, host: Backend, *, is_sandbox: bool) -> Iterator
     else:
         yield ["the job waits for its turn, a limit or an ordering key"]
         yield ["the host runs an older version of embedq, which does not report the reason"]
+
+
+def _cancelled_job(host: Backend, queue: str) -> OtherJob | None:
+    """Return a job that occupies a worker of the queue after its cancellation."""
+    running = (job for each in host.admin.process_activity() for job in each.listed or ())
+    found = (job for job in running if job.cancelled and job.queue == queue)
+    return next((OtherJob(job.seq, job.job or "") for job in found), None)
 
 
 def _from_older_host(record: JobRecord, host: Backend) -> Blockers:

@@ -148,6 +148,10 @@ class ProcessPool:
         """The number of messages being handled."""
         return sum(worker.status.busy for worker in list(self._workers))
 
+    def running_calls(self) -> list[tuple[int, int]]:
+        """Return the first seq and the pid of each running handler call."""
+        return [(seq, worker.pid) for worker in list(self._workers) if (seq := worker.status.seq)]
+
     @property
     def finished(self) -> int:
         """The number of messages whose handler has finished."""

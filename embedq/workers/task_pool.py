@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import os
 import sys
 import threading
 import traceback
@@ -91,6 +92,10 @@ class TaskPool:
     def running(self) -> int:
         """The number of messages being handled."""
         return len(self._tasks)
+
+    def running_calls(self) -> list[tuple[int, int]]:
+        """Return the first seq and the pid of each running handler call."""
+        return [(each.leases[0].seq, os.getpid()) for each in list(self._tasks)]
 
     def is_current_handler(self) -> bool:
         """Whether the caller is one of this pool's handlers."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import os
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import CancelledError
@@ -119,6 +120,11 @@ class ThreadPool:
         """The number of messages being handled."""
         runs = [slot.invocation for slot in list(self._slots)]
         return sum(len(invocation.leases) for invocation in runs if invocation is not None)
+
+    def running_calls(self) -> list[tuple[int, int]]:
+        """Return the first seq and the pid of each running handler call."""
+        runs = [slot.invocation for slot in list(self._slots)]
+        return [(each.leases[0].seq, os.getpid()) for each in runs if each is not None]
 
     @property
     def ended(self) -> bool:

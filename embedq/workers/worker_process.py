@@ -448,7 +448,7 @@ class SerialExecutor:
         if route.timeout is not None:
             attempt = max(lease.attempt for lease in leases)
             self._status.timeout = route.timeout, route.retry.delay(attempt, self._rng)
-        self._status.call_started(len(leases), invocation.deadline)
+        self._status.call_started(len(leases), invocation.deadline, leases[0].seq)
         try:
             return self._interruptible(invocation)
         except (HandlerTimeout, WorkerStopped):  # Raised just after the handler returned.

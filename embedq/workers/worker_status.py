@@ -24,8 +24,9 @@ from embedq.workers.supervision import (
 )
 
 #: The number of values in `WorkerStatus`.
-CELLS: Final = 8
-_DEADLINE, _BUSY, _FINISHED, _RELEASED, _ACTION, _TIMEOUT, _RETRY_DELAY, _STOPPING = range(CELLS)
+CELLS: Final = 9
+_DEADLINE, _BUSY, _SEQ, _FINISHED, _RELEASED = range(5)
+_ACTION, _TIMEOUT, _RETRY_DELAY, _STOPPING = range(5, CELLS)
 
 
 _log = logging.getLogger("embedq.workers")
@@ -64,8 +65,9 @@ class WorkerStatus:
     def __init__(self, cells: MutableSequence[float]) -> None:
         self.cells = cells
 
-    def call_started(self, count: int, deadline: float | None) -> None:
-        """Record the start of a handler call for `count` messages."""
+    def call_started(self, count: int, deadline: float | None, seq: int = 0) -> None:
+        """Record the start of a handler call for `count` messages, of which `seq` is the first."""
+        self.cells[_SEQ] = seq
         self.cells[_BUSY] = count
         if deadline is not None:
             self.cells[_DEADLINE] = deadline
@@ -100,6 +102,11 @@ class WorkerStatus:
     def busy(self) -> int:
         """The number of messages being handled."""
         return int(self.cells[_BUSY])
+
+    @property
+    def seq(self) -> int:
+        """The first message being handled, or 0."""
+        return int(self.cells[_SEQ]) if self.busy else 0
 
     @property
     def finished(self) -> int:

@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from embedq import Broker
+from embedq import Broker, RetryPolicy
 from embedq.app.status_reader import StatusReader
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.message import draft
@@ -120,4 +120,7 @@ def test_killed_host_interrupts_only_its_own_jobs(tmp_path, start):
             "survivor": [],
         }
         assert {each.name: each.failures for each in broker.jobs.stats()}["last"] == 1
+        broker.job(print, name="last", queue="last", retry=RetryPolicy(1))
+        (failed,) = wait_until(lambda: broker.jobs.list(name="last", state="failed"))
+        assert failed.duration_s is None  # it would include the time without a host
     assert (tmp_path / ids["survivor"]).read_text() == "x"

@@ -13,6 +13,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 import embedq
+import embedq.web
 from embedq import Broker, RetryPolicy
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.dispositions import AckWithResult
@@ -27,6 +28,7 @@ from tests.cli.conftest import Command
 from tests.jobs import deploy
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
+from tests.web.harness import TOKEN, Client
 
 CAUSES = {
     "due": "not due until",
@@ -117,7 +119,7 @@ def test_waits_retries_and_the_sandbox():
         expected = {
             "sleep": r"sleeps in 'nap' until .* UTC \(in 1h 0m\)\.$",
             "signal": r"^The job waits for the signal 'go'\.$",
-            "gather": "2 of 2 children in gather 'all'",
+            "gather": "2 of 2 children in gather 'all'; its child .* because it waits for the sig",
             "step": "Step 'charge' has failed, and its retry is due at",
             "retry": "Attempt 1 has failed, and the retry is due at",
         }
@@ -127,6 +129,7 @@ def test_waits_retries_and_the_sandbox():
         for kind, pattern in expected.items():
             assert re.search(pattern, handles[kind].why_waiting())
         assert broker.workers() == []
+        assert {each.status().attempts for each in handles.values()} == {1}
 
 
 def test_missing_worker_unknown_name_and_stopped_application(path):
@@ -148,6 +151,65 @@ def test_missing_worker_unknown_name_and_stopped_application(path):
     with Broker(path) as other:  # the stopped broker asks this host
         other.wait_until_served()
         assert handle.why_waiting() == "Queue 'q' is paused; no worker consumes queue 'q'."
+
+
+def test_parent_names_the_reason_of_a_descendant(path):
+    broker, run = Broker(path, durability="normal"), Command(path)
+    leaf = broker.job(lambda: None, name="leaf")
+    middle = broker.job(lambda: embedq.gather("inner", [leaf.call()]), name="middle")
+    top = broker.job(lambda: embedq.gather("outer", [middle.call()]), name="top")
+    expected = r"'outer'; its child 'middle' .* its child 'leaf' .* because queue 'leaf' is paused"
+    with broker:
+        broker.queue("leaf").pause()
+        handle = top.enqueue()
+        wait_until(lambda: re.search(expected, handle.why_waiting() or ""))
+    assert re.search(expected, run.json("jobs", "show", handle.id)["why_waiting"])
+
+
+def test_reason_of_a_child_is_redacted(path):
+    with Broker(path, durability="normal", redact_args=["token"]) as broker:
+        child = broker.job(lambda token: embedq.wait_for(f"go {token}"), name="child")
+        calls = [child.call(token="hidden-value")]
+        handle = broker.job(lambda: embedq.gather("all", calls), name="parent").enqueue()
+        wait_until(lambda: "signal 'go " in (handle.why_waiting() or ""))
+        shown = Command(path).json("jobs", "show", handle.id)["why_waiting"]
+        page = Client(embedq.web.app(broker, token=TOKEN)).page("/job", id=handle.id)
+    for text in (shown, page):
+        assert "because it waits for the signal" in text
+        assert "hidden-value" not in text
+
+
+@pytest.mark.broker(virtual_time=True)
+def test_cancelled_job_has_a_duration_only_if_it_was_running(broker, clock):
+    finish, later = threading.Event(), RetryPolicy(base="1h", jitter="none")
+    job = broker.job(lambda hold: finish.wait() if hold else 1 / 0, name="work", retry=later)
+    retrying, running, queued = job.enqueue(False), job.enqueue(True), job.enqueue(True)
+    try:
+        await_state(running, "running")
+        clock.advance(5)
+        assert all(each.cancel(force=True) for each in (queued, retrying, running))
+        assert [each.duration_s for each in broker.jobs.list()] == [None, 5, None]
+    finally:
+        finish.set()
+
+
+@pytest.mark.parametrize("failure", ["frozen", PermissionError, embedq.InsecurePermissions])
+def test_show_reads_the_file_if_the_host_cannot_be_asked(path, monkeypatch, failure):
+    def refuse(*_):
+        raise failure("refused")
+
+    finish, run = threading.Event(), Command(path)
+    with Broker(path, durability="normal") as broker, ExitStack() as stack:
+        handle = broker.job(lambda: None, name="work").using(delay="1d").enqueue()
+        broker.wait_until_served()
+        stack.callback(finish.set)
+        if failure == "frozen":  # after the handshake, and with a connection that stays open
+            monkeypatch.setattr("embedq.cli.database.OBSERVE_TIMEOUT_S", 0.01)
+            monkeypatch.setattr(blockers, "observe_job", lambda *_: finish.wait() and None)
+        else:
+            monkeypatch.setattr("embedq.ipc.client.engine.check_user", refuse)
+        sentence = run.json("jobs", "show", handle.id)["why_waiting"]
+    assert re.fullmatch(r"The job is not due .*(not responding|reached \(refused\))\.", sentence)
 
 
 def test_key_that_a_worker_has_computed(broker):
@@ -239,7 +301,8 @@ def declare(broker, pool):
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["thread", "async", "process"])
 @pytest.mark.parametrize("role", ["host", "client"])
-def test_running_jobs_of_each_pool(job_folder, role, pool):
+def test_running_jobs_of_each_pool(job_folder, monkeypatch, role, pool):
+    monkeypatch.setattr("embedq.app.process_reporter.REPORT_INTERVAL_S", 0.05)
     with ExitStack() as stack:
         if role == "client":
             stack.enter_context(Broker(job_folder / "q.db")).wait_until_served()
@@ -259,6 +322,13 @@ def test_running_jobs_of_each_pool(job_folder, role, pool):
         assert run.json("workers")["workers"][0]["jobs"][0]["id"] == slow.id
         assert slow.id in run.ok("workers")
         assert "are busy" in run.ok("jobs", "show", last.id)
+        assert slow.cancel(force=True)
+        wait_until(lambda: f"({slow.id}) was cancelled" in last.why_waiting())
+        (worker,) = [each for each in broker.workers() if each.running]
+        (cancelled,) = worker.jobs
+        assert (worker.running, cancelled.cancelled, running.cancelled) == (1, True, False)
+        assert (cancelled.id, cancelled.pid) == (slow.id, running.pid)
+        assert "hold (cancelled)" in run.ok("workers")
         (job_folder / "finish").touch()
         last.result(TIMEOUT_S)
         for each in (handles[0], handles[50], slow):
@@ -303,12 +373,15 @@ def test_released_host(path, release_envs, version):
 
 
 @pytest.mark.slow
-def test_released_worker_is_listed_with_its_job(path, release_envs):
+@pytest.mark.parametrize("version", ["0.3.0", "current"])
+def test_worker_is_listed_with_its_job_until_it_dies(path, release_envs, monkeypatch, version):
+    monkeypatch.setattr("embedq.broker.monitoring.processes.REPORT_TTL_S", 3600)
     with Broker(path) as broker:
         broker.wait_until_served()
-        with released(path, release_envs["0.3.0"]) as process:
+        with released(path, release_envs.get(version)) as process:
             (worker,) = wait_until(lambda: [w for w in broker.workers() if w.jobs and w.hostname])
             assert (worker.pid, worker.jobs[0].name) == (process.pid, "hold")
+        wait_until(lambda: broker.workers() == [])
 
 
 deploy.declare_in_worker()

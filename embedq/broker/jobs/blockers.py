@@ -11,7 +11,6 @@ from functools import partial
 from typing import Final, Literal, NamedTuple
 
 import msgspec
-from msgspec.structs import replace
 
 from embedq.broker.core import Core
 from embedq.broker.jobs.tasks import observe_job
@@ -122,10 +121,7 @@ def _waiting_child(
         return None
     for seq in reader.read(queries.unfinished_children, parent.wait.id, _CHILDREN_EXAMINED):
         if (child := get(seq)) is not None and is_waiting(child):
-            # A sentence needs none of the application's data, which would have to be redacted.
-            return replace(
-                child, body=None, headers=None, errors=[], failures=[], signals=[], steps=[]
-            )
+            return child
     return None
 
 

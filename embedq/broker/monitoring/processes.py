@@ -13,13 +13,16 @@ from embedq.support.locks import new_lock
 REPORT_INTERVAL_S: Final = 2.0
 #: A client that has not reported for this many seconds is no longer listed.
 REPORT_TTL_S: Final = 7.0
+#: How many running messages are listed per process.
+LISTED_MAX: Final = 100
 
 
 class ConsumerInfo(msgspec.Struct, frozen=True, kw_only=True):
     """One consumer. `pool` is "thread", "async" or "process"; `pids` are its worker processes.
 
     `jobs` names the jobs whose default queue this is. It is None for a consumer that runs no
-    jobs, and in release 0.2.0.
+    jobs, and in release 0.2.0. `calls` has the seq and pid of up to `LISTED_MAX` running jobs.
+    It reveals those that continue after their cancellation.
     """
 
     name: str
@@ -31,6 +34,7 @@ class ConsumerInfo(msgspec.Struct, frozen=True, kw_only=True):
     stuck: int
     pids: tuple[int, ...] = ()
     jobs: tuple[str, ...] | None = None
+    calls: tuple[tuple[int, int], ...] = ()
 
 
 class ListenerInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,6 +70,10 @@ class ClientSession(Protocol):
     token: bytes
     supervisor: bytes | None
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether the client's connection is open."""
+
 
 class ProcessRegistry:
     """Keeps the latest report of each client in memory. Thread-safe."""
@@ -89,10 +97,13 @@ class ProcessRegistry:
                 self._reports[key] = (self._monotonic() + REPORT_TTL_S, info)
 
     def processes(self) -> list[ProcessInfo]:
-        """Return the host's own broker, if it is running, and then the clients."""
+        """Return the host's own broker, if it is running, and then the connected clients."""
         with self._lock:
             self._expire()
-            clients = [info for _, info in self._reports.values()]
+            reports = [info for _, info in self._reports.values()]
+        connected = [each for each in self.client_sessions() if each.is_connected]
+        sessions, pids = {each.id for each in connected}, {each.pid for each in connected}
+        clients = [r for r in reports if (r.session in sessions if r.session else r.pid in pids)]
         describe = self.describe_host
         return clients if describe is None else [describe(), *clients]
 

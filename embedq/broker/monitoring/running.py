@@ -5,16 +5,12 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from itertools import groupby
-from typing import Final
 
 import msgspec
 
 from embedq.broker.core import Core
-from embedq.broker.monitoring.processes import ClientSession, ProcessInfo
-from embedq.storage.read.running import OpenDelivery, names_of, open_deliveries
-
-#: How many running messages are listed per process.
-LISTED_MAX: Final = 100
+from embedq.broker.monitoring.processes import LISTED_MAX, ClientSession, ProcessInfo
+from embedq.storage.read.running import OpenDelivery, cancelled_calls, names_of, open_deliveries
 
 
 class RunningRecord(msgspec.Struct, frozen=True):
@@ -27,6 +23,8 @@ class RunningRecord(msgspec.Struct, frozen=True):
     started: int
     worker: str
     pid: int
+    #: The job was cancelled by force, but its function has not returned.
+    cancelled: bool = False
 
 
 class ProcessActivity(msgspec.Struct):
@@ -67,7 +65,19 @@ def process_activity(engine: Core) -> list[ProcessActivity]:
             records.append(
                 RunningRecord(row.seq, *name, row.attempt, row.started, row.worker, pid)
             )
+    for activity in reported:
+        _add_cancelled(engine, activity)
     return found
+
+
+def _add_cancelled(engine: Core, activity: ProcessActivity) -> None:
+    """Add the jobs that have no lease but still occupy a worker, as of the latest report."""
+    pids = dict(call for each in activity.process.consumers for call in each.calls)
+    rows = engine.reader.read(cancelled_calls, list(pids))
+    cancelled = [RunningRecord(*row, pids[row[0]], cancelled=True) for row in rows]
+    activity.running += len(cancelled)
+    records = sorted([*(activity.listed or ()), *cancelled], key=lambda each: each.started)
+    activity.listed = records[:LISTED_MAX]
 
 
 def _running(engine: Core) -> list[tuple[int, int]]:

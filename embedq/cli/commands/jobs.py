@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from embedq.broker.jobs.blockers import Blockers, stored_blockers
+from embedq.broker.redactor import Redactor
 from embedq.cli import database, output
 from embedq.cli.formatting import (
     ABSENT,
@@ -166,7 +167,7 @@ def show(common: GlobalOptions, job_id: str) -> None:
     timeline = TimelineBuilder(stored, redactor, view.ids, signatures, view.now_ms()).build(
         history
     )
-    status, why = job_status(record, view.ids), _why_waiting(view, record)
+    status, why = job_status(record, view.ids), _why_waiting(view, record, redactor)
     workers = failure_workers(record, history)
     if common.json:
         document = status.to_dict()
@@ -193,7 +194,10 @@ def show(common: GlobalOptions, job_id: str) -> None:
         ("attempts", str(status.attempts)),
         ("worker", history.worker or ABSENT),
         ("enqueued", timestamp(record.enqueued)),
-        ("times out" if wait and wait.kind in {"gather", "signal"} else "due", timestamp(record.due)),
+        (
+            "times out" if wait and wait.kind in {"gather", "signal"} else "due",
+            timestamp(record.due),
+        ),
         ("started", timestamp(record.started)),
         ("finished", timestamp(record.finished)),
         ("duration", elapsed(status.duration_s)),
@@ -232,11 +236,13 @@ def _history(view: ReadOnlyStore | RemoteReader, record: JobRecord) -> TimelineR
         return TimelineRecord(entries, len(record.steps))
 
 
-def _why_waiting(view: ReadOnlyStore | RemoteReader, record: JobRecord) -> str | None:
+def _why_waiting(
+    view: ReadOnlyStore | RemoteReader, record: JobRecord, redactor: Redactor
+) -> str | None:
     def stored(seq: int) -> Blockers | None:
         return None if isinstance(view, RemoteReader) else stored_blockers(view, seq)
 
-    parts = explain(record, partial(database.observed_host, view), stored)
+    parts = explain(record, partial(database.observed_host, view), stored, hide=redactor.job)
     return as_text(parts, view.ids, view.now_ms())
 
 

@@ -156,8 +156,9 @@ def _status(queue: QueueCount) -> str:
 def stats(common: GlobalOptions, queue: str | None) -> None:
     """Show message counts per consumer group, for QUEUE or for all queues.
 
-    WAITING includes DELAYED messages, which are not due yet, and INTERRUPTED messages, which were
-    leased when a host crashed and will be redelivered. LEASED messages are being handled now.
+    WAITING includes DELAYED and INTERRUPTED. DELAYED messages are not due yet, because of a delay,
+    the backoff of a retry or the suspension of a job. INTERRUPTED messages were leased when a host
+    crashed and will be redelivered. LEASED messages are being handled now.
     DEAD counts dead letters; list them with `embedq dead list`. OLDEST is the age of the oldest
     unsettled message, and OVERDUE the longest time that a waiting message has been due.
     """

@@ -46,7 +46,7 @@ def _lines(worker: WorkerInfo) -> Iterator[str]:
     rows = [
         (
             job.id,
-            ABSENT if job.name is None else truncate(job.name),
+            ABSENT if job.name is None else truncate(job.name) + " (cancelled)" * job.cancelled,
             job.queue,
             str(job.attempt),
             age(job.running_s),

@@ -45,3 +45,14 @@ def names_of(
         "WHERE m.seq=? AND g.id=?"
     )
     return [db.execute(query, (each.seq, each.group)).fetchone() for each in deliveries]
+
+
+def cancelled_calls(
+    db: sqlite3.Connection, seqs: Sequence[int]
+) -> list[tuple[int, str, str, int, int, str]]:
+    """Return the seq, queue, name, attempt, start and worker of jobs cancelled while running."""
+    query = (
+        "SELECT seq,queue,name,attempts,started,worker FROM job "
+        "WHERE seq=? AND state='cancelled' AND started IS NOT NULL AND worker IS NOT NULL"
+    )
+    return [row for seq in seqs for row in db.execute(query, (seq,))]

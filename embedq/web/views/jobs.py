@@ -66,7 +66,12 @@ def job_detail(context: Context) -> Response:
     return context.render(
         "job.html",
         job=job_status(shown, reader.ids),
-        why=explain(shown, partial(_host, context), partial(stored_blockers, reader)),
+        why=explain(
+            shown,
+            partial(_host, context),
+            partial(stored_blockers, reader),
+            hide=context.redact.job,
+        ),
         timeline=timeline,
         axis=time_axis(timeline.entries),
         worker=history.worker,
