@@ -42,14 +42,14 @@ class JobRouter:
     def attempt_limits(self) -> dict[str, int | None]:
         """Return each job's attempt limit; 0 means unlimited, and None the queue's default."""
         return {
-            name: None if job.retry_policy is None else job.retry_policy.stored_max_attempts
+            name: None if job.retry is None else job.retry.stored_max_attempts
             for name, job in dict(self._jobs).items()  # another thread may declare a job
         }
 
     def _make_route(self, job: AnyJob) -> Route:
         is_async = self._signature.is_async or _runs_on_loop(job)
         call = make_handler(self._jobs, is_async=True) if is_async else self._signature.call
-        retry = job.retry_policy or RetryPolicy()
+        retry = job.retry or RetryPolicy()
         return Route(call, is_async, job.timeout, retry, strict_timeout=True, job=job.name)
 
 
@@ -68,13 +68,13 @@ def consumer_spec(
     if options.get("pool") == "process":
         for job in members:
             reference_to(job.function, queue, JOB_GROUP, job.name)
-    policy = members[0].retry_policy
+    policy = members[0].retry
     spec = make_spec(
         make_handler(jobs, is_async=all(job.is_async for job in members)),
         queue=queue,
         group=JOB_GROUP,
         name=queue if any(job.name == queue for job in members) else f"{queue} jobs",
-        retry=policy if all(job.retry_policy == policy for job in members) else None,
+        retry=policy if all(job.retry == policy for job in members) else None,
         timeout=min((job.timeout for job in members if job.timeout), default=None),
         **options,
     )

@@ -120,7 +120,7 @@ class Job(Generic[P, C, R]):
         check_key(self.name, "job name")
         self.queue = options.get("queue", self.name)
         self.is_async = is_async(function)
-        self.retry_policy = options.get("retry")
+        self.retry = options.get("retry")
         self.timeout = parse_timeout(options.get("timeout"))
         self.store_result = options.get("store_result", True)
         self.result_ttl_ms = _result_ttl_ms(options.get("result_ttl", "1d"))

@@ -143,10 +143,6 @@ EQUIVALENTS: Final[dict[str, dict[str, str]]] = {
         "map starmap": _ENQUEUE_MANY,
         "apply call_local": "call the job directly: `job(*args, **kwargs)`",
         "request": _CURRENT_JOB,
-        "retry": (
-            "inside the job, use `raise embedq.Retry(delay=60)`; other exceptions are also "
-            "retried by default"
-        ),
         "update_state": "inside the job, use `embedq.current_job().progress(3, 10)`",
         "AsyncResult": _GET_JOB,
     },

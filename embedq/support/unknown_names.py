@@ -21,7 +21,7 @@ FOREIGN_ATTRIBUTES: Final = {
     """,
     "Job": """
         delay apply_async schedule delay_on_commit s si signature map starmap apply call_local
-        request retry update_state AsyncResult
+        request update_state AsyncResult
     """,
     "JobHandle": """
         get wait return_value latest_result ready successful is_finished failed is_failed state
