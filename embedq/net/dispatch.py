@@ -415,7 +415,7 @@ class Dispatcher:
 
     @property
     def has_consumers(self) -> bool:
-        """Whether a client was served recently, or a subscription has room in its window."""
+        """Whether a client polled or was served recently, or a subscription has demand."""
         return self.wait_budget.is_active or any(each.demand for each in self._subscriptions)
 
     def subscribe(self, subscription: Subscription) -> None:
@@ -428,6 +428,7 @@ class Dispatcher:
     def take(self, take: TakeRequest) -> None:
         """Queue a request for messages that are ready now."""
         self._takes.append(take)
+        self.wait_budget.mark_active()
         self.wake()
 
     async def take_successors(self, take: TakeRequest, held: Sequence[Delivery]) -> None:

@@ -146,7 +146,7 @@ class Network:
         self.loop.set_exception_handler(self.accept_errors.handle)
         self._stopped = self.loop.create_future()
         self.names = QueueResolver(self.backend, self.loop)
-        self.puts = PutBatcher(self.backend, self.loop, self._ready_groups)
+        self.puts = PutBatcher(self.backend, self.loop, self.names, self._ready_groups)
         self.timers = Timers(self.loop, self.monotonic)
         self._ready.set()
 

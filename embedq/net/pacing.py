@@ -43,11 +43,11 @@ class WaitBudget:
 
     @property
     def is_active(self) -> bool:
-        """Whether a consumer was served recently, and is thus expected to request more."""
+        """Whether a consumer polled or was served recently, and is thus expected to continue."""
         return _now() - self._active_at < MAX_WAIT_S
 
     def mark_active(self) -> None:
-        """Record that a consumer was served."""
+        """Record that a consumer polled or was served."""
         self._active_at = _now()
 
     def earn(self, sizes: Sequence[int], commit_s: float) -> None:

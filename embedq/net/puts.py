@@ -13,6 +13,7 @@ from embedq.errors import EmbedqError, QueueFull
 from embedq.message import Draft, Receipt
 from embedq.net.errors import as_error, log_callback_error
 from embedq.net.pacing import Pacer, ReadyGroups
+from embedq.net.queues import QueueResolver
 
 PutCallback = Callable[[Receipt | EmbedqError], object]
 
@@ -30,13 +31,22 @@ _Put = tuple[Draft, PutCallback, Producer]
 
 
 class PutBatcher:
-    """Commits the puts of one loop iteration together. Use it only on the listener thread."""
+    """Commits the puts of one loop iteration together. Use it only on the listener thread.
+
+    A put never overtakes an earlier request to consume from its queue. Until the request's group
+    has been looked up, pacing ignores the consumer, and a new group would start after the put.
+    """
 
     def __init__(
-        self, backend: Backend, loop: asyncio.AbstractEventLoop, ready_groups: ReadyGroups
+        self,
+        backend: Backend,
+        loop: asyncio.AbstractEventLoop,
+        names: QueueResolver,
+        ready_groups: ReadyGroups,
     ) -> None:
         self._backend = backend
         self._loop = loop
+        self._names = names
         self._max_messages = backend.limits.batch_messages
         self._max_bytes = backend.limits.group_max_bytes
         self._buffered: dict[QueueHandle, list[_Put]] = {}
@@ -94,7 +104,9 @@ class PutBatcher:
         for queue, puts in buffered.items():
             if queue in self._paced:
                 self._paced[queue] += puts
-            elif _drops(queue) and self._ready_groups(queue.name):
+            elif self._names.group_lookups(queue.name) or (
+                _drops(queue) and self._ready_groups(queue.name)
+            ):
                 self._paced[queue] = puts
                 self._start(self._store_paced(queue))
             else:
@@ -121,19 +133,27 @@ class PutBatcher:
             puts = puts[len(batch) :]
 
     async def _store_paced(self, queue: QueueHandle) -> None:
-        """Store the puts of all producers in order, as fast as the subscribers take them."""
-        puts, pacer = self._paced[queue], self._pacers[queue.name]
+        """Store the puts of all producers in order, as soon as the consumers are ready."""
+        puts = self._paced[queue]
         try:
-            while puts and _drops(queue):
-                limit = min(len(puts), self._max_messages, queue.policy.max_length or 1)
-                batch = _next_batch(puts, await pacer.admit(queue, limit), self._max_bytes)
+            while puts:
+                count = len(puts)  # puts that arrive during the wait may follow another lookup
+                if lookups := self._names.group_lookups(queue.name):
+                    await asyncio.wait(lookups)
+                if not _drops(queue):
+                    self._submit(queue, puts[:count])
+                    del puts[:count]
+                    continue
+                limit = min(count, self._max_messages, queue.policy.max_length or 1)
+                admitted = await self._pacers[queue.name].admit(queue, limit)
+                batch = _next_batch(puts, admitted, self._max_bytes)
                 del puts[: len(batch)]
                 if batch := self._divert_to_backlogs(queue, batch):
                     await self._store(queue, batch)
         except Exception as error:  # noqa: BLE001  # no put may stay unanswered
             self._report(self._paced.pop(queue), as_error(error))
         else:
-            self._submit(queue, self._paced.pop(queue))
+            del self._paced[queue]
 
     def _start(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._loop.create_task(coroutine)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, cast
 
 from embedq.broker.admin import Admin
@@ -91,6 +91,7 @@ class QueueResolver:
         self._queues: dict[str, QueueHandle] = {}
         self._groups: dict[tuple[str, str], GroupHandle] = {}
         self._waiting: dict[_Key, list[Callable[[Any], object]]] = {}
+        self._group_lookups: dict[str, set[asyncio.Future[Any]]] = {}
 
     def queue(
         self,
@@ -126,6 +127,10 @@ class QueueResolver:
         else:
             self._start_lookup((queue, group, create, create_group), then)
 
+    def group_lookups(self, queue: str) -> Collection[asyncio.Future[Any]]:
+        """Return the pending lookups of a queue's groups. Awaiting one includes its callbacks."""
+        return tuple(self._group_lookups.get(queue, ()))
+
     def forget(self, queue: str, group: str) -> None:
         """Drop a removed group from the cache."""
         self._groups.pop((queue, group), None)
@@ -142,6 +147,9 @@ class QueueResolver:
             return
         found = self._loop.run_in_executor(None, self._look_up, key)
         self._waiting[key] = [then]
+        name, group, _, _ = key
+        if group is not None:
+            self._group_lookups.setdefault(name, set()).add(found)
         found.add_done_callback(lambda future: self._lookup_done(key, future))
 
     def _look_up(self, key: _Key) -> QueueHandle | GroupHandle:
@@ -156,12 +164,16 @@ class QueueResolver:
 
     def _lookup_done(self, key: _Key, future: asyncio.Future[Any]) -> None:
         waiting = self._waiting.pop(key)
+        name, group, _, _ = key
+        if group is not None:
+            self._group_lookups[name].remove(future)
+            if not self._group_lookups[name]:
+                del self._group_lookups[name]
         error = None if future.cancelled() else future.exception()
         if future.cancelled() or error is not None:
             result: object = as_error(error)
         else:
             result = future.result()
-            name, group, _, _ = key
             if group is None:
                 self._queues[name] = future.result()
             else:
