@@ -345,7 +345,7 @@ class StorageError(EmbedqError):
 
 
 class StoreBusy(StorageError):
-    """Another program held the database lock for longer than `busy_timeout_s`."""
+    """Another program held a lock for longer than `busy_timeout_s`, or PostgreSQL is down."""
 
     code = "store_busy"
     retryable = True

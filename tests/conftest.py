@@ -18,6 +18,7 @@ from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
 from embedq.ipc.rpc import method_specs
 from tests import processes, released
+from tests.postgres import Server, find_programs
 
 IN_CI = bool(os.environ.get("CI"))
 
@@ -130,6 +131,22 @@ def engine(clock):
 
 
 @pytest.fixture(scope="session")
+def postgres():
+    pytest.importorskip("psycopg")
+    programs = find_programs()
+    if programs is None:
+        pytest.skip("the PostgreSQL server is not installed: initdb was not found")
+    with Server(programs) as server:
+        yield server
+
+
+@pytest.fixture
+def postgres_url(postgres):
+    """The URL of a schema that does not exist yet."""
+    return postgres.new_schema()
+
+
+@pytest.fixture(scope="session")
 def release_envs(tmp_path_factory):
     """For each released version, the environment in which a subprocess imports that release.
 
@@ -151,6 +168,13 @@ def released_env(release_envs):
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run Spark tests first, so that they share one JVM, and other long tests next."""
     items.sort(key=_sort_key)
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Keep the tests that need a PostgreSQL server out of the fast selections."""
+    if "postgres" in getattr(item, "fixturenames", ()):
+        item.add_marker(pytest.mark.slow)
+        item.add_marker(pytest.mark.system)
 
 
 def pytest_collection_finish() -> None:

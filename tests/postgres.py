@@ -56,6 +56,7 @@ class Server:
 
     def start(self):
         command = [self._programs / "postgres", "-D", "data", "-h", "", "-k", self.folder]
+        command.append("-F")  # without fsync, which only a crash of the machine would need
         with (self.folder / "log").open("a") as log:
             self._process = subprocess.Popen([*command, "-p", "5432"], stderr=log, **self._options)
         wait_until(lambda: self._accepts_connections(self._process, self.url("postgres")))
@@ -79,6 +80,10 @@ class Server:
 
     def url(self, database):
         return f"postgresql://test@/{database}?host={self.folder}&port=5432"
+
+    def new_schema(self):
+        """Return the URL of a store that does not exist yet."""
+        return f"{self.url('postgres')}&schema=store{next(self._numbers)}"
 
     def create_database(self, encoding="UTF8"):
         """Return the URL of a new, empty database."""

@@ -31,7 +31,7 @@ SETTINGS: Final = frozenset({"max_crashes", "lease_ms", "dedup_window_ms"})
 def load_defaults(store: Store) -> QueueDefaults:
     """Read the defaults from the store."""
     key = (QUEUE_DEFAULTS_KEY,)
-    row = store.query(lambda db: db.execute(statements.META_GET, key).fetchone())
+    row = store.query(lambda db: db.execute(statements.META_GET_TEXT, key).fetchone())
     try:
         return QueueDefaults() if row is None else msgspec.json.decode(row[0], type=QueueDefaults)
     except (msgspec.MsgspecError, InvalidOption, TypeError, UnicodeError) as error:

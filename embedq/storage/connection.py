@@ -22,6 +22,7 @@ from embedq.errors import (
     StoreFull,
     UnsupportedPlatform,
 )
+from embedq.storage.database import ServerError
 from embedq.storage.disk import descriptors
 from embedq.storage.inherited import INHERITED
 from embedq.support.fork import immortalise
@@ -41,7 +42,7 @@ _DESCRIPTORS_NEEDED = 4
 
 #: Errors that a statement can raise. An SQLite message that quotes a damaged schema may not be
 #: valid UTF-8.
-ERRORS = (sqlite3.Error, UnicodeDecodeError)
+ERRORS = (sqlite3.Error, UnicodeDecodeError, ServerError)
 
 #: Errors raised while decoding a row whose values have unexpected types.
 DECODE_ERRORS = (TypeError, ValueError, LookupError)
@@ -198,6 +199,8 @@ _EXTENDED_CODES: dict[int, tuple[type[StorageError], str]] = {
 
 def translate_error(error: Exception, path: str) -> StorageError:
     """Convert one of ERRORS or DECODE_ERRORS to a StorageError."""
+    if isinstance(error, ServerError):
+        return error.translated
     if isinstance(error, DECODE_ERRORS):
         return StoreCorrupt(f"{path}: the schema or a stored value is damaged ({error})")
     code = getattr(error, "sqlite_errorcode", None)

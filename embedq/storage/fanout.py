@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import sqlite3
-
 from embedq.storage import statements as sql
 from embedq.storage.catalogue import Catalogue
+from embedq.storage.database import Connection
 
 #: With fewer groups, checking all of them in the DELETE statement is faster.
 _MIN_GROUPS = 32
@@ -16,7 +15,7 @@ _IS_UNSETTLED = (
 
 
 def deletion_candidates(
-    connection: sqlite3.Connection, catalogue: Catalogue, group: int, seqs: list[int]
+    connection: Connection, catalogue: Catalogue, group: int, seqs: list[int]
 ) -> list[int]:
     """Filter messages that `group` has settled, dropping those that another group still needs.
 

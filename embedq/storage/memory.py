@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sqlite3
 import weakref
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, TypeVar
@@ -11,10 +10,11 @@ from typing import TYPE_CHECKING, TypeVar
 from embedq.errors import InvalidOption, StoreClosed
 from embedq.storage import schema
 from embedq.storage.connection import open_memory
+from embedq.storage.database import Connection
 from embedq.storage.ops import Op, PutPlain
 from embedq.storage.read import queries
 from embedq.storage.rows import Tally
-from embedq.storage.sqlite import SqlStore
+from embedq.storage.sql_store import SqlStore
 from embedq.support.fork import on_fork
 from embedq.support.locks import new_rlock
 
@@ -63,11 +63,11 @@ class MemoryStore(SqlStore):
         with self._mutex:
             super().settle_interrupted()
 
-    def _query_writer(self, query: Callable[[sqlite3.Connection], T]) -> T:
+    def _query_writer(self, query: Callable[[Connection], T]) -> T:
         with self._mutex:
             return super()._query_writer(query)
 
-    def _read(self, query: Callable[[sqlite3.Connection], T]) -> T:
+    def _read(self, query: Callable[[Connection], T]) -> T:
         return self._query_writer(query)
 
     def begin_tally(self) -> Callable[[], Tally]:

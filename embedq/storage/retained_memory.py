@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Callable
 from typing import TypeVar
 
 from embedq.clock import Clock, SystemClock
 from embedq.errors import StoreClosed
 from embedq.ids import MessageIds
+from embedq.storage.database import Connection
 from embedq.storage.memory import MemoryStore
 from embedq.storage.read.reader import DatabaseReader
 
@@ -28,6 +28,6 @@ class RetainedMemoryStore(MemoryStore):
         """Return a reader that also works after `close`."""
         return DatabaseReader(self._read_retained, MessageIds(self.key), clock or SystemClock())
 
-    def _read_retained(self, query: Callable[[sqlite3.Connection], T]) -> T:
+    def _read_retained(self, query: Callable[[Connection], T]) -> T:
         with self._mutex:
             return query(self.connection)

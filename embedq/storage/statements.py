@@ -1,4 +1,4 @@
-"""SQL statements for reading, and those that several modules of `ops` share.
+"""SQL statements for reading, and those that several modules of `ops` share. See also `dialect`.
 
 Multi-row statements come in a few fixed sizes. One statement for 100 rows uses 10-30% less CPU
 than 100 statements and releases the GIL only once. Do not use numbered placeholders: Python 3.12.0
@@ -7,8 +7,19 @@ to 3.12.3 emit a DeprecationWarning for them.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import cache
 
+from embedq.storage.dialect import (
+    META_BLOB,
+    META_TEXT,
+    NOT_INDEXED,
+    exists,
+    greatest,
+    joined,
+    lookup,
+    replace,
+)
 from embedq.storage.rows import SUSPENDED
 
 #: Sizes of multi-row statements. Any number of rows is a sum of these.
@@ -32,7 +43,7 @@ def insert_plain(rows: int) -> str:
     values = ",".join(f"({n},?,?)" for n in range(rows))
     return (
         "INSERT INTO msg(seq,queue,put_at,kind,crc,body) "
-        f"SELECT ?+column1,?,?,?,column2,column3 FROM (VALUES {values})"
+        f"SELECT ?+column1,?,?,?,column2,column3 FROM (VALUES {values}) v"
     )
 
 
@@ -66,33 +77,35 @@ def placeholders(size: int) -> str:
     return ",".join("?" * size)
 
 
+def is_in(tables: Iterable[str], seq: str) -> str:
+    """Return the condition that one of the tables has a row for the qualified column `seq`."""
+    return f"({' OR '.join(exists(f'{table} o WHERE o.seq={seq}') for table in tables)})"
+
+
+def settled_by(group: str) -> str:
+    """Return the condition that a delivery to `group` has settled the row of `msg`."""
+    return exists(f"delivery d WHERE d.seq=msg.seq AND d.grp={group} AND d.outcome>=10")
+
+
+_UNSETTLED_GROUP = f"g.queue=msg.queue AND g.floor<msg.seq AND NOT {settled_by('g.id')}"
 #: True for a row of msg that some group has not settled.
-UNSETTLED = (
-    "EXISTS (SELECT 1 FROM consumer_group g WHERE g.queue=msg.queue AND g.floor<msg.seq "
-    "AND NOT EXISTS (SELECT 1 FROM delivery d "
-    "WHERE d.seq=msg.seq AND d.grp=g.id AND d.outcome>=10))"
-)
+UNSETTLED = exists(f"consumer_group g WHERE {_UNSETTLED_GROUP}")
+_IS_ORPHANED = f"NOT {exists('msg WHERE msg.seq=delivery.seq')}"
 
 
 @cache
 def delete_orphaned_deliveries(size: int) -> str:
     """Delete the deliveries of the given seqs whose message no longer exists."""
-    return (
-        f"DELETE FROM delivery WHERE seq IN ({placeholders(size)}) "
-        "AND NOT EXISTS (SELECT 1 FROM msg WHERE msg.seq=delivery.seq)"
-    )
+    return f"DELETE FROM delivery WHERE seq IN ({placeholders(size)}) AND {_IS_ORPHANED}"
 
 
 COLLECT_MESSAGES = (
     "DELETE FROM msg WHERE queue=? AND seq>? AND seq<=? "
     f"AND EXISTS (SELECT 1 FROM consumer_group g WHERE g.queue=msg.queue) AND NOT {UNSETTLED}"
 )
-COLLECT_DELIVERIES = (
-    "DELETE FROM delivery WHERE seq>? AND seq<=? "
-    "AND NOT EXISTS (SELECT 1 FROM msg WHERE msg.seq=delivery.seq)"
-)
+COLLECT_DELIVERIES = f"DELETE FROM delivery WHERE seq>? AND seq<=? AND {_IS_ORPHANED}"
 FIRST_IN_RANGE = (
-    "SELECT seq FROM msg NOT INDEXED WHERE queue=? AND seq>? AND seq<=? ORDER BY seq LIMIT 1"
+    f"SELECT seq FROM msg {NOT_INDEXED} WHERE queue=? AND seq>? AND seq<=? ORDER BY seq LIMIT 1"
 )
 FIRST_IN_RANGE_SINCE = FIRST_IN_RANGE.replace("ORDER", "AND put_at>=? ORDER")
 
@@ -119,14 +132,14 @@ def select_messages(size: int) -> str:
 SELECT_MESSAGE = f"SELECT {_COLUMNS} FROM msg WHERE seq=?"
 SELECT_MESSAGES_BETWEEN = f"SELECT {_COLUMNS} FROM msg WHERE seq BETWEEN ? AND ?"
 
-RANGE = f"SELECT {_COLUMNS} FROM msg NOT INDEXED WHERE queue=? AND seq>? ORDER BY seq LIMIT ?"
+RANGE = f"SELECT {_COLUMNS} FROM msg {NOT_INDEXED} WHERE queue=? AND seq>? ORDER BY seq LIMIT ?"
 
 #: Returns one row with two comma-separated lists: all seqs, and those with an ordering key.
 #: sqlite3 releases the GIL for each row, and can wait 5 ms each time to get it back.
-_JOINED = "SELECT group_concat(seq),group_concat(seq) FILTER (WHERE okey IS NOT NULL) FROM ({})"
+_JOINED = f"SELECT {joined('seq', ',')},{joined('seq', ',', 'okey IS NOT NULL')} FROM ({{}}) m"
 #: Scans the table, so that plain puts have no index to maintain.
 LOAD_PLAIN = _JOINED.format(
-    "SELECT seq,okey FROM msg NOT INDEXED WHERE seq>? AND seq<=? AND queue=? AND priority=0 "
+    f"SELECT seq,okey FROM msg {NOT_INDEXED} WHERE seq>? AND seq<=? AND queue=? AND priority=0 "
     "AND (due IS NULL OR okey IS NOT NULL) ORDER BY seq LIMIT ?"
 )
 #: Uses msg_priority.
@@ -141,8 +154,8 @@ LOAD_DELAYED = (
 )
 _RETRIES = (
     "SELECT d.seq,m.priority,d.due,m.max_attempts,m.okey,d.attempt,d.crashes,d.epoch,d.counter,"
-    "d.outcome FROM delivery d JOIN msg m ON m.seq=d.seq WHERE d.grp=? AND d.due IS NOT NULL "
-    "AND (d.due,d.seq)>(?,?) "
+    f"d.outcome FROM delivery d {lookup('msg m', 'm.seq=d.seq')} "
+    "WHERE d.grp=? AND d.due IS NOT NULL AND (d.due,d.seq)>(?,?) "
 )
 #: Uses delivery_due.
 LOAD_RETRIES = f"{_RETRIES}AND d.due<>{SUSPENDED} ORDER BY d.due,d.seq LIMIT ?"
@@ -152,13 +165,12 @@ LOAD_TAIL = f"{_RETRIES}AND d.due<0 ORDER BY d.due,d.seq LIMIT ?"
 LOAD_KEY = (
     "SELECT seq,priority,due,max_attempts FROM msg "
     "WHERE queue=? AND okey=? AND okey IS NOT NULL "
-    "AND seq>? AND NOT EXISTS (SELECT 1 FROM delivery d "
-    "WHERE d.seq=msg.seq AND d.grp=? AND d.outcome>=10) ORDER BY seq LIMIT 1"
+    f"AND seq>? AND NOT {settled_by('?')} ORDER BY seq LIMIT 1"
 )
 #: Uses msg_key.
 KEY_RUN = (
-    "SELECT seq,ifnull(due,0)>? OR EXISTS (SELECT 1 FROM delivery d WHERE d.seq=msg.seq "
-    "AND d.grp=?) FROM msg WHERE queue=? AND okey=? AND okey IS NOT NULL AND seq>? "
+    f"SELECT seq,coalesce(due,0)>? OR {exists('delivery d WHERE d.seq=msg.seq AND d.grp=?')} "
+    "FROM msg WHERE queue=? AND okey=? AND okey IS NOT NULL AND seq>? "
     "ORDER BY seq LIMIT ?"
 )
 WAITING = "SELECT seq,priority,okey,due,max_attempts FROM msg WHERE seq=?"
@@ -185,7 +197,10 @@ _DELIVERIES = f"SELECT {DELIVERY_COLUMNS} FROM delivery WHERE seq=? AND +attempt
 DELIVERIES = f"{_DELIVERIES} ORDER BY grp,attempt"
 DELIVERIES_OF = f"{_DELIVERIES} AND grp=? ORDER BY attempt"
 #: Like UNSETTLED, but ignoring offset groups.
-_AWAITED = f"{UNSETTLED[:-1]} AND NOT EXISTS (SELECT 1 FROM meta WHERE key='held:'||g.id))"
+_AWAITED = exists(
+    f"consumer_group g WHERE {_UNSETTLED_GROUP} "
+    "AND NOT EXISTS (SELECT 1 FROM meta WHERE key='held:'||g.id)"
+)
 #: Uses msg_expires.
 EXPIRED = (
     "SELECT expires,seq,queue FROM msg WHERE expires>? AND expires<=? "
@@ -196,21 +211,20 @@ EXPIRED = (
 EXPIRED_AT = EXPIRED.replace("expires>? AND ", "expires=? AND seq>? AND +")
 UNSETTLED_GROUPS = (
     "SELECT g.id FROM msg JOIN consumer_group g ON g.queue=msg.queue AND g.floor<msg.seq "
-    "WHERE msg.seq=? AND NOT EXISTS (SELECT 1 FROM delivery d "
-    "WHERE d.seq=msg.seq AND d.grp=g.id AND d.outcome>=10) ORDER BY g.id"
+    f"WHERE msg.seq=? AND NOT {settled_by('g.id')} ORDER BY g.id"
 )
 PRESENT = "SELECT seq FROM msg WHERE seq=? AND queue=?"
 
 # -------------------------------------------------------------------------- counting
 
-RANGE_END = "SELECT max(seq) FROM (SELECT seq FROM msg WHERE seq>? ORDER BY seq LIMIT ?)"
+RANGE_END = "SELECT max(seq) FROM (SELECT seq FROM msg WHERE seq>? ORDER BY seq LIMIT ?) m"
 TALLY_QUEUES = (
-    "SELECT queue,count(*),min(seq),max(seq) FROM msg NOT INDEXED "
+    f"SELECT queue,count(*),min(seq),max(seq) FROM msg {NOT_INDEXED} "
     "WHERE seq>? AND seq<=? GROUP BY queue"
 )
-TALLY_FLOOR = "SELECT count(*) FROM msg NOT INDEXED WHERE seq>? AND seq<=? AND queue=?"
+TALLY_FLOOR = f"SELECT count(*) FROM msg {NOT_INDEXED} WHERE seq>? AND seq<=? AND queue=?"
 TALLY_SETTLED = (
-    "SELECT d.grp,count(*) FROM delivery d JOIN msg ON msg.seq=d.seq "
+    f"SELECT d.grp,count(*) FROM delivery d {lookup('msg', 'msg.seq=d.seq')} "
     "JOIN consumer_group g ON g.id=d.grp "
     "WHERE d.seq>? AND d.seq<=? AND d.outcome>=10 AND d.seq>g.floor GROUP BY d.grp"
 )
@@ -221,7 +235,7 @@ QUEUES = "SELECT id,name,policy,paused,stored,dead,last FROM queue ORDER BY id"
 QUEUE_NAMES = "SELECT id,name,retained FROM queue"
 #: Prefix of the meta key that marks an offset group. The group id follows.
 HELD = "held:"
-_HOLD = f"(SELECT CAST(value AS INTEGER) FROM meta WHERE key='{HELD}'||consumer_group.id)"
+_HOLD = f"(SELECT CAST(value AS BIGINT) FROM meta WHERE key='{HELD}'||consumer_group.id)"
 GROUPS = f"SELECT id,queue,name,floor,settled,{_HOLD} FROM consumer_group ORDER BY id"
 SESSION_FIND = "SELECT id,requests FROM session WHERE token=?"
 SESSIONS_CLOSED = "SELECT id FROM session WHERE token IS NULL AND epoch<?"
@@ -231,10 +245,13 @@ SESSION_NAME = "SELECT id,name FROM session WHERE id=?"
 META_CRASH_REPORTS = "SELECT key,value FROM meta WHERE key>='death:' AND key<'death;'"
 META_DELETE = "DELETE FROM meta WHERE key=?"
 META_GET = "SELECT value FROM meta WHERE key=?"
+META_GET_TEXT = f"SELECT {META_TEXT} FROM meta WHERE key=?"
+STORE_KEY = f"SELECT {META_BLOB} FROM meta WHERE key='store_key'"
+STORE_KEY_SET = replace("meta", "key", f"key,{META_BLOB}", "VALUES ('store_key',?)")
 META_RANGE = "SELECT key,value FROM meta WHERE key>? AND key<?"
 META_RAISE = (
     "INSERT INTO meta(key,value) VALUES (?,?) "
-    "ON CONFLICT(key) DO UPDATE SET value=max(value,excluded.value)"
+    f"ON CONFLICT(key) DO UPDATE SET value={greatest('meta.value', 'excluded.value')}"
 )
 META_SET = (
     "INSERT INTO meta(key,value) VALUES (?,?) ON CONFLICT(key) DO UPDATE SET value=excluded.value"

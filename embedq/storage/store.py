@@ -7,11 +7,11 @@ otherwise. Seqs are assigned in commit order and never reused.
 from __future__ import annotations
 
 import os
-import sqlite3
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol, TypeVar, runtime_checkable
 
 from embedq.errors import EmbedqError, StorageError
+from embedq.storage.database import Connection
 from embedq.storage.ops import Op, PutPlain
 from embedq.storage.read import expiry
 from embedq.storage.rows import (
@@ -50,6 +50,8 @@ class Store(Protocol):
     clean: bool  # whether the saved counts were exact at open
     last_seq: int  # the last seq assigned, or an upper bound from earlier epochs
     refused: int  # the number of commits that are known to have failed without effect
+    is_local: bool  # whether every host of this database runs on this machine
+    is_lost: bool  # whether it has stopped without knowing the outcome of its last commit
     workflows: WorkflowTracker  # applies the endings of jobs to their parents and children
 
     @property
@@ -98,7 +100,7 @@ class Store(Protocol):
         """Roll back the transaction of an interrupted `commit`, if it is still open."""
         ...
 
-    def query(self, query: Callable[[sqlite3.Connection], T]) -> T:
+    def query(self, query: Callable[[Connection], T]) -> T:
         """Run a read-only query on a snapshot no older than the call."""
         ...
 

@@ -6,7 +6,6 @@ became of those messages, so the result does not depend on how a message ended.
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 from zlib import crc32
@@ -15,6 +14,8 @@ import msgspec
 
 from embedq.clock import SystemClock, to_ms
 from embedq.storage import descendants
+from embedq.storage.database import Connection
+from embedq.storage.dialect import among, greatest, indexed_by, json_list, listed, lookup
 from embedq.storage.read import jobs as job_queries, journal
 from embedq.storage.read.workflows import ChildFailure
 from embedq.storage.rows import ATTEMPT_MASK, SUSPENDED
@@ -30,24 +31,34 @@ _AFFECTED_WAIT: Final = "(w.state='open' OR w.kind='gather')"
 _FIRST_ROUND: Final = -(1 << 62)
 #: Returns (wait, whether they succeeded, seqs) for children, and a wait of NULL for parents.
 _AFFECTED: Final = f"""
-SELECT c.wait, j.state IS 'succeeded', json_group_array(c.seq)
-FROM json_each(:seqs) e CROSS JOIN job_child c ON c.seq=e.value LEFT JOIN job j ON j.seq=c.seq
-WHERE c.state IS NULL GROUP BY 1,2
-UNION ALL SELECT DISTINCT NULL, 0, json_array(w.seq)
-FROM json_each(:seqs) e CROSS JOIN job_wait w ON w.seq=e.value WHERE {_AFFECTED_WAIT}
+SELECT c.wait, coalesce((SELECT state FROM job WHERE seq=c.seq),'')='succeeded',
+  {json_list("c.seq")}
+FROM {listed(":seqs")} {lookup("job_child c", "c.seq=j.value")} WHERE c.state IS NULL GROUP BY 1,2
+UNION ALL SELECT DISTINCT CAST(NULL AS BIGINT), FALSE, '['||w.seq||']'
+FROM {listed(":seqs")} {lookup("job_wait w", "w.seq=j.value")} WHERE {_AFFECTED_WAIT}
 """
 _AFFECTED_BETWEEN: Final = f"""
 SELECT seq FROM job_child WHERE seq>:after AND seq<=:upto AND state IS NULL
 UNION ALL SELECT seq FROM job_wait w WHERE seq>:after AND seq<=:upto AND {_AFFECTED_WAIT}
 """
-_COPY_RESULTS: Final = """
-UPDATE job_child INDEXED BY job_child_seq
+_COPY_RESULTS: Final = f"""
+UPDATE job_child {indexed_by("job_child_seq")}
 SET (state,crc,result)=(SELECT state,crc,result FROM job WHERE seq=job_child.seq)
-WHERE seq IN (SELECT value FROM json_each(?)) AND wait=? AND state IS NULL
+WHERE {among("seq")} AND +wait=? AND state IS NULL
+"""
+_SUSPENDED_DELIVERIES: Final = f"""
+SELECT d.seq,d.grp,q.name,?,m.priority,d.attempt,d.crashes,m.okey,m.max_attempts FROM delivery d
+{lookup("msg m", "m.seq=d.seq")} {lookup("queue q", "q.id=m.queue")} WHERE d.seq=? AND +d.due=?
+"""
+#: The history measures the lateness of the first attempt from `ended`.
+_RESUME: Final = f"""
+UPDATE delivery SET due=:now,
+  ended=CASE WHEN attempt<>0 THEN ended ELSE {greatest(":now", "started+1")} END
+WHERE seq=:seq AND +due=:suspended
 """
 
 
-def set_state(db: sqlite3.Connection, seq: int, column: str, value: object) -> None:
+def set_state(db: Connection, seq: int, column: str, value: object) -> None:
     """Set one column of a job's row in `job_state`."""
     db.execute(
         f"INSERT INTO job_state(seq,{column}) VALUES (?,?) "
@@ -73,7 +84,7 @@ class Resumed(NamedTuple):
 class WorkflowTracker:
     """The workflow state of one store's commits. All changes require the writer lock."""
 
-    def __init__(self, db: sqlite3.Connection) -> None:
+    def __init__(self, db: Connection) -> None:
         self._db = db
         #: The engine replaces this with its own clock.
         self.now_ms: Callable[[], int] = lambda: to_ms(SystemClock().time())
@@ -98,7 +109,7 @@ class WorkflowTracker:
 
     def _find_next_due(self) -> None:
         (self.next_due,) = self._db.execute(
-            "SELECT ifnull((SELECT 0 FROM job_cancellation),"
+            "SELECT coalesce((SELECT 0 FROM job_cancellation LIMIT 1),"
             "(SELECT min(deadline) FROM job_wait WHERE state='open' AND deadline IS NOT NULL))"
         ).fetchone()
 
@@ -124,13 +135,13 @@ class WorkflowTracker:
         if not self._ended:
             return
         seqs, self._ended = str(sorted(self._ended)), set()
-        for wait, succeeded, listed in self._db.execute(_AFFECTED, {"seqs": seqs}).fetchall():
+        for wait, succeeded, ended in self._db.execute(_AFFECTED, {"seqs": seqs}).fetchall():
             if wait is None:
-                self._end_parent(msgspec.json.decode(listed)[0])
+                self._end_parent(msgspec.json.decode(ended)[0])
             elif succeeded:
-                self._count(wait, self._db.execute(_COPY_RESULTS, (listed, wait)).rowcount, 0)
+                self._count(wait, self._db.execute(_COPY_RESULTS, (ended, wait)).rowcount, 0)
             else:
-                children = set(msgspec.json.decode(listed))
+                children = set(msgspec.json.decode(ended))
                 self._count(wait, 0, sum(self._fail_child(wait, seq) for seq in children))
 
     def _fail_child(self, wait: int, seq: int) -> int:
@@ -148,8 +159,8 @@ class WorkflowTracker:
         first_seq = job_queries.first_seq(self._db, seq)
         data = msgspec.json.encode(msgspec.structs.replace(failure, first_seq=first_seq))
         return self._db.execute(
-            "UPDATE job_child INDEXED BY job_child_seq SET state=?,crc=?,result=? "
-            "WHERE seq=? AND wait=? AND state IS NULL",
+            f"UPDATE job_child {indexed_by('job_child_seq')} SET state=?,crc=?,result=? "
+            "WHERE seq=? AND +wait=? AND state IS NULL",
             (failure.state, crc32(data), data, seq, wait),
         ).rowcount
 
@@ -226,19 +237,9 @@ class WorkflowTracker:
         now = self.now_ms()
         if restart:
             self._restart_attempts(seq)
-        rows = self._db.execute(
-            "SELECT d.seq,d.grp,q.name,?,m.priority,d.attempt,d.crashes,m.okey,m.max_attempts "
-            "FROM delivery d CROSS JOIN msg m ON m.seq=d.seq CROSS JOIN queue q ON q.id=m.queue "
-            "WHERE d.seq=? AND +d.due=?",
-            (now, seq, SUSPENDED),
-        ).fetchall()
+        rows = self._db.execute(_SUSPENDED_DELIVERIES, (now, seq, SUSPENDED)).fetchall()
         if rows:
-            # The history measures the lateness of the first attempt from `ended`.
-            update = (
-                "UPDATE delivery SET due=:now,ended=CASE WHEN attempt THEN ended "
-                "ELSE max(:now,started+1) END WHERE seq=:seq AND +due=:suspended"
-            )
-            self._db.execute(update, {"now": now, "seq": seq, "suspended": SUSPENDED})
+            self._db.execute(_RESUME, {"now": now, "seq": seq, "suspended": SUSPENDED})
             self.resumed += map(Resumed._make, rows)
             self.version += 1
 
@@ -249,18 +250,17 @@ class WorkflowTracker:
             "SELECT grp,attempt,epoch,closed FROM delivery WHERE seq=? AND attempt>0 AND +due=?",
             (seq, SUSPENDED),
         ).fetchall():
-            own = f"WHERE seq={seq:d} AND grp={group:d}"
+            own, key = "WHERE seq=? AND grp=?", (seq, group)
             if closed is None:
-                execute(f"DELETE FROM delivery {own}")
+                execute(f"DELETE FROM delivery {own}", key)
             else:  # the history keeps them
-                (last,) = execute(
-                    f"SELECT max(attempt) FROM delivery {own} AND attempt<0"
-                ).fetchone()
+                query = f"SELECT max(attempt) FROM delivery {own} AND attempt<0"
+                (last,) = execute(query, key).fetchone()
                 base = _FIRST_ROUND if last is None else (last | ATTEMPT_MASK) + 1
                 for table, due in (("delivery", ",due=NULL"), ("step_run", "")):
                     update = f"UPDATE {table} SET attempt=attempt+?{due} {own}"
-                    execute(f"{update} AND attempt BETWEEN 0 AND ?", (base, attempt))
-            execute(f"UPDATE step_run SET attempt=1 {own} AND attempt>0")  # the suspended run's
+                    execute(f"{update} AND attempt BETWEEN 0 AND ?", (base, *key, attempt))
+            execute(f"UPDATE step_run SET attempt=1 {own} AND attempt>0", key)  # of this run
             execute(
                 "INSERT INTO delivery(seq,grp,attempt,epoch,counter,started,ended,due) "
                 "VALUES (:seq,:grp,0,:epoch,0,:now-1,:now,:due)",

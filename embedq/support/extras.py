@@ -15,6 +15,7 @@ REQUIREMENTS: Final = {
     "opentelemetry": "opentelemetry-api>=1.27",
     "pandas": "pandas>=2.2.2,<3",
     "prometheus_client": "prometheus-client>=0.20",
+    "psycopg": "psycopg[binary]>=3.2",
     "pyarrow": "pyarrow>=18",
     "pyspark": "pyspark>=4.0,<5",
     "starlette": "starlette>=0.40",

@@ -940,6 +940,8 @@ class OracleStore:
     """Applies each commit to a copy of all tables, which makes it atomic but slow."""
 
     workflows = None  # not modelled; see tests/workflows
+    is_local = True
+    is_lost = False
 
     def __init__(self, clock: Clock | None = None, *, key: bytes | None = None) -> None:
         key = new_store_key() if key is None else key

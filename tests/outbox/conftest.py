@@ -4,17 +4,6 @@ import pytest
 
 from embedq import Broker
 from tests.outbox.databases import Database
-from tests.postgres import Server, find_programs
-
-
-@pytest.fixture(scope="session")
-def postgres():
-    pytest.importorskip("psycopg")
-    programs = find_programs()
-    if programs is None:
-        pytest.skip("the PostgreSQL server is not installed: initdb was not found")
-    with Server(programs) as server:
-        yield server
 
 
 @pytest.fixture(

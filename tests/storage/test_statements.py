@@ -14,6 +14,7 @@ from hypothesis import given, strategies as st
 
 from embedq.lifecycle import FINAL, Outcome
 from embedq.storage import ops, schema, statements as sql
+from embedq.storage.dialect import for_sqlite
 from embedq.storage.rows import DeadRow, DeliveryRow, Row, Stored
 
 MODULES = [sql, *filter(inspect.ismodule, vars(ops).values())]
@@ -72,6 +73,7 @@ def database() -> Iterator[sqlite3.Connection]:
 
 def plan(database: sqlite3.Connection, text: str) -> list[str]:
     """Return the query plan of a statement."""
+    text = for_sqlite(text)
     values = dict.fromkeys(re.findall(r"\B:(\w+)", text)) or [None] * text.count("?")
     steps = database.execute(f"EXPLAIN QUERY PLAN {text}", values)
     return [row[3].replace(" TABLE ", " ") for row in steps]  # older SQLite wording
@@ -88,7 +90,8 @@ def test_a_statement_can_be_prepared_and_scans_nothing_large(
     database: sqlite3.Connection, name: str
 ) -> None:
     steps = plan(database, STATEMENTS[name])
-    scans = [step for step in steps if re.match(r"SCAN [a-z]", step)]
+    subqueries = {f"SCAN {step.split()[1]}" for step in steps if step.startswith("CO-ROUTINE")}
+    scans = [step for step in steps if re.match(r"SCAN [a-z]", step) and step not in subqueries]
     assert scans == ([SCANS[name]] if name in SCANS else [])
     sorts = [step for step in steps if "TEMP B-TREE" in step]
     assert bool(sorts) == (name in SORTS)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Callable, Iterable
 
 from embedq.limits import LIMITS
 from embedq.storage.catalogue import Catalogue
+from embedq.storage.database import Connection
 from embedq.storage.workflow_tracker import WorkflowTracker
 
 
@@ -15,7 +15,7 @@ class Transaction:
 
     def __init__(
         self,
-        connection: sqlite3.Connection,
+        connection: Connection,
         catalogue: Catalogue,
         epoch: int,
         take_seqs: Callable[[int], int],
@@ -30,6 +30,8 @@ class Transaction:
         self.workflows = WorkflowTracker(connection)
         #: The number of attempts that a dead letter keeps.
         self.attempts_kept = LIMITS.attempts_kept
+        #: Whether the database can number new messages itself, from the highest seq.
+        self.has_rowids = True
         #: The value of `delivery.closed` for the current commit.
         self.closing = 0
         #: The highest session id assigned. The ids of removed sessions are not reused.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import sqlite3
+from functools import partial
 from typing import NamedTuple
 from zlib import crc32
 
@@ -11,6 +11,16 @@ import msgspec
 from embedq.lifecycle import FINAL, Outcome, Reason
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage import statements as sql
+from embedq.storage.database import Connection
+from embedq.storage.dialect import (
+    RETURNING_ID,
+    UNFLATTENED,
+    among,
+    json_list,
+    listed,
+    lookup,
+    replace,
+)
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.job_failures import move_failures, record_failure
 from embedq.storage.ops.jobs import record_redrive
@@ -23,15 +33,19 @@ _decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
 DEAD_ADD = (
     "INSERT INTO dead(seq,grp,queue,died,reason,detail,moved_by,attempts,"
     "put_at,kind,crc,priority,okey,max_attempts,headers,body) "
-    "VALUES (?,?,?,?,?,?,?,?,?,?,?,?,?,?,?,?)"
+    f"VALUES (?,?,?,?,?,?,?,?,?,?,?,?,?,?,?,?){RETURNING_ID}"
 )
 CLOSE_DEAD = (
     "UPDATE delivery SET ended=?,outcome=11,error=?,closed=? WHERE seq=? AND grp=? AND attempt=?"
 )
-SETTLED_UNDELIVERED = (
-    "INSERT OR REPLACE INTO delivery(seq,grp,attempt,epoch,counter,started,ended,outcome,closed) "
-    "VALUES (?,?,0,?,0,?,?,11,?)"
+_settle_undelivered = partial(
+    replace,
+    "delivery",
+    "seq,grp,attempt",
+    "seq,grp,attempt,epoch,counter,started,ended,outcome,closed",
+    omitted="crashes,session,due,error",
 )
+SETTLED_UNDELIVERED = _settle_undelivered("VALUES (?,?,0,?,0,?,?,11,?)")
 #: The unary plus stops SQLite from scanning all retries of the group through delivery_due.
 CLEAR_DUE = "UPDATE delivery SET due=NULL WHERE seq=? AND grp=? AND +due IS NOT NULL"
 DEAD_DELETE_ONE = "DELETE FROM dead WHERE seq=? AND grp=?"
@@ -96,23 +110,21 @@ class MoveToDead(Op, msgspec.Struct):
             self.removed = delete_settled(tx, [self.seq])
 
 
-_LISTED = "FROM json_each(:seqs) j CROSS JOIN msg m ON m.seq=j.value"
+_LISTED = f"FROM {listed(':seqs')} {lookup('msg m', 'm.seq=j.value')}"
 #: Splits a group's unsettled messages into those without and with a history.
 _SPLIT_BY_HISTORY = f"""
-SELECT json_group_array(seq) FILTER (WHERE history IS NULL),
-  json_group_array(seq) FILTER (WHERE history<{FINAL:d})
-FROM (SELECT m.seq, ifnull(
-    (SELECT max(ifnull(outcome,0)) FROM delivery WHERE seq=m.seq AND grp=:grp),
+SELECT {json_list("seq", where="history IS NULL")}, {json_list("seq", where=f"history<{FINAL:d}")}
+FROM (SELECT m.seq, coalesce(
+    (SELECT max(coalesce(outcome,0)) FROM delivery WHERE seq=m.seq AND grp=:grp),
     (SELECT 0 FROM dead WHERE seq=m.seq AND grp=:grp)) AS history
-  {_LISTED} WHERE m.seq>:floor LIMIT -1)
+  {_LISTED} WHERE m.seq>:floor {UNFLATTENED}) m
 """
 _ADD_EXPIRED = (
     f"{DEAD_ADD.partition('VALUES')[0]} SELECT seq,:grp,queue,:now,'expired',:detail,'host',"
     f":attempts,put_at,kind,crc,priority,okey,max_attempts,headers,body {_LISTED}"
 )
-_SETTLE_EXPIRED = (
-    f"{SETTLED_UNDELIVERED.partition('VALUES')[0]} "
-    "SELECT value,:grp,0,:epoch,0,:now,:now,11,:closing FROM json_each(:seqs)"
+_SETTLE_EXPIRED = _settle_undelivered(
+    f"SELECT value,:grp,0,:epoch,0,:now,:now,11,:closing FROM {listed(':seqs')}"
 )
 
 
@@ -164,7 +176,7 @@ class Expire(Op, msgspec.Struct):
 
 
 def _dead_letter_values(
-    connection: sqlite3.Connection,
+    connection: Connection,
     op: MoveToDead,
     message: Stored,
     rows: list[DeliveryRow],
@@ -191,7 +203,7 @@ def _dead_letter_values(
     )
 
 
-def _attempts(connection: sqlite3.Connection, op: MoveToDead, rows: list[DeliveryRow]) -> bytes:
+def _attempts(connection: Connection, op: MoveToDead, rows: list[DeliveryRow]) -> bytes:
     sessions = {row.session for row in rows if row.session is not None}
     names = queries.session_names(connection, sessions)
     records = []
@@ -326,7 +338,7 @@ class PurgeDead(Op, msgspec.Struct):
         self.removed = 0
         tx.execute(
             "UPDATE schedule SET last_state='failed' WHERE last_seq IN (SELECT seq FROM dead "
-            "WHERE id IN (SELECT value FROM json_each(?)) AND +queue=?)",
+            f"WHERE {among('id')} AND +queue=?)",
             (str(self.dead_ids), self.queue),
         )
         for dead_id in self.dead_ids:

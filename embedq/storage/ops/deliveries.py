@@ -9,6 +9,7 @@ import msgspec
 
 from embedq.lifecycle import Outcome
 from embedq.storage import statements as sql, tail
+from embedq.storage.dialect import replace
 from embedq.storage.fanout import deletion_candidates
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.job_failures import record_failure
@@ -38,7 +39,7 @@ def start_fresh(rows: int) -> str:
     if rows == 1:
         return f"{insert} VALUES (?,1,?,?,?,?,?)"
     values = ",".join(f"({n},?)" for n in range(rows))
-    return f"{insert} SELECT ?,1,?,?+column1,?,?,column2 FROM (VALUES {values})"
+    return f"{insert} SELECT ?,1,?,?+column1,?,?,column2 FROM (VALUES {values}) v"
 
 
 _START_ONE = start_fresh(1)
@@ -49,12 +50,14 @@ CLOSE_EARLIER = (
     "UPDATE delivery SET due=NULL, closed=CASE WHEN ended IS NULL THEN :closed ELSE closed END, "
     "outcome=CASE WHEN ended IS NULL THEN :outcome ELSE outcome END, "
     "error=CASE WHEN ended IS NULL THEN :error ELSE error END, "
-    "crashes=crashes+(ended IS NULL AND :outcome=3), ended=coalesce(ended,:now) "
+    "crashes=crashes+CAST(ended IS NULL AND :outcome=3 AS INTEGER), ended=coalesce(ended,:now) "
     "WHERE seq=:seq AND grp=:grp AND attempt<:attempt AND (ended IS NULL OR due IS NOT NULL)"
 )
-START_AGAIN = (
-    "INSERT OR REPLACE INTO delivery(seq,grp,attempt,epoch,counter,crashes,session,started) "
-    "VALUES (?,?,?,?,?,?,?,?)"
+START_AGAIN = replace(
+    "delivery",
+    "seq,grp,attempt",
+    "seq,grp,attempt,epoch,counter,crashes,session,started",
+    omitted="ended,outcome,due,closed,error",
 )
 
 
@@ -211,8 +214,8 @@ def execute_acks(tx: Transaction, ops: list[Ack]) -> None:
 
 
 FAIL = (
-    "UPDATE delivery SET ended=?,outcome=?,due=?,error=?,closed=?,crashes=crashes+(?=3) "
-    "WHERE seq=? AND grp=? AND attempt=? AND ended IS NULL"
+    "UPDATE delivery SET ended=?,outcome=?,due=?,error=?,closed=?,"
+    "crashes=crashes+CAST(?=3 AS INTEGER) WHERE seq=? AND grp=? AND attempt=? AND ended IS NULL"
 )
 
 

@@ -8,11 +8,12 @@ from dataclasses import replace
 import msgspec
 
 from embedq.storage import statements as sql
+from embedq.storage.dialect import RETURNING_ID
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.read.ranges import Range, count_within
 from embedq.storage.rows import GroupRow
 
-GROUP_ADD = "INSERT INTO consumer_group(queue,name,floor,settled) VALUES (?,?,?,?)"
+GROUP_ADD = f"INSERT INTO consumer_group(queue,name,floor,settled) VALUES (?,?,?,?){RETURNING_ID}"
 
 
 class DeclareGroup(Op, msgspec.Struct):

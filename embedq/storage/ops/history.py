@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import astuple
 
+from embedq.storage.dialect import greatest, replace
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.read.history import (
     ALL_QUEUES,
@@ -17,6 +18,11 @@ from embedq.storage.read.history import (
 )
 
 _JOB_ROW = "step=? AND start=? AND queue=? AND name=?"
+_SAVE_JOB = replace(
+    "job_history",
+    "step,start,queue,name",
+    "step,start,queue,name,succeeded,failed,total_us,durations",
+)
 
 
 class AddHistory(Op, msgspec.Struct):
@@ -48,8 +54,8 @@ class AddHistory(Op, msgspec.Struct):
 def _add_queue(tx: Transaction, starts: range, queue: int, new: QueueActivity) -> None:
     key = (queue, starts.step, starts[-1])
     updated = tx.execute(
-        "UPDATE queue_history SET put=put+?,acked=acked+?,failed=failed+?,peak=max(peak,?),last=? "
-        "WHERE queue=? AND step=? AND start=?",
+        "UPDATE queue_history SET put=put+?,acked=acked+?,failed=failed+?,"
+        f"peak={greatest('peak', '?')},last=? WHERE queue=? AND step=? AND start=?",
         (new.put, new.acked, new.failed, new.peak, new.last, *key),
     ).rowcount
     if not updated:
@@ -74,6 +80,6 @@ def _add_jobs(
         total.add(new)
         *counts, durations = astuple(total)
         tx.execute(
-            "INSERT OR REPLACE INTO job_history VALUES (?,?,?,?,?,?,?,?)",
+            _SAVE_JOB,
             (*interval, *job, *counts, msgspec.msgpack.encode(durations)),
         )

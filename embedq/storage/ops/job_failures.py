@@ -14,9 +14,11 @@ import msgspec
 
 from embedq.lifecycle import Outcome
 from embedq.message import AttemptRecord, ErrorInfo
+from embedq.storage.dialect import NO_LIMIT, RETURNING_ID, among, among_selected, replace
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.read.jobs import JOB_GROUP, LISTED_BYTES
 from embedq.storage.rows import DeadRow
+from embedq.storage.statements import is_in
 
 #: The most failures in a database. The oldest are deleted first.
 FAILURES_MAX: Final = 20_000
@@ -30,7 +32,15 @@ _RECORD: Final = f"""
 {_INSERT} SELECT d.seq,d.seq,d.attempt,d.started,?,?,(SELECT name FROM session WHERE id=d.session)
 FROM queue q CROSS JOIN delivery d
 WHERE q.id=? AND q.is_job AND d.seq=? AND d.grp=? AND d.attempt BETWEEN ? AND ? AND d.ended IS NULL
-"""
+{RETURNING_ID}"""
+_KEPT: Final = "seq,state,name,queue,enqueued,started,finished,attempts,priority"
+_KEEP_FAILED_CALLS: Final = replace(
+    "expired_job",
+    "seq",
+    f"{_KEPT},body",
+    f"SELECT {_KEPT},CASE WHEN length(body)<=? THEN body END FROM job WHERE "
+    + among_selected("seq", f"SELECT seq FROM job_failure WHERE {among('seq')}"),
+)
 _LAST_ATTEMPT: Final = 1 << 62
 _WITHOUT_ERROR: Final = {
     Outcome.TIMED_OUT: ErrorInfo("timed_out", "the lease expired before the attempt ended"),
@@ -78,14 +88,14 @@ def move_failures(tx: Transaction, letter: DeadRow, new: int) -> None:
         elif last.ended_ms is None and last.outcome is not None:  # imported without its times
             attempt, error = last.attempt, last.error or error
     values = (new, letter.seq, attempt, started, letter.died, error.encode())
-    _trim(tx, new, tx.execute(f"{_INSERT} VALUES (?,?,?,?,?,?,NULL)", values).lastrowid or 0)
+    cursor = tx.execute(f"{_INSERT} VALUES (?,?,?,?,?,?,NULL){RETURNING_ID}", values)
+    _trim(tx, new, cursor.lastrowid or 0)
 
 
 def _trim(tx: Transaction, seq: int, newest: int) -> None:
+    older = f"SELECT id FROM job_failure WHERE seq=? ORDER BY +id DESC LIMIT {NO_LIMIT} OFFSET ?"
     tx.execute(
-        "DELETE FROM job_failure WHERE id IN "
-        "(SELECT id FROM job_failure WHERE seq=? ORDER BY id DESC LIMIT -1 OFFSET ?)",
-        (seq, FAILURES_PER_JOB),
+        f"DELETE FROM job_failure WHERE {among_selected('id', older)}", (seq, FAILURES_PER_JOB)
     )
     if newest % _TRIM_EVERY == 0:
         excess = tx.execute("SELECT count(*) FROM job_failure").fetchone()[0] - FAILURES_MAX
@@ -95,23 +105,16 @@ def _trim(tx: Transaction, seq: int, newest: int) -> None:
 
 def keep_failed_calls(tx: Transaction, seqs: list[int]) -> None:
     """Copy those of the finished jobs that have failures to `expired_job`, without the result."""
-    tx.execute(
-        "INSERT OR REPLACE INTO expired_job SELECT seq,state,name,queue,enqueued,started,finished,"
-        "attempts,priority,CASE WHEN length(body)<=? THEN body END FROM job WHERE seq IN "
-        "(SELECT f.seq FROM json_each(?) j CROSS JOIN job_failure f ON f.seq=j.value)",
-        (LISTED_BYTES, str(seqs)),
-    )
+    tx.execute(_KEEP_FAILED_CALLS, (LISTED_BYTES, str(seqs)))
 
 
 def delete_orphaned_failures(tx: Transaction, seqs: list[int] | None = None) -> None:
     """Delete the failures of jobs that were purged: those among `seqs`, or else all."""
-    tables = ("expired_job", "job", "msg", "dead")
-    gone = " AND ".join(f"seq NOT IN (SELECT seq FROM {table})" for table in tables)
+    gone = f"NOT {is_in(('expired_job', 'job', 'msg', 'dead'), 'job_failure.seq')}"
     if seqs is None:
         tx.execute(f"DELETE FROM job_failure WHERE {gone}")
     else:
-        among = "seq IN (SELECT value FROM json_each(?))"
-        tx.execute(f"DELETE FROM job_failure WHERE {among} AND {gone}", (str(seqs),))
+        tx.execute(f"DELETE FROM job_failure WHERE {among('seq')} AND {gone}", (str(seqs),))
 
 
 class DeleteArguments(Op, msgspec.Struct):
@@ -125,7 +128,7 @@ class DeleteArguments(Op, msgspec.Struct):
         for id_, error in self.errors.items():
             tx.execute("UPDATE job_failure SET error=? WHERE id=?", (error, id_))
         tx.execute(
-            "UPDATE expired_job SET body=? WHERE seq IN (SELECT value FROM json_each(?))",
+            f"UPDATE expired_job SET body=? WHERE {among('seq')}",
             (self.body, str(self.seqs)),
         )
 
@@ -136,12 +139,11 @@ class DeleteFailures(Op, msgspec.Struct):
     ids: list[int]
 
     def execute(self, tx: Transaction) -> None:
-        listed = "IN (SELECT value FROM json_each(?))"
-        jobs = tx.execute(f"SELECT seq FROM job_failure WHERE id {listed}", (str(self.ids),))
+        jobs = tx.execute(f"SELECT seq FROM job_failure WHERE {among('id')}", (str(self.ids),))
         seqs = [seq for (seq,) in jobs]
-        tx.execute(f"DELETE FROM job_failure WHERE id {listed}", (str(self.ids),))
+        tx.execute(f"DELETE FROM job_failure WHERE {among('id')}", (str(self.ids),))
         tx.execute(
-            f"DELETE FROM expired_job WHERE seq {listed} "
-            "AND NOT EXISTS (SELECT 1 FROM job_failure f WHERE f.seq=expired_job.seq)",
+            f"DELETE FROM expired_job WHERE {among('seq')} "
+            f"AND NOT {is_in(['job_failure'], 'expired_job.seq')}",
             (str(seqs),),
         )

@@ -5,43 +5,69 @@ An unfinished job is an ordinary message, and a failed job is an ordinary dead l
 
 from __future__ import annotations
 
-import sqlite3
-from functools import cache
+from functools import cache, partial
 from typing import Final, cast
 from zlib import crc32
 
 import msgspec
 
 from embedq.storage import descendants, statements as sql
+from embedq.storage.database import Connection
+from embedq.storage.dialect import (
+    EMPTY_BLOB,
+    JOB_NAME,
+    among,
+    among_selected,
+    exists,
+    listed,
+    lookup,
+    replace,
+)
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.job_failures import delete_orphaned_failures, keep_failed_calls
 from embedq.storage.ops.step_runs import EndStep, delete_orphaned_step_runs
 from embedq.storage.read import jobs as job_queries, journal
-from embedq.storage.read.jobs import DETAIL_TABLES, JOB_GROUP, JOB_NAME
+from embedq.storage.read.jobs import DETAIL_TABLES, JOB_GROUP
 from embedq.storage.workflow_tracker import set_state
 
 #: How long a cancelled job is kept, and how often the old id of a redriven job is checked: a week.
 RECORD_TTL_MS: Final = 7 * 24 * 3600 * 1000
-_INSERT: Final = (
-    "INSERT OR REPLACE INTO job(state,finished,seq,name,started,expires,attempts,crc,result,"
-    "successor,worker,queue,enqueued,priority,headers,body) SELECT"
+_insert_job = partial(
+    replace,
+    "job",
+    "seq",
+    "state,finished,seq,name,started,expires,attempts,crc,result,successor,worker,queue,enqueued,"
+    "priority,headers,body",
 )
 #: The worker that is running the job of message `m`.
 _WORKER: Final = (
-    "(SELECT s.name FROM delivery d CROSS JOIN consumer_group g ON g.id=d.grp "
-    "CROSS JOIN session s ON s.id=d.session "
-    f"WHERE d.seq=m.seq AND d.ended IS NULL AND g.name='{JOB_GROUP}')"
+    f"(SELECT s.name FROM delivery d {lookup('consumer_group g', 'g.id=d.grp')} "
+    f"{lookup('session s', 's.id=d.session')} "
+    f"WHERE d.seq=m.seq AND d.ended IS NULL AND g.name='{JOB_GROUP}' LIMIT 1)"
 )
 _MESSAGE_COLUMNS: Final = "q.name,m.put_at,m.priority,m.headers,m.body"
 _RESULT_VALUES: Final = 8
 #: The positions of the results in `SaveResults.values`.
 _RESULTS: Final = slice(_RESULT_VALUES - 1, None, _RESULT_VALUES)
-_DELETE_CHILDREN: Final = "DELETE FROM job_child WHERE wait IN (SELECT id FROM job_wait WHERE {})"
-_NEEDED_BY_PARENTS: Final = """
-SELECT DISTINCT c.seq FROM json_each(?) e CROSS JOIN job_child c ON c.seq=e.value
-CROSS JOIN job j ON j.seq=c.seq CROSS JOIN job_wait w ON w.id=c.wait
-WHERE c.state='failed' AND j.state='succeeded' AND NOT EXISTS (SELECT 1 FROM job WHERE seq=w.seq)
+_DELETE_CHILDREN: Final = (
+    f"DELETE FROM job_child WHERE {among_selected('wait', 'SELECT id FROM job_wait WHERE {}')}"
+)
+_NEEDED_BY_PARENTS: Final = f"""
+SELECT DISTINCT c.seq FROM {listed(alias="e")} {lookup("job_child c", "c.seq=e.value")}
+{lookup("job j", "j.seq=c.seq")} {lookup("job_wait w", "w.id=c.wait")}
+WHERE c.state='failed' AND j.state='succeeded' AND NOT {exists("job WHERE seq=w.seq")}
 """
+_SAVE_SIGNATURE: Final = replace("job_signature", "name", "name,parameters")
+_SAVE_PROGRESS: Final = replace("job_progress", "seq", "seq,report")
+_SAVE_CANCELLATION: Final = _insert_job(
+    f"SELECT 'cancelled',?,m.seq,{JOB_NAME},?,?,?,0,{EMPTY_BLOB},NULL,{_WORKER},"
+    f"{_MESSAGE_COLUMNS} FROM msg m JOIN queue q ON q.id=m.queue WHERE m.seq=?"
+)
+_SAVE_REDRIVE: Final = _insert_job(
+    f"SELECT 'redriven',?,?,'',NULL,?,0,0,{EMPTY_BLOB},m.seq,NULL,q.name,m.put_at,0,NULL,"
+    f"{EMPTY_BLOB} FROM msg m JOIN queue q ON q.id=m.queue WHERE m.seq=? AND q.is_job "
+    "AND NOT EXISTS (SELECT 1 FROM job WHERE seq=?)"
+)
 
 
 class MarkJobQueue(Op, msgspec.Struct):
@@ -50,7 +76,7 @@ class MarkJobQueue(Op, msgspec.Struct):
     queue: str
 
     def execute(self, tx: Transaction) -> None:
-        tx.execute("UPDATE queue SET is_job=1 WHERE name=? AND NOT is_job", (self.queue,))
+        tx.execute("UPDATE queue SET is_job=TRUE WHERE name=? AND NOT is_job", (self.queue,))
 
 
 class SaveJobSignatures(Op, msgspec.Struct):
@@ -60,15 +86,15 @@ class SaveJobSignatures(Op, msgspec.Struct):
 
     def execute(self, tx: Transaction) -> None:
         for job, names in self.parameters.items():
-            tx.execute("INSERT OR REPLACE INTO job_signature VALUES (?,?)", (job, " ".join(names)))
+            tx.execute(_SAVE_SIGNATURE, (job, " ".join(names)))
 
 
 @cache
 def _insert_results(rows: int) -> str:
     values = ",".join(["(?,?,?,?,?,?,?,?)"] * rows)
-    return (
-        f"{_INSERT} 'succeeded',v.*,NULL,?,{_MESSAGE_COLUMNS} FROM (VALUES {values}) v "
-        "CROSS JOIN msg m ON m.seq=v.column2 CROSS JOIN queue q ON q.id=m.queue"
+    return _insert_job(
+        f"SELECT 'succeeded',v.*,NULL,?,{_MESSAGE_COLUMNS} FROM (VALUES {values}) v "
+        f"{lookup('msg m', 'm.seq=v.column2')} {lookup('queue q', 'q.id=m.queue')}"
     )
 
 
@@ -106,9 +132,7 @@ class SaveCancellation(Op, msgspec.Struct):
     def execute(self, tx: Transaction) -> None:
         """Copy the call from its message."""
         tx.execute(
-            f"{_INSERT} 'cancelled',?,m.seq,{JOB_NAME},?,?,?,0,x'',NULL,"
-            f"{_WORKER},{_MESSAGE_COLUMNS} "
-            "FROM msg m JOIN queue q ON q.id=m.queue WHERE m.seq=?",
+            _SAVE_CANCELLATION,
             (self.now, self.started, self.now + RECORD_TTL_MS, self.attempts, self.seq),
         )
 
@@ -124,8 +148,8 @@ class SaveStep(Op, msgspec.Struct):
 
     def execute(self, tx: Transaction) -> None:
         tx.execute(
-            "INSERT OR IGNORE INTO job_step(seq,name,finished,crc,result,duration) "
-            "VALUES (?,?,?,?,?,?)",
+            "INSERT INTO job_step(seq,name,finished,crc,result,duration) "
+            "VALUES (?,?,?,?,?,?) ON CONFLICT DO NOTHING",
             (self.seq, self.name, self.finished, crc32(self.result), self.result, self.duration),
         )
         EndStep(self.seq, self.name, self.finished, failed=False).execute(tx)
@@ -159,7 +183,7 @@ class SaveProgress(Op, msgspec.Struct):
 
     def execute(self, tx: Transaction) -> None:
         report = msgspec.json.encode(self.progress)
-        tx.execute("INSERT OR REPLACE INTO job_progress VALUES (?,?)", (self.seq, report))
+        tx.execute(_SAVE_PROGRESS, (self.seq, report))
 
 
 class DeleteJobs(Op, msgspec.Struct):
@@ -173,15 +197,15 @@ class DeleteJobs(Op, msgspec.Struct):
     def execute(self, tx: Transaction) -> None:
         descendants.pass_to_parents(tx.connection, self.seqs)
         keep_failed_calls(tx, self.seqs)
-        _keep_schedule_outcomes(tx, "seq IN (SELECT value FROM json_each(?))", str(self.seqs))
+        _keep_schedule_outcomes(tx, among("seq"), str(self.seqs))
         for size, part in sql.in_chunks(self.seqs):
             tx.execute(_DELETE_CHILDREN.format(f"seq IN ({sql.placeholders(size)})"), part)
             for table in ("job", *DETAIL_TABLES):
                 tx.execute(f"DELETE FROM {table} WHERE seq IN ({','.join('?' * size)})", part)
             delete_orphaned_step_runs(tx, part)
-            among = f"WHERE seq IN ({sql.placeholders(size)})"
-            tx.execute(f"DELETE FROM outbox_key {among} AND relayed IS NULL", part)
-            tx.execute(f"UPDATE outbox_key SET seq=NULL {among}", part)  # until it is released
+            where = f"WHERE seq IN ({sql.placeholders(size)})"
+            tx.execute(f"DELETE FROM outbox_key {where} AND relayed IS NULL", part)
+            tx.execute(f"UPDATE outbox_key SET seq=NULL {where}", part)  # until it is released
         delete_orphaned_failures(tx, self.seqs)
 
 
@@ -200,7 +224,7 @@ class ExpireJobs(Op, msgspec.Struct):
         for (seq,) in tx.execute(_NEEDED_BY_PARENTS, (str(self.seqs),)).fetchall():
             self._keep(tx, seq)
             expired.remove(seq)
-        query = "SELECT seq FROM json_each(?) CROSS JOIN job ON seq=value WHERE state='redriven'"
+        query = f"SELECT seq FROM {listed()} {lookup('job', 'seq=value')} WHERE state='redriven'"
         for (seq,) in tx.execute(query, (str(self.seqs),)).fetchall():
             job = job_queries.locate(db, seq, self.now)
             if job is not None and job.seq not in expired:
@@ -241,8 +265,8 @@ class MakeDue(Op, msgspec.Struct):
             update = "UPDATE delivery SET due=:now WHERE seq=:seq AND grp=:grp AND +due>:now"
         if tx.execute(update, values).rowcount:
             self.moved = tx.execute(
-                "SELECT priority,okey,max_attempts,ifnull(attempt,0),ifnull(crashes,0) FROM msg m "
-                "LEFT JOIN delivery d ON d.seq=m.seq AND d.grp=:grp WHERE m.seq=:seq "
+                "SELECT priority,okey,max_attempts,coalesce(attempt,0),coalesce(crashes,0) "
+                "FROM msg m LEFT JOIN delivery d ON d.seq=m.seq AND d.grp=:grp WHERE m.seq=:seq "
                 "ORDER BY attempt DESC LIMIT 1",
                 values,
             ).fetchone()
@@ -257,13 +281,13 @@ def delete_jobs_of_queue(tx: Transaction, queue: int) -> None:
         tx.execute("DELETE FROM expired_job WHERE queue=?", name)
         delete_orphaned_failures(tx)
         # These rows do not name their queue, and their jobs may have been purged earlier.
-        gone = " AND ".join(f"seq NOT IN (SELECT seq FROM {t})" for t in ("job", "msg", "dead"))
-        tx.execute(_DELETE_CHILDREN.format(gone))
+        owners = ("job", "msg", "dead")
+        tx.execute(_DELETE_CHILDREN.format(f"NOT {sql.is_in(owners, 'job_wait.seq')}"))
         for table in DETAIL_TABLES:
-            tx.execute(f"DELETE FROM {table} WHERE {gone}")
+            tx.execute(f"DELETE FROM {table} WHERE NOT {sql.is_in(owners, f'{table}.seq')}")
 
 
-def record_redrive(db: sqlite3.Connection, old: int, new: int, now: int, *, resume: bool) -> bool:
+def record_redrive(db: Connection, old: int, new: int, now: int, *, resume: bool) -> bool:
     """Point a redriven job's id at its new message. With `resume`, it also keeps its steps.
 
     Returns whether the message is a job.
@@ -271,9 +295,7 @@ def record_redrive(db: sqlite3.Connection, old: int, new: int, now: int, *, resu
     if job_queries.is_pending(db, old):  # the dead letter is another group's
         return False
     is_job = db.execute(
-        f"{_INSERT} 'redriven',?,?,'',NULL,?,0,0,x'',m.seq,NULL,q.name,m.put_at,0,NULL,x'' "
-        f"FROM msg m JOIN queue q ON q.id=m.queue WHERE m.seq=? AND q.is_job "
-        "AND NOT EXISTS (SELECT 1 FROM job WHERE seq=?)",
+        _SAVE_REDRIVE,
         (now, old, now + RECORD_TTL_MS, new, old),
     ).rowcount
     if is_job:

@@ -7,10 +7,18 @@ from zlib import crc32
 import msgspec
 
 from embedq.storage import descendants
+from embedq.storage.dialect import among_selected, replace
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.read import journal
 from embedq.storage.read.journal import Cause, StepError
 from embedq.storage.workflow_tracker import set_state
+
+_SAVE_STEP_ERROR = replace(
+    "job_step_error",
+    "seq,name,number",
+    "seq,name,number,state,result,attempts,first_failed,due,crc",
+    omitted="id",
+)
 
 
 class SaveStepErrors(Op, msgspec.Struct):
@@ -22,9 +30,7 @@ class SaveStepErrors(Op, msgspec.Struct):
     def execute(self, tx: Transaction) -> None:
         for each in self.errors:
             tx.execute(
-                "INSERT OR REPLACE INTO job_step_error"
-                "(seq,name,number,state,result,attempts,first_failed,due,crc) "
-                "VALUES (?,?,?,?,?,?,?,?,?)",
+                _SAVE_STEP_ERROR,
                 (self.seq, *msgspec.structs.astuple(each), crc32(each.error)),
             )
 
@@ -108,7 +114,7 @@ class Continue(Op, msgspec.Struct):
         read = "SELECT name FROM job_wait WHERE seq=:seq AND kind='signal'"
         for rows in (
             f"job_signal WHERE seq=:seq AND name IN ({read})",
-            "job_child WHERE wait IN (SELECT id FROM job_wait WHERE seq=:seq)",
+            f"job_child WHERE {among_selected('wait', 'SELECT id FROM job_wait WHERE seq=:seq')}",
             "job_wait WHERE seq=:seq",
             "job_step WHERE seq=:seq",
             "job_step_error WHERE seq=:seq",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from embedq.storage.dialect import lookup
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.read.limits import Usage
 
@@ -27,9 +28,9 @@ class RecordUsage(Op, msgspec.Struct):
     def execute(self, tx: Transaction) -> None:
         for usage in self.usage:
             tx.execute(
-                "INSERT INTO rate_usage(grp,window,deliveries,expires) VALUES (?,?,?,?) "
-                "ON CONFLICT(grp,expires,window) "
-                "DO UPDATE SET deliveries=deliveries+excluded.deliveries",
+                'INSERT INTO rate_usage(grp,"window",deliveries,expires) VALUES (?,?,?,?) '
+                'ON CONFLICT(grp,expires,"window") '
+                "DO UPDATE SET deliveries=rate_usage.deliveries+excluded.deliveries",
                 (self.group, *usage),
             )
 
@@ -43,11 +44,11 @@ class PruneUsage(Op, msgspec.Struct):
 
     def execute(self, tx: Transaction) -> None:
         expired = tx.execute(
-            "SELECT grp,expires,window FROM consumer_group g "
-            "CROSS JOIN rate_usage ON grp=g.id AND expires<=? LIMIT ?",
+            'SELECT grp,expires,"window" FROM consumer_group g '
+            f"{lookup('rate_usage', 'grp=g.id AND expires<=?')} LIMIT ?",
             (self.now, self.limit),
         ).fetchall()
         tx.connection.executemany(
-            "DELETE FROM rate_usage WHERE grp=? AND expires=? AND window=?", expired
+            'DELETE FROM rate_usage WHERE grp=? AND expires=? AND "window"=?', expired
         )
         self.removed = len(expired)

@@ -10,6 +10,7 @@ import msgspec
 
 from embedq.errors import StoreCorrupt
 from embedq.storage import statements as sql
+from embedq.storage.dialect import json_list, listed, lookup
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.rows import Row
@@ -46,7 +47,9 @@ class PutPlain(Op):
         """Insert plain messages with multi-row statements."""
         self.first = first = tx.take_seqs(self.count)
         head = (self.queue, self.put_at, self.kind)
-        numbered = min(self.count, self.count % _APPENDED_ROWS or _APPENDED_ROWS)
+        numbered = self.count
+        if tx.has_rowids:
+            numbered = min(numbered, numbered % _APPENDED_ROWS or _APPENDED_ROWS)
         for start, size in sql.split_rows(numbered):
             items = self.items[2 * start : 2 * (start + size)]
             tx.execute(sql.insert_plain(size), (first + start, *head, *items))
@@ -152,6 +155,11 @@ class SetExpiry(Op, msgspec.Struct):
         self.found = tx.execute(SET_EXPIRY, (self.expires, self.seq, self.queue)).rowcount > 0
 
 
+_PRESENT: Final = (
+    f"SELECT {json_list('seq')} FROM {listed()} {lookup('msg', 'seq=value')} WHERE +queue=?"
+)
+
+
 class Cancel(Op, msgspec.Struct):
     """Delete messages in any state for all groups. Result: `removed`, the deleted seqs."""
 
@@ -160,11 +168,7 @@ class Cancel(Op, msgspec.Struct):
     removed: list[int] = msgspec.field(default_factory=list)
 
     def execute(self, tx: Transaction) -> None:
-        (found,) = tx.execute(
-            "SELECT json_group_array(seq) FROM json_each(?) CROSS JOIN msg ON seq=value "
-            "WHERE +queue=?",
-            (str(self.seqs), self.queue),
-        ).fetchone()
+        (found,) = tx.execute(_PRESENT, (str(self.seqs), self.queue)).fetchone()
         self.removed = msgspec.json.decode(found)
         if self.removed:
             delete_messages(tx, self.removed)

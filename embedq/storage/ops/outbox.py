@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 
 from embedq.storage import statements as sql
+from embedq.storage.dialect import EMPTY_BLOB, PAIRS, among_texts, replace
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.jobs import RECORD_TTL_MS
 from embedq.storage.ops.messages import PutRows
@@ -16,7 +17,7 @@ from embedq.storage.read.outbox import OutboxMessage, OutboxStatus
 from embedq.storage.rows import Row
 
 _INSERT: Final = "INSERT INTO outbox_key(key,seq,outbox,relayed)"
-_AMONG: Final = "key IN (SELECT value FROM json_each(?))"
+_AMONG: Final = among_texts("key")
 
 
 def _json(value: object) -> str:
@@ -45,7 +46,7 @@ class SaveOutboxKeys(Op, msgspec.Struct):
             pairs = zip(self.messages, self.put.seqs, strict=True)
             seqs.update({message.key: seq for message, seq in pairs if message.is_job})
         tx.execute(
-            f"{_INSERT} SELECT key,value,?,? FROM json_each(?)",
+            f"{_INSERT} SELECT key,value,?,? FROM {PAIRS}",
             (self.outbox, self.now, _json(seqs)),
         )
 
@@ -64,7 +65,7 @@ class CancelOutboxCall(Op, msgspec.Struct):
         seq, now, row = tx.take_seqs(1), self.now, self.row
         tx.execute(
             "INSERT INTO job(seq,name,queue,enqueued,finished,expires,priority,headers,body,"
-            "state,attempts,crc,result) VALUES (?,?,?,?,?,?,?,?,?,'cancelled',0,0,x'')",
+            f"state,attempts,crc,result) VALUES (?,?,?,?,?,?,?,?,?,'cancelled',0,0,{EMPTY_BLOB})",
             (
                 *(seq, self.name, self.queue, now, now, now + RECORD_TTL_MS),
                 *(row.priority, row.headers, row.body),
@@ -98,4 +99,4 @@ class SaveOutboxReport(Op, msgspec.Struct):
 
     def execute(self, tx: Transaction) -> None:
         values = (self.status.name, self.status.at_ms, msgspec.json.encode(self.status))
-        tx.execute("INSERT OR REPLACE INTO outbox_report VALUES (?,?,?)", values)
+        tx.execute(replace("outbox_report", "name", "name,reported,report"), values)

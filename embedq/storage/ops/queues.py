@@ -7,18 +7,22 @@ from dataclasses import replace
 import msgspec
 
 from embedq.policy import QueuePolicy
-from embedq.storage import statements as sql
+from embedq.storage import dialect, statements as sql
+from embedq.storage.dialect import META_TEXT, RETURNING_ID, among_selected, greatest
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.groups import delete_group
 from embedq.storage.ops.jobs import delete_jobs_of_queue
 from embedq.storage.read.ranges import Range, encode_gaps
 from embedq.storage.rows import QueueRow
 
+_HIGHEST_ID = greatest(
+    "coalesce((SELECT max(id) FROM queue),0)",
+    "coalesce((SELECT CAST(value AS BIGINT) FROM meta WHERE key='deleted:queue'),0)",
+)
 #: Does not reuse the id of a deleted queue.
 QUEUE_ADD = (
-    "INSERT INTO queue(id,name,policy,retained,last) VALUES (1+max("
-    "ifnull((SELECT max(id) FROM queue),0),"
-    "ifnull((SELECT CAST(value AS INTEGER) FROM meta WHERE key='deleted:queue'),0)),?,?,?,?)"
+    f"INSERT INTO queue(id,name,policy,retained,last) VALUES (1+{_HIGHEST_ID},?,?,?,?)"
+    f"{RETURNING_ID}"
 )
 QUEUE_SET = "UPDATE queue SET policy=?,retained=? WHERE id=?"
 
@@ -55,7 +59,8 @@ class SaveQueueDefaults(Op, msgspec.Struct):
     encoded: str
 
     def execute(self, tx: Transaction) -> None:
-        tx.execute("INSERT OR REPLACE INTO meta VALUES (?,?)", (QUEUE_DEFAULTS_KEY, self.encoded))
+        statement = dialect.replace("meta", "key", f"key,{META_TEXT}")
+        tx.execute(statement, (QUEUE_DEFAULTS_KEY, self.encoded))
 
 
 QUEUE_PAUSE = "UPDATE queue SET paused=? WHERE id=?"
@@ -89,7 +94,8 @@ class DeleteQueue(Op, msgspec.Struct):
 
     def execute(self, tx: Transaction) -> None:
         window = (self.queue, self.after, self.upto)
-        tx.execute(f"DELETE FROM delivery WHERE seq IN (SELECT seq {_MESSAGES})", window)
+        of_queue = among_selected("seq", f"SELECT seq {_MESSAGES}")
+        tx.execute(f"DELETE FROM delivery WHERE {of_queue}", window)
         self.removed = tx.execute(f"DELETE {_MESSAGES}", window).rowcount
         for table in ("dead", "dedup", "stage", "sink", "job_key"):
             tx.execute(f"DELETE FROM {table} WHERE queue=?", (self.queue,))
@@ -107,7 +113,7 @@ class DeleteQueue(Op, msgspec.Struct):
 
 
 QUEUE_SAVE = "UPDATE queue SET stored=?,dead=?,last=? WHERE id=?"
-GROUP_SAVE = "UPDATE consumer_group SET floor=max(floor,?),settled=? WHERE id=?"
+GROUP_SAVE = f"UPDATE consumer_group SET floor={greatest('floor', '?')},settled=? WHERE id=?"
 GROUP_DELIVERIES_BELOW = "DELETE FROM delivery WHERE seq>? AND seq<=? AND grp=?"
 
 

@@ -8,6 +8,7 @@ import msgspec
 
 from embedq.lifecycle import FINAL
 from embedq.storage import statements as sql
+from embedq.storage.dialect import exists
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.step_runs import delete_orphaned_step_runs
 from embedq.storage.statements import UNSETTLED, placeholders
@@ -38,10 +39,10 @@ class PruneSettled(Op, msgspec.Struct):
 @cache
 def delete_retired(size: int) -> str:
     """Delete messages that every group settled before a time. Parameters: seqs, then the time."""
+    recent = "delivery d WHERE d.seq=msg.seq AND d.outcome>=10 AND d.closed IS NOT NULL"
     return (
         f"DELETE FROM msg WHERE seq IN ({placeholders(size)}) AND NOT {UNSETTLED} "
-        "AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.seq=msg.seq AND d.outcome>=10 "
-        "AND d.closed IS NOT NULL AND d.ended>=?)"
+        f"AND NOT {exists(f'{recent} AND d.ended>=?')}"
     )
 
 
@@ -121,7 +122,7 @@ def _record_pruned(tx: Transaction, queue: int, seqs: list[int]) -> None:
 
 PRUNE_SCANNED = (
     "DELETE FROM msg WHERE queue=? AND seq>? AND seq<=? AND put_at<? "
-    "AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.seq=msg.seq) "
+    f"AND NOT {exists('delivery d WHERE d.seq=msg.seq')} "
     f"AND EXISTS (SELECT 1 FROM consumer_group g WHERE g.queue=msg.queue) AND NOT {UNSETTLED}"
 )
 LAST_SCANNED = PRUNE_SCANNED.replace("DELETE", "SELECT max(seq)")

@@ -4,9 +4,16 @@ from __future__ import annotations
 
 import msgspec
 
+from embedq.storage.dialect import replace
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.messages import PutRows
 from embedq.storage.read import jobs as job_queries
+
+_SAVE = replace(
+    "schedule",
+    "name",
+    "name,last_tick,next_tick,last_run,last_seq,paused,dynamic,removed,last_state,definition",
+)
 
 
 class SaveSchedule(Op, msgspec.Struct):
@@ -24,8 +31,7 @@ class SaveSchedule(Op, msgspec.Struct):
             record.last_run, record.last_seq = self.enqueued.put_at, self.enqueued.seqs[0]
             record.last_state = None
         tx.execute(
-            "INSERT OR REPLACE INTO schedule(name,last_tick,next_tick,last_run,last_seq,paused,"
-            "dynamic,removed,last_state,definition) VALUES (?,?,?,?,?,?,?,?,?,?)",
+            _SAVE,
             (
                 record.name,
                 record.last_tick,

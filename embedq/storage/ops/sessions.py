@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 
 from embedq.storage import statements as sql
+from embedq.storage.dialect import RETURNING_ID, greatest
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.messages import PutPlain, PutRows
 
@@ -15,7 +16,8 @@ from embedq.storage.ops.messages import PutPlain, PutRows
 SESSION_TTL_MS: Final = 7 * 24 * 3600 * 1000
 SESSION_ADD = (
     "INSERT INTO session(id,name,epoch,opened,awaited,token) "
-    "VALUES (max(?,(SELECT ifnull(max(id),0) FROM session))+1,?,?,?,?,?)"
+    f"VALUES ({greatest('?', '(SELECT coalesce(max(id),0) FROM session)')}+1,?,?,?,?,?)"
+    f"{RETURNING_ID}"
 )
 SESSION_RESUME = "UPDATE session SET name=?,epoch=?,opened=?,awaited=? WHERE id=?"
 SESSION_EXPIRE_TOKENS = (
@@ -54,7 +56,7 @@ class OpenSession(Op, msgspec.Struct):
         tx.unused_sessions.add(self.id)
 
 
-SESSION_STOP_AWAITING = "UPDATE session SET awaited=0 WHERE id=?"
+SESSION_STOP_AWAITING = "UPDATE session SET awaited=FALSE WHERE id=?"
 
 
 class StopAwaiting(Op, msgspec.Struct):
@@ -66,7 +68,7 @@ class StopAwaiting(Op, msgspec.Struct):
         tx.execute(SESSION_STOP_AWAITING, (self.session,))
 
 
-SESSION_CLOSE = "UPDATE session SET token=NULL,requests=NULL,epoch=0,awaited=0 WHERE id=?"
+SESSION_CLOSE = "UPDATE session SET token=NULL,requests=NULL,epoch=0,awaited=FALSE WHERE id=?"
 SESSION_REMOVE = "DELETE FROM session WHERE id=?"
 
 

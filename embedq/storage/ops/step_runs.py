@@ -6,6 +6,7 @@ from typing import Final
 
 import msgspec
 
+from embedq.storage.dialect import exists
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.statements import placeholders
 
@@ -57,6 +58,6 @@ def delete_orphaned_step_runs(tx: Transaction, seqs: list[int]) -> None:
     """Delete the step runs of those `seqs` whose message no longer exists."""
     tx.execute(
         f"DELETE FROM step_run WHERE seq IN ({placeholders(len(seqs))}) "
-        "AND NOT EXISTS (SELECT 1 FROM msg WHERE msg.seq=step_run.seq)",
+        f"AND NOT {exists('msg WHERE msg.seq=step_run.seq')}",
         seqs,
     )

@@ -6,13 +6,14 @@ Resuming a job too early is harmless: it runs up to its open wait and is suspend
 
 from __future__ import annotations
 
-import sqlite3
 from zlib import crc32
 
 import msgspec
 
 from embedq.errors import UsageError
 from embedq.storage import statements as sql
+from embedq.storage.database import Connection
+from embedq.storage.dialect import EMPTY_BLOB, ENUMERATED, lookup, replace
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.deliveries import postpone
 from embedq.storage.ops.messages import PutRows
@@ -24,6 +25,16 @@ from embedq.storage.read import (
 )
 from embedq.storage.read.workflows import StoredWaitKind
 from embedq.storage.rows import SUSPENDED, DeadRow
+
+_NO_OUTCOME = f"state=NULL,crc=0,result={EMPTY_BLOB}"
+_ADD_CHILDREN = replace(
+    "job_child",
+    "wait,position",
+    "wait,position,seq",
+    f"SELECT ?,value,?+key FROM {ENUMERATED}",
+    omitted="owned,state,crc,result",
+)
+_SAVE_SIGNAL = replace("job_signal", "seq,name", "seq,name,sent,crc,result", omitted="id")
 
 
 class OpenWait(Op, msgspec.Struct):
@@ -46,7 +57,7 @@ class OpenWait(Op, msgspec.Struct):
     def execute(self, tx: Transaction) -> None:
         tx.workflows.queues.update(self.queues)
         for queue in self.queues:  # the next host finds the queues by this flag
-            tx.execute("UPDATE queue SET is_job=1 WHERE id=? AND NOT is_job", (queue,))
+            tx.execute("UPDATE queue SET is_job=TRUE WHERE id=? AND NOT is_job", (queue,))
         if self.position is None and self.total:
             # A worker of release 0.3.0 sees the id of the latest redrive, and the calls of its
             # gather may contain that id. Later runs must see the same one.
@@ -61,7 +72,8 @@ class OpenWait(Op, msgspec.Struct):
             "VALUES (:seq,:name,:kind,'open',:now,:deadline,:total,:digest,:position,"
             "(SELECT count(*) FROM job_step WHERE seq=:seq)) "
             "ON CONFLICT(seq,name) DO UPDATE SET state='open',finished=NULL,steps=excluded.steps,"
-            "deadline=ifnull(deadline,excluded.deadline) WHERE state IN ('repeat','cancelled')",
+            "deadline=coalesce(job_wait.deadline,excluded.deadline) "
+            "WHERE job_wait.state IN ('repeat','cancelled')",
             msgspec.structs.asdict(self),
         )
         query = "SELECT id FROM job_wait WHERE seq=? AND name=?"
@@ -78,8 +90,8 @@ class StartDeadlines(Op, msgspec.Struct):
     def execute(self, tx: Transaction) -> None:
         for name, kind, timeout in self.waits:
             tx.execute(
-                "INSERT OR IGNORE INTO job_wait(seq,name,kind,state,started,deadline,total) "
-                "VALUES (?,?,?,'repeat',?,?,0)",
+                "INSERT INTO job_wait(seq,name,kind,state,started,deadline,total) "
+                "VALUES (?,?,?,'repeat',?,?,0) ON CONFLICT DO NOTHING",
                 (self.seq, name, kind, self.now, self.now + timeout),
             )
 
@@ -149,8 +161,7 @@ class LinkChildren(Op, msgspec.Struct):
                 shared.update(pair for index, pair in pairs if index not in stored)
             if stored:  # their seqs are consecutive
                 tx.execute(
-                    "INSERT OR REPLACE INTO job_child(wait,position,seq) "
-                    "SELECT ?,value,?+key FROM json_each(?)",
+                    _ADD_CHILDREN,
                     (wait, put.seqs[put.stored[0]], str([positions[n] for n in put.stored])),
                 )
         for position, seq in (self.existing | shared).items():
@@ -161,9 +172,9 @@ class LinkChildren(Op, msgspec.Struct):
             if any(child == ancestor for ancestor, _, _ in lineage):
                 raise self._deadlock("unique_key or dedup_key")
             tx.execute(
-                "INSERT INTO job_child(wait,position,seq,owned) VALUES (?,?,?,0) "
-                "ON CONFLICT(wait,position) DO UPDATE SET state=NULL,crc=0,result=x'',"
-                "owned=owned AND seq=excluded.seq,seq=excluded.seq",
+                "INSERT INTO job_child(wait,position,seq,owned) VALUES (?,?,?,FALSE) "
+                f"ON CONFLICT(wait,position) DO UPDATE SET {_NO_OUTCOME},"
+                "owned=job_child.owned AND job_child.seq=excluded.seq,seq=excluded.seq",
                 (wait, position, child),
             )
             tx.workflows.note_ended((child,))
@@ -219,7 +230,7 @@ class SaveSignal(Op, msgspec.Struct):
             self.accepted = stored == self.value
             return
         tx.execute(
-            "INSERT OR REPLACE INTO job_signal(seq,name,sent,crc,result) VALUES (?,?,?,?,?)",
+            _SAVE_SIGNAL,
             (job.seq, self.name, self.now, crc32(self.value), self.value),
         )
         self.accepted = True
@@ -246,17 +257,17 @@ class ForgetCancellations(Op, msgspec.Struct):
             )
 
 
-def redrive_workflow(db: sqlite3.Connection, letter: DeadRow, seq: int) -> None:
+def redrive_workflow(db: Connection, letter: DeadRow, seq: int) -> None:
     """Update the parents and the journal of a dead letter that is now the message `seq`."""
     for wait, parent, state, position in db.execute(
-        "SELECT w.id,w.seq,w.state,c.position FROM job_child c CROSS JOIN job_wait w "
-        "ON w.id=c.wait WHERE c.seq=? AND c.state='failed'",
+        "SELECT w.id,w.seq,w.state,c.position FROM job_child c "
+        f"{lookup('job_wait w', 'w.id=c.wait')} WHERE c.seq=? AND c.state='failed'",
         (letter.seq,),
     ).fetchall():
         # A parent that has continued past the failure must see it again when it is resumed.
         if state in {"open", "repeat"} or reopening.reopens(db, parent, wait):
             db.execute(
-                "UPDATE job_child SET state=NULL,crc=0,result=x'' WHERE wait=? AND position=?",
+                f"UPDATE job_child SET {_NO_OUTCOME} WHERE wait=? AND position=?",
                 (wait, position),
             )
             db.execute("UPDATE job_wait SET failed=failed-1 WHERE id=?", (wait,))

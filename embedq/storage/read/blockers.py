@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import sqlite3
 from typing import NamedTuple
 
 from embedq.storage import statements as sql
-from embedq.storage.read.jobs import JOB_GROUP, JOB_NAME
+from embedq.storage.database import Connection
+from embedq.storage.dialect import JOB_NAME, lookup
+from embedq.storage.read.jobs import JOB_GROUP
 
 
 class WaitingMessage(NamedTuple):
@@ -20,43 +21,41 @@ class WaitingMessage(NamedTuple):
     limits: str | None
 
 
-def waiting_message(db: sqlite3.Connection, seq: int) -> WaitingMessage | None:
+def waiting_message(db: Connection, seq: int) -> WaitingMessage | None:
     """Return a job's message, or None if it has been deleted."""
     row = db.execute(
-        "SELECT m.queue,q.paused,m.okey,ifnull(g.id,0),ifnull(g.floor,0),g.limits FROM msg m "
-        "CROSS JOIN queue q ON q.id=m.queue LEFT JOIN consumer_group g "
+        "SELECT m.queue,q.paused,m.okey,coalesce(g.id,0),coalesce(g.floor,0),g.limits "
+        f"FROM msg m {lookup('queue q', 'q.id=m.queue')} LEFT JOIN consumer_group g "
         f"ON g.queue=m.queue AND g.name='{JOB_GROUP}' WHERE m.seq=?",
         (seq,),
     ).fetchone()
     return None if row is None else WaitingMessage(*row)
 
 
-def first_of_key(db: sqlite3.Connection, message: WaitingMessage) -> int | None:
+def first_of_key(db: Connection, message: WaitingMessage) -> int | None:
     """Return the first unsettled message with the same ordering key."""
     values = (message.queue, message.ordering_key, message.floor, message.group)
     row = db.execute(sql.LOAD_KEY, values).fetchone()
     return None if row is None else int(row[0])
 
 
-def unfinished_children(db: sqlite3.Connection, wait: int, limit: int) -> list[int]:
+def unfinished_children(db: Connection, wait: int, limit: int) -> list[int]:
     """Return unfinished children of a gather, starting with the last, which usually runs last."""
     query = "SELECT seq FROM job_child WHERE wait=? AND state IS NULL ORDER BY position DESC"
     return [seq for (seq,) in db.execute(f"{query} LIMIT ?", (wait, limit))]
 
 
-def with_name(db: sqlite3.Connection, seq: int) -> tuple[int, str]:
+def with_name(db: Connection, seq: int) -> tuple[int, str]:
     """Return the seq and the name of an unfinished job."""
     row = db.execute(f"SELECT {JOB_NAME} FROM msg m WHERE seq=?", (seq,)).fetchone()
     return seq, row[0] if row else ""
 
 
-def window_full_until(
-    db: sqlite3.Connection, group: int, window: str, count: int, now: int
-) -> int | None:
+def window_full_until(db: Connection, group: int, window: str, count: int, now: int) -> int | None:
     """Return when a rate window will have fewer than `count` deliveries, or None if it has."""
     row = db.execute(
         "SELECT expires FROM (SELECT expires,sum(deliveries) OVER (ORDER BY expires DESC) AS n "
-        "FROM rate_usage WHERE grp=? AND expires>? AND window=?) WHERE n>=? "
+        'FROM rate_usage WHERE grp=? AND expires>? AND "window"=?) u WHERE n>=? '
         "ORDER BY expires DESC LIMIT 1",
         (group, now, window, count),
     ).fetchone()

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import closing
-from sqlite3 import Connection
 from typing import Any, Final, NamedTuple
 
 from embedq.limits import MIB
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
+from embedq.storage.database import Connection
+from embedq.storage.dialect import JOB_NAME, NOT_INDEXED, lookup
 from embedq.storage.read import queries
-from embedq.storage.read.jobs import JOB_NAME
 from embedq.storage.rows import DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
 
 #: A (due, seq) pair that orders messages within a listing.
@@ -23,7 +23,7 @@ PAGE_BYTES: Final = 4 * MIB
 
 HISTORY: Final = (
     "SELECT d.seq,d.grp,d.attempt,g.name,m.put_at,d.started,d.ended,d.outcome,s.name,d.error "
-    "FROM delivery d CROSS JOIN consumer_group g ON g.id=d.grp "
+    f"FROM delivery d {lookup('consumer_group g', 'g.id=d.grp')} "
     "LEFT JOIN msg m ON m.seq=d.seq LEFT JOIN session s ON s.id=d.session "
     "WHERE g.queue=? AND (d.seq,d.grp,d.attempt)>(?,?,?) AND d.outcome IS NOT NULL "
     "ORDER BY d.seq,d.grp,d.attempt LIMIT ?"
@@ -77,11 +77,11 @@ class DeadCause(NamedTuple):
 
 def queue_by_name(db: Connection, name: str) -> tuple[QueueRow, list[GroupRow]] | None:
     """Return a queue and its groups, or None. The stored counts may be out of date."""
-    columns = "id,name,policy,paused,stored,dead,ifnull(last,0)"
+    columns = "id,name,policy,paused,stored,dead,coalesce(last,0)"
     row = db.execute(f"SELECT {columns} FROM queue WHERE name=?", (name,)).fetchone()
     if row is None:
         return None
-    groups = db.execute(f"SELECT * FROM ({sql.GROUPS}) WHERE queue=?", (row[0],))
+    groups = db.execute(f"SELECT * FROM ({sql.GROUPS}) g WHERE queue=?", (row[0],))
     queue = QueueRow(row[0], row[1], QueuePolicy.decode(row[2]), bool(row[3]), *row[4:])
     return queue, [GroupRow(*group) for group in groups]
 
@@ -111,7 +111,7 @@ def scan_seqs(
     end = min(upto, last, first + queries.SPAN)
     condition = f"AND {sql.UNSETTLED}" if unsettled else ""
     rows = db.execute(
-        f"SELECT seq FROM msg NOT INDEXED WHERE seq>? AND seq<=? AND queue=? {condition} "
+        f"SELECT seq FROM msg {NOT_INDEXED} WHERE seq>? AND seq<=? AND queue=? {condition} "
         "ORDER BY seq LIMIT ?",
         (after, end, queue, limit),
     )
@@ -133,7 +133,7 @@ def retrying(db: Connection, groups: Sequence[int], after: Position, limit: int)
 def leased(db: Connection, queue: int, after: int, limit: int) -> list[Position]:
     """Return the messages of a queue that have an open delivery, in put order."""
     rows = db.execute(
-        "SELECT DISTINCT seq FROM delivery NOT INDEXED WHERE seq>? AND ended IS NULL "
+        f"SELECT DISTINCT seq FROM delivery {NOT_INDEXED} WHERE seq>? AND ended IS NULL "
         "AND +grp IN (SELECT id FROM consumer_group WHERE queue=?) ORDER BY seq LIMIT ?",
         (after, queue, limit),
     )
@@ -215,7 +215,8 @@ def read_page(db: Connection, statement: str, *parameters: int) -> list[tuple[An
     """Return the first rows of a statement, until they reach `PAGE_BYTES`."""
     page = []
     size = 0
-    with closing(db.execute(statement, parameters)) as cursor:
+    run: Any = getattr(db, "stream", db.execute)  # PostgreSQL would send all rows at once
+    with closing(run(statement, parameters)) as cursor:
         for row in cursor:
             page.append(row)
             size += sum(len(value) for value in row if type(value) is bytes)

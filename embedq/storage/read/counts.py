@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
+from embedq.storage.database import Connection
+from embedq.storage.dialect import NOT_INDEXED, exists, has_type
 from embedq.storage.read import queries, ranges
 from embedq.storage.read.overdue import earliest_due
 from embedq.storage.read.reader import DatabaseReader
@@ -24,21 +25,20 @@ _OPEN: Final = (
 _DELAYED: Final = (
     "SELECT g.id,count(*) FROM consumer_group g JOIN msg ON msg.queue=g.queue "
     "WHERE msg.due IS NOT NULL AND msg.due>? AND msg.seq>g.floor "
-    "AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.seq=msg.seq AND d.grp=g.id) GROUP BY g.id"
+    f"AND NOT {exists('delivery d WHERE d.seq=msg.seq AND d.grp=g.id')} GROUP BY g.id"
 )
 _RETRIES: Final = (
     "SELECT g.id,count(*) FROM consumer_group g JOIN delivery d ON d.grp=g.id "
     "WHERE d.due IS NOT NULL AND d.due>? GROUP BY g.id"
 )
 _OLDEST: Final = (
-    "SELECT put_at FROM msg NOT INDEXED WHERE queue=? AND seq>? AND seq<=? "
-    "AND NOT EXISTS (SELECT 1 FROM delivery d "
-    "WHERE d.seq=msg.seq AND d.grp=? AND d.outcome>=10) ORDER BY seq LIMIT 1"
+    f"SELECT put_at FROM msg {NOT_INDEXED} WHERE queue=? AND seq>? AND seq<=? "
+    f"AND NOT {sql.settled_by('?')} ORDER BY seq LIMIT 1"
 )
-_OLDEST_STORED: Final = "SELECT put_at FROM msg NOT INDEXED WHERE queue=? ORDER BY seq LIMIT 1"
+_OLDEST_STORED: Final = f"SELECT put_at FROM msg {NOT_INDEXED} WHERE queue=? ORDER BY seq LIMIT 1"
 #: Whether each of the first messages of a queue has a delivery.
 _FIRST: Final = (
-    "SELECT EXISTS (SELECT 1 FROM delivery d WHERE d.seq=msg.seq) FROM msg NOT INDEXED "
+    f"SELECT {exists('delivery d WHERE d.seq=msg.seq')} FROM msg {NOT_INDEXED} "
     "WHERE queue=? AND seq<=? ORDER BY seq LIMIT ?"
 )
 #: Counting of stranded messages stops at this number.
@@ -136,8 +136,8 @@ def collect_stats(
     return OfflineStats(now, exact, snapshot.saved, queues)
 
 
-def _first_snapshot(db: sqlite3.Connection, now: int) -> _Snapshot:
-    meta = dict(db.execute("SELECT key, value FROM meta WHERE typeof(value)='integer'").fetchall())
+def _first_snapshot(db: Connection, now: int) -> _Snapshot:
+    meta = dict(db.execute(f"SELECT key,value FROM meta WHERE {has_type('value', 'integer')}"))
     queues, groups = queries.catalogue(db, 0, QueuePolicy.decode)
     saved = bool(meta.get("clean"))
     last = db.execute(_LAST).fetchone()[0] or 0
@@ -246,7 +246,7 @@ def _queue(
 
 
 def _due_at(
-    db: sqlite3.Connection, snapshot: _Snapshot, queue: int, group: int | None, *, alive: bool
+    db: Connection, snapshot: _Snapshot, queue: int, group: int | None, *, alive: bool
 ) -> int | None:
     spans = ranges.stored_spans(db, queue, 0, snapshot.last)
     epoch = snapshot.epoch if alive else None

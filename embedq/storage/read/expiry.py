@@ -6,16 +6,18 @@ Each returns its list in one row, because sqlite3 releases the GIL for every row
 from __future__ import annotations
 
 import json
-from sqlite3 import Connection
 from typing import Final
 
 from embedq.storage import statements as sql
+from embedq.storage.database import Connection
+from embedq.storage.dialect import json_list, listed, lookup
 
 #: An expiry time and a seq.
 Position = tuple[int, int]
 START: Final[Position] = (-(1 << 63), 0)
 
-_LISTED: Final = "FROM json_each(?) CROSS JOIN msg ON seq=value"
+_LISTED: Final = f"FROM {listed()} {lookup('msg', 'seq=value')}"
+_POSITIONS: Final = json_list("expires", "seq", "CAST(queue AS BIGINT)")
 
 
 def expired(db: Connection, now: int, limit: int, after: Position) -> list[tuple[int, int]]:
@@ -23,7 +25,7 @@ def expired(db: Connection, now: int, limit: int, after: Position) -> list[tuple
     found: list[list[int]] = []
     for query, start in ((sql.EXPIRED_AT, after), (sql.EXPIRED, after[:1])):
         (rows,) = db.execute(
-            f"SELECT json_group_array(json_array(expires,seq,CAST(queue AS INT))) FROM ({query})",
+            f"SELECT {_POSITIONS} FROM ({query}) m",
             (*start, now, limit - len(found)),
         ).fetchone()
         found += json.loads(rows)
@@ -45,10 +47,10 @@ def position_of(db: Connection, seq: int) -> Position | None:
 
 def among(db: Connection, seqs: list[int], now: int) -> list[int]:
     """Return those of the given messages that have expired."""
-    query = f"SELECT json_group_array(seq) {_LISTED} WHERE +expires<=?"
+    query = f"SELECT {json_list('seq')} {_LISTED} WHERE +expires<=?"
     return list(json.loads(db.execute(query, (str(seqs), now)).fetchone()[0]))
 
 
 def body_bytes(db: Connection, seqs: list[int]) -> int:
     """Return the total size of the bodies of the given messages."""
-    return int(db.execute(f"SELECT total(length(body)) {_LISTED}", (str(seqs),)).fetchone()[0])
+    return db.execute(f"SELECT sum(length(body)) {_LISTED}", (str(seqs),)).fetchone()[0] or 0

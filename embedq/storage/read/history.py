@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
-from sqlite3 import Connection
 from typing import Final, NamedTuple
 
 import msgspec
+
+from embedq.storage.database import Connection
 
 #: The queue id of rows that belong to no single queue.
 ALL_QUEUES: Final = 0
@@ -110,7 +111,7 @@ def job_rows(
     """Yield the start time, job name and attempts of the rows in some intervals."""
     rows = db.execute(
         "SELECT start,name,succeeded,failed,total_us,durations FROM job_history "
-        "WHERE step=? AND start>=? AND start<=? AND name=ifnull(?,name)",
+        "WHERE step=? AND start>=? AND start<=? AND name=coalesce(?,name)",
         (starts.step, starts[0], starts[-1], name),
     )
     for start, found, *values in rows:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
@@ -10,6 +9,8 @@ from typing import Final
 import msgspec
 
 from embedq.message import ErrorInfo
+from embedq.storage.database import Connection
+from embedq.storage.dialect import as_blob
 
 #: How long a failed attempt is kept: one week.
 FAILURE_TTL_MS: Final = 7 * 24 * 3600 * 1000
@@ -26,10 +27,10 @@ class FailureRecord(msgspec.Struct, frozen=True):
     error: ErrorInfo
 
 
-def failures_of(db: sqlite3.Connection, seq: int) -> list[FailureRecord]:
+def failures_of(db: Connection, seq: int) -> list[FailureRecord]:
     """Return the stored failures of a job, oldest first."""
     rows = db.execute(
-        "SELECT origin,attempt,started,failed,CAST(error AS BLOB) FROM job_failure "
+        f"SELECT origin,attempt,started,failed,{as_blob('error')} FROM job_failure "
         "WHERE seq=? ORDER BY id",
         (seq,),
     )
@@ -39,39 +40,39 @@ def failures_of(db: sqlite3.Connection, seq: int) -> list[FailureRecord]:
     ]
 
 
-def failed_call(db: sqlite3.Connection, queue: int, seq: int) -> tuple[bytes, int | None]:
+def failed_call(db: Connection, queue: int, seq: int) -> tuple[bytes, int | None]:
     """Return a job's call and the milliseconds that its latest failed attempt took, if known.
 
     The call is b"" unless the message or dead letter is in a job queue.
     """
     body, ms = db.execute(
-        "SELECT COALESCE((SELECT body FROM msg WHERE seq=:seq),"
-        "(SELECT body FROM dead WHERE seq=:seq)),"
-        "(SELECT failed-started FROM job_failure WHERE seq=:seq ORDER BY id DESC LIMIT 1) "
-        "FROM queue WHERE id=:queue AND is_job<>0",
+        "SELECT coalesce((SELECT body FROM msg WHERE seq=:seq),"
+        "(SELECT body FROM dead WHERE seq=:seq LIMIT 1)),"
+        "(SELECT failed-started FROM job_failure WHERE seq=:seq ORDER BY +id DESC LIMIT 1) "
+        "FROM queue WHERE id=:queue AND is_job",
         {"seq": seq, "queue": queue},
     ).fetchone() or (None, None)
     return body or b"", max(0, ms) if type(ms) is int else None
 
 
-def outdated_failures(db: sqlite3.Connection, now: int, limit: int) -> list[int]:
+def outdated_failures(db: Connection, now: int, limit: int) -> list[int]:
     """Return the ids of failures that are older than `FAILURE_TTL_MS`."""
     query = "SELECT id FROM job_failure WHERE failed<=? LIMIT ?"
     return [id_ for (id_,) in db.execute(query, (now - FAILURE_TTL_MS, limit))]
 
 
-def expired_calls(db: sqlite3.Connection, after: int, limit: int) -> list[tuple[int, bytes]]:
+def expired_calls(db: Connection, after: int, limit: int) -> list[tuple[int, bytes]]:
     """Return the seqs and bodies of the next expired jobs that still have their arguments."""
     return db.execute(
-        "SELECT seq,CAST(body AS BLOB) FROM expired_job "
-        "WHERE seq>? AND substr(body,1,?)<>? ORDER BY seq LIMIT ?",
-        (after, len(_REDACTED_PREFIX), _REDACTED_PREFIX, limit),
+        f"SELECT seq,{as_blob('body')} FROM expired_job "
+        f"WHERE seq>? AND substr(body,1,{len(_REDACTED_PREFIX)})<>? ORDER BY seq LIMIT ?",
+        (after, _REDACTED_PREFIX, limit),
     ).fetchall()
 
 
-def stored_errors(db: sqlite3.Connection, seq: int) -> dict[int, ErrorInfo]:
+def stored_errors(db: Connection, seq: int) -> dict[int, ErrorInfo]:
     """Return the errors of a job's failures by id."""
-    rows = db.execute("SELECT id,CAST(error AS BLOB) FROM job_failure WHERE seq=?", (seq,))
+    rows = db.execute(f"SELECT id,{as_blob('error')} FROM job_failure WHERE seq=?", (seq,))
     return {id_: ErrorInfo.decode(error) for id_, error in rows}
 
 

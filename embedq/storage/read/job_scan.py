@@ -7,7 +7,6 @@ windows of seqs for a few milliseconds, and returns the position at which the ne
 from __future__ import annotations
 
 import re
-import sqlite3
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -15,9 +14,22 @@ import msgspec
 
 from embedq.clock import SystemClock
 from embedq.ids import MessageIds
+from embedq.storage.database import Connection, Cursor
+from embedq.storage.dialect import (
+    among,
+    among_selected,
+    as_ascii,
+    contains,
+    either,
+    indexed_by,
+    json_list,
+    listed,
+    lookup,
+)
 from embedq.storage.read import jobs, ranges, workflows
 from embedq.storage.read.job_failures import failures_of
 from embedq.storage.read.jobs import JobRecord
+from embedq.storage.statements import is_in
 
 #: The digits at the end of an id that pages display.
 SHORT_ID_DIGITS: Final = 8
@@ -36,11 +48,11 @@ _COLUMNS: Final = (
     "reason,error"
 )
 _WINDOW: Final = "seq>:low AND seq<=:high"
-_HAS_FAILURES: Final = "seq IN (SELECT seq FROM job_failure)"
-_FINISHED_OR_EXPIRING: Final = f"(expires>:now OR {_HAS_FAILURES})"
+_HAS_FAILURES: Final = is_in(["job_failure"], "j.seq")
+_FINISHED_OR_EXPIRING: Final = f"(expires>:now OR {is_in(['job_failure'], 'm.seq')})"
 _FEW_DELAYED: Final = (
-    "SELECT seq FROM queue q CROSS JOIN msg ON queue=q.id "
-    "WHERE q.is_job AND due IS NOT NULL AND due>? LIMIT ?"
+    f"SELECT seq FROM queue q {lookup('msg', 'queue=q.id AND due IS NOT NULL AND due>?')} "
+    "WHERE q.is_job LIMIT ?"
 )
 
 LiveSpans = Callable[[str], list[ranges.Range]]
@@ -93,7 +105,7 @@ class _Source(NamedTuple):
     #: The table only lists seqs, which the query must look up.
     is_index: bool = False
     #: Selects the rows of such a table.
-    condition: str = "1"
+    condition: str = "TRUE"
 
 
 def is_short_id(word: str) -> bool:
@@ -102,7 +114,7 @@ def is_short_id(word: str) -> bool:
 
 
 def scan(
-    db: sqlite3.Connection,
+    db: Connection,
     ids: MessageIds,
     now: int,
     selection: JobFilter,
@@ -144,7 +156,7 @@ class _Scanner:
 
     def __init__(
         self,
-        db: sqlite3.Connection,
+        db: Connection,
         ids: MessageIds,
         now: int,
         selection: JobFilter,
@@ -157,8 +169,8 @@ class _Scanner:
         has_name = any("=" in word for word in selection.words)
         self._signatures = jobs.signatures(db) if has_name else {}
         words = sorted(selection.words, key=len, reverse=True)[:_SQL_WORDS]
-        self._where = " AND ".join([*self._conditions(), *map(self._may_contain, words)]) or "1"
-        self._narrowed = f"{jobs.PENDING} AND {self._message_test(words[0]) if words else 1}"
+        self._where = " AND ".join(["TRUE", *self._conditions(), *map(self._may_contain, words)])
+        self._narrowed = f"{jobs.PENDING} AND {self._message_test(words[0]) if words else 'TRUE'}"
         only = self._selected_by_id()
         pending = self._pending(candidates if only is None else ())
         self._sources = self._finished() + self._failed() + pending
@@ -176,7 +188,7 @@ class _Scanner:
         return f":{name}"
 
     def _listed(self, seqs: Sequence[int]) -> str:
-        return f"(SELECT value AS seq FROM json_each({self._bind(str(list(seqs)))}))"
+        return f"(SELECT value AS seq FROM {listed(self._bind(str(list(seqs))))}) s"
 
     def _selected_by_id(self) -> str | None:
         """Return a table of the seqs that `seq` and `parent` allow, or None without them."""
@@ -188,8 +200,8 @@ class _Scanner:
             return self._listed(few)
         one = "" if seq is None else f" AND seq={self._bind(jobs.current_seq(db, seq))}"
         return (
-            "(SELECT seq FROM job_child INDEXED BY job_child_seq "
-            f"WHERE +wait IN (SELECT id FROM job_wait WHERE seq={self._bind(parent)}){one})"
+            f"(SELECT seq FROM job_child {indexed_by('job_child_seq')} "
+            f"WHERE +wait IN (SELECT id FROM job_wait WHERE seq={self._bind(parent)}){one}) s"
         )
 
     def _finished(self) -> list[_Source]:
@@ -203,7 +215,8 @@ class _Scanner:
         if selection.errors:
             return [*sources, _Source(query, "job_failure", is_index=True)]
         if selection.state == "cancelled":
-            cancelled = "(SELECT seq FROM job INDEXED BY job_cancelled WHERE state='cancelled')"
+            index = indexed_by("job_cancelled")
+            cancelled = f"(SELECT seq FROM job {index} WHERE state='cancelled') s"
             return [*sources, _Source(query, cancelled, is_index=True)]
         return [*sources, _Source(query, "job")]
 
@@ -227,7 +240,7 @@ class _Scanner:
             condition = jobs.DELIVERY_BY_STATE[selection.state]
             return [_Source(jobs.PENDING, "delivery", is_index=True, condition=condition)]
         if selection.errors:
-            others = f"{jobs.PENDING} AND m.seq NOT IN (SELECT seq FROM job_failure)"
+            others = f"{jobs.PENDING} AND NOT {is_in(['job_failure'], 'm.seq')}"
             return [
                 _Source(jobs.PENDING, "job_failure", is_index=True),
                 _Source(others, "delivery", is_index=True),
@@ -260,18 +273,21 @@ class _Scanner:
         if equals and any(each.lower().endswith(name) for each in parameters):
             word = value  # a positional argument is stored without its name
         part = max(re.findall(r"[^\W_]+", word), key=len, default="")
-        text = f"CAST({body} AS TEXT)"
+        text = as_ascii(body)
         if part.isascii():
             return f"{text} LIKE {self._bind(f'%{part}%')}"
         # LIKE ignores only the case of ASCII letters, and other producers escape the rest. GLOB is
         # slow, so it skips bodies that have one byte per character.
         pattern = self._bind("*" + "".join(f"[{c}{c.upper()}]" for c in part) + "*")
-        return f"length({text})<length({body}) AND {text} GLOB {pattern} OR {text} LIKE '%\\u%'"
+        return either(
+            f"length({text})<length({body}) AND {text} GLOB {pattern} OR {text} LIKE '%\\u%'",
+            rf"{text} ~ '\\[23u]'",  # any character that is not ASCII
+        )
 
     def _in_id(self, word: str, seq: str) -> str:
         if word == self._short_id:
-            return f"{seq} IN (SELECT value FROM json_each(:by_id))"
-        return "1" if is_short_id(word) else "0"
+            return among(seq, ":by_id")
+        return "TRUE" if is_short_id(word) else "FALSE"
 
     def _message_test(self, word: str) -> str:
         """Like `_may_contain`, but rule out most messages before their deliveries are read."""
@@ -285,12 +301,12 @@ class _Scanner:
     def _may_contain(self, word: str) -> str:
         # Errors are MessagePack, at whose NUL bytes LIKE would stop.
         letters = self._bind(max(re.findall("[a-z0-9]+", word), key=len, default=""))
-        in_error = f"instr(lower(CAST(error AS TEXT)),{letters})"
+        in_error = contains("error", letters)
         tests = [
             "body IS NULL",
             self._in_body(word, "body"),
             in_error,
-            f"reason<>'' AND instr(lower(reason),{letters})",
+            f"reason<>'' AND {contains('reason', letters)}",
             _with_failure(in_error),
             self._in_id(word, "seq"),
         ]
@@ -318,7 +334,7 @@ class _Scanner:
                 return (max(low, start), min(high, end)) if low < end else None
         return None
 
-    def _execute(self, query: str, low: int, high: int) -> sqlite3.Cursor:
+    def _execute(self, query: str, low: int, high: int) -> Cursor:
         return self._db.execute(query, {**self._values, "low": low, "high": high})
 
     def _select(self, columns: str, tail: str, low: int, high: int) -> list[tuple[Any, ...]]:
@@ -331,8 +347,8 @@ class _Scanner:
                 self._values["by_id"] = str(self._with_short_id(source, self._short_id, span))
             within = "m.seq>:low AND m.seq<=:high"
             if source.is_index:
-                listed = f"SELECT seq FROM {source.table} WHERE {_WINDOW} AND {source.condition}"
-                within = f"m.seq IN ({listed})"
+                seqs = f"SELECT seq FROM {source.table} WHERE {_WINDOW} AND {source.condition}"
+                within = among_selected("m.seq", seqs)
             query = (
                 f"WITH j({_COLUMNS}) AS ({source.query} AND {within}) "
                 f"SELECT {columns} FROM j WHERE {self._where} {tail}"
@@ -343,7 +359,7 @@ class _Scanner:
     def _with_short_id(self, source: _Source, suffix: str, span: ranges.Range) -> list[int]:
         """Return the seqs whose id ends with `suffix`, or did so before a redrive."""
         encode = self._ids.encode
-        query = f"SELECT json_group_array(seq) FROM {source.table} WHERE {_WINDOW}"
+        query = f"SELECT {json_list('seq')} FROM {source.table} WHERE {_WINDOW}"
         seqs = msgspec.json.decode(self._execute(query, *span).fetchone()[0])
         redriven = f"SELECT seq,origin FROM job_failure WHERE {_WINDOW} AND origin<>seq"
         return self._ids.ending_with(seqs, suffix) + [

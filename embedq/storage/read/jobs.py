@@ -5,7 +5,6 @@ Times are wall-clock milliseconds since the Unix epoch.
 
 from __future__ import annotations
 
-import sqlite3
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -17,9 +16,21 @@ import msgspec
 from embedq.errors import InvalidOption, InvalidPayload, short_repr
 from embedq.lifecycle import Outcome
 from embedq.message import AttemptRecord, Draft, ErrorInfo
+from embedq.storage.database import Connection
+from embedq.storage.dialect import (
+    JOB_NAME,
+    NOT_INDEXED,
+    among,
+    among_selected,
+    exists,
+    indexed_by,
+    listed,
+    lookup,
+)
 from embedq.storage.read import journal, ranges, workflows
 from embedq.storage.read.job_failures import FailureRecord, failures_of
 from embedq.storage.rows import SUSPENDED
+from embedq.storage.statements import is_in
 from embedq.support.serializable import Serializable
 
 JobState = Literal[
@@ -48,14 +59,10 @@ LISTED_BYTES: Final = 16 << 10
 _FEW_FAILED: Final = 2_000
 _UNLIMITED: Final = 1 << 62
 
-JOB_NAME: Final = (
-    "ifnull(CASE WHEN json_valid(CAST(m.body AS TEXT)) "
-    "THEN CAST(json_extract(CAST(m.body AS TEXT),'$.job') AS TEXT) END,'')"
-)
+_JOIN_QUEUE: Final = lookup("queue q", "q.id=m.queue")
 _JOIN_GROUP: Final = f"LEFT JOIN consumer_group g ON g.queue=m.queue AND g.name='{JOB_GROUP}'"
-_UNSETTLED: Final = (
-    "m.seq>ifnull(g.floor,0) AND NOT EXISTS "
-    "(SELECT 1 FROM delivery WHERE seq=m.seq AND grp=g.id AND outcome>=10)"
+_UNSETTLED: Final = "m.seq>coalesce(g.floor,0) AND NOT " + exists(
+    "delivery WHERE seq=m.seq AND grp=g.id AND outcome>=10"
 )
 _CALL: Final = (
     "m.priority, CASE WHEN length(m.headers)<=:size THEN m.headers END, "
@@ -66,24 +73,25 @@ _CONTINUES: Final = f"CASE WHEN d.due={SUSPENDED} OR (d.attempt=0 AND d.due>0) T
 # Each of these queries returns the leading fields of JobRecord, then error data.
 FINISHED: Final = f"""
 SELECT seq, name, queue, state, {_CALL}, attempts, enqueued, NULL, started, finished, '', NULL
-FROM job m NOT INDEXED WHERE state IN ('succeeded','cancelled') AND expires>:now
+FROM job m {NOT_INDEXED} WHERE state IN ('succeeded','cancelled') AND expires>:now
 """
 FAILED: Final = f"""
 SELECT m.seq AS seq, {JOB_NAME} AS name, q.name AS queue, 'failed' AS state, {_CALL},
   0, m.put_at, NULL, NULL, m.died, m.reason||': '||m.detail, m.attempts
-FROM dead m CROSS JOIN queue q ON q.id=m.queue {_JOIN_GROUP}
-WHERE q.is_job AND m.grp=ifnull(g.id,m.grp)
+FROM dead m {_JOIN_QUEUE} {_JOIN_GROUP}
+WHERE q.is_job AND m.grp=coalesce(g.id,m.grp)
 """
 PENDING: Final = f"""
 SELECT m.seq AS seq, {JOB_NAME} AS name, q.name AS queue,
-  CASE WHEN d.attempt AND d.ended IS NULL THEN 'running'
-    WHEN d.due={SUSPENDED} THEN 'suspended' WHEN d.attempt THEN 'retrying'
+  CASE WHEN d.attempt<>0 AND d.ended IS NULL THEN 'running'
+    WHEN d.due={SUSPENDED} THEN 'suspended' WHEN d.attempt<>0 THEN 'retrying'
     WHEN m.due>:now THEN 'delayed' ELSE 'queued' END AS state,
-  {_CALL}, ifnull(d.attempt,0)+{_CONTINUES}, m.put_at, CASE WHEN d.due>0 THEN d.due ELSE m.due END,
-  CASE WHEN d.attempt THEN d.started END, NULL, '',
+  {_CALL}, coalesce(d.attempt,0)+{_CONTINUES}, m.put_at,
+  CASE WHEN d.due>0 THEN d.due ELSE m.due END,
+  CASE WHEN d.attempt<>0 THEN d.started END, CAST(NULL AS BIGINT), '',
   (SELECT error FROM delivery WHERE seq=m.seq AND grp=g.id AND attempt>0 AND error IS NOT NULL
     ORDER BY attempt DESC LIMIT 1)
-FROM msg m CROSS JOIN queue q ON q.id=m.queue {_JOIN_GROUP}
+FROM msg m {_JOIN_QUEUE} {_JOIN_GROUP}
 LEFT JOIN delivery d ON d.seq=m.seq AND d.grp=g.id
   AND d.attempt=(SELECT max(attempt) FROM delivery WHERE seq=m.seq AND grp=g.id)
 WHERE q.is_job AND {_UNSETTLED}
@@ -91,27 +99,34 @@ WHERE q.is_job AND {_UNSETTLED}
 EXPIRED: Final = """
 SELECT seq, name, queue, state, priority, NULL, body, attempts, enqueued, NULL, started, finished,
   '', NULL
-FROM expired_job m WHERE 1
+FROM expired_job m WHERE TRUE
 """
 _SOURCES: Final = (FINISHED, FAILED, PENDING)
-_CANCELLED: Final = FINISHED.replace("NOT INDEXED", "INDEXED BY job_cancelled").replace(
+_CANCELLED: Final = FINISHED.replace(NOT_INDEXED, indexed_by("job_cancelled")).replace(
     "IN ('succeeded','cancelled')", "= 'cancelled'"
 )
 #: A condition that one `delivery` row meets if its job is in the state.
 DELIVERY_BY_STATE: Final = {
     "running": "ended IS NULL",
     "suspended": f"+due={SUSPENDED}",
-    "retrying": f"attempt AND due IS NOT {SUSPENDED}",
+    "retrying": f"attempt<>0 AND coalesce(due,0)<>{SUSPENDED}",
 }
 _SOURCE_BY_STATE: Final = {
     "succeeded": FINISHED,
     "cancelled": _CANCELLED,
     "failed": FAILED,
     **{
-        state: f"{PENDING} AND m.seq IN (SELECT seq FROM delivery WHERE {condition})"
+        state: f"{PENDING} AND "
+        + among_selected("m.seq", f"SELECT seq FROM delivery WHERE {condition}")
         for state, condition in DELIVERY_BY_STATE.items()
     },
 }
+_UNIQUE_HOLDER: Final = f"""
+SELECT m.seq, k.until_start,
+  k.until_start AND {exists("delivery WHERE seq=m.seq AND grp=g.id AND ended IS NULL")}
+FROM (SELECT seq,until_start FROM job_key WHERE queue=? AND key=? ORDER BY seq DESC LIMIT 1) k
+{lookup("msg m", "m.seq=k.seq")} {_JOIN_GROUP} WHERE {_UNSETTLED}
+"""
 
 
 class JobProgress(Serializable, msgspec.Struct, frozen=True):
@@ -215,24 +230,24 @@ class ScheduleRecord(msgspec.Struct):
     last_state: JobState | None = None
 
 
-def is_pending(db: sqlite3.Connection, seq: int) -> bool:
+def is_pending(db: Connection, seq: int) -> bool:
     """Return whether a job is waiting or running."""
     query = f"SELECT 1 FROM msg m {_JOIN_GROUP} WHERE m.seq=? AND {_UNSETTLED}"
     return db.execute(query, (seq,)).fetchone() is not None
 
 
-def pending_attempts(db: sqlite3.Connection, seqs: list[int]) -> list[tuple[int, int | None, int]]:
+def pending_attempts(db: Connection, seqs: list[int]) -> list[tuple[int, int | None, int]]:
     """Return those of `seqs` that are unfinished, with their latest start time and attempt."""
     return db.execute(
         "SELECT m.seq,max(CASE WHEN d.attempt>0 THEN d.started END),"
-        f"COALESCE(max(d.attempt+{_CONTINUES}),0) FROM json_each(?) "
-        f"CROSS JOIN msg m ON m.seq=value {_JOIN_GROUP} LEFT JOIN delivery d "
+        f"coalesce(max(d.attempt+{_CONTINUES}),0) FROM {listed()} "
+        f"{lookup('msg m', 'm.seq=value')} {_JOIN_GROUP} LEFT JOIN delivery d "
         f"ON d.seq=m.seq AND d.grp=g.id WHERE {_UNSETTLED} GROUP BY m.seq",
         (str(seqs),),
     ).fetchall()
 
 
-def last_failed_attempt(db: sqlite3.Connection, seq: int) -> int | None:
+def last_failed_attempt(db: Connection, seq: int) -> int | None:
     """Return the last attempt of a retrying or failed job, or None if another one has started."""
     if not is_pending(db, seq):
         row = db.execute(f"{FAILED} AND m.seq=:seq", {"seq": seq, "size": 0}).fetchone()
@@ -249,29 +264,22 @@ def last_failed_attempt(db: sqlite3.Connection, seq: int) -> int | None:
     return row[0] if row and row[1] else None
 
 
-def failed_group(db: sqlite3.Connection, seq: int) -> int | None:
+def failed_group(db: Connection, seq: int) -> int | None:
     """Return the group of a failed job's dead letter, or None if the job has not failed."""
-    query = f"SELECT m.grp FROM dead m {_JOIN_GROUP} WHERE m.seq=? AND m.grp=ifnull(g.id,m.grp)"
+    query = f"SELECT m.grp FROM dead m {_JOIN_GROUP} WHERE m.seq=? AND m.grp=coalesce(g.id,m.grp)"
     row = db.execute(query, (seq,)).fetchone()
     return None if row is None else int(row[0])
 
 
 def unique_holder(
-    db: sqlite3.Connection, queue: int, key: str, prefetched: dict[int, bool] | None = None
+    db: Connection, queue: int, key: str, prefetched: dict[int, bool] | None = None
 ) -> int | None:
     """Return the unfinished job that holds a unique key.
 
     The message decides whether the key is held, so no way of settling it can leak the key.
     `prefetched` maps the seqs of leased jobs that are not running to whether they have finished.
     """
-    row = db.execute(
-        "SELECT m.seq,k.until_start,k.until_start AND EXISTS "
-        "(SELECT 1 FROM delivery WHERE seq=m.seq AND grp=g.id AND ended IS NULL) "
-        "FROM (SELECT seq,until_start FROM job_key WHERE queue=? AND key=? "
-        f"ORDER BY seq DESC LIMIT 1) k CROSS JOIN msg m ON m.seq=k.seq {_JOIN_GROUP} "
-        f"WHERE {_UNSETTLED}",
-        (queue, key),
-    ).fetchone()
+    row = db.execute(_UNIQUE_HOLDER, (queue, key)).fetchone()
     if row is None:
         return None
     seq, until_start, is_free = row
@@ -280,15 +288,13 @@ def unique_holder(
     return None if (prefetched or {}).get(seq, is_free) else int(seq)
 
 
-def holder_of_same_key(
-    db: sqlite3.Connection, seq: int, prefetched: dict[int, bool]
-) -> int | None:
+def holder_of_same_key(db: Connection, seq: int, prefetched: dict[int, bool]) -> int | None:
     """Return the unfinished job that holds the unique key of the failed job `seq`, if any."""
     row = db.execute("SELECT queue,key FROM job_key WHERE seq=?", (seq,)).fetchone()
     return None if row is None else unique_holder(db, row[0], row[1], prefetched)
 
 
-def get_job(db: sqlite3.Connection, seq: int, now: int) -> JobRecord | None:
+def get_job(db: Connection, seq: int, now: int) -> JobRecord | None:
     """Return a job with its steps and result. A redriven job resolves to its new message."""
     find = "SELECT successor,crc,result FROM job WHERE seq=?"
     while (stored := db.execute(find, (seq,)).fetchone()) and (stored[0] or 0) > seq:
@@ -323,7 +329,7 @@ def check_page_size(limit: int) -> None:
         raise InvalidOption(message, argument="limit")
 
 
-def current_seq(db: sqlite3.Connection, seq: int) -> int:
+def current_seq(db: Connection, seq: int) -> int:
     """Return the seq that a job has after its redrives."""
     find = "SELECT successor FROM job WHERE seq=? AND successor>seq"
     while row := db.execute(find, (seq,)).fetchone():
@@ -331,23 +337,23 @@ def current_seq(db: sqlite3.Connection, seq: int) -> int:
     return seq
 
 
-def first_seq(db: sqlite3.Connection, seq: int) -> int:
+def first_seq(db: Connection, seq: int) -> int:
     """Return the seq that a job had before its redrives."""
     return journal.get_state(db, current_seq(db, seq)).origin or seq
 
 
-def locate(db: sqlite3.Connection, seq: int, now: int) -> JobLocation | None:
+def locate(db: Connection, seq: int, now: int) -> JobLocation | None:
     """Like `get_job`, but without reading the call, and until an expired job is deleted."""
     values = {"seq": current_seq(db, seq), "now": now, "size": 0}
-    for source in (FINISHED.replace("expires>:now", "1"), PENDING, FAILED):
-        query = f"SELECT seq,queue,state FROM ({source} AND m.seq=:seq)"
+    for source in (FINISHED.replace("expires>:now", "TRUE"), PENDING, FAILED):
+        query = f"SELECT seq,queue,state FROM ({source} AND m.seq=:seq) j"
         if row := db.execute(query, values).fetchone():
             return JobLocation(*row)
     return None
 
 
 def list_jobs(
-    db: sqlite3.Connection,
+    db: Connection,
     now: int,
     *,
     state: str | None = None,
@@ -374,14 +380,14 @@ def list_jobs(
         seqs = None
         if source not in (FINISHED, _CANCELLED):
             seqs = few_failed_jobs(db) if source is FAILED else candidates
-        among = "" if seqs is None else "AND m.seq IN (SELECT value FROM json_each(:seqs))"
+        only = "" if seqs is None else f"AND {among('m.seq', ':seqs')}"
         is_scan = source is PENDING and seqs is None
         spans = job_spans(db, queue, live_spans) if is_scan else [(0, newest)]
         wanted = len(rows) + limit
         for low, high in reversed(spans):
             window = {"low": low, "high": min(high, newest), "limit": wanted - len(rows)}
             rows += db.execute(
-                f"SELECT * FROM ({source} {among}) WHERE seq>:low AND seq<=:high{where} "
+                f"SELECT * FROM ({source} {only}) j WHERE seq>:low AND seq<=:high{where} "
                 "ORDER BY seq DESC LIMIT :limit",
                 {**values, **window, "seqs": str(list(seqs or ()))},
             ).fetchall()
@@ -392,7 +398,7 @@ def list_jobs(
 
 
 def backlog(
-    db: sqlite3.Connection,
+    db: Connection,
     limit: int,
     live_spans: Callable[[str], list[ranges.Range]] | None = None,
 ) -> list[Backlog]:
@@ -400,8 +406,8 @@ def backlog(
     counts: Counter[tuple[str, str]] = Counter()
     query = (
         f"SELECT queue,name,count(*) FROM (SELECT q.name AS queue,{JOB_NAME} AS name "
-        f"FROM msg m CROSS JOIN queue q ON q.id=m.queue {_JOIN_GROUP} "
-        f"WHERE q.is_job AND m.seq>? AND m.seq<=? AND {_UNSETTLED} ORDER BY m.seq LIMIT ?) "
+        f"FROM msg m {_JOIN_QUEUE} {_JOIN_GROUP} "
+        f"WHERE q.is_job AND m.seq>? AND m.seq<=? AND {_UNSETTLED} ORDER BY m.seq LIMIT ?) j "
         "GROUP BY queue,name"
     )
     for span in job_spans(db, None, live_spans):
@@ -414,10 +420,10 @@ def backlog(
 
 
 def job_spans(
-    db: sqlite3.Connection, queue: str | None, live: Callable[[str], list[ranges.Range]] | None
+    db: Connection, queue: str | None, live: Callable[[str], list[ranges.Range]] | None
 ) -> list[ranges.Range]:
     """Return the ranges that contain the unfinished jobs of one queue or of all queues."""
-    query = "SELECT id,name FROM queue WHERE is_job AND name=ifnull(?,name)"
+    query = "SELECT id,name FROM queue WHERE is_job AND name=coalesce(?,name)"
     return ranges.merged(
         span
         for id_, name in db.execute(query, (queue,)).fetchall()
@@ -425,25 +431,25 @@ def job_spans(
     )
 
 
-def few_failed_jobs(db: sqlite3.Connection) -> list[int] | None:
+def few_failed_jobs(db: Connection) -> list[int] | None:
     """Return the seqs of all failed jobs, or None if scanning the dead letters is cheaper."""
-    query = "SELECT seq FROM queue q CROSS JOIN dead ON queue=q.id WHERE q.is_job LIMIT ?"
+    query = f"SELECT seq FROM queue q {lookup('dead', 'queue=q.id')} WHERE q.is_job LIMIT ?"
     seqs = [seq for (seq,) in db.execute(query, (_FEW_FAILED,))]
     return seqs if len(seqs) < _FEW_FAILED else None
 
 
-def job_queues(db: sqlite3.Connection) -> list[str]:
+def job_queues(db: Connection) -> list[str]:
     """Return the names of the queues whose messages are jobs."""
     return [name for (name,) in db.execute("SELECT name FROM queue q WHERE q.is_job")]
 
 
-def signatures(db: sqlite3.Connection) -> dict[str, list[str]]:
+def signatures(db: Connection) -> dict[str, list[str]]:
     """Return the names of the positional parameters of each job that has been declared."""
     rows = db.execute("SELECT name,parameters FROM job_signature")
     return {name: str(parameters).split() for name, parameters in rows}
 
 
-def to_record(db: sqlite3.Connection, row: tuple[Any, ...]) -> JobRecord:
+def to_record(db: Connection, row: tuple[Any, ...]) -> JobRecord:
     """Convert a row of one of the job queries."""
     record, errors = JobRecord(*row[:-1]), row[-1]
     record.parent = workflows.parent_of(db, record.seq)
@@ -469,7 +475,7 @@ def to_record(db: sqlite3.Connection, row: tuple[Any, ...]) -> JobRecord:
     return record
 
 
-def finished_worker(db: sqlite3.Connection, seq: int) -> str | None:
+def finished_worker(db: Connection, seq: int) -> str | None:
     """Return the worker that was running a job when it succeeded or was cancelled, if known."""
     # In a file of an earlier format, `worker` refers to the outer query. See `legacy`.
     query = "SELECT (SELECT worker FROM job WHERE seq=?) FROM (SELECT NULL AS worker) AS fallback"
@@ -482,13 +488,13 @@ def is_intact(crc: object, result: object) -> bool:
     return isinstance(result, bytes) and crc32(result) == crc
 
 
-def steps(db: sqlite3.Connection, seq: int) -> list[tuple[str, int]]:
+def steps(db: Connection, seq: int) -> list[tuple[str, int]]:
     """Return the name and finish time of each stored step of a job, oldest first."""
     query = "SELECT name,finished FROM job_step WHERE seq=? ORDER BY id"
     return db.execute(query, (seq,)).fetchall()
 
 
-def step_result(db: sqlite3.Connection, seq: int, name: str) -> bytes:
+def step_result(db: Connection, seq: int, name: str) -> bytes:
     """Return the result of a stored step. Raises InvalidPayload if it is missing or damaged."""
     query = "SELECT crc,result FROM job_step WHERE seq=? AND name=?"
     row = db.execute(query, (seq, name)).fetchone()
@@ -502,50 +508,48 @@ def step_result(db: sqlite3.Connection, seq: int, name: str) -> bytes:
     return bytes(row[1])
 
 
-def expired_jobs(db: sqlite3.Connection, now: int, limit: int) -> list[int]:
+def expired_jobs(db: Connection, now: int, limit: int) -> list[int]:
     """Return finished jobs whose records have expired."""
     query = "SELECT seq FROM job WHERE expires<=? ORDER BY expires LIMIT ?"
     return [seq for (seq,) in db.execute(query, (now, limit))]
 
 
-def detail_owners(
-    db: sqlite3.Connection, table: str, after: int, limit: int
-) -> list[tuple[int, bool]]:
+def detail_owners(db: Connection, table: str, after: int, limit: int) -> list[tuple[int, bool]]:
     """Return the next seqs in one of `DETAIL_TABLES`, and whether each job still exists."""
-    exists = " OR ".join(f"seq IN (SELECT seq FROM {each})" for each in _JOB_OWNERS)
-    query = f"SELECT seq,{exists} FROM {table} WHERE seq>? GROUP BY seq ORDER BY seq LIMIT ?"
+    has_owner = is_in(_JOB_OWNERS, "t.seq")
+    query = f"SELECT seq,{has_owner} FROM {table} t WHERE seq>? GROUP BY seq ORDER BY seq LIMIT ?"
     return db.execute(query, (after, limit)).fetchall()
 
 
-def schedules(db: sqlite3.Connection) -> list[ScheduleRecord]:
+def schedules(db: Connection) -> list[ScheduleRecord]:
     """Return the schedules that have not been removed, in name order."""
     return _schedules(db, "NOT removed ORDER BY name")
 
 
-def schedule(db: sqlite3.Connection, name: str) -> ScheduleRecord | None:
+def schedule(db: Connection, name: str) -> ScheduleRecord | None:
     """Return a schedule, even if it has been removed."""
     return next(iter(_schedules(db, "name=?", name)), None)
 
 
-def with_last_state(db: sqlite3.Connection, record: ScheduleRecord, now: int) -> ScheduleRecord:
+def with_last_state(db: Connection, record: ScheduleRecord, now: int) -> ScheduleRecord:
     """Return a schedule with the current state of its last run, if that job still exists."""
     job = None if record.last_seq is None else locate(db, record.last_seq, now)
     return record if job is None else msgspec.structs.replace(record, last_state=job.state)
 
 
-def due_schedules(db: sqlite3.Connection, now: int) -> list[ScheduleRecord]:
+def due_schedules(db: Connection, now: int) -> list[ScheduleRecord]:
     """Return the dynamic schedules that have a due tick, the earliest first."""
     return _schedules(db, "dynamic AND next_tick<=? ORDER BY next_tick", now)
 
 
-def next_dynamic_tick(db: sqlite3.Connection, after: int) -> int | None:
+def next_dynamic_tick(db: Connection, after: int) -> int | None:
     """Return the first tick of any dynamic schedule that is later than `after`."""
     query = "SELECT min(next_tick) FROM schedule WHERE dynamic AND next_tick>?"
     tick: int | None = db.execute(query, (after,)).fetchone()[0]
     return tick
 
 
-def _schedules(db: sqlite3.Connection, where: str, *values: object) -> list[ScheduleRecord]:
+def _schedules(db: Connection, where: str, *values: object) -> list[ScheduleRecord]:
     rows = db.execute(
         "SELECT name,definition,last_tick,next_tick,last_run,last_seq,paused,dynamic,removed,"
         f"last_state FROM schedule WHERE {where}",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from contextlib import suppress
 from typing import Final, Literal
 from zlib import crc32
@@ -10,6 +9,8 @@ from zlib import crc32
 import msgspec
 
 from embedq.errors import InvalidPayload
+from embedq.storage.database import Connection
+from embedq.storage.dialect import joined, joined_blobs, json_list, least
 from embedq.storage.read import workflows
 from embedq.storage.read.workflows import WaitRecord
 
@@ -24,6 +25,12 @@ _VALUE_BYTES: Final = 16 << 10
 _TOTAL_BYTES: Final = 8 << 20
 #: Neither a name nor JSON can contain this character.
 _SEPARATOR: Final = b"\x1f"
+_NAMES: Final = joined("name", _SEPARATOR.decode())
+_STEP_BYTES: Final = f"SELECT {least(':value', ':total/count(*)')} FROM job_step WHERE seq=:seq"
+_RESULTS: Final = joined_blobs(
+    f"CASE WHEN length(result)<=({_STEP_BYTES}) THEN result ELSE '0' END", _SEPARATOR.decode()
+)
+_STEPS: Final = f"SELECT {_NAMES},{_RESULTS},{json_list('crc')} FROM job_step WHERE seq=:seq"
 
 
 class StepError(msgspec.Struct, frozen=True):
@@ -83,7 +90,7 @@ class StoredJournal(msgspec.Struct, frozen=True):
     interrupted: str | None = None
 
 
-def get_state(db: sqlite3.Connection, seq: int) -> WorkflowState:
+def get_state(db: Connection, seq: int) -> WorkflowState:
     """Return the state of a job, which has default values if none is stored."""
     query = "SELECT origin,continuations,cleanup,cause FROM job_state WHERE seq=?"
     row = db.execute(query, (seq,)).fetchone()
@@ -96,21 +103,20 @@ def get_state(db: sqlite3.Connection, seq: int) -> WorkflowState:
     return WorkflowState(origin, continuations, cleanup, cause)
 
 
-def has_entries(db: sqlite3.Connection, seq: int) -> bool:
+def has_entries(db: Connection, seq: int) -> bool:
     """Return whether a job has stored a step, the error of a step, or a wait."""
     tables = ("job_step", "job_step_error", "job_wait")
     query = " OR ".join(f"EXISTS (SELECT 1 FROM {table} WHERE seq=:seq)" for table in tables)
     return bool(db.execute(f"SELECT {query}", {"seq": seq}).fetchone()[0])
 
 
-def load(db: sqlite3.Connection, seq: int, now: int) -> StoredJournal:
+def load(db: Connection, seq: int, now: int) -> StoredJournal:
     """Return the journal of a job."""
     state = get_state(db, seq)
     if not has_entries(db, seq):
         return StoredJournal(now, state)
     (sleeps,) = db.execute(
-        "SELECT group_concat(name,char(31)) FROM job_wait "
-        "WHERE seq=? AND kind='sleep' AND state='done'",
+        f"SELECT {_NAMES} FROM job_wait WHERE seq=? AND kind='sleep' AND state='done'",
         (seq,),
     ).fetchone()
     rows = db.execute(
@@ -129,19 +135,15 @@ def load(db: sqlite3.Connection, seq: int, now: int) -> StoredJournal:
     )
 
 
-def _names(joined: str | None) -> list[str]:
-    return joined.split(_SEPARATOR.decode()) if joined else []
+def _names(text: str | None) -> list[str]:
+    return text.split(_SEPARATOR.decode()) if text else []
 
 
-def _steps(db: sqlite3.Connection, seq: int) -> tuple[list[str], list[bytes]]:
+def _steps(db: Connection, seq: int) -> tuple[list[str], list[bytes]]:
     # The query returns one row, because sqlite3 releases the GIL for every row.
-    joined, data, crcs = db.execute(
-        "SELECT group_concat(name,char(31)),CAST(group_concat(CASE WHEN length(result)<="
-        "(SELECT min(:value,:total/count(*)) FROM job_step WHERE seq=:seq) THEN result ELSE '0' "
-        "END,char(31)) AS BLOB),json_group_array(crc) FROM job_step WHERE seq=:seq",
-        {"seq": seq, "value": _VALUE_BYTES, "total": _TOTAL_BYTES},
-    ).fetchone()
-    names, results = _names(joined), (data or b"").split(_SEPARATOR)
+    values = {"seq": seq, "value": _VALUE_BYTES, "total": _TOTAL_BYTES}
+    text, data, crcs = db.execute(_STEPS, values).fetchone()
+    names, results = _names(text), (data or b"").split(_SEPARATOR)
     if len(results) != len(names):
         return names, [b""] * len(names)
     # The placeholder of a large result fails this check, as does a damaged result.
@@ -150,7 +152,7 @@ def _steps(db: sqlite3.Connection, seq: int) -> tuple[list[str], list[bytes]]:
     return names, results
 
 
-def _waits(db: sqlite3.Connection, seq: int) -> tuple[list[WaitRecord], dict[int, list[bytes]]]:
+def _waits(db: Connection, seq: int) -> tuple[list[WaitRecord], dict[int, list[bytes]]]:
     waits: list[WaitRecord] = []
     child_results: dict[int, list[bytes]] = {}
     remaining = _TOTAL_BYTES

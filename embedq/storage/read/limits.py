@@ -3,13 +3,23 @@
 from __future__ import annotations
 
 import json
-import sqlite3
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from embedq.storage.read.jobs import JOB_NAME
+from embedq.storage.database import Connection
+from embedq.storage.dialect import (
+    JOB_NAME,
+    UNFLATTENED,
+    among_texts,
+    as_blob,
+    as_hex,
+    json_list,
+    listed,
+    lookup,
+)
 
-_LISTED: Final = "FROM json_each(?) j CROSS JOIN msg m ON m.seq=j.value"
+_LISTED: Final = f"FROM {listed()} {lookup('msg m', 'm.seq=j.value')}"
+_HEADERS: Final = as_blob(json_list("seq", as_hex("headers"), "name"))
 
 
 class Usage(NamedTuple):
@@ -20,17 +30,17 @@ class Usage(NamedTuple):
     expires: int
 
 
-def stored_limits(connection: sqlite3.Connection) -> dict[int, str]:
+def stored_limits(connection: Connection) -> dict[int, str]:
     """Return the encoded limits of the groups that have any, by group id."""
     return dict(
         connection.execute("SELECT id,limits FROM consumer_group WHERE limits IS NOT NULL")
     )
 
 
-def stored_usage(connection: sqlite3.Connection, group: int, now: int) -> list[Usage]:
+def stored_usage(connection: Connection, group: int, now: int) -> list[Usage]:
     """Return a group's unexpired usage in order of expiry."""
     rows = connection.execute(
-        "SELECT window,deliveries,expires FROM rate_usage WHERE grp=? AND expires>? "
+        'SELECT "window",deliveries,expires FROM rate_usage WHERE grp=? AND expires>? '
         "ORDER BY expires",
         (group, now),
     )
@@ -38,7 +48,7 @@ def stored_usage(connection: sqlite3.Connection, group: int, now: int) -> list[U
 
 
 def headers_of(
-    connection: sqlite3.Connection, seqs: list[int], jobs: Sequence[str]
+    connection: Connection, seqs: list[int], jobs: Sequence[str]
 ) -> dict[int, tuple[bytes, str]]:
     """Return the encoded headers and job names of messages that have headers or call `jobs`.
 
@@ -47,20 +57,19 @@ def headers_of(
     """
     name = JOB_NAME if jobs else "''"
     (rows,) = connection.execute(
-        "SELECT CAST(json_group_array(json_array(seq,hex(headers),name)) AS BLOB) "
-        f"FROM (SELECT seq,headers,{name} AS name {_LISTED} LIMIT -1) "
-        "WHERE headers IS NOT NULL OR name IN (SELECT value FROM json_each(?))",
+        f"SELECT {_HEADERS} FROM (SELECT seq,headers,{name} AS name {_LISTED} {UNFLATTENED}) m "
+        f"WHERE headers IS NOT NULL OR {among_texts('name')}",
         (str(seqs), json.dumps(jobs)),
     ).fetchone()
     decoded = json.loads(rows.decode(errors="replace"))
     return {seq: (bytes.fromhex(headers), job) for seq, headers, job in decoded}
 
 
-def bodies_of(connection: sqlite3.Connection, seqs: list[int], max_bytes: int) -> dict[int, bytes]:
+def bodies_of(connection: Connection, seqs: list[int], max_bytes: int) -> dict[int, bytes]:
     """Return the bodies of the first messages up to about `max_bytes`; b"" for a deleted one."""
     found = {}
+    query = f"SELECT {as_blob('body')} FROM msg WHERE seq=?"
     for seq in seqs:
-        query = "SELECT CAST(body AS BLOB) FROM msg WHERE seq=?"
         (found[seq],) = connection.execute(query, (seq,)).fetchone() or (b"",)
         max_bytes -= len(found[seq])
         if max_bytes <= 0:
@@ -68,18 +77,19 @@ def bodies_of(connection: sqlite3.Connection, seqs: list[int], max_bytes: int) -
     return found
 
 
-def is_deliverable(connection: sqlite3.Connection, seq: int, now: int) -> bool:
+def is_deliverable(connection: Connection, seq: int, now: int) -> bool:
     """Return whether a message exists and has not expired."""
     query = "SELECT 1 FROM msg WHERE seq=? AND (expires IS NULL OR expires>?)"
     return connection.execute(query, (seq, now)).fetchone() is not None
 
 
 def left_open(
-    connection: sqlite3.Connection, group: int, floor: int, epoch: int
+    connection: Connection, group: int, floor: int, epoch: int
 ) -> list[tuple[int, int, str | None, int | None]]:
     """Return (seq, priority, ordering key, max_attempts) of earlier hosts' open deliveries."""
     return connection.execute(
-        "SELECT d.seq,priority,okey,max_attempts FROM delivery d CROSS JOIN msg ON msg.seq=d.seq "
+        "SELECT d.seq,priority,okey,max_attempts FROM delivery d "
+        f"{lookup('msg', 'msg.seq=d.seq')} "
         "WHERE d.seq>? AND d.grp=? AND d.ended IS NULL AND d.epoch<?",
         (floor, group, epoch),
     ).fetchall()

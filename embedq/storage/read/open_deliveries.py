@@ -1,8 +1,9 @@
 """Queries for the deliveries that earlier hosts left open."""
 
-import sqlite3
 from collections.abc import Iterable
 
+from embedq.storage.database import Connection
+from embedq.storage.dialect import among, has_type
 from embedq.storage.read.ranges import Range
 from embedq.storage.rows import DeliveryRow
 from embedq.storage.statements import DELIVERY_COLUMNS
@@ -13,15 +14,12 @@ _OPEN = (
 )
 
 
-def open_before(db: sqlite3.Connection, spans: Iterable[Range], epoch: int) -> list[DeliveryRow]:
+def open_before(db: Connection, spans: Iterable[Range], epoch: int) -> list[DeliveryRow]:
     """Return the open deliveries from before `epoch`. Scans all deliveries in `spans`."""
     return [DeliveryRow._make(row) for span in spans for row in db.execute(_OPEN, (*span, epoch))]
 
 
-def resumable_sessions(db: sqlite3.Connection, ids: Iterable[int]) -> dict[int, bytes]:
+def resumable_sessions(db: Connection, ids: Iterable[int]) -> dict[int, bytes]:
     """Return the tokens of those of the sessions that have one, by id."""
-    query = (
-        "SELECT id,token FROM session "
-        "WHERE id IN (SELECT value FROM json_each(?)) AND typeof(token)='blob'"
-    )
+    query = f"SELECT id,token FROM session WHERE {among('id')} AND {has_type('token', 'blob')}"
     return dict(db.execute(query, (str(list(ids)),)))

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import sqlite3
 from contextlib import suppress
 from typing import Final
 
 import msgspec
 
 from embedq.message import Draft
+from embedq.storage.database import Connection
+from embedq.storage.dialect import among_texts
 from embedq.support.serializable import Serializable
 
 #: The `meta` key of a counter that increases whenever keys are released.
@@ -84,31 +85,31 @@ class OutboxStatus(Serializable, msgspec.Struct, frozen=True):
         return now_ms - self.at_ms > _STALE_MS
 
 
-def generation(db: sqlite3.Connection) -> int:
+def generation(db: Connection) -> int:
     """Return the number of times that keys have been released."""
     row = db.execute("SELECT value FROM meta WHERE key=?", (GENERATION,)).fetchone()
     return 0 if row is None else int(row[0])
 
 
-def known_keys(db: sqlite3.Connection, keys: list[str]) -> set[str]:
+def known_keys(db: Connection, keys: list[str]) -> set[str]:
     """Return those of `keys` whose rows have been relayed."""
-    query = "SELECT k.key FROM json_each(?) CROSS JOIN outbox_key k ON k.key=value"
+    query = f"SELECT key FROM outbox_key WHERE {among_texts('key')}"
     return {key for (key,) in db.execute(query, (msgspec.json.encode(keys).decode(),))}
 
 
-def job_seq(db: sqlite3.Connection, key: str) -> int | None:
+def job_seq(db: Connection, key: str) -> int | None:
     """Return the seq of a relayed call, 0 if it no longer exists, or None for an unknown key."""
-    row = db.execute("SELECT ifnull(seq,0) FROM outbox_key WHERE key=?", (key,)).fetchone()
+    row = db.execute("SELECT coalesce(seq,0) FROM outbox_key WHERE key=?", (key,)).fetchone()
     return None if row is None else int(row[0])
 
 
-def unreleased_keys(db: sqlite3.Connection, outbox: str, until: int, limit: int) -> list[str]:
+def unreleased_keys(db: Connection, outbox: str, until: int, limit: int) -> list[str]:
     """Return the oldest keys of an outbox that were relayed by `until` and are not released."""
     query = "SELECT key FROM outbox_key WHERE outbox=? AND relayed<=? ORDER BY relayed LIMIT ?"
     return [key for (key,) in db.execute(query, (outbox, until, limit))]
 
 
-def reports(db: sqlite3.Connection, now: int) -> list[OutboxStatus]:
+def reports(db: Connection, now: int) -> list[OutboxStatus]:
     """Return the latest report about each outbox, in name order."""
     found = []
     for (data,) in db.execute("SELECT report FROM outbox_report ORDER BY name").fetchall():

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Sequence
-from sqlite3 import Connection
 from typing import Final, NamedTuple
 
 from embedq.lifecycle import FINAL
+from embedq.storage.database import Connection
+from embedq.storage.dialect import NOT_INDEXED, among, exists
 from embedq.storage.read.ranges import Range
 
 #: A put can commit after its due time, so the cursor stays this many ms behind the clock.
@@ -23,25 +24,25 @@ SELECT {{key}}, coalesce(d.ended,d.started,m.due,m.put_at),
   d.ended IS NULL AND d.epoch=:epoch AS leased
 FROM msg m {{index}} LEFT JOIN delivery d ON d.seq=m.seq AND d.grp=:grp
   AND d.attempt=(SELECT max(attempt) FROM delivery WHERE seq=m.seq AND grp=:grp)
-WHERE m.queue=:queue AND {{condition}} AND d.due IS NULL AND NOT EXISTS
-  (SELECT 1 FROM delivery WHERE seq=m.seq AND grp=:grp AND outcome>={FINAL:d})
+WHERE m.queue=:queue AND {{condition}} AND d.due IS NULL
+  AND NOT {exists(f"delivery WHERE seq=m.seq AND grp=:grp AND outcome>={FINAL:d}")}
 ORDER BY 1
 """
 _UNDELAYED: Final = _CANDIDATES.format(
-    key="m.seq", index="NOT INDEXED", condition="m.seq>:low AND m.seq<=:high AND m.due IS NULL"
+    key="m.seq", index=NOT_INDEXED, condition="m.seq>:low AND m.seq<=:high AND m.due IS NULL"
 )
 _DELAYED: Final = _CANDIDATES.format(
     key="m.due", index="", condition="m.due>=:low AND m.due<=:now AND +m.seq>:floor"
 )
 _LISTED: Final = _CANDIDATES.format(
     key="m.seq",
-    index="NOT INDEXED",
-    condition="m.seq IN (SELECT value FROM json_each(:seqs)) AND m.seq>:floor",
+    index=NOT_INDEXED,
+    condition=f"{among('m.seq', ':seqs')} AND m.seq>:floor",
 )
 _RETRIES: Final = "SELECT min(due) FROM delivery WHERE grp=:grp AND due>=0 AND due<=:now"
 #: A negative `due` is a position at the tail; see `storage.tail`.
 _TAIL: Final = (
-    "SELECT ifnull(ended,started) FROM delivery WHERE grp=:grp AND due<0 ORDER BY due LIMIT 1"
+    "SELECT coalesce(ended,started) FROM delivery WHERE grp=:grp AND due<0 ORDER BY due LIMIT 1"
 )
 
 
@@ -102,6 +103,6 @@ def _first_waiting(
     """Return the sort key of the first candidate, and the due time of the first unleased one."""
     first, due, leased = db.execute(f"{query} LIMIT 1", values).fetchone() or (None, None, False)
     if leased:  # SQLite skips the leases, because sqlite3 releases the GIL for each row
-        query = f"SELECT * FROM ({query}) WHERE leased IS NOT 1 ORDER BY 1 LIMIT 1"
+        query = f"SELECT * FROM ({query}) m WHERE leased IS NOT TRUE ORDER BY 1 LIMIT 1"
         _, due, _ = db.execute(query, values).fetchone() or (None, None, False)
     return first, due

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Callable, Iterable, Sequence
 from itertools import repeat
 
 from embedq.limits import LIMITS
 from embedq.storage import statements as sql
+from embedq.storage.database import Connection
 from embedq.storage.read import ranges
 from embedq.storage.rows import (
     Chunk,
@@ -54,7 +54,7 @@ def _latest(rows: Iterable[tuple[int, ...]]) -> tuple[Latest, set[int]]:
 
 
 def _latest_deliveries(
-    connection: sqlite3.Connection, group: int, seqs: list[int]
+    connection: Connection, group: int, seqs: list[int]
 ) -> tuple[Latest, set[int]]:
     latest: Latest = {}
     settled: set[int] = set()
@@ -65,7 +65,7 @@ def _latest_deliveries(
     return latest, settled
 
 
-def load(connection: sqlite3.Connection, request: Load, queue: int, floor: int) -> Chunk:
+def load(connection: Connection, request: Load, queue: int, floor: int) -> Chunk:
     """Implement `Store.load` for at most SPAN seqs. The caller repeats it for longer ranges."""
     group, priority, after, upto, limit = request
     after = max(after, floor)
@@ -101,16 +101,14 @@ def load(connection: sqlite3.Connection, request: Load, queue: int, floor: int) 
     return Chunk(fresh, others, end)
 
 
-def _load_seqs(
-    connection: sqlite3.Connection, statement: str, *values: int
-) -> tuple[list[int], set[int]]:
+def _load_seqs(connection: Connection, statement: str, *values: int) -> tuple[list[int], set[int]]:
     """Return the selected seqs in order, and the subset that has an ordering key."""
     (row,) = connection.execute(statement, values)
     found, keyed = (map(int, text.split(",") if text else ()) for text in row)
     return sorted(found), set(keyed)
 
 
-def _waiting(connection: sqlite3.Connection, seq: int, previous: LastDelivery | None) -> Waiting:
+def _waiting(connection: Connection, seq: int, previous: LastDelivery | None) -> Waiting:
     row = connection.execute(sql.WAITING, (seq,)).fetchone()
     _, priority, key, due, max_attempts = row
     if previous is not None:
@@ -132,7 +130,7 @@ def _sanitized(
     return Waiting(seq, level, key, due if type(due) is int else None, bound, previous)
 
 
-def load_due(connection: sqlite3.Connection, request: LoadDue, queue: int, floor: int) -> DueChunk:
+def load_due(connection: Connection, request: LoadDue, queue: int, floor: int) -> DueChunk:
     """Implement `Store.load_due`."""
     group, retries, (after_due, after_seq), limit, tails = request
     if retries:
@@ -174,7 +172,7 @@ def load_due(connection: sqlite3.Connection, request: LoadDue, queue: int, floor
 
 
 def next_of_key(
-    connection: sqlite3.Connection, group: int, queue: int, key: str, after: int
+    connection: Connection, group: int, queue: int, key: str, after: int
 ) -> Waiting | None:
     """Implement `Store.next_of_key`; `after` is at least the group's floor."""
     row = connection.execute(sql.LOAD_KEY, (queue, key, after, group)).fetchone()
@@ -189,7 +187,7 @@ def next_of_key(
 
 
 def latest(
-    connection: sqlite3.Connection, group: int, seq: int, queue: int, floor: int
+    connection: Connection, group: int, seq: int, queue: int, floor: int
 ) -> DeliveryRow | None:
     """Implement `Store.latest`."""
     present = connection.execute(sql.PRESENT, (seq, queue)).fetchone()
@@ -202,9 +200,7 @@ def latest(
     return deliveries[-1]
 
 
-def open_among(
-    connection: sqlite3.Connection, group: int, epoch: int, seqs: list[int]
-) -> dict[int, int]:
+def open_among(connection: Connection, group: int, epoch: int, seqs: list[int]) -> dict[int, int]:
     """Implement `Store.open_deliveries`."""
     latest, _ = _latest_deliveries(connection, group, seqs)
     return {
@@ -214,7 +210,7 @@ def open_among(
     }
 
 
-def messages(connection: sqlite3.Connection, seqs: Sequence[int]) -> list[Stored]:
+def messages(connection: Connection, seqs: Sequence[int]) -> list[Stored]:
     """Implement `Store.messages`."""
     wanted = list(seqs)
     if sql.is_run(wanted):
@@ -231,44 +227,41 @@ def _stored(rows: list[tuple[object, ...]]) -> list[Stored]:
     return list(map(_new_tuple, repeat(Stored), rows))
 
 
-def message_range(
-    connection: sqlite3.Connection, queue: int, after: int, limit: int
-) -> list[Stored]:
+def message_range(connection: Connection, queue: int, after: int, limit: int) -> list[Stored]:
     """Implement `Store.range`."""
     return ranges.messages_within(
         connection, queue, ranges.stored_spans(connection, queue, after), limit
     )
 
 
-def deliveries(connection: sqlite3.Connection, seq: int) -> list[DeliveryRow]:
+def deliveries(connection: Connection, seq: int) -> list[DeliveryRow]:
     """Implement `Store.deliveries`."""
     return [DeliveryRow._make(row) for row in connection.execute(sql.DELIVERIES, (seq,))]
 
 
-def dead(connection: sqlite3.Connection, queue: int, after: int, limit: int) -> list[DeadRow]:
+def dead(connection: Connection, queue: int, after: int, limit: int) -> list[DeadRow]:
     """Implement `Store.dead`."""
     return [DeadRow._make(row) for row in connection.execute(sql.DEAD_LIST, (queue, after, limit))]
 
 
-def call_body(db: sqlite3.Connection, queue: int, seq: int) -> bytes:
+def call_body(db: Connection, queue: int, seq: int) -> bytes:
     """Return the body of a message or dead letter, or b"" unless it is in a job queue."""
     found = db.execute(
-        "SELECT ifnull((SELECT body FROM msg WHERE seq=:seq),"
-        "(SELECT body FROM dead WHERE seq=:seq)) FROM queue WHERE id=:queue AND is_job",
+        "SELECT coalesce((SELECT body FROM msg WHERE seq=:seq),"
+        "(SELECT body FROM dead WHERE seq=:seq LIMIT 1)) "
+        "FROM queue WHERE id=:queue AND is_job",
         {"seq": seq, "queue": queue},
     ).fetchone()
     return (found and found[0]) or b""
 
 
-def dead_letter(connection: sqlite3.Connection, seq: int, group: int) -> DeadRow | None:
+def dead_letter(connection: Connection, seq: int, group: int) -> DeadRow | None:
     """Implement `Store.dead_letter`."""
     row = connection.execute(sql.DEAD_ONE, (seq, group)).fetchone()
     return None if row is None else DeadRow._make(row)
 
 
-def tally(
-    connection: sqlite3.Connection, groups: Iterable[GroupRow], after: int, limit: int
-) -> Tally:
+def tally(connection: Connection, groups: Iterable[GroupRow], after: int, limit: int) -> Tally:
     """Count stored and settled messages among the `limit` messages after seq `after`."""
     upto: int | None = connection.execute(sql.RANGE_END, (after, limit)).fetchone()[0]
     if upto is None:
@@ -289,7 +282,7 @@ def tally(
     return Tally(stored, last, settled, upto, {}, first)
 
 
-def tally_all(connection: sqlite3.Connection) -> Tally:
+def tally_all(connection: Connection) -> Tally:
     """Count all messages and dead letters."""
     groups = [GroupRow(*row) for row in connection.execute(sql.GROUPS)]
     dead = dict(connection.execute(sql.DEAD_COUNTS).fetchall())
@@ -297,7 +290,7 @@ def tally_all(connection: sqlite3.Connection) -> Tally:
 
 
 def catalogue(
-    connection: sqlite3.Connection, bound: int, decode: Callable[[str], object]
+    connection: Connection, bound: int, decode: Callable[[str], object]
 ) -> tuple[list[QueueRow], list[GroupRow]]:
     """Implement `Store.catalogue`, using `bound` where a queue's highest seq is unknown."""
     queues = []
@@ -310,7 +303,7 @@ def catalogue(
     return queues, groups
 
 
-def session_names(connection: sqlite3.Connection, ids: Iterable[int]) -> dict[int, str]:
+def session_names(connection: Connection, ids: Iterable[int]) -> dict[int, str]:
     """Implement `Store.session_names`."""
     names: dict[int, str] = {}
     for id_ in ids:
@@ -320,7 +313,7 @@ def session_names(connection: sqlite3.Connection, ids: Iterable[int]) -> dict[in
     return names
 
 
-def find_sessions(connection: sqlite3.Connection, tokens: Iterable[bytes]) -> dict[bytes, int]:
+def find_sessions(connection: Connection, tokens: Iterable[bytes]) -> dict[bytes, int]:
     """Implement `Store.find_sessions`."""
     found: dict[bytes, int] = {}
     for token in tokens:
@@ -330,18 +323,18 @@ def find_sessions(connection: sqlite3.Connection, tokens: Iterable[bytes]) -> di
     return found
 
 
-def closed_sessions(connection: sqlite3.Connection, epoch: int) -> set[int]:
+def closed_sessions(connection: Connection, epoch: int) -> set[int]:
     """Implement `Store.closed_sessions`."""
     return {id_ for (id_,) in connection.execute(sql.SESSIONS_CLOSED, (epoch,))}
 
 
-def referenced_sessions(connection: sqlite3.Connection) -> set[int]:
+def referenced_sessions(connection: Connection) -> set[int]:
     """Implement `Store.named_sessions` with a full scan; an index would slow down every claim."""
     return {id_ for (id_,) in connection.execute(sql.SESSIONS_NAMED)}
 
 
 def put_before(
-    connection: sqlite3.Connection, queue: int, after: int, upto: int, time_ms: int
+    connection: Connection, queue: int, after: int, upto: int, time_ms: int
 ) -> int | None:
     """Implement `Store.put_before`."""
     first = connection.execute(sql.FIRST_IN_RANGE, (queue, after, upto)).fetchone()
@@ -354,13 +347,13 @@ def put_before(
     return last if first[0] <= last else None
 
 
-def sink(connection: sqlite3.Connection, queue: int, name: str) -> SinkRow | None:
+def sink(connection: Connection, queue: int, name: str) -> SinkRow | None:
     """Implement `Store.sink`."""
     row = connection.execute(sql.SINK_NEWEST, (queue, name)).fetchone()
     return None if row is None else SinkRow._make(row)
 
 
-def staged(connection: sqlite3.Connection, name: str | None) -> list[StageRow]:
+def staged(connection: Connection, name: str | None) -> list[StageRow]:
     """Implement `Store.staged`."""
     query = (sql.STAGED_ALL, ()) if name is None else (sql.STAGED_BY, (name,))
     found = connection.execute(*query)

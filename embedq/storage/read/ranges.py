@@ -10,20 +10,21 @@ from __future__ import annotations
 import json
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
-from sqlite3 import Connection
 from typing import Any, Final
 from zlib import crc32
 
 import msgspec
 
 from embedq.storage import statements as sql
+from embedq.storage.database import Connection
+from embedq.storage.dialect import NOT_INDEXED, as_blob, json_list
 from embedq.storage.rows import Stored
 
 #: The seqs above the first value, up to and including the second.
 Range = tuple[int, int]
 
 _SEQ_MAX: Final = (1 << 63) - 1
-_WITHIN: Final = "FROM msg NOT INDEXED WHERE queue=? AND seq>? AND seq<=? ORDER BY seq LIMIT ?"
+_WITHIN: Final = f"FROM msg {NOT_INDEXED} WHERE queue=? AND seq>? AND seq<=? ORDER BY seq LIMIT ?"
 MESSAGES_WITHIN: Final = sql.RANGE.replace("ORDER", "AND seq<=? ORDER")
 
 
@@ -87,7 +88,7 @@ def encode_gaps(gaps: Sequence[Range]) -> bytes:
 
 def stored_gaps(db: Connection, queue: int) -> list[Range]:
     """Return a queue's saved gaps, or none if they are damaged: a wrong gap hides messages."""
-    query = "SELECT CAST(gaps AS BLOB) FROM queue WHERE id=?"
+    query = f"SELECT {as_blob('gaps')} FROM queue WHERE id=?"
     (value,) = db.execute(query, (queue,)).fetchone() or (None,)
     if value and value[4:] and value[:4] == crc32(value[4:]).to_bytes(4):
         return msgspec.msgpack.decode(value[4:], type=list[Range])
@@ -122,7 +123,7 @@ def first_within(db: Connection, queue: int, spans: Iterable[Range]) -> tuple[in
 
 def seqs_within(db: Connection, queue: int, spans: Iterable[Range], limit: int) -> list[int]:
     """Return the seqs of a queue's first messages in the spans."""
-    query = f"SELECT json_group_array(seq) FROM (SELECT seq {_WITHIN})"
+    query = f"SELECT {json_list('seq')} FROM (SELECT seq {_WITHIN}) m"
     seqs: list[int] = []
     for span in spans:
         seqs += json.loads(db.execute(query, (queue, *span, limit - len(seqs))).fetchone()[0])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from sqlite3 import Connection
 from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar
 
 from embedq.clock import Clock
@@ -11,6 +10,7 @@ from embedq.errors import QueueNotFound, short_repr
 from embedq.ids import MessageIds
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
+from embedq.storage.database import Connection
 from embedq.storage.read import browse, job_scan, jobs, outbox, queries, ranges, timeline
 from embedq.storage.rows import DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -10,6 +9,7 @@ import msgspec
 
 from embedq.lifecycle import Outcome
 from embedq.message import AttemptRecord
+from embedq.storage.database import Connection
 from embedq.storage.read import jobs as job_queries, journal, queries, workflows
 from embedq.storage.read.workflows import WaitRecord, WaitState
 from embedq.storage.rows import DeadRow
@@ -29,7 +29,7 @@ class Reopened(NamedTuple):
     steps: list[tuple[str, int]]
 
 
-def plan(db: sqlite3.Connection, seq: int, letter: DeadRow) -> Reopened:
+def plan(db: Connection, seq: int, letter: DeadRow) -> Reopened:
     """Return what a redrive of `letter` reopens in the journal of the job `seq`."""
     attempt, cause = _last_attempt(letter), journal.get_state(db, seq).cause
     last = workflows.last_wait(db, seq)
@@ -43,12 +43,12 @@ def plan(db: sqlite3.Connection, seq: int, letter: DeadRow) -> Reopened:
     return Reopened([w for w in waits if w.state == "timeout" or w.succeeded < w.total], steps)
 
 
-def reopens(db: sqlite3.Connection, seq: int, wait: int) -> bool:
+def reopens(db: Connection, seq: int, wait: int) -> bool:
     """Return whether a job is a dead letter whose redrive reopens `wait`."""
     return any(each.id == wait for each in _plan_if_failed(db, seq).waits)
 
 
-def accepts_correction(db: sqlite3.Connection, seq: int, wait: WaitRecord) -> bool:
+def accepts_correction(db: Connection, seq: int, wait: WaitRecord) -> bool:
     """Return whether a new signal for `wait` cannot contradict what a failed job has done."""
     last, cause = workflows.last_wait(db, seq), journal.get_state(db, seq).cause
     if last is not None and last.id == wait.id and not workflows.has_step_after(db, wait.id):
@@ -56,14 +56,14 @@ def accepts_correction(db: sqlite3.Connection, seq: int, wait: WaitRecord) -> bo
     return (cause is not None and wait.name in cause.waits) or reopens(db, seq, wait.id)
 
 
-def _plan_if_failed(db: sqlite3.Connection, seq: int) -> Reopened:
+def _plan_if_failed(db: Connection, seq: int) -> Reopened:
     group = job_queries.failed_group(db, seq)
     letter = None if group is None else queries.dead_letter(db, seq, group)
     return Reopened([], []) if letter is None else plan(db, seq, letter)
 
 
 def _unrecorded_cause(
-    db: sqlite3.Connection, seq: int, letter: DeadRow, last: WaitRecord | None
+    db: Connection, seq: int, letter: DeadRow, last: WaitRecord | None
 ) -> list[WaitRecord]:
     """Return the wait to reopen if the job died in it, or if a 0.3.0 worker ran the job."""
     if last is None or last.state == "interrupted":

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import sqlite3
-
+from embedq.storage.database import Connection
 from embedq.storage.read import jobs as job_queries, queries
 from embedq.storage.read.workflows import WaitRecord, children_of
 from embedq.storage.rows import DeadRow
 
 
-def plan(
-    db: sqlite3.Connection, wait: WaitRecord
-) -> tuple[list[int], dict[int, int], list[DeadRow]]:
+def plan(db: Connection, wait: WaitRecord) -> tuple[list[int], dict[int, int], list[DeadRow]]:
     """Return the positions to enqueue again, the other children to wait for, and dead letters."""
     children = children_of(db, wait.id)
     missing: list[int] = []

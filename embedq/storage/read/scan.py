@@ -19,7 +19,18 @@ import msgspec
 
 from embedq.errors import MessagesGone, StoreCorrupt
 from embedq.storage import statements as sql
-from embedq.storage.read.jobs import JOB_NAME
+from embedq.storage.database import Connection
+from embedq.storage.dialect import (
+    JOB_NAME,
+    NO_LIMIT,
+    NOT_INDEXED,
+    as_blob,
+    as_hex,
+    either,
+    joined,
+    joined_blobs,
+    json_list,
+)
 from embedq.storage.rows import ATTEMPT_MASK
 from embedq.storage.statements import META_RANGE
 
@@ -27,26 +38,29 @@ ScanSource = Literal["messages", "history", "dead"]
 
 #: The cache is bounded because clients can request any combination of columns.
 _CACHED_STATEMENTS: Final = 256
-#: A literal separator; char(10) would be evaluated for each row.
-_LINE: Final = "'\n'"
+_LINE: Final = "\n"
 
 _IS_JOB: Final = "m.queue IN (SELECT id FROM queue WHERE is_job)"
 #: A JSON list with the id, name, outcome and milliseconds of each step run of a delivery.
+_STEP_RUN: Final = json_list(
+    "r.id",
+    "r.name",
+    "CASE WHEN r.ended IS NULL THEN 'interrupted' WHEN r.failed THEN 'failed' "
+    "ELSE 'succeeded' END",
+    "coalesce(r.ended, d.ended)-r.started",
+)
 _STEP_RUNS: Final = (
-    "SELECT json_group_array(json_array(r.id, r.name, CASE WHEN r.ended IS NULL "
-    "THEN 'interrupted' WHEN r.failed THEN 'failed' ELSE 'succeeded' END, "
-    "ifnull(r.ended, d.ended)-r.started)) "
-    "FROM step_run r WHERE r.seq=d.seq AND r.grp=d.grp AND r.attempt=d.attempt"
+    f"SELECT {_STEP_RUN} FROM step_run r WHERE r.seq=d.seq AND r.grp=d.grp AND r.attempt=d.attempt"
 )
 #: When a job was last resumed before its first attempt ended, or NULL.
 _RESUMED: Final = (
     "(SELECT r.ended FROM delivery r WHERE r.seq=d.seq AND r.grp=d.grp "
-    f"AND r.attempt=d.attempt&~{ATTEMPT_MASK} AND r.outcome IS NULL AND r.ended>r.started)"
+    f"AND r.attempt=(d.attempt & ~{ATTEMPT_MASK}) AND r.outcome IS NULL AND r.ended>r.started)"
 )
 
 #: The position column, FROM clause and owner (queue or group) column of each source.
 SOURCES: Final[dict[ScanSource, tuple[str, str, str]]] = {
-    "messages": ("m.seq", "msg m NOT INDEXED", "m.queue"),
+    "messages": ("m.seq", f"msg m {NOT_INDEXED}", "m.queue"),
     "history": (
         "d.closed",
         "delivery d LEFT JOIN session s ON s.id=d.session LEFT JOIN msg m ON m.seq=d.seq",
@@ -160,28 +174,34 @@ def statement(
     text columns. Then follow count, min and max for each of `constant_columns`; min and max are
     NULL for text.
     """
-    position, rows, owner = SOURCES[feed]
-    names = [name for name in columns if name in NUMBERS[feed] or name in TEXTS[feed]]
-    constant = constant_columns(feed, columns, written)
-    slot = {name: f"c{number}" for number, name in enumerate(names)}
-    known = {**NUMBERS[feed], **TEXTS[feed]}
-    inner = ", ".join([f"{position} AS p", *[f"{known[name]} AS {slot[name]}" for name in names]])
-    lists = [f"group_concat(p, {_LINE})"]
-    joined = []
+    slot, rows = _selected(feed, columns, owners, states)
+    lists = [joined("p", _LINE)]
+    texts = []
     for name in list_names(feed, columns, written)[1:]:
-        number = f"CAST({slot[name]} AS INTEGER)"
+        number = f"CAST({slot[name]} AS BIGINT)"
         if name in TEXTS[feed]:
-            number = f"length(CAST({slot[name]} AS BLOB))"
-            joined.append(_join(slot[name], blobs=blobs))
-        lists.append(f"group_concat(ifnull({number}, ''), {_LINE})")
-    ends = [_aggregates(slot[name], feed, name) for name in constant]
-    owner_filter = f"{owner} IN ({','.join('?' * owners)})"
+            number = f"length({as_blob(slot[name])})"
+            texts.append(_join(slot[name], blobs=blobs))
+        lists.append(joined(either(f"coalesce({number},'')", f"concat({number})"), _LINE))
+    ends = [
+        _aggregates(slot[name], feed, name) for name in constant_columns(feed, columns, written)
+    ]
+    return f"SELECT {', '.join(['count(*), max(p)', *lists, *texts, *ends])} FROM {rows}"
+
+
+def _selected(
+    feed: ScanSource, columns: tuple[str, ...], owners: int, states: int
+) -> tuple[dict[str, str], str]:
+    """Return the alias of each column, and the subquery for the rows of a scan."""
+    position, rows, owner = SOURCES[feed]
+    known = {**NUMBERS[feed], **TEXTS[feed]}
+    names = [name for name in columns if name in known]
+    slot = {name: f"c{number}" for number, name in enumerate(names)}
+    inner = ", ".join([f"{position} AS p", *[f"{known[name]} AS {slot[name]}" for name in slot]])
     filtered = f" AND {STATES[feed]} IN ({','.join('?' * states)})" if states else ""
-    select = ", ".join(["count(*), max(p)", *lists, *joined, *ends])
-    return (
-        f"SELECT {select} FROM (SELECT {inner} FROM {rows} "
-        f"WHERE {owner_filter} AND {position}>? AND {position}<=?{filtered} "
-        f"ORDER BY {position} LIMIT ?)"
+    return slot, (
+        f"(SELECT {inner} FROM {rows} WHERE {owner} IN ({','.join('?' * owners)}) "
+        f"AND {position}>? AND {position}<=?{filtered} ORDER BY {position} LIMIT ?) s"
     )
 
 
@@ -192,8 +212,8 @@ def _aggregates(column: str, feed: ScanSource, name: str) -> str:
 
 def _join(column: str, *, blobs: bool) -> str:
     if blobs:
-        return f"CAST(group_concat(CAST({column} AS BLOB), '') AS BLOB)"
-    return f"group_concat(hex({column}), '')"
+        return joined_blobs(as_blob(column))
+    return joined(as_hex(column), "")
 
 
 #: The maximum size of a joined column. A larger result is retried with fewer rows.
@@ -204,6 +224,10 @@ _ROW_BYTES: Final = 1_000_000_000
 _SPAN: Final = 200_000
 #: The bit offset of the epoch in `delivery.closed`.
 _CLOSING_SHIFT: Final = 40
+_LAST_DEAD_ID: Final = either(
+    "SELECT seq FROM sqlite_sequence WHERE name='dead'",
+    "SELECT last_value FROM dead_id_seq WHERE is_called",
+)
 _DATA_LOSS_HINT: Final = (
     "use a separate `group` for each query, or set failOnDataLoss=false to skip missing messages"
 )
@@ -291,7 +315,7 @@ class ScanInfo(msgspec.Struct, frozen=True):
 
 
 def read(
-    connection: sqlite3.Connection, request: ScanRequest, part_bytes: int | None = None
+    connection: Connection, request: ScanRequest, part_bytes: int | None = None
 ) -> ScanResult:
     """Read the next part of a range. Repeat with `remaining_after` until `through` is reached.
 
@@ -299,6 +323,10 @@ def read(
     """
     rows = request.rows
     limit = part_bytes or PART_BYTES
+    if not isinstance(connection, sqlite3.Connection):
+        while rows > 1 and _largest_column(connection, request, rows) > limit:
+            rows = max(rows // 8, 1)
+        return _read(connection, request, rows)
     while True:
         size = limit if rows > 1 else _ROW_BYTES
         before = connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, size)
@@ -312,10 +340,26 @@ def read(
             connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, before)
 
 
-def _read(connection: sqlite3.Connection, request: ScanRequest, rows: int) -> ScanResult:
-    end = _end(connection, request, rows)
+def _largest_column(connection: Connection, request: ScanRequest, rows: int) -> int:
+    """Return the size of the largest joined column, where the database cannot limit it."""
+    texts = tuple(name for name in request.columns if name in TEXTS[request.feed])
+    if not texts:
+        return 0
+    slot, selected = _selected(request.feed, texts, len(request.of), len(request.states))
+    sizes = ",".join(f"coalesce(sum(octet_length({each})),0)" for each in slot.values())
+    end, limit = _bounds(connection, request, rows)
+    values = (*request.of, request.after, end, *request.states, limit)
+    return int(max(connection.execute(f"SELECT {sizes} FROM {selected}", values).fetchone()))
+
+
+def _bounds(connection: Connection, request: ScanRequest, rows: int) -> tuple[int, int]:
+    """Return the last position and the row limit of the next statement."""
     # For the history, `_end` has already applied the row limit at a commit boundary.
-    limit = -1 if request.feed == "history" else rows
+    return _end(connection, request, rows), NO_LIMIT if request.feed == "history" else rows
+
+
+def _read(connection: Connection, request: ScanRequest, rows: int) -> ScanResult:
+    end, limit = _bounds(connection, request, rows)
     values = (*request.of, request.after, end, *request.states, limit)
     blobs = joins_blobs(connection)
     written = request.varying
@@ -334,9 +378,9 @@ def _read(connection: sqlite3.Connection, request: ScanRequest, rows: int) -> Sc
         end = last
     names = list_names(request.feed, request.columns, written)
     numbers = {name: str(one or "").encode() for name, one in zip(names, lists, strict=False)}
-    joined = iter(lists[len(names) :])
+    columns = iter(lists[len(names) :])
     texts = {
-        name: b"" if name in same else _bytes(next(joined), blobs=blobs)
+        name: b"" if name in same else _bytes(next(columns), blobs=blobs)
         for name in request.columns
         if name in TEXTS[request.feed]
     }
@@ -366,13 +410,13 @@ def _split_constant(
     return same, varying
 
 
-def _bytes(joined: bytes | str | None, *, blobs: bool) -> bytes:
-    if isinstance(joined, str) and not blobs:
-        return bytes.fromhex(joined)
-    return joined if isinstance(joined, bytes) else b""
+def _bytes(column: bytes | str | None, *, blobs: bool) -> bytes:
+    if isinstance(column, str) and not blobs:
+        return bytes.fromhex(column)
+    return column if isinstance(column, bytes) else b""
 
 
-def _end(connection: sqlite3.Connection, request: ScanRequest, rows: int) -> int:
+def _end(connection: Connection, request: ScanRequest, rows: int) -> int:
     """Return the highest position that the next statement may scan."""
     if request.feed == "messages":
         # LIMIT alone does not bound the scan if few rows match.
@@ -392,22 +436,24 @@ def _end(connection: sqlite3.Connection, request: ScanRequest, rows: int) -> int
 _joins_blobs_cache: list[bool] = []
 
 
-def joins_blobs(connection: sqlite3.Connection) -> bool:
+def joins_blobs(connection: Connection) -> bool:
     """Return whether group_concat preserves NUL bytes. Old SQLite versions truncate there."""
+    if not isinstance(connection, sqlite3.Connection):
+        return True
     if not _joins_blobs_cache:
         sql = "SELECT length(CAST(group_concat(x'610062', '') AS BLOB))"
         _joins_blobs_cache.append(connection.execute(sql).fetchone()[0] == len(b"a\0b"))
     return _joins_blobs_cache[0]
 
 
-def extent(connection: sqlite3.Connection, feed: ScanSource) -> Extent:
+def extent(connection: Connection, feed: ScanSource) -> Extent:
     """Return the extent of a source across all queues.
 
     Positions are assigned in commit order, so no row will ever be added below the head.
     """
     if feed == "dead":
         first, head = _numbers(connection, "SELECT min(id), max(id) FROM dead")
-        (ceiling,) = _numbers(connection, "SELECT seq FROM sqlite_sequence WHERE name='dead'")
+        (ceiling,) = _numbers(connection, _LAST_DEAD_ID)
     elif feed == "history":
         ends = "SELECT min(closed), max(closed) FROM delivery WHERE grp=? AND closed IS NOT NULL"
         groups = connection.execute("SELECT id FROM consumer_group").fetchall()
@@ -423,7 +469,7 @@ def extent(connection: sqlite3.Connection, feed: ScanSource) -> Extent:
     return Extent(first, head, max(head, ceiling))
 
 
-def scan_info(connection: sqlite3.Connection, feed: ScanSource) -> ScanInfo:
+def scan_info(connection: Connection, feed: ScanSource) -> ScanInfo:
     """Return the metadata needed to plan a scan. Raises StoreCorrupt."""
     queues = connection.execute(sql.QUEUE_NAMES).fetchall()
     groups = connection.execute("SELECT id, queue, name, floor FROM consumer_group").fetchall()
@@ -437,7 +483,7 @@ def scan_info(connection: sqlite3.Connection, feed: ScanSource) -> ScanInfo:
     )
 
 
-def check_offsets(connection: sqlite3.Connection, groups: Sequence[int], after: int) -> None:
+def check_offsets(connection: Connection, groups: Sequence[int], after: int) -> None:
     """Raise MessagesGone unless these groups still keep all messages after position `after`.
 
     Call this in the same snapshot as the scan.
@@ -461,7 +507,7 @@ def check_offsets(connection: sqlite3.Connection, groups: Sequence[int], after: 
 
 
 def first_since(
-    connection: sqlite3.Connection, feed: ScanSource, of: tuple[int, ...], since_ms: int
+    connection: Connection, feed: ScanSource, of: tuple[int, ...], since_ms: int
 ) -> int | None:
     """Return the position of the first row whose time is at least `since_ms`, or None."""
     position, rows, owner = SOURCES[feed]
@@ -475,7 +521,7 @@ def first_since(
 
 
 def nth_after(
-    connection: sqlite3.Connection, feed: ScanSource, of: tuple[int, ...], after: int, rows: int
+    connection: Connection, feed: ScanSource, of: tuple[int, ...], after: int, rows: int
 ) -> int | None:
     """Return the position of the `rows`-th row after `after`, or None if there are fewer."""
     position, _, owner = SOURCES[feed]
@@ -488,23 +534,23 @@ def nth_after(
     return None if found is None else int(found[0])
 
 
-def _numbers(connection: sqlite3.Connection, sql: str, *values: object) -> tuple[int, ...]:
+def _numbers(connection: Connection, sql: str, *values: object) -> tuple[int, ...]:
     found = connection.execute(sql, values).fetchone() or (0,)
     return tuple(value if isinstance(value, int) else 0 for value in found)
 
 
-def _deleted(connection: sqlite3.Connection, feed: ScanSource) -> dict[int, int]:
+def _deleted(connection: Connection, feed: ScanSource) -> dict[int, int]:
     rows = connection.execute(META_RANGE, (f"deleted:{feed}:", f"deleted:{feed};"))
     return {int(key.rpartition(":")[2]): value for key, value in rows}
 
 
-def _meta(connection: sqlite3.Connection, key: str) -> int:
+def _meta(connection: Connection, key: str) -> int:
     return _numbers(connection, "SELECT value FROM meta WHERE key=?", key)[0]
 
 
-def store_key(connection: sqlite3.Connection) -> bytes:
+def store_key(connection: Connection) -> bytes:
     """Return the key from which message ids are derived. Raises StoreCorrupt."""
-    found = connection.execute("SELECT value FROM meta WHERE key='store_key'").fetchone()
+    found = connection.execute(sql.STORE_KEY).fetchone()
     if found is None or not isinstance(found[0], bytes):
         raise StoreCorrupt("the store key is missing")
     return found[0]

@@ -1,11 +1,13 @@
 """The query for the client sessions that a new host waits for."""
 
-import sqlite3
+from embedq.storage.database import Connection
+from embedq.storage.dialect import has_type
 
 
-def awaited_sessions(connection: sqlite3.Connection) -> dict[int, bytes]:
+def awaited_sessions(connection: Connection) -> dict[int, bytes]:
     """Return, by id, the tokens of clients without a progress table that may still be running."""
     rows = connection.execute(
-        "SELECT id,token FROM session WHERE token IS NOT NULL AND awaited AND typeof(token)='blob'"
+        "SELECT id,token FROM session "
+        f"WHERE token IS NOT NULL AND awaited AND {has_type('token', 'blob')}"
     )
     return dict(rows)

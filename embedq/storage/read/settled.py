@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-from sqlite3 import Connection
 from typing import Final
 
 from embedq.lifecycle import FINAL
+from embedq.storage.database import Connection
+from embedq.storage.dialect import NOT_INDEXED, among, exists
 
 _WINDOW: Final = 5_000
-_SETTLED_BY = f"SELECT 1 FROM delivery d WHERE d.seq=msg.seq AND d.outcome>={FINAL:d}"
+_SETTLED_BY = f"delivery d WHERE d.seq=msg.seq AND d.outcome>={FINAL:d}"
 #: A group has also settled the messages up to its floor. An offset group has no deliveries.
 _SETTLED: Final = f"""
-SELECT seq, EXISTS ({_SETTLED_BY}) AND NOT EXISTS (
+SELECT seq, {exists(_SETTLED_BY)} AND NOT EXISTS (
   SELECT 1 FROM consumer_group g WHERE g.queue=msg.queue AND g.floor<msg.seq
-    AND g.id NOT IN (SELECT value FROM json_each(:offset_groups))
-    AND NOT EXISTS ({_SETTLED_BY} AND d.grp=g.id))
-FROM msg NOT INDEXED WHERE queue=:queue AND seq>=:seq AND seq<:seq+{_WINDOW}
+    AND NOT {among("g.id", ":offset_groups")}
+    AND NOT {exists(f"{_SETTLED_BY} AND d.grp=g.id")})
+FROM msg {NOT_INDEXED} WHERE queue=:queue AND seq>=:seq AND seq<:seq+{_WINDOW}
 """
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from contextlib import suppress
 from itertools import islice
 from typing import Any, Final, Literal
@@ -10,6 +9,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from embedq.message import AttemptRecord, ErrorInfo
+from embedq.storage.database import Connection
 from embedq.storage.read import jobs, journal
 from embedq.storage.read.jobs import JOB_GROUP, JobRecord
 from embedq.storage.read.journal import CleanupState
@@ -90,7 +90,7 @@ _Ordered = tuple[int, int, int, EntryRecord]
 _ERROR_RANK, _STEP_RANK = -1, 1 << 62
 
 
-def load(db: sqlite3.Connection, seq: int, now: int) -> TimelineRecord:
+def load(db: Connection, seq: int, now: int) -> TimelineRecord:
     """Return the timeline of a job. Its size is bounded."""
     values = {"seq": seq, "limit": LATEST_ENTRIES}
     steps, waits, errors = db.execute(
@@ -120,7 +120,7 @@ def _has_succeeded(entry: EntryRecord) -> bool:
     return entry.state == "done" and (entry.counts is None or entry.counts[0] == entry.counts[1])
 
 
-def _steps(db: sqlite3.Connection, values: dict[str, int], count: int) -> list[_Ordered]:
+def _steps(db: Connection, values: dict[str, int], count: int) -> list[_Ordered]:
     found: list[_Ordered] = []
     for name, finished, duration, retries in db.execute(_STEPS, values).fetchall():
         started = None if duration is None else finished - duration
@@ -130,9 +130,9 @@ def _steps(db: sqlite3.Connection, values: dict[str, int], count: int) -> list[_
     return found
 
 
-def _waits(db: sqlite3.Connection, values: dict[str, int]) -> list[_Ordered]:
+def _waits(db: Connection, values: dict[str, int]) -> list[_Ordered]:
     rows: set[Any] = set()
-    for condition in ("1", "(state<>'done' OR succeeded<total)"):
+    for condition in ("TRUE", "(state<>'done' OR succeeded<total)"):
         query = f"SELECT {_WAIT_COLUMNS} {_WAITS} AND {condition} ORDER BY +id DESC LIMIT :limit"
         rows.update(db.execute(query, values))
     found: list[_Ordered] = []
@@ -144,7 +144,7 @@ def _waits(db: sqlite3.Connection, values: dict[str, int]) -> list[_Ordered]:
 
 
 def _errors(
-    db: sqlite3.Connection, values: dict[str, int], waits: list[_Ordered], steps: int
+    db: Connection, values: dict[str, int], waits: list[_Ordered], steps: int
 ) -> list[_Ordered]:
     rows = db.execute(
         "SELECT name,state,attempts,first_failed,due,result FROM job_step_error WHERE id IN "
@@ -166,9 +166,7 @@ def _errors(
     return found
 
 
-def _add_children(
-    db: sqlite3.Connection, gathers: list[tuple[int, EntryRecord]], now: int
-) -> None:
+def _add_children(db: Connection, gathers: list[tuple[int, EntryRecord]], now: int) -> None:
     """Add a few children to the latest gathers: failed ones first, then unfinished ones."""
     remaining = CHILDREN_MAX
     for wait, entry in reversed(gathers):
@@ -190,7 +188,7 @@ def _add_children(
         remaining -= len(entry.children)
 
 
-def listed_job(db: sqlite3.Connection, seq: int, now: int) -> JobRecord | None:
+def listed_job(db: Connection, seq: int, now: int) -> JobRecord | None:
     """Return a job as a list has it: without its steps, its result and large arguments."""
     values = {"seq": seq, "now": now, "size": jobs.LISTED_BYTES}
     for source in (jobs.FINISHED, jobs.PENDING, jobs.FAILED):
@@ -199,7 +197,7 @@ def listed_job(db: sqlite3.Connection, seq: int, now: int) -> JobRecord | None:
     return None
 
 
-def _last_worker(db: sqlite3.Connection, seq: int) -> str:
+def _last_worker(db: Connection, seq: int) -> str:
     if db.execute("SELECT 1 FROM job WHERE seq=?", (seq,)).fetchone():
         return str(jobs.finished_worker(db, seq) or "")
     own = f"grp IN (SELECT id FROM consumer_group WHERE name='{JOB_GROUP}')"
@@ -208,7 +206,7 @@ def _last_worker(db: sqlite3.Connection, seq: int) -> str:
         with suppress(ValueError, TypeError, IndexError):
             return msgspec.msgpack.decode(row[0], type=list[AttemptRecord])[-1].worker
     row = db.execute(
-        "SELECT (SELECT name FROM session WHERE id=session) FROM delivery "
+        "SELECT (SELECT name FROM session WHERE id=d.session) FROM delivery d "
         f"WHERE seq=? AND +{own} AND attempt>0 ORDER BY attempt DESC LIMIT 1",
         (seq,),
     ).fetchone()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from bisect import bisect_right
 from itertools import accumulate
 from typing import Final, Literal
@@ -12,6 +11,8 @@ import msgspec
 
 from embedq.errors import InvalidPayload
 from embedq.message import ErrorInfo
+from embedq.storage.database import Connection
+from embedq.storage.dialect import among, indexed_by, joined_blobs, json_list, lookup
 from embedq.storage.rows import SUSPENDED
 
 WaitKind = Literal["gather", "signal", "sleep"]
@@ -30,8 +31,9 @@ _PAGE_CHILDREN: Final = 20_000
 _PAGE_BYTES: Final = 4 << 20
 #: The signals of one `JobRecord`.
 _LISTED_SIGNALS: Final = 20
+_JOIN_WAIT: Final = lookup("job_wait w", "w.id=c.wait")
 _CHILD_RANGE: Final = (
-    "FROM (SELECT * FROM job_child WHERE wait=? AND position>=? ORDER BY position LIMIT ?)"
+    "FROM (SELECT * FROM job_child WHERE wait=? AND position>=? ORDER BY position LIMIT ?) c"
 )
 
 
@@ -83,7 +85,7 @@ class ChildPage(msgspec.Struct, frozen=True):
     failed: dict[int, int]
 
 
-def get_wait(db: sqlite3.Connection, seq: int, name: str) -> WaitRecord | None:
+def get_wait(db: Connection, seq: int, name: str) -> WaitRecord | None:
     """Return a wait with its signal, or None if the job has not reached it."""
     query = f"SELECT {WAIT_COLUMNS} FROM job_wait WHERE seq=? AND name=?"
     row = db.execute(query, (seq, name)).fetchone()
@@ -95,7 +97,7 @@ def get_wait(db: sqlite3.Connection, seq: int, name: str) -> WaitRecord | None:
     return wait
 
 
-def last_wait(db: sqlite3.Connection, seq: int) -> WaitRecord | None:
+def last_wait(db: Connection, seq: int) -> WaitRecord | None:
     """Return the wait that a job reached last. A redrive can reopen an earlier one."""
     query = f"SELECT {WAIT_COLUMNS},kind FROM job_wait WHERE seq=? AND name<>''"
     row = db.execute(f"{query} ORDER BY state='open' DESC,id DESC LIMIT 1", (seq,)).fetchone()
@@ -106,18 +108,17 @@ def last_wait(db: sqlite3.Connection, seq: int) -> WaitRecord | None:
     return wait
 
 
-def has_step_after(db: sqlite3.Connection, wait: int) -> bool:
+def has_step_after(db: Connection, wait: int) -> bool:
     """Return whether a job has stored a step since it began a wait."""
     query = (
-        "SELECT ifnull(count(*)>w.steps,max(s.finished)>=w.finished) "  # 0.3.0 stored no count
-        "FROM job_wait w CROSS JOIN job_step s ON s.seq=w.seq WHERE w.id=?"
+        "SELECT coalesce(count(*)>max(w.steps),"
+        "max(s.finished)>=max(w.finished)) "  # 0.3.0 stored no count
+        f"FROM job_wait w {lookup('job_step s', 's.seq=w.seq')} WHERE w.id=?"
     )
     return bool(db.execute(query, (wait,)).fetchone()[0])
 
 
-def last_unsuccessful_wait(
-    db: sqlite3.Connection, seq: int, state: WaitState
-) -> WaitRecord | None:
+def last_unsuccessful_wait(db: Connection, seq: int, state: WaitState) -> WaitRecord | None:
     """Return a job's last wait that timed out, or that is done but has an unsuccessful child."""
     query = (
         f"SELECT {WAIT_COLUMNS} FROM job_wait WHERE seq=? AND state=? "
@@ -127,40 +128,40 @@ def last_unsuccessful_wait(
     return None if row is None else WaitRecord(*row)
 
 
-def finished_waits(db: sqlite3.Connection, seq: int) -> list[tuple[str, int]]:
+def finished_waits(db: Connection, seq: int) -> list[tuple[str, int]]:
     """Return the name and finish time of each wait of a job that has ended."""
     query = "SELECT name,finished FROM job_wait WHERE seq=? AND state IN ('done','timeout')"
     return db.execute(f"{query} ORDER BY id", (seq,)).fetchall()
 
 
-def child_counts(db: sqlite3.Connection, seq: int) -> tuple[int, int, int] | None:
+def child_counts(db: Connection, seq: int) -> tuple[int, int, int] | None:
     """Return how many children a job has, and how many have succeeded and failed."""
     query = "SELECT sum(total),sum(succeeded),sum(failed) FROM job_wait WHERE seq=?"
     counts: tuple[int, int, int] = db.execute(query, (seq,)).fetchone()
     return counts if counts[0] else None
 
 
-def parent_of(db: sqlite3.Connection, seq: int) -> int | None:
+def parent_of(db: Connection, seq: int) -> int | None:
     """Return the job whose gather enqueued a job, or else the first one that waits for it.
 
     A job that was cancelled is returned only if there is no other.
     """
     row = db.execute(
-        "SELECT w.seq FROM job_child c CROSS JOIN job_wait w ON w.id=c.wait WHERE c.seq=? "
+        f"SELECT w.seq FROM job_child c {_JOIN_WAIT} WHERE c.seq=? "
         "ORDER BY w.state='cancelled',c.owned DESC,w.id LIMIT 1",
         (seq,),
     ).fetchone()
     return None if row is None else int(row[0])
 
 
-def get_signal(db: sqlite3.Connection, seq: int, name: str) -> bytes | None:
+def get_signal(db: Connection, seq: int, name: str) -> bytes | None:
     """Return the value of a signal, or None if it is missing or damaged."""
     query = "SELECT crc,result FROM job_signal WHERE seq=? AND name=?"
     crc, value = db.execute(query, (seq, name)).fetchone() or (None, None)
     return value if isinstance(value, bytes) and crc32(value) == crc else None
 
 
-def latest_signals(db: sqlite3.Connection, seq: int, size: int) -> list[SignalRecord]:
+def latest_signals(db: Connection, seq: int, size: int) -> list[SignalRecord]:
     """Return a job's latest signals, oldest first, without the values above `size` bytes."""
     rows = db.execute(
         "SELECT name,sent,crc,CASE WHEN length(result)<=? THEN result END FROM job_signal "
@@ -173,23 +174,23 @@ def latest_signals(db: sqlite3.Connection, seq: int, size: int) -> list[SignalRe
     ]
 
 
-def child_seqs(db: sqlite3.Connection, seq: int, limit: int) -> list[int]:
+def child_seqs(db: Connection, seq: int, limit: int) -> list[int]:
     """Return up to `limit` children of a job. A child of several calls is repeated."""
-    query = "SELECT c.seq FROM job_wait w CROSS JOIN job_child c ON c.wait=w.id WHERE w.seq=?"
+    query = f"SELECT c.seq FROM job_wait w {lookup('job_child c', 'c.wait=w.id')} WHERE w.seq=?"
     return [child for (child,) in db.execute(f"{query} LIMIT ?", (seq, limit))]
 
 
-def child_page(db: sqlite3.Connection, wait: int, start: int) -> ChildPage:
+def child_page(db: Connection, wait: int, start: int) -> ChildPage:
     """Return results from position `start` on. Raises InvalidPayload if one is damaged."""
     # The queries return one row each, because sqlite3 releases the GIL for every row.
-    query = f"SELECT json_group_array(length(result)) {_CHILD_RANGE}"
+    query = f"SELECT {json_list('length(result)')} {_CHILD_RANGE}"
     (sizes,) = db.execute(query, (wait, start, _PAGE_CHILDREN)).fetchone()
     ends = list(accumulate(msgspec.json.decode(sizes)))
     ends = ends[: max(1, bisect_right(ends, _PAGE_BYTES))]
+    failures = json_list("position", "seq", where="coalesce(state,'')<>'succeeded'")
     data, crcs, failed, last = db.execute(
-        "SELECT CAST(group_concat(result,'') AS BLOB),json_group_array(crc),"
-        "json_group_array(json_array(position,seq)) FILTER (WHERE state IS NOT 'succeeded'),"
-        f"max(position) {_CHILD_RANGE}",
+        f"SELECT {joined_blobs('result')},{json_list('crc')},{failures},max(position) "
+        f"{_CHILD_RANGE}",
         (wait, start, len(ends)),
     ).fetchone()
     results = [(data or b"")[low:high] for low, high in zip([0, *ends], ends, strict=False)]
@@ -203,36 +204,36 @@ def child_page(db: sqlite3.Connection, wait: int, start: int) -> ChildPage:
     return ChildPage(results, {at - start: seq for at, seq in msgspec.json.decode(failed)})
 
 
-def children_of(db: sqlite3.Connection, wait: int) -> dict[int, tuple[int, str | None]]:
+def children_of(db: Connection, wait: int) -> dict[int, tuple[int, str | None]]:
     """Return the seq and state of each child of a gather, by position."""
     rows = db.execute("SELECT position,seq,state FROM job_child WHERE wait=?", (wait,))
     return {position: (seq, state) for position, seq, state in rows}
 
 
-def lineage(db: sqlite3.Connection, seq: int) -> list[tuple[int, int, str | None]]:
+def lineage(db: Connection, seq: int) -> list[tuple[int, int, str | None]]:
     """Return the seq, queue and ordering key of a job and of all jobs that wait for it."""
     return db.execute(
         "WITH RECURSIVE waiting(seq) AS (VALUES (?) UNION SELECT w.seq FROM waiting "
-        "CROSS JOIN job_child c ON c.seq=waiting.seq CROSS JOIN job_wait w ON w.id=c.wait "
-        "WHERE w.state='open') SELECT seq,queue,okey FROM waiting CROSS JOIN msg USING (seq)",
+        f"{lookup('job_child c', 'c.seq=waiting.seq')} {_JOIN_WAIT} WHERE w.state='open') "
+        f"SELECT m.seq,queue,okey FROM waiting {lookup('msg m', 'm.seq=waiting.seq')}",
         (seq,),
     ).fetchall()
 
 
-def first_suspended(db: sqlite3.Connection, group: int) -> int | None:
+def first_suspended(db: Connection, group: int) -> int | None:
     """Return the lowest seq of a group's suspended jobs."""
-    query = "SELECT min(seq) FROM delivery INDEXED BY delivery_due WHERE grp=? AND due=?"
+    query = f"SELECT min(seq) FROM delivery {indexed_by('delivery_due')} WHERE grp=? AND due=?"
     seq: int | None = db.execute(query, (group, SUSPENDED)).fetchone()[0]
     return seq
 
 
-def count_suspended(db: sqlite3.Connection, group: int) -> int:
+def count_suspended(db: Connection, group: int) -> int:
     """Return the number of a group's suspended jobs."""
-    query = "SELECT count(*) FROM delivery INDEXED BY delivery_due WHERE grp=? AND due=?"
+    query = f"SELECT count(*) FROM delivery {indexed_by('delivery_due')} WHERE grp=? AND due=?"
     return int(db.execute(query, (group, SUSPENDED)).fetchone()[0])
 
 
-def next_cancellations(db: sqlite3.Connection, limit: int) -> list[tuple[int, str | None]]:
+def next_cancellations(db: Connection, limit: int) -> list[tuple[int, str | None]]:
     """Return children of cancelled jobs with their queues, which are None if they have ended."""
     return db.execute(
         "SELECT seq,q.name FROM job_cancellation LEFT JOIN msg m USING (seq) "
@@ -241,7 +242,7 @@ def next_cancellations(db: sqlite3.Connection, limit: int) -> list[tuple[int, st
     ).fetchall()
 
 
-def cancelled_with_cleanup(db: sqlite3.Connection, seqs: list[int]) -> set[int]:
+def cancelled_with_cleanup(db: Connection, seqs: list[int]) -> set[int]:
     """Return those of the children to cancel that may compensate first."""
-    query = "SELECT seq FROM json_each(?) CROSS JOIN job_cancellation ON seq=value WHERE cleanup"
+    query = f"SELECT seq FROM job_cancellation WHERE {among('seq')} AND cleanup"
     return {seq for (seq,) in db.execute(query, (str(seqs),))}

@@ -1,0 +1,160 @@
+"""Connect with psycopg, refuse unsuitable servers, and translate PostgreSQL's errors."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import TYPE_CHECKING, Any, Final
+
+from embedq.errors import (
+    InvalidOption,
+    MissingExtra,
+    StorageError,
+    StoreBusy,
+    StoreFailed,
+    StoreFull,
+    UnsupportedOption,
+)
+from embedq.support.database_url import DatabaseUrl
+from embedq.support.extras import install_hint
+from embedq.support.standard_descriptors import reserve_standard_descriptors
+
+if TYPE_CHECKING:
+    import psycopg
+
+OLDEST_SERVER: Final = 15
+#: Seconds after which either side gives up a connection on which the other side is silent.
+SILENCE_S: Final = 7
+#: The URL can override these.
+_DEFAULTS: Final = {
+    "connect_timeout": "3",
+    "fallback_application_name": "embedq",
+    "keepalives_idle": "2",
+    "keepalives_interval": "1",
+    "keepalives_count": str(SILENCE_S - 2),
+    "tcp_user_timeout": str(SILENCE_S * 1000),
+    "target_session_attrs": "read-write",
+}
+#: libpq reports no error code for a failed connection.
+_PERMANENT_FAILURES: Final = (
+    "authentication failed",
+    "does not exist",
+    "no password supplied",
+    "pg_hba.conf",
+    "permission denied for database",
+)
+#: The exception class and hint by SQLSTATE, or by its first two characters.
+_ERRORS: Final[dict[str, tuple[type[StorageError], str]]] = {
+    "53100": (StoreFull, "free disk space on the PostgreSQL server"),
+    "53": (StoreBusy, "check the resources of the PostgreSQL server, then retry"),
+    "55P03": (StoreBusy, "end the transaction that has locked one of embedq's tables"),
+    "57014": (StoreBusy, "retry the call"),
+    "40": (StoreBusy, "retry the call"),
+    "42501": (StoreFailed, "connect as the role that owns the schema, or grant it the privilege"),
+    "42P01": (StoreFailed, "restore the schema, or check the URL"),
+    "XX": (StoreFailed, "see the log of the PostgreSQL server"),
+    "58": (StoreFailed, "see the log of the PostgreSQL server"),
+}
+#: The addresses that lead to a server session of their own, although through a proxy.
+_session_proxies: set[str] = set()
+
+
+def connect(url: DatabaseUrl) -> psycopg.Connection[Any]:
+    """Open a connection in autocommit mode.
+
+    Raises:
+        StoreBusy: The server cannot be reached.
+        UsageError: The URL, the server or the installed packages are unsuitable.
+    """
+    connection = _connect(url)
+    try:
+        _check_server(connection, url)
+    except BaseException:
+        connection.close()
+        raise
+    return connection
+
+
+def _connect(url: DatabaseUrl) -> psycopg.Connection[Any]:
+    try:
+        import psycopg  # noqa: PLC0415  # optional, and slow to import
+    except ImportError as error:
+        raise MissingExtra(
+            f"{url.public} needs psycopg 3, which cannot be imported",
+            hint=f"{install_hint(['psycopg'])}, or pip install '.[postgres]' in a clone of embedq",
+            packages=["psycopg"],
+        ) from error
+    reserve_standard_descriptors()
+    try:
+        given = psycopg.conninfo.conninfo_to_dict(url.address)
+        options: dict[str, Any] = {**_DEFAULTS, **given, **url.secrets, "client_encoding": "UTF8"}
+        return psycopg.connect(autocommit=True, prepare_threshold=None, **options)
+    except psycopg.Error as error:
+        reason = " ".join(str(error).split())
+        is_temporary = isinstance(error, psycopg.OperationalError)
+    # Raised here, because psycopg's exception refers to the connection and its password.
+    message = f"cannot connect to {url.public}: {reason}"
+    if is_temporary and not any(each in reason for each in _PERMANENT_FAILURES):
+        raise StoreBusy(message, hint="check that PostgreSQL is running at this address")
+    hint = "correct the URL; the database and the role must exist"
+    raise InvalidOption(message, hint=hint, argument="path")
+
+
+def _check_server(connection: psycopg.Connection[Any], url: DatabaseUrl) -> None:
+    version = connection.info.server_version // 10_000
+    if version < OLDEST_SERVER:
+        raise UnsupportedOption(
+            f"embedq requires PostgreSQL {OLDEST_SERVER} or later; {url.public} runs {version}",
+            hint="upgrade the server",
+        )
+    encoding = connection.info.parameter_status("server_encoding")
+    if encoding not in {"UTF8", "SQL_ASCII"}:
+        raise InvalidOption(
+            f"the database of {url.public} has the encoding {encoding}, but embedq requires UTF8",
+            hint="use a database that was created with ENCODING 'UTF8'",
+            argument="path",
+        )
+    if url.address not in _session_proxies and _shares_sessions(connection, url):
+        raise InvalidOption(
+            f"{url.public} is a connection pooler in transaction mode, but embedq needs server "
+            "sessions of its own to hold an advisory lock",
+            hint="connect to PostgreSQL directly, or to a pooler in session mode",
+            argument="path",
+        )
+
+
+def _shares_sessions(connection: psycopg.Connection[Any], url: DatabaseUrl) -> bool:
+    """Return whether a pooler moves the connection between sessions, or lends them to others."""
+    import psycopg  # noqa: PLC0415
+
+    def session(of: psycopg.Connection[Any]) -> bytes | None:
+        result = of.execute("SELECT pg_backend_pid()").pgresult
+        return None if result is None else result.get_value(0, 0)
+
+    try:
+        first = session(connection)
+        if first == b"%d" % connection.info.backend_pid:  # a proxy reports a pid of its own
+            return False
+        with closing(_connect(url)) as other:
+            if session(connection) != first or session(other) == first:
+                return True
+        if session(connection) != first:
+            return True
+    except psycopg.Error as error:
+        raise lost_connection(url.public, str(error)) from None
+    _session_proxies.add(url.address)
+    return False
+
+
+def lost_connection(url: str, reason: str) -> StoreBusy:
+    """Return the error for a connection that has ended."""
+    return StoreBusy(
+        f"lost the connection to {url}: {' '.join(reason.split())}",
+        hint="check that PostgreSQL is running and reachable",
+    )
+
+
+def translate(url: str, code: str, text: str) -> StorageError:
+    """Return the error for a statement that the server has refused."""
+    kind, hint = _ERRORS.get(code) or _ERRORS.get(code[:2]) or (StorageError, "")
+    message = f"{url}: PostgreSQL refused the operation: {text} (SQLSTATE {code})"
+    return kind(message, hint=hint or "report this as an embedq bug")

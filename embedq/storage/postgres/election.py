@@ -1,0 +1,104 @@
+"""The host's advisory lock, and the row in which it publishes its address.
+
+The lock belongs to the host's server session, so it is released when that session ends. The server
+ends the session of a host that is silent for `SILENCE_S`. That timeout does not apply while a
+message is only partly transferred, so the processes that look for the host also end the session.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from typing import Final, NamedTuple
+from zlib import crc32
+
+from embedq.errors import StoreInUse
+from embedq.storage.database import ServerError
+from embedq.storage.postgres.connection import PostgresConnection
+from embedq.storage.postgres.driver import SILENCE_S
+from embedq.storage.schema import APPLICATION_ID
+
+#: The settings of the session that holds the lock.
+HOST_SETTINGS: Final = {
+    "idle_session_timeout": f"{SILENCE_S}s",
+    "idle_in_transaction_session_timeout": f"{SILENCE_S}s",
+    "tcp_user_timeout": f"{SILENCE_S}s",
+    "client_connection_check_interval": "1s",
+}
+#: The session that holds the lock, and for how many milliseconds it has waited for its client.
+#: Only the same role can see that time.
+_HOLDER: Final = """
+SELECT l.pid, (
+  SELECT CAST(
+    extract(epoch FROM clock_timestamp()-greatest(state_change,query_start))*1000 AS BIGINT)
+  FROM pg_stat_get_activity(l.pid) WHERE wait_event_type='Client')
+FROM pg_locks l WHERE locktype='advisory' AND granted AND objsubid=2
+AND CAST(classid AS BIGINT)=? AND CAST(objid AS BIGINT)=?
+AND database=(SELECT oid FROM pg_database WHERE datname=current_database())
+"""
+_PUBLISHED: Final = """
+SELECT (SELECT value FROM meta WHERE key='epoch'),pid,machine,endpoint,socket,public_key,
+  client_secret
+FROM host WHERE backend=?
+"""
+
+
+class PublishedHost(NamedTuple):
+    """The holder of the lock. `endpoint` is empty while it starts or stops, or is not a host."""
+
+    silent_s: float
+    epoch: int = 0
+    pid: int | None = None
+    machine: str = ""
+    endpoint: str = ""
+    socket: str = ""
+    public_key: bytes = b""
+    client_secret: bytes = b""
+
+    @property
+    def name(self) -> str:
+        """The process and its machine, for messages."""
+        return "another process" if self.pid is None else f"process {self.pid} on {self.machine}"
+
+    def __repr__(self) -> str:
+        return f"<host: {self.name}>"
+
+
+def _lock_key(db: PostgresConnection) -> tuple[int, int]:
+    return APPLICATION_ID, crc32(db.schema.encode()) >> 1
+
+
+def acquire(db: PostgresConnection) -> None:
+    """Take the lock until the connection is closed. Raises StoreInUse if it is held."""
+    query = "SELECT pg_try_advisory_lock(CAST(? AS INTEGER),CAST(? AS INTEGER))"
+    if not db.execute(query, _lock_key(db)).fetchone()[0]:
+        host = current_host(db) or PublishedHost(0)
+        raise StoreInUse(f"database {db.url} is in use by {host.name}")
+
+
+def release(db: PostgresConnection) -> None:
+    """Release the lock. Closing the connection does that too, but does not wait for it."""
+    query = "SELECT pg_advisory_unlock(CAST(? AS INTEGER),CAST(? AS INTEGER))"
+    db.execute(query, _lock_key(db)).fetchone()
+
+
+def current_host(db: PostgresConnection) -> PublishedHost | None:
+    """Return the holder of the lock, or None."""
+    backend, silent_ms = db.execute(_HOLDER, _lock_key(db)).fetchone() or (None, None)
+    if backend is None:
+        return None
+    silent_s = (silent_ms or 0) / 1000
+    if silent_s > SILENCE_S + 1 and not db.in_transaction:
+        with suppress(ServerError):  # this role may lack the privilege
+            db.execute("SELECT pg_terminate_backend(CAST(? AS INTEGER))", (backend,)).fetchone()
+    if not db.execute("SELECT to_regclass('host') IS NOT NULL").fetchone()[0]:
+        return PublishedHost(silent_s)
+    return PublishedHost(silent_s, *db.execute(_PUBLISHED, (backend,)).fetchone() or ())
+
+
+def find_host(url: str) -> PublishedHost | None:
+    """Like `current_host`, on a new connection. Raises EmbedqError."""
+    try:
+        with closing(PostgresConnection(url)) as db:
+            return current_host(db)
+    except ServerError as error:
+        raise error.translated from None

@@ -1,0 +1,343 @@
+"""The store in a PostgreSQL schema.
+
+All commits use the connection that holds the host's lock, and that connection is never reopened.
+Once it is lost, the store stops, and the host must behave like a process that was killed.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from embedq.errors import (
+    EmbedqError,
+    ForkedBroker,
+    InvalidOption,
+    StorageError,
+    StoreBusy,
+    StoreClosed,
+    StoreFailed,
+)
+from embedq.limits import LIMITS, Limits
+from embedq.storage import statements as sql
+from embedq.storage.connection import DECODE_ERRORS, Durability, translate_error
+from embedq.storage.database import Connection, ServerError
+from embedq.storage.ops import Op, PutPlain
+from embedq.storage.postgres import election, schema
+from embedq.storage.postgres.connection import PostgresConnection
+from embedq.storage.postgres.readers import BEGIN_SNAPSHOT, ConnectionPool
+from embedq.storage.read import queries
+from embedq.storage.rows import Tally
+from embedq.storage.schema import TABLES
+from embedq.storage.sql_store import SqlStore
+from embedq.support.fork import on_fork
+from embedq.support.locks import new_rlock
+
+if TYPE_CHECKING:
+    from embedq.storage.backup import BackupReport, Lock
+
+T = TypeVar("T")
+
+_HEARTBEAT_S: Final = 1.0
+#: A promoted standby or a restored backup can lack commits. The first host after that skips these
+#: numbers of seqs and dead letters, and of epochs, queues and groups, which they may have used.
+SKIPPED_SEQS: Final = 100_000_000
+_SKIPPED_OTHERS: Final = 1_000
+_TIMELINE: Final = """
+SELECT CAST(CAST('x'||substr(pg_walfile_name(pg_current_wal_lsn()),1,8) AS BIT(32)) AS BIGINT)
+"""
+#: The tables that have outgrown their statistics, which autovacuum updates only once a minute.
+_OUTGROWN: Final = """
+SELECT relname FROM pg_class
+WHERE oid=ANY(CAST(string_to_array(?,',') AS regclass[]))
+AND pg_stat_get_live_tuples(oid)>4*reltuples+1000
+"""
+
+
+def open_postgres_store(
+    url: str, *, durability: Durability = "full", limits: Limits = LIMITS
+) -> PostgresStore:
+    """Lock and open a schema, creating it if necessary.
+
+    Raises:
+        StoreInUse: This or another process is already the host.
+        EmbedqError: See `driver.connect` and `schema.version_of`.
+    """
+    settings = {**election.HOST_SETTINGS, "lock_timeout": f"{limits.busy_timeout_s * 1000:.0f}"}
+    try:
+        connection = PostgresConnection(url, settings)
+        try:
+            election.acquire(connection)
+            schema.ensure(connection)
+            _skip_lost_ids(connection)
+            return PostgresStore(connection, durability)
+        except BaseException:
+            connection.close()
+            raise
+    except ServerError as error:
+        raise error.translated from None
+
+
+def _skip_lost_ids(db: PostgresConnection) -> None:
+    """Advance all counters if the server is on another timeline than at the last start."""
+    try:
+        (timeline,) = db.execute(_TIMELINE).fetchone()
+    except ServerError:  # some services replace the WAL with storage that loses no commits
+        return
+    db.execute(sql.BEGIN)
+    (previous,) = db.execute("SELECT timeline FROM host").fetchone()
+    db.execute("UPDATE host SET timeline=?", (timeline,))
+    if previous not in {None, timeline}:
+        # The hosts of the timelines in between have skipped ids too.
+        seqs, others = (max(1, timeline - previous) * n for n in (SKIPPED_SEQS, _SKIPPED_OTHERS))
+        for key, step in (("seq_reserved", seqs), ("epoch", others)):
+            db.execute("UPDATE meta SET value=value+? WHERE key=?", (step, key))
+        for table, step in (("dead", seqs), ("consumer_group", others)):
+            db.execute(
+                f"SELECT setval('{table}_id_seq',last_value+?) FROM {table}_id_seq", (step,)
+            )
+        (queue,) = db.execute(
+            "SELECT greatest(max(id),(SELECT value FROM meta WHERE key='deleted:queue'),0) "
+            "FROM queue"
+        ).fetchone()
+        db.execute(sql.META_SET, ("deleted:queue", queue + others))
+    db.execute(sql.COMMIT)
+
+
+class PostgresStore(SqlStore):
+    """A store in PostgreSQL. Create it with `open_postgres_store`."""
+
+    connection: PostgresConnection
+    is_local = False
+
+    def __init__(self, connection: PostgresConnection, durability: Durability) -> None:
+        self.path = connection.url
+        #: The host's CURVE key, which `announce` publishes.
+        self.public_key = b""
+        #: Called, on any thread, when the connection is lost.
+        self.on_lost: Callable[[], object] = lambda: None
+        #: Keeps the heartbeat out of the transactions.
+        self._mutex = new_rlock()
+        self._readers = ConnectionPool(self.path)
+        self._closing = threading.Event()
+        self._full_durability = self._set_durability(connection, durability)
+        super().__init__(connection, self.path)
+        connection.epoch = self.epoch
+        self._tx.has_rowids = False
+        self.client_secret: bytes = self._execute("SELECT client_secret FROM host").fetchone()[0]
+        self.local_address = connection.local_address
+        on_fork(self)
+        self._heartbeat = threading.Thread(target=self._beat, name="embedq-lock", daemon=True)
+        self._heartbeat.start()
+
+    @staticmethod
+    def _set_durability(db: PostgresConnection, durability: Durability) -> str | None:
+        """Set `synchronous_commit`. If it is off, return the value for commits that must last."""
+        (configured,) = db.execute("SELECT current_setting('synchronous_commit')").fetchone()
+        full: str = "on" if configured == "off" else configured
+        value = full if durability == "full" else "off"
+        db.execute("SELECT set_config('synchronous_commit',?,FALSE)", (value,)).fetchone()
+        return None if durability == "full" else full
+
+    def _meta(self, key: str) -> Any:  # noqa: ANN401
+        # A new host reads the epoch first, and so waits for the last commit of a deposed one.
+        row = self._execute(f"{sql.META_GET} FOR UPDATE", (key,)).fetchone()
+        return None if row is None else row[0]
+
+    def _set_meta(self, key: str, value: object) -> None:
+        if key == "seq_reserved" and self._full_durability is not None:
+            query = "SELECT set_config('synchronous_commit',?,TRUE)"
+            self._execute(query, (self._full_durability,))
+        super()._set_meta(key, value)
+
+    def _load_crash_reports(self, last: int) -> None:
+        """Record this process as the host. The crash log of the last one is on its machine."""
+        del last
+        self._execute(
+            "UPDATE host SET backend=pg_backend_pid(),pid=?,machine=?,endpoint='',socket=''",
+            (os.getpid(), socket.gethostname()),
+        )
+
+    def record_crashes(self) -> None:
+        """Do nothing: the next host could not read a crash log."""
+
+    def announce(self, endpoint: str, tcp: str | None = None) -> None:
+        """Publish the host's local and TCP endpoints. An empty `endpoint` clears both."""
+        values = (endpoint, (endpoint and tcp) or "", self.public_key)
+
+        def publish(db: Connection) -> None:
+            try:
+                db.execute(sql.BEGIN)
+                db.execute("UPDATE host SET socket=?,endpoint=?,public_key=?", values)
+                db.execute(sql.COMMIT)
+            finally:
+                if db.in_transaction:
+                    db.execute(sql.ROLLBACK)
+
+        try:
+            self._query_writer(publish)
+        except EmbedqError:
+            if endpoint:  # otherwise the release of the lock withdraws them
+                raise
+
+    # Commits
+
+    def commit(self, batch: Sequence[Op]) -> None:
+        """Apply all operations in one transaction; see `Store.commit`."""
+        with self._mutex:
+            if self._stopped is not None:
+                self.refused += 1
+                raise self._stopped
+            try:
+                self._commit_group(batch)
+            except Exception as error:
+                raise self._abort(error) from error
+            except BaseException:
+                with suppress(ServerError):  # the server would soon end an idle transaction
+                    self._roll_back()
+                raise
+
+    def put(self, op: PutPlain) -> bool:
+        """Commit one plain put."""
+        self.commit((op,))
+        return False
+
+    def after_commit(self) -> None:
+        """Do nothing: the server runs the checkpoints."""
+
+    def compact(self, pages: int) -> None:
+        """Do nothing: autovacuum reclaims the space."""
+
+    def settle_interrupted(self) -> None:
+        """Roll back the transaction of an interrupted commit, if it is still open."""
+        with self._mutex:
+            super().settle_interrupted()
+
+    # Failures
+
+    def stop(self, reason: StorageError) -> None:
+        """Make all later calls raise `reason`, or the reason why the connection was lost."""
+        failure = self.connection.failure
+        if self._stopped is not None or failure is None:
+            super().stop(reason)
+            return
+        self.is_lost = True
+        hint = "no action is needed; a process becomes the host once PostgreSQL is available"
+        super().stop(StoreFailed(str(failure), hint=hint))
+        self._readers.close()
+        self.on_lost()
+
+    def _translate(self, error: Exception) -> StorageError:
+        if self.connection.failure is None:
+            return super()._translate(error)
+        self.stop(self.connection.failure.translated)
+        return StoreFailed(str(self.connection.failure))
+
+    def _beat(self) -> None:
+        """Keep the session from timing out, and notice its end. A stopped store times out."""
+        while not self._closing.wait(_HEARTBEAT_S) and self._stopped is None:
+            self._check_lock()
+
+    def _check_lock(self) -> None:
+        def check(db: Connection) -> None:
+            if not db.in_transaction and db.execute(sql.META_GET, ("epoch",)).fetchone() != (
+                self.epoch,
+            ):
+                raise self.connection.abandon("another process has become the host")
+
+        with suppress(EmbedqError):
+            self._query_writer(check)
+
+    def check_health(self) -> None:
+        """Update the statistics of the tables that have grown, so that new plans suit them."""
+
+        def analyze(db: PostgresConnection) -> None:
+            for (table,) in db.execute(_OUTGROWN, (",".join(TABLES),)).fetchall():
+                db.execute("SELECT set_config('default_statistics_target','10',TRUE)")
+                db.execute(f"ANALYZE (SKIP_LOCKED) {table}")
+                db.wait()
+
+        if self._stopped is None:
+            with suppress(ServerError, EmbedqError):
+                self._readers.run(analyze)
+
+    # Reads
+
+    def _query_writer(self, query: Callable[[Connection], T]) -> T:
+        with self._mutex:
+            return super()._query_writer(query)
+
+    def read(self, query: Callable[[Connection], T]) -> T:
+        """Run a query in a short snapshot on another connection, from any thread."""
+        return self._guard_read(lambda: self._readers.read(query))
+
+    def _read(self, query: Callable[[Connection], T]) -> T:
+        return self.read(query)
+
+    def _guard_read(self, read: Callable[[], T]) -> T:
+        if self._stopped is not None:
+            raise self._stopped
+        try:
+            return read()
+        except (ServerError, StoreBusy) as error:
+            self._check_lock()  # if the server has gone, the next host answers the request
+            failure = error.translated if isinstance(error, ServerError) else error
+            raise self.stopped or failure from None
+        except DECODE_ERRORS as error:
+            if isinstance(error, EmbedqError):
+                raise
+            raise translate_error(error, self.path) from error
+
+    def begin_tally(self) -> Callable[[], Tally]:
+        """Implement `Store.begin_tally`."""
+        snapshot = self._guard_read(lambda: PostgresConnection(self.path))
+
+        def begin() -> None:
+            snapshot.execute(BEGIN_SNAPSHOT)
+            snapshot.execute("SELECT count(*) FROM meta").fetchone()  # starts the snapshot
+
+        def count() -> Tally:
+            with closing(snapshot):
+                return self._guard_read(lambda: queries.tally_all(snapshot))
+
+        try:
+            self._guard_read(begin)
+        except BaseException:
+            snapshot.close()
+            raise
+        return count
+
+    def backup(
+        self, lock: Lock, target: str | os.PathLike[str], **options: object
+    ) -> BackupReport:
+        """Raise InvalidOption: only a database file can be backed up."""
+        del lock, options
+        raise InvalidOption(
+            f"cannot back up {self.path} to {os.fspath(target)!r}: it is not a database file",
+            hint=f"use `pg_dump --schema={self.connection.schema}`",
+        )
+
+    def forked_in_child(self) -> None:
+        """Disable the store in a forked child. The connections close their own sockets."""
+        self._stopped = ForkedBroker(
+            f"the store {self.path} belongs to the parent process and cannot be used after fork"
+        )
+
+    def close(self, *, clean: bool) -> None:
+        """Release the lock and close the connections."""
+        del clean  # the last commit has recorded it
+        if isinstance(self._stopped, ForkedBroker) or self._closing.is_set():
+            return
+        self._closing.set()
+        super().stop(StoreClosed(f"the store {self.path} is closed"))
+        self._readers.close()
+        with self._mutex, closing(self.connection), suppress(ServerError):
+            if self.connection.in_transaction:
+                self._execute(sql.ROLLBACK)
+            election.release(self.connection)
+        if self._heartbeat is not threading.current_thread():
+            self._heartbeat.join()
