@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Self
+from functools import partial
+from typing import TYPE_CHECKING, Final, Self
 
 from embedq.app.failover import Failover, HostHandle
 from embedq.app.host import Host
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError
 from embedq.limits import Limits
+from embedq.support.database_url import is_postgres_url
 
 if TYPE_CHECKING:
     from embedq.events import Events
@@ -18,6 +20,10 @@ if TYPE_CHECKING:
     from embedq.ipc.keys import ClientKeys
     from embedq.ipc.protocol import WorkerExit
     from embedq.ipc.runtime_dir import HostInfo
+
+#: Seconds for which a call waits for a host. A failover of PostgreSQL takes longer.
+_HOST_TIMEOUT_S: Final = 5.0
+_POSTGRES_HOST_TIMEOUT_S: Final = 30.0
 
 
 class _EndpointCheck:
@@ -95,8 +101,10 @@ class Client:
         """
         from embedq.ipc.client.engine import RemoteEngine  # noqa: PLC0415  # loads asyncio
 
+        host_timeout = _POSTGRES_HOST_TIMEOUT_S if is_postgres_url(path) else _HOST_TIMEOUT_S
+        create = partial(RemoteEngine, path, clock=clock, limits=limits, host_timeout=host_timeout)
         if start_host is None:
-            backend = RemoteEngine(path, keys=keys, clock=clock, limits=limits)
+            backend = create(keys=keys)
             backend.open(timeout)
             return cls(backend)
 
@@ -104,19 +112,18 @@ class Client:
             detail = str(error) if isinstance(error, EmbedqError) else repr(error)
             backend.events.emit("not_hosted", path=path, detail=detail)
 
-        def start_watched_host() -> HostHandle:
-            started = start_host()
+        def watch(started: HostHandle) -> HostHandle:
             if isinstance(started, Host):  # a sidecar exits when its store fails
                 started.backend.events.on("store_failed", lambda _: failover.host_failed(started))
                 if started.backend.failure is not None:
                     failover.host_failed(started)
             return started
 
-        failover = Failover(start_watched_host, SystemClock().monotonic, report, host)
+        failover = Failover(lambda: watch(start_host()), SystemClock().monotonic, report, host)
         check = _EndpointCheck(path, endpoint)
-        backend = RemoteEngine(
-            path, find=check.find_host, clock=clock, limits=limits, on_missing=failover.trigger
-        )
+        backend = create(find=check.find_host, on_missing=failover.trigger)
+        if host is not None:
+            watch(host)
         try:
             backend.open(timeout)
         except BaseException:

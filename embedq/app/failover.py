@@ -1,6 +1,6 @@
 """Failover: a client becomes the host when the current host exits.
 
-All clients compete for the database's file lock, which decides the winner. The winner keeps using
+All clients compete for the database's lock, which decides the winner. The winner keeps using
 its client connection and reconnects to its own host like any other client, so its leases and
 pending requests need no special handling.
 """

@@ -7,12 +7,14 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from functools import partial
+from typing import TYPE_CHECKING, Final, cast
 
 from embedq.app.settings import MEMORY, Durability, Settings
 from embedq.clock import Clock
 from embedq.errors import EmbedqError, StoreClosed
 from embedq.limits import Limits
+from embedq.support.database_url import is_postgres_url
 from embedq.support.fork import finish_before_fork
 from embedq.support.lazy import paused_gc
 
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
     from embedq.ipc.host.router import TcpConfig
     from embedq.ipc.host.server import Server
     from embedq.ipc.protocol import WorkerExit
+    from embedq.storage.postgres.store import PostgresStore
     from embedq.storage.retained_memory import RetainedMemoryStore
 
 #: How long a host without consumers waits before it starts its IPC server. Loading asyncio and
@@ -53,6 +56,8 @@ def open_server(
     tcp = _tcp_config(endpoint, keys)
     engine = _open_engine(path, durability, limits, clock, redact)
     try:
+        if is_postgres_url(path):
+            tcp = _published_tcp_config(cast("PostgresStore", engine.store), endpoint, tcp)
         return engine, Server(engine, path, tcp=tcp, on_empty=on_empty)
     except BaseException:
         engine.close()  # otherwise the file lock would block every other process
@@ -91,7 +96,7 @@ def _may_be_short_script(settings: Settings) -> bool:
     # uWSGI forks without Python's hooks, so it would not wait for imports in another thread.
     if "asyncio" in sys.modules or "uwsgi" in sys.modules or settings.endpoint is not None:
         return False
-    return not previous_sessions(settings.path)
+    return not (is_postgres_url(settings.path) or previous_sessions(settings.path))
 
 
 def _tcp_config(endpoint: str | None, keys: str | None) -> TcpConfig | None:
@@ -101,6 +106,24 @@ def _tcp_config(endpoint: str | None, keys: str | None) -> TcpConfig | None:
     from embedq.ipc.keys import host_keys  # noqa: PLC0415
 
     return TcpConfig(endpoint, host_keys(keys))
+
+
+def _published_tcp_config(
+    store: PostgresStore, endpoint: str | None, configured: TcpConfig | None
+) -> TcpConfig:
+    """Return an endpoint that accepts the key in the database, and any `configured` keys."""
+    from embedq.ipc import keys, published_host  # noqa: PLC0415
+    from embedq.ipc.host.router import TcpConfig  # noqa: PLC0415
+
+    keys.check_curve()
+    pair = keys.pair_of(os.urandom(32)) if configured is None else configured.keys.pair
+    clients = None if configured is None else configured.keys.clients
+    store.public_key = pair.public
+    return TcpConfig(
+        endpoint or published_host.default_endpoint(store.local_address),
+        keys.HostKeys(pair, clients, keys.pair_of(store.client_secret).public),
+        partial(published_host.published_endpoint, local_address=store.local_address),
+    )
 
 
 class Host:

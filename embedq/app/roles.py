@@ -12,12 +12,13 @@ from typing import Final, cast
 from embedq.app.client import Client
 from embedq.app.failover import HostHandle
 from embedq.app.host import Host
-from embedq.app.settings import MEMORY, Settings
+from embedq.app.settings import MEMORY, Settings, is_file
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError, ForkedBroker, InvalidOption, NoHost, StoreInUse
 from embedq.ipc.address import is_address
 from embedq.limits import Limits
 from embedq.storage.disk.files import check_platform, translate_os_error
+from embedq.support.database_url import is_postgres_url
 from embedq.support.processes import is_suspended
 from embedq.support.standard_descriptors import reserve_standard_descriptors
 from embedq.workers.worker_context import CURRENT_WORKER, exit_if_importing, is_worker
@@ -51,8 +52,9 @@ def open_node(settings: Settings, clock: Clock | None, limits: Limits) -> Node:
     check_platform()  # before any import that needs fcntl
     if is_worker():
         return _connect_from_worker(settings, limits)
-    if is_address(settings.path):
-        return _connect(settings, clock, limits)
+    if not is_file(settings.path):
+        connect = _connect_to_postgres if is_postgres_url(settings.path) else _connect
+        return connect(settings, clock, limits)
     _make_directory(Path(settings.path))
     if settings.sidecar:
         return _connect_to_sidecar(settings, clock, limits)
@@ -107,7 +109,7 @@ def _connect_from_worker(settings: Settings, limits: Limits) -> Client:
 
 
 def _identity(path: str) -> str:
-    return path if is_address(path) else os.path.realpath(path)
+    return os.path.realpath(path) if is_file(path) else path
 
 
 def _host_or_connect(settings: Settings, clock: Clock | None, limits: Limits) -> Node:
@@ -143,11 +145,49 @@ def _host_or_connect(settings: Settings, clock: Clock | None, limits: Limits) ->
     raise in_use
 
 
+def _connect_to_postgres(settings: Settings, clock: Clock | None, limits: Limits) -> Client:
+    """Connect to the host of a PostgreSQL store, after starting it in this process if possible.
+
+    The host's process is also a client, because a host ends whenever its connection does.
+    """
+    from embedq.ipc.runtime_dir import find_host  # noqa: PLC0415
+
+    if settings.role == "client":
+        find_host(settings.path)  # raises at once if the URL or the server is unsuitable
+        return _connect(settings, clock, limits)
+    start_host = partial(_start_host, settings, clock, limits)
+    monotonic = SystemClock().monotonic
+    deadline = monotonic() + UNRESPONSIVE_TIMEOUT_S
+    while True:
+        try:
+            host = start_host()
+        except StoreInUse:
+            if settings.role == "host":
+                raise
+            host = None
+        try:
+            return Client.connect(
+                settings.path,
+                limits,
+                CONNECT_TIMEOUT_S,
+                clock=clock,
+                start_host=start_host,
+                host=host,
+            )
+        except NoHost as error:
+            if not error.details.get("transient") or monotonic() >= deadline:
+                raise
+
+
 def _needs_sidecar(settings: Settings) -> bool:
     """Return whether this is a forked child that can only host through another process."""
     from embedq.storage.inherited import INHERITED  # noqa: PLC0415
 
-    return settings.role == "auto" and INHERITED.prevents_hosting(settings.path)
+    return (
+        settings.role == "auto"
+        and is_file(settings.path)
+        and INHERITED.prevents_hosting(settings.path)
+    )
 
 
 def _start_host(settings: Settings, clock: Clock | None, limits: Limits) -> HostHandle:
@@ -158,6 +198,7 @@ def _start_host(settings: Settings, clock: Clock | None, limits: Limits) -> Host
         return start_sidecar(make_config(settings, limits))
     host = Host(settings, clock, limits)
     try:
+        host.backend.redact = settings.redact
         host.serve()
         host.wait_until_served()
     except BaseException:

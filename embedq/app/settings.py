@@ -21,6 +21,7 @@ from embedq.errors import InsecureListener, InvalidOption
 from embedq.ipc.address import check_key_location, is_address, is_endpoint, is_key_variable
 from embedq.limits import Limits
 from embedq.policy import Duration
+from embedq.support.database_url import hide_password, is_postgres_url, without_credentials
 from embedq.support.textfile import expand_path, parse_file, read_text
 
 Durability = Literal["full", "normal"]
@@ -87,12 +88,14 @@ def _parse_path(value: object, label: str) -> str:
     if isinstance(value, bytes):
         raise invalid_value(label, value, "str or Path", "decode it with os.fsdecode()")
     text = os.fspath(value) if isinstance(value, str | os.PathLike) else ""
+    if is_postgres_url(text):
+        return hide_password(text, label)
     if not text or "\0" in os.fsdecode(text):
         raise invalid_value(label, value, "a path", f"for example, {_path_example(label)}")
     path = expand_home(os.fsdecode(text), label)
     if _URL.match(path) and not is_address(path):
-        hint = f"embedq needs no server URL; use a file, such as {_path_example(label)}"
-        raise invalid_value(label, value, "a path", hint)
+        hint = f"use a file, such as {_path_example(label)}, or postgresql://host/database"
+        raise invalid_value(label, without_credentials(path), "a path or a PostgreSQL URL", hint)
     if is_address(path) and not is_endpoint(path, to_bind=False):
         raise invalid_value(label, value, "a valid TCP address", "use tcp://host:port")
     return path
@@ -321,8 +324,8 @@ def _test_settings(path: str, directory: Path) -> dict[str, object]:
 
 
 def is_file(path: str) -> bool:
-    """Return True unless `path` is ":memory:" or a TCP address."""
-    return path != MEMORY and not is_address(path)
+    """Return True unless `path` is ":memory:", a TCP address or a PostgreSQL URL."""
+    return path != MEMORY and not is_address(path) and not is_postgres_url(path)
 
 
 def _check_conflicts(values: Mapping[str, object]) -> None:
@@ -348,7 +351,7 @@ def _check_conflicts(values: Mapping[str, object]) -> None:
             hint="use a database file",
             argument="endpoint",
         )
-    elif endpoint is not None and keys is None:
+    elif endpoint is not None and keys is None and not is_postgres_url(path):
         raise InsecureListener(
             f"endpoint {str(endpoint)!r} requires keys to authenticate clients",
             hint=(

@@ -15,6 +15,7 @@ from embedq.limits import LIMITS, Limits, queue_defaults_of
 from embedq.storage.connection import Durability
 from embedq.storage.memory import MemoryStore
 from embedq.storage.sqlite import open_store
+from embedq.support.database_url import is_postgres_url
 
 MEMORY = ":memory:"
 
@@ -32,7 +33,7 @@ def open_engine(
     """Open a database as its host.
 
     Args:
-        path: The database file, or ":memory:" for a temporary store.
+        path: The database file, a PostgreSQL URL, or ":memory:" for a temporary store.
         durability: "full" syncs every commit, so confirmed messages survive a power loss. "normal"
             syncs only at checkpoints.
         clock: The time source; defaults to the system clock.
@@ -55,6 +56,8 @@ def open_engine(
     clock = clock or SystemClock()
     if os.fspath(path) == MEMORY:
         engine = Engine(MemoryStore(), clock=clock, limits=limits)
+    elif is_postgres_url(path):
+        engine = _open_url(os.fspath(path), durability, clock, limits)
     else:
         engine = _open_file(path, durability, clock, limits)
     try:
@@ -68,6 +71,19 @@ def open_engine(
         raise
     if maintenance and upkeep:
         engine.maintenance.start()
+    return engine
+
+
+def _open_url(url: str, durability: Durability, clock: Clock, limits: Limits) -> Engine:
+    from embedq.storage.postgres.store import open_postgres_store  # noqa: PLC0415  # lazy import
+
+    store = open_postgres_store(url, durability=durability, limits=limits)
+    try:
+        engine = Engine(store, clock=clock, limits=limits)
+    except BaseException:
+        store.close(clean=False)
+        raise
+    store.on_lost = engine.maintenance.report_store_state
     return engine
 
 

@@ -17,7 +17,7 @@ from embedq.broker.state import GroupState, Lease, LivenessCheck
 from embedq.lifecycle import Outcome
 from embedq.storage.ops import Op, Reissue
 from embedq.storage.read import ranges
-from embedq.storage.read.open_deliveries import open_before
+from embedq.storage.read.open_deliveries import open_before, resumable_sessions
 from embedq.storage.read.sessions import awaited_sessions
 from embedq.storage.rows import DeliveryRow, LastDelivery
 from embedq.storage.writer import Task
@@ -38,6 +38,10 @@ def expect_sessions(engine: Core, tokens: Collection[bytes]) -> None:
     Must be called before the first claim.
     """
     awaited = engine.store.query(awaited_sessions)
+    if not engine.store.is_local:  # the progress tables can be on the previous host's machine
+        holders = {row.session or 0 for row in left_open(engine)}
+        resumable = engine.store.query(lambda db: resumable_sessions(db, holders))
+        awaited |= {id_: token for id_, token in resumable.items() if token not in tokens}
     if tokens or awaited:
         found = {id_: token for token, id_ in engine.store.find_sessions(tokens).items()}
         engine.recovered_leases = RecoveredLeases(found | awaited, awaited)

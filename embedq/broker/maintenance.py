@@ -103,7 +103,7 @@ class Maintenance:
             )
             reason.__cause__ = error
             store.stop(reason)
-        self._report_store_state()
+        self.report_store_state()
         _log.error("%s failed", component, exc_info=error)
 
     def _loop(self) -> None:
@@ -210,9 +210,9 @@ class Maintenance:
             self.wake_due,
         ):
             self._run_step(step)
-        self._report_store_state()
+        self.report_store_state()
 
-    def _report_store_state(self) -> None:
+    def report_store_state(self) -> None:
         """Emit `store_full`, `store_recovered` or `store_failed` if the state has changed."""
         engine = self._engine
         with self._report_lock:

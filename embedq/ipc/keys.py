@@ -48,10 +48,11 @@ class KeyPair:
 
 @dataclass(frozen=True, slots=True)
 class HostKeys:
-    """The host's key pair and the folder of allowed client keys."""
+    """The host's key pair, and the allowed client keys: those in a folder, and a `shared` one."""
 
     pair: KeyPair
-    clients: Path
+    clients: Path | None
+    shared: bytes | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,7 +211,7 @@ def _keys_from_variable(name: str) -> ClientKeys:
     secret = parse(found[1], f"`secret` in environment variable {name}")
     host_source = f"`host` in environment variable {name}"
     host = parse(found[2], host_source)
-    return ClientKeys(_pair_of(secret), host, f"{KEY_VARIABLE}{name}", host_source)
+    return ClientKeys(pair_of(secret), host, f"{KEY_VARIABLE}{name}", host_source)
 
 
 def _find_client_secret(folder: Path) -> Path:
@@ -245,7 +246,8 @@ def allowed(clients: Path) -> dict[bytes, str]:
     return names
 
 
-def _pair_of(secret: bytes) -> KeyPair:
+def pair_of(secret: bytes) -> KeyPair:
+    """Return the key pair of a secret key."""
     import zmq  # noqa: PLC0415
     from zmq.utils import z85  # noqa: PLC0415
 
@@ -260,7 +262,7 @@ def _read_pair(file: Path, command: str) -> KeyPair:
             f"secret key {file} is accessible to other users (mode {mode:04o})",
             hint=f"run `chmod 600 {file}`, and replace the key if it may have been read",
         )
-    return _pair_of(secret)
+    return pair_of(secret)
 
 
 def _read_key(file: Path, command: str) -> bytes:

@@ -18,6 +18,7 @@ from embedq.ipc.progress.results import SUFFIX as RESULTS
 from embedq.ipc.progress.table import SUFFIX as MARKS, is_alive
 from embedq.storage.disk.files import translate_os_error
 from embedq.storage.disk.lockfile import owner_of
+from embedq.support.database_url import is_postgres_url
 from embedq.support.standard_descriptors import open_descriptor
 
 if TYPE_CHECKING:
@@ -35,6 +36,8 @@ _SCHEME: Final = "ipc://"
 _PRIVATE: Final = 0o700
 _TOKEN: Final = re.compile("[0-9a-f]{32}")
 _EPOCH_DIGITS: Final = 12  # the path must still fit after many epochs
+#: The environment variables that complete a PostgreSQL URL.
+_URL_DEFAULTS: Final = ("PGHOST", "PGHOSTADDR", "PGPORT", "PGDATABASE", "PGUSER", "PGSERVICE")
 
 
 class HostInfo(NamedTuple):
@@ -57,10 +60,14 @@ def resolve_runtime_dir(
     This is `<database>.ipc` if a socket path fits there. Otherwise it is a directory under
     `$XDG_RUNTIME_DIR` or the temporary directory, and is recorded in `<database>.ipc/runtime-dir`.
     If another process has a short path to the same volume, it is a link to `<database>.ipc`.
+    A PostgreSQL store has a directory under the same roots on each machine.
 
     Raises InvalidOption if `path` is the root directory, or StoreFailed if no location fits.
     """
     env = os.environ if env is None else env
+    if is_postgres_url(path):
+        identity = " ".join([os.fspath(path), *(env.get(name, "") for name in _URL_DEFAULTS)])
+        return _private_dir(identity, os.fspath(path), env)
     real = Path(os.path.realpath(path))
     if not real.name:
         raise InvalidOption(
@@ -74,17 +81,23 @@ def resolve_runtime_dir(
             if (sibling / _POINTER).exists():
                 (sibling / _SHARED).touch(0o600)
         return sibling
-    digest = hashlib.blake2b(os.fsencode(real), digest_size=10).hexdigest()
+    candidate = _private_dir(real, real, env)
+    try:
+        return _short_link(candidate, real, sibling) or _agree_on(
+            candidate, real, sibling / _POINTER
+        )
+    except (OSError, StoreFailed, InsecurePermissions):
+        return candidate  # the data folder is missing, full or not writable
+
+
+def _private_dir(identity: str | Path, database: str | Path, env: Mapping[str, str]) -> Path:
+    """Return a directory of this user, named after `identity`, in which a socket path fits."""
+    digest = hashlib.blake2b(os.fsencode(identity), digest_size=10).hexdigest()
     for parent in _candidate_roots(env):
         if _fits(candidate := Path(parent) / f"embedq-{os.getuid()}" / digest):
-            try:
-                return _short_link(candidate, real, sibling) or _agree_on(
-                    candidate, real, sibling / _POINTER
-                )
-            except (OSError, StoreFailed, InsecurePermissions):
-                return candidate  # the data folder is missing, full or not writable
+            return candidate
     raise StoreFailed(
-        f"database {real}: every possible socket path exceeds {MAX_SOCKET_PATH} bytes",
+        f"database {database}: every possible socket path exceeds {MAX_SOCKET_PATH} bytes",
         hint="set XDG_RUNTIME_DIR or TMPDIR to a folder with a short path",
     )
 
@@ -152,6 +165,8 @@ def _fits(folder: Path) -> bool:
 
 def check_user(path: str | os.PathLike[str]) -> None:
     """Raise InsecurePermissions if the database is another user's. Call this before connecting."""
+    if is_postgres_url(path):
+        return
     try:
         owner = Path(path).stat().st_uid
     except PermissionError as error:
@@ -225,16 +240,30 @@ def socket_of(endpoint: str) -> Path:
 
 
 def find_host(path: str | os.PathLike[str]) -> HostInfo | None:
-    """Return the running host according to the lock file, or None if none is listening.
+    """Return the running host, or None if none is listening.
 
-    Raises StoreFailed if the lock file cannot be read.
+    Raises StoreFailed if the lock file cannot be read, or EmbedqError if PostgreSQL cannot.
     """
+    if is_postgres_url(path):
+        return _find_postgres_host(os.fspath(path))
     host = _published_host(path)
     if host is None or not _listens_beside(host, Path(os.path.realpath(path))):
         return host
     # The host may have mounted the volume at another path.
     socket = resolve_runtime_dir(path) / socket_of(host.endpoint).name
     return host._replace(endpoint=endpoint_of(socket))
+
+
+def _find_postgres_host(url: str) -> HostInfo | None:
+    from embedq.ipc.published_host import reachable_host  # noqa: PLC0415  # lazy import
+
+    found = reachable_host(url, resolve_runtime_dir(url))
+    if found is None:
+        return None
+    host, keys = found
+    if keys is None:
+        return HostInfo(host.pid, host.epoch, host.socket)
+    return HostInfo(None, host.epoch, host.endpoint, keys)
 
 
 def _listens_beside(host: HostInfo, database: Path) -> bool:
@@ -254,6 +283,8 @@ def progress_dirs(path: str | os.PathLike[str]) -> list[Path]:
     Tables belong beside the database, because a restart may empty the runtime directory. Releases
     before 0.3.0 always use the runtime directory.
     """
+    if is_postgres_url(path):
+        return [resolve_runtime_dir(path)]
     return list(dict.fromkeys([Path(os.path.realpath(path) + _FOLDER), resolve_runtime_dir(path)]))
 
 

@@ -29,6 +29,7 @@ import msgspec
 from embedq.errors import EmbedqError
 from embedq.ipc.protocol import WorkerExit
 from embedq.ipc.runtime_dir import find_host
+from embedq.support.database_url import is_postgres_url, with_password
 from embedq.support.fork import on_fork
 from embedq.support.locks import new_lock
 from embedq.support.log_entries import LogEntry
@@ -256,9 +257,11 @@ class ProcessPool:
     def _worker_config(self, number: int) -> WorkerConfig:
         spec, hooks, key_file = self.spec, self.runner.hooks, self.runner.backend.key_file
         path = self._application.path
+        is_url = is_postgres_url(path)
         reference = reference_to(spec.function, spec.queue, spec.group, spec.name)
         return WorkerConfig(
-            path=path if key_file else str(Path(path).absolute()),
+            path=path if key_file or is_url else str(Path(path).absolute()),
+            complete_url=with_password(path) if is_url else None,
             key_file=key_file,
             reference=reference._replace(ordinal=spec.ordinal),
             name=f"{WORKER_NAME_PREFIX}{spec.name}-{number}",

@@ -34,6 +34,7 @@ from embedq.errors import EmbedqError
 from embedq.ipc.client.engine import Fetch, RemoteEngine
 from embedq.ipc.keys import client_keys
 from embedq.limits import raised_only
+from embedq.support.database_url import hide_password
 from embedq.workers import django_databases
 from embedq.workers.claims import Claimer
 from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
@@ -91,6 +92,7 @@ class WorkerConfig(NamedTuple):
     setup: tuple[str, ...] = ()
     modules: tuple[str, ...] = ()
     key_file: str | None = None  # set if `path` is a TCP address
+    complete_url: str | None = None  # set if `path` is a PostgreSQL URL; has the password
     logs_info: bool = False
     console: ConsoleOptions | None = None
     factory: Origin | None = None
@@ -160,6 +162,8 @@ class Worker:
 
     def _start(self) -> None:
         config = self._config
+        if config.complete_url is not None:
+            hide_password(config.complete_url)
         spec, consumers = _load_application(config)
         self._hooks = consumers.hooks
         for label, reason in load_hooks(self._hooks, config.hooks).items():

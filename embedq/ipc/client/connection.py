@@ -58,6 +58,8 @@ _MESSAGE_FRAMES: Final = 1_000
 _log = logging.getLogger("embedq.ipc")
 _HANDSHAKE_TIMEOUT_S: Final = 2.0
 _RECONNECT_INTERVAL_S: Final = 0.05
+#: The same interval for PostgreSQL, where each attempt opens a database connection.
+_DISCOVERY_INTERVAL_S: Final = 0.2
 #: Seconds that a request waits for a failed host to exit if there is no `host_timeout`.
 _FAILED_HOST_TIMEOUT_S: Final = 5.0
 #: Seconds until the first `on_tick` call.
@@ -300,6 +302,7 @@ class Connection:
         on_tick: Called periodically while connected. Returns the seconds until the next call.
         on_missing: Called repeatedly while there is no host.
         on_failure: Called by `abort`, on the calling thread.
+        url: The URL of a PostgreSQL store, if `find` queries one.
     """
 
     def __init__(
@@ -317,7 +320,9 @@ class Connection:
         on_tick: Callable[[], float] = lambda: TICK_S,
         on_missing: Callable[[], object] = lambda: None,
         on_failure: Callable[[StoreFailed], object] = lambda _: None,
+        url: str | None = None,
     ) -> None:
+        self._url = url
         self._find = find
         self._hello = hello
         self._host_timeout = host_timeout
@@ -644,6 +649,10 @@ class Connection:
             return None
 
     def _no_host(self, suffix: str = "") -> NoHost:
+        if self._url is not None:
+            from embedq.ipc.published_host import why_no_host  # noqa: PLC0415  # lazy import
+
+            return why_no_host(self._url)
         host = self._find_host()
         if host is not None and host.keys is None:
             return unresponsive_host(host)
@@ -655,8 +664,10 @@ class Connection:
             return
         timeout = self._host_timeout
         if timeout is not None and self._monotonic() - connected_at > timeout:
-            self._fail_all(self._refusal or self._no_host())
-        self._wakeup.wait(_RECONNECT_INTERVAL_S)
+            is_waiting = len(self._requests) or self._requests.outbox
+            if is_waiting:  # the explanation can take a query
+                self._fail_all(self._refusal or self._no_host())
+        self._wakeup.wait(_RECONNECT_INTERVAL_S if self._url is None else _DISCOVERY_INTERVAL_S)
 
     def _handshake(self, dealer: DealerSocket) -> bool:
         """Send Hello and return whether the host accepted it in time."""

@@ -63,6 +63,7 @@ from embedq.limits import LIMITS, Limits
 from embedq.message import Draft, Receipt
 from embedq.storage.disk import descriptors
 from embedq.storage.disk.files import translate_os_error
+from embedq.support.database_url import hide_password, is_postgres_url
 from embedq.support.locks import new_lock
 from embedq.support.log_entries import LogEntry
 from embedq.support.wakeup import Wakeup
@@ -225,8 +226,8 @@ class RemoteEngine:
     All methods are thread-safe, and the coroutines never block the event loop.
 
     Args:
-        path: The database path or, with `keys`, the TCP address of the host.
-        find: Returns the current host. By default, the database's lock file is read.
+        path: The database path or URL or, with `keys`, the TCP address of the host.
+        find: Returns the current host. By default, this is `find_host`.
         session: The 16-byte session token; random by default.
         supervisor: The session token of the process that will report this one's exit.
         host_timeout: Seconds without a host until calls raise NoHost, or None for no limit.
@@ -247,7 +248,9 @@ class RemoteEngine:
         clock: Clock | None = None,
         limits: Limits = LIMITS,
     ) -> None:
-        self.path = os.path.abspath(path) if keys is None else os.fspath(path)  # noqa: PTH100
+        url = hide_password(os.fspath(path)) if is_postgres_url(path) else None
+        is_file = keys is None and url is None
+        self.path = os.path.abspath(path) if is_file else url or os.fspath(path)  # noqa: PTH100
         self.keys = keys
         self.key_file = None if keys is None else keys.source
         self.clock = clock or SystemClock()
@@ -262,13 +265,16 @@ class RemoteEngine:
         self.listener_session = 0
         #: Set when an internal thread of this process has failed; see `abort`.
         self.failure: StoreFailed | None = None
-        suffix = "" if keys is None else f"@{socket.gethostname()}"
+        suffix = "" if is_file else f"@{socket.gethostname()}"
         self._find_host = find or self._default_host
         self._name = name or f"client-{os.getpid()}{suffix}"
         self._supervisor = supervisor
         self._epoch = 0
         self._clock_offset_ms = self._hello_ms = 0
         self._progress: ProgressTable | None = None
+        #: Whether the host reads that table. The host of a PostgreSQL store can be elsewhere.
+        self._is_tracked = True
+        self._may_be_remote = url is not None
         #: Prevents a reconnect from changing lease counters during a progress table update.
         self._progress_lock = new_lock()
         self._connection = Connection(
@@ -283,6 +289,7 @@ class RemoteEngine:
             on_tick=self._on_tick,
             on_missing=on_missing,
             on_failure=self._on_failure,
+            url=url,
         )
         self.held_leases = HeldLeases()
         self._releases = PendingReleases(self._connection, self.held_leases)
@@ -351,6 +358,7 @@ class RemoteEngine:
     def _on_welcome(self, welcome: protocol.Welcome) -> None:
         with self._progress_lock:
             self.held_leases.apply_tokens(welcome.tokens)
+            self._is_tracked = welcome.marks > 0 or not self._may_be_remote
             if self._progress is not None:
                 self._progress.rewrite(welcome.epoch, self.held_leases.progress_words())
         self.session = welcome.session
@@ -475,7 +483,7 @@ class RemoteEngine:
                 else:
                     lease.progress = FAILED
                     recoverable &= table.finish(lease.slot, lease.counter, disposition)
-        return recoverable and table is not None
+        return recoverable and table is not None and self._is_tracked
 
     def now_ms(self) -> int:
         """Return the host's wall clock time in milliseconds."""
@@ -489,7 +497,7 @@ class RemoteEngine:
     @property
     def progress_table(self) -> ProgressTable | None:
         """This client's progress table, or None for a TCP client."""
-        return self._progress
+        return self._progress if self._is_tracked else None
 
     @property
     def host_pid(self) -> int | None:

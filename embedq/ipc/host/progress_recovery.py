@@ -26,7 +26,6 @@ from embedq.message import ErrorInfo
 from embedq.storage.ops import Ack, Fail, Op, Release
 from embedq.storage.read.open_deliveries import resumable_sessions
 from embedq.storage.rows import CrashReport, DeliveryRow
-from embedq.storage.sqlite import SqliteStore
 from embedq.storage.writer import Task
 
 _log = logging.getLogger("embedq.ipc")
@@ -46,7 +45,7 @@ def recover_progress(engine: Engine, redact: Redact | None = None) -> None:
     this host ever consumes from those queues. `redact` is applied to crash reports.
     """
     store = engine.store
-    if not isinstance(store, SqliteStore):
+    if engine.path == ":memory:":
         return
     try:
         folders = runtime_dir.progress_dirs(engine.path)
@@ -54,6 +53,10 @@ def recover_progress(engine: Engine, redact: Redact | None = None) -> None:
         progress = {}
         tokens = runtime_dir.previous_sessions(engine.path)
         sessions = store.find_sessions(tokens) if tokens else {}
+        if engine.recovered_leases is not None and not store.is_local:
+            # A client does not update its table while the host is on another machine.
+            remote = engine.recovered_leases.awaited
+            sessions = {token: id_ for token, id_ in sessions.items() if id_ not in remote}
         hosts = {id_ for token, id_ in sessions.items() if token.startswith(HOST_TOKEN_PREFIX)}
         for token, session in sessions.items():
             path = runtime_dir.progress_path(folders, token)

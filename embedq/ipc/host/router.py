@@ -272,8 +272,13 @@ class ZapAuthenticator:
     """
 
     def __init__(
-        self, clients: Path, on_refused: OnRefused, monotonic: Callable[[], float]
+        self,
+        clients: Path | None,
+        on_refused: OnRefused,
+        monotonic: Callable[[], float],
+        shared: bytes | None = None,
     ) -> None:
+        self._shared = shared
         self._clients = clients
         self._on_refused = on_refused
         self._monotonic = monotonic
@@ -300,6 +305,11 @@ class ZapAuthenticator:
             self.refuse("", "the client did not present a key")
             return REFUSED, ""
         address, key = body[3].decode("ascii", "replace"), body[6]
+        if key == self._shared:
+            return ALLOWED, ""
+        if self._clients is None:
+            self.refuse(address, f"the key {key.hex()} is not the one in the database")
+            return REFUSED, ""
         try:
             name = keys.allowed(self._clients).get(key)
         except (EmbedqError, OSError) as error:
@@ -325,18 +335,30 @@ class ZapAuthenticator:
 
 
 class TcpConfig(NamedTuple):
-    """The address and keys of the host's TCP endpoint."""
+    """The address and keys of the host's TCP endpoint.
+
+    `published` converts the bound address for a store that tells clients where to connect.
+    """
 
     endpoint: str
     keys: HostKeys
+    published: Callable[[str], str] | None = None
 
 
 class TcpEndpoint:
     """The endpoint for remote clients."""
 
     def __init__(
-        self, context: Context, max_bytes: int, config: TcpConfig, engine: Engine
+        self,
+        context: Context,
+        max_bytes: int,
+        config: TcpConfig,
+        engine: Engine,
+        on_bound: Callable[[], object] = lambda: None,
     ) -> None:
+        self._on_bound = on_bound
+        #: The address for the store to publish. It is empty while it is unknown.
+        self.published = config.endpoint if config.published is None else ""
         self._config = config
         self._engine = engine
         self._retry: asyncio.TimerHandle | None = None
@@ -344,7 +366,7 @@ class TcpEndpoint:
         #: The actual port, once bound.
         self.port: int | None = None
         self.authenticator = ZapAuthenticator(
-            config.keys.clients, self._on_refused, engine.monotonic
+            config.keys.clients, self._on_refused, engine.monotonic, config.keys.shared
         )
         self.router = _curve_router(context, max_bytes, config.keys.pair, config.endpoint)
         self._zap = _zap_socket(context)
@@ -378,6 +400,9 @@ class TcpEndpoint:
             return
         endpoint = self.router.endpoint
         self.port = int(endpoint.rpartition(":")[2])
+        if self._config.published is not None:
+            self.published = self._config.published(endpoint)
+            self._on_bound()
         self._engine.events.emit("reachable", endpoint=endpoint)
 
     def on_handshake_failed(self, code: int, *, after_pause: bool = False) -> None:

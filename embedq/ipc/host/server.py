@@ -222,7 +222,11 @@ class Server:
     def _announce(self, endpoint: str) -> None:
         announce = getattr(self._engine.store, "announce", None)
         if announce is not None:  # an in-memory store has no lock file
-            announce(endpoint, "" if self._tcp_config is None else self._tcp_config.endpoint)
+            announce(endpoint, "" if self._tcp is None else self._tcp.published)
+
+    def _on_tcp_bound(self) -> None:
+        if self._started.is_set() and self._thread is not None:  # otherwise `start` announces it
+            self._announce(self.endpoint)
 
     def report(self, report: WorkerExit) -> None:
         """Report the exit of one of this process's workers. Thread-safe."""
@@ -321,7 +325,8 @@ class Server:
         router.open(self.endpoint, self._read, self._read_monitor)
         self._watchdog = SocketWatchdog(router, self._socket_path)
         if self._tcp_config is not None:
-            tcp = self._tcp = TcpEndpoint(context, limit, self._tcp_config, self._engine)
+            tcp = TcpEndpoint(context, limit, self._tcp_config, self._engine, self._on_tcp_bound)
+            self._tcp = tcp
             self._routers[tcp.router.prefix] = tcp.router
             tcp.open(self._read, self._read_monitor)
 
@@ -397,7 +402,8 @@ class Server:
         name = hello.name[:_MAX_NAME_LENGTH]
         if self._tcp is not None and router is self._tcp.router:
             # Never open a local path supplied by a remote client.
-            hello = msgspec.structs.replace(hello, marks=None, name=f"{key_name(part)}/{name}")
+            name = f"{key}/{name}" if (key := key_name(part)) else name
+            hello = msgspec.structs.replace(hello, marks=None, name=name)
         else:
             # A client in another container may know the runtime directory by another path.
             table = str(runtime_dir.progress_path(self._progress_dirs, hello.session))
@@ -460,6 +466,8 @@ class Server:
             data = None
 
     def _send(self, address: bytes, data: bytes) -> bool:
+        if self._engine.store.is_lost:
+            return True  # the last commit may have succeeded, which only the next host can tell
         return self._routers[address[:1]].send(address, data)
 
     def _send_one(self, address: bytes, response: protocol.Response) -> None:

@@ -188,7 +188,9 @@ class ClientTracker:
         if not self._backend.supports(Feature.PREFETCH):
             return None
         epoch, table = self._backend.epoch, self._backend.progress_table
-        if table is not None and epoch != self._recalls[0]:
+        if table is None:
+            return None
+        if epoch != self._recalls[0]:
             folder = runtime_dir.resolve_runtime_dir(self._backend.path)
             self._recalls = (epoch, open_recalls(folder, epoch))
         return self._recalls[1]

@@ -1,0 +1,108 @@
+"""Discovery of the host of a PostgreSQL store, which publishes its address in the database."""
+
+from __future__ import annotations
+
+import ipaddress
+import socket
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from embedq.errors import EmbedqError, NoHost
+from embedq.ipc.keys import ClientKeys, pair_of
+from embedq.ipc.liveness import peer_pid
+from embedq.storage.postgres.election import PublishedHost, find_host
+
+#: A running host uses its database connection every second.
+_SILENT_S: Final = 2.5
+
+
+def reachable_host(url: str, folder: Path) -> tuple[PublishedHost, ClientKeys | None] | None:
+    """Return the host if it accepts clients. The keys are None if it listens in `folder`.
+
+    Raises EmbedqError if the database cannot be read.
+    """
+    host = find_host(url)
+    if host is None or not host.socket:
+        return None
+    if _listens_in(host, folder):
+        return host, None
+    if not host.endpoint:
+        return None
+    source = f"the key in {url}"
+    return host, ClientKeys(pair_of(host.client_secret), host.public_key, url, source)
+
+
+def _listens_in(host: PublishedHost, folder: Path) -> bool:
+    """Return whether the host's Unix socket is in `folder`. Other machines have the same path."""
+    path = Path(host.socket.partition("://")[2])
+    if path.parent != folder:
+        return False
+    with suppress(OSError), socket.socket(socket.AF_UNIX) as probe:
+        probe.setblocking(False)
+        probe.connect(str(path))
+        return peer_pid(probe.fileno()) in {None, host.pid}
+    return False
+
+
+def why_no_host(url: str) -> NoHost:
+    """Return the error for a client that has not reached a host.
+
+    Its detail `transient` is true if waiting for longer can help.
+    """
+    try:
+        host = find_host(url)
+    except EmbedqError as error:
+        return NoHost(error.message, hint=error.hint)
+    if host is None:
+        hint = "start a process that has role='auto', which is the default"
+        return NoHost(f"no process is hosting {url}", hint=hint, transient=True)
+    subject = f"the host of {url}, {host.name},"
+    if host.silent_s > _SILENT_S:
+        hint = "retry; PostgreSQL soon releases its lock, and another process takes over"
+        return NoHost(f"{subject} does not respond", hint=hint, transient=True)
+    if not host.endpoint:
+        hint = "retry; if this persists, see its log, or wait for `embedq copy` to finish"
+        return NoHost(f"{subject} does not accept connections yet", hint=hint, transient=True)
+    if _is_loopback(host.endpoint):
+        return NoHost(
+            f"{subject} listens on {host.endpoint}, which other machines cannot reach",
+            hint="give that process a URL with the network address of PostgreSQL, or "
+            "endpoint='tcp://*:5555'",
+        )
+    return NoHost(
+        f"{subject} is running, but cannot be reached at {host.endpoint}",
+        hint="allow connections to that address; to use a fixed port or another interface, give "
+        "that process endpoint='tcp://ADDRESS:5555', and if it cannot accept connections, "
+        "role='client'",
+    )
+
+
+def _is_loopback(endpoint: str) -> bool:
+    try:
+        return ipaddress.ip_address(_address_of(endpoint)).is_loopback
+    except ValueError:
+        return False
+
+
+def _address_of(endpoint: str) -> str:
+    return endpoint.removeprefix("tcp://").rpartition(":")[0].strip("[]")
+
+
+def default_endpoint(local_address: str | None) -> str:
+    """Return the endpoint with any free port on the address by which PostgreSQL is reached."""
+    return _endpoint(local_address or "127.0.0.1", "0")
+
+
+def published_endpoint(bound: str, local_address: str | None) -> str:
+    """Return the address at which other machines reach an endpoint, which can be a wildcard."""
+    if not ipaddress.ip_address(_address_of(bound)).is_unspecified:
+        return bound
+    port = bound.rpartition(":")[2]
+    if local_address is None or ipaddress.ip_address(local_address).is_loopback:
+        return _endpoint(socket.gethostname(), port)
+    return _endpoint(local_address, port)
+
+
+def _endpoint(address: str, port: str) -> str:
+    return f"tcp://[{address}]:{port}" if ":" in address else f"tcp://{address}:{port}"
