@@ -19,7 +19,7 @@ from embedq.app.settings import (
     Settings,
     check_arguments,
     check_clock_and_limits,
-    is_file,
+    is_readable,
     resolve,
 )
 from embedq.broker.features import Feature
@@ -192,10 +192,10 @@ class BackendHolder:
 
     @property
     def may_become_host(self) -> bool:
-        """Whether accessing `backend` would open a database file, which an observer must avoid."""
+        """Whether accessing `backend` would open a database, which an observer must avoid."""
         detect_fork()
         is_unopened = self.current is None and not self._stopped
-        return is_unopened and is_file(self.path) and self.runtime.closes_backends
+        return is_unopened and is_readable(self.path) and self.runtime.closes_backends
 
     @property
     def node(self) -> Node:
@@ -212,18 +212,18 @@ class BackendHolder:
     def reader(self) -> Backend | OfflineBackend:
         """The backend, or a read-only view of the database after `close`."""
         memory = self._closed_memory
-        if not self._stopped or (memory is None and not is_file(self.path)):
+        if not self._stopped or (memory is None and not is_readable(self.path)):
             return self.backend
         from embedq.app.offline import OfflineBackend  # noqa: PLC0415
-        from embedq.app.status_reader import StatusReader  # noqa: PLC0415
+        from embedq.app.status_reader import open_reader  # noqa: PLC0415
 
         if memory is None:
-            return OfflineBackend(StatusReader(self.path, self.clock), self.settings.redact)
+            return OfflineBackend(open_reader(self.path, self.clock), self.settings.redact)
         return OfflineBackend(memory.reader(self.clock), self.settings.redact)
 
     def observed_host(self) -> AbstractContextManager[Backend | None]:
         """Return the backend or, after `close`, a connection to another host if there is one."""
-        if not self._stopped or (self._closed_memory is None and not is_file(self.path)):
+        if not self._stopped or (self._closed_memory is None and not is_readable(self.path)):
             return nullcontext(self.backend)
         from embedq.ipc.client.observer import observe_host  # noqa: PLC0415
 

@@ -11,6 +11,7 @@ from embedq.app.settings import is_file
 from embedq.errors import InvalidOption
 from embedq.storage.backup import BackupReport
 from embedq.storage.read.readonly import ReadOnlyStore
+from embedq.support.database_url import is_postgres_url, parse_url
 
 
 def backup(holder: BackendHolder, path: object, *, overwrite: bool) -> BackupReport:
@@ -21,10 +22,11 @@ def backup(holder: BackendHolder, path: object, *, overwrite: bool) -> BackupRep
     check_flag(overwrite, "overwrite")
     holder.check_fork()
     if not is_file(holder.path):
-        raise InvalidOption(
-            f"cannot back up {holder.path}: a backup needs a local database file",
-            hint="open the Broker with a file path, on the host's machine",
-        )
+        hint = "open the Broker with a file path, on the host's machine"
+        if is_postgres_url(holder.path):
+            hint = f"use `pg_dump --schema={parse_url(holder.path).schema}`"
+        message = f"cannot back up {holder.path}: a backup needs a local database file"
+        raise InvalidOption(message, hint=hint)
     node = holder.current
     source = node.backend if isinstance(node, Host) else ReadOnlyStore(holder.path, holder.clock)
     return source.backup(target, overwrite=overwrite)

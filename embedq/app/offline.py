@@ -14,7 +14,7 @@ from embedq.errors import GroupNotFound, NotRunning, QueueNotFound
 from embedq.storage.read import browse
 from embedq.storage.read.counts import QueueCount, collect_stats
 from embedq.storage.read.reader import DatabaseReader
-from embedq.storage.read.readonly import ReadOnlyStore
+from embedq.storage.read.standalone import StandaloneReader
 from embedq.storage.rows import Stored
 
 
@@ -65,7 +65,7 @@ class OfflineAdmin:
         from embedq.ipc.runtime_dir import find_host  # noqa: PLC0415  # needs fcntl
 
         store = self._store
-        if isinstance(store, ReadOnlyStore):
+        if isinstance(store, StandaloneReader):
             path, counts = store.path, store.counts(alive=find_host(store.path) is not None)
         else:
             path, counts = None, collect_stats(store, alive=False)

@@ -325,7 +325,12 @@ def _test_settings(path: str, directory: Path) -> dict[str, object]:
 
 def is_file(path: str) -> bool:
     """Return True unless `path` is ":memory:", a TCP address or a PostgreSQL URL."""
-    return path != MEMORY and not is_address(path) and not is_postgres_url(path)
+    return is_readable(path) and not is_postgres_url(path)
+
+
+def is_readable(path: str) -> bool:
+    """Return whether a database can be read without its host: a file or a PostgreSQL store."""
+    return path != MEMORY and not is_address(path)
 
 
 def _check_conflicts(values: Mapping[str, object]) -> None:

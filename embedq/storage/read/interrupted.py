@@ -13,7 +13,7 @@ from embedq.message import ErrorInfo
 #: The state of all open deliveries of a session, or the fencing tokens of those that started.
 SessionProgress = Literal["running", "interrupted"] | Container[int]
 
-_ERROR: Final = ErrorInfo(
+INTERRUPTED: Final = ErrorInfo(
     "Interrupted",
     "no host is running, and no local process holds this attempt; the next process that opens the "
     "database records its outcome",
@@ -27,7 +27,7 @@ CREATE TEMP VIEW delivery AS SELECT seq,grp,attempt,epoch,counter,crashes,sessio
   CASE {_STATE} WHEN 'interrupted' THEN started ELSE ended END AS ended,
   CASE {_STATE} WHEN 'interrupted' THEN {Outcome.CRASHED:d} ELSE outcome END AS outcome,
   due, closed,
-  CASE {_STATE} WHEN 'interrupted' THEN x'{_ERROR.encode().hex()}' ELSE error END AS error
+  CASE {_STATE} WHEN 'interrupted' THEN x'{INTERRUPTED.encode().hex()}' ELSE error END AS error
 FROM main.delivery d WHERE {_STATE} IS NOT 'unstarted'
 """  # only constants are interpolated
 

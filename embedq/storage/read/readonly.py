@@ -19,9 +19,8 @@ from embedq.ids import MessageIds
 from embedq.storage import schema
 from embedq.storage.backup import BackupReport, backup
 from embedq.storage.connection import open_immutable, open_reader, translate_error
-from embedq.storage.read.counts import OfflineStats, collect_stats
 from embedq.storage.read.legacy import emulate_current_format
-from embedq.storage.read.reader import DatabaseReader
+from embedq.storage.read.standalone import StandaloneReader
 
 T = TypeVar("T")
 
@@ -29,7 +28,7 @@ _IMMUTABLE_READ_TRIES: Final = 3
 _Signature = tuple[int, ...]
 
 
-class ReadOnlyStore(DatabaseReader):
+class ReadOnlyStore(StandaloneReader):
     """The reader of a database file, for processes other than the host.
 
     The constructor raises InvalidOption if the file does not exist. Reads can raise
@@ -48,7 +47,7 @@ class ReadOnlyStore(DatabaseReader):
         self._file = real
         self._wal_path = real.with_name(f"{real.name}-wal")
         self._clock = clock or SystemClock()
-        self.meta: dict[str, Any] = self._query(self._identify)
+        self.meta = self._query(self._identify)
         key = self.meta.get("store_key")
         if not isinstance(key, bytes):
             raise StoreCorrupt(f"{self.path}: the store key is missing")
@@ -117,10 +116,6 @@ class ReadOnlyStore(DatabaseReader):
                 "run `embedq salvage SOURCE TARGET`",
             )
         return translate_error(error, self.path)
-
-    def counts(self, *, alive: bool) -> OfflineStats:
-        """Count the messages of all queues. See `collect_stats`."""
-        return collect_stats(self, alive=alive, signature=self.signature)
 
     def quick_check(self, limit: int = 10) -> list[str]:
         """Return the errors found by `PRAGMA quick_check`."""

@@ -1,0 +1,115 @@
+"""Read-only access to a PostgreSQL store, without becoming its host."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Collection, Iterator
+from functools import partial
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
+
+from embedq.clock import Clock, SystemClock
+from embedq.errors import InvalidOption
+from embedq.ids import MessageIds
+from embedq.lifecycle import Outcome
+from embedq.storage import statements as sql
+from embedq.storage.database import Connection, ServerError
+from embedq.storage.postgres import election, schema
+from embedq.storage.postgres.connection import PostgresConnection
+from embedq.storage.postgres.readers import ConnectionPool
+from embedq.storage.read.interrupted import INTERRUPTED
+from embedq.storage.read.standalone import StandaloneReader
+from embedq.support.database_url import hide_password
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+#: Takes the place of the delivery table, like the view of `read.interrupted`.
+_INTERRUPTED: Final = f"""
+WITH delivery AS NOT MATERIALIZED (
+  SELECT seq,grp,attempt,epoch,counter,crashes,session,started,due,closed,
+    CASE WHEN lost THEN started ELSE ended END AS ended,
+    CASE WHEN lost THEN {Outcome.CRASHED:d} ELSE outcome END AS outcome,
+    CASE WHEN lost THEN decode('{INTERRUPTED.encode().hex()}','hex') ELSE error END AS error
+  FROM (SELECT *,ended IS NULL AND coalesce(session,0) NOT IN ({{}}) AS lost FROM delivery) d)
+"""  # only constants and integers are interpolated
+
+
+class PostgresReader(StandaloneReader):
+    """The reader of a schema. The constructor raises InvalidOption if it does not exist.
+
+    `running_sessions` returns the tokens of the sessions whose processes are known to run.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        clock: Clock | None = None,
+        running_sessions: Callable[[], Collection[bytes]] = tuple,
+    ) -> None:
+        self.path = hide_password(url)
+        self._running_sessions = running_sessions
+        pool = ConnectionPool(self.path)
+        weakref.finalize(self, pool.close)
+        run = partial(_read, pool)
+        self.meta, origin = run(_identify)
+        super().__init__(run, MessageIds(self.meta["store_key"]), clock or SystemClock(), origin)
+
+    def signature(self) -> object:
+        """Return a value that changes with each commit to any database of the server."""
+        query = "SELECT CAST(pg_current_snapshot() AS TEXT)"
+        return self.read(lambda db: db.execute(query).fetchone())
+
+    def read_status(
+        self, query: Callable[Concatenate[Connection, P], T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Like `read`. Without a host, the attempts that no local process holds are crashed."""
+
+        def run(connection: Connection) -> T:
+            db = cast("PostgresConnection", connection)
+            if election.current_host(db) is not None:
+                return query(db, *args, **kwargs)
+            found = (db.execute(sql.SESSION_FIND, (each,)) for each in self._running_sessions())
+            running = [row[0] for cursor in found for row in cursor]
+            view = _INTERRUPTED.format(",".join(map(str, [-1, *running])))
+            return query(cast("Connection", _WithView(db, view)), *args, **kwargs)
+
+        return self.read(run)
+
+
+class _WithView:
+    """A connection that starts each query with a WITH clause."""
+
+    def __init__(self, db: PostgresConnection, clause: str) -> None:
+        self._db = db
+        self._clause = clause
+
+    def _extend(self, query: str) -> str:
+        has_clause = query.lstrip().startswith("WITH")
+        return self._clause + (f"SELECT * FROM ({query}) q" if has_clause else query)
+
+    def execute(self, query: str, parameters: Any = (), /) -> object:  # noqa: ANN401
+        return self._db.execute(self._extend(query), parameters)
+
+    def stream(self, query: str, parameters: Any) -> Iterator[Any]:  # noqa: ANN401
+        return self._db.stream(self._extend(query), parameters)
+
+
+def _read(pool: ConnectionPool, query: Callable[[Any], T]) -> T:
+    try:
+        return pool.read(query)
+    except ServerError as error:
+        raise error.translated from None
+
+
+def _identify(db: PostgresConnection) -> tuple[dict[str, Any], int]:
+    """Return the `meta` table, and a number that changes if the schema is restored."""
+    if not schema.version_of(db):
+        raise InvalidOption(
+            f"the schema {db.schema!r} of {db.url} does not exist or is empty",
+            hint="check the URL, or put a message to create the schema",
+            argument="path",
+        )
+    rows = db.execute("SELECT key,value,data,document FROM meta")
+    meta = {key: next((v for v in values if v is not None), None) for key, *values in rows}
+    query = "SELECT CAST(CAST(to_regclass('meta') AS oid) AS BIGINT)"
+    return meta, db.execute(query).fetchone()[0]
