@@ -27,8 +27,9 @@ def find_programs():
 class Server:
     """A server in a temporary directory. PostgreSQL refuses root, so root runs it as nobody."""
 
-    def __init__(self, programs):
+    def __init__(self, programs, settings=()):
         self._programs = programs
+        self._settings = [f"--{each}" for each in settings]
         self._numbers = count(1)
         self._process = None
         self.folder = Path(tempfile.mkdtemp(prefix="embedq-pg-", dir="/tmp"))
@@ -57,6 +58,7 @@ class Server:
     def start(self):
         command = [self._programs / "postgres", "-D", "data", "-h", "", "-k", self.folder]
         command.append("-F")  # without fsync, which only a crash of the machine would need
+        command += self._settings
         with (self.folder / "log").open("a") as log:
             self._process = subprocess.Popen([*command, "-p", "5432"], stderr=log, **self._options)
         wait_until(lambda: self._accepts_connections(self._process, self.url("postgres")))
