@@ -13,14 +13,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from embedq.app.offline import OfflineAdmin
+from embedq.app.settings import is_file
+from embedq.app.status_reader import open_reader
 from embedq.broker.features import Feature
 from embedq.broker.monitoring.consumer_metrics import BUCKETS, ConsumerMetrics, Histogram
 from embedq.errors import EmbedqError, InvalidOption, MissingExtra, short_repr
-from embedq.ipc.address import is_address
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.runtime_dir import find_host
 from embedq.storage.read.history import JobTotals
-from embedq.storage.read.readonly import ReadOnlyStore
+from embedq.support.database_url import is_postgres_url, without_credentials
 from embedq.support.extras import install_hint
 
 try:
@@ -77,10 +78,10 @@ class Collector:
 
     Args:
         broker: The application's broker. The collector never makes it the host: if it is not
-            open, each scrape connects to the running host, or reads the file if there is none.
-            A mapping of names to brokers gives each series the label `broker`.
+            open, each scrape connects to the running host, or reads the database if there is
+            none. A mapping of names to brokers gives each series the label `broker`.
         prefix: Replaces "embedq" in the metric names. Collectors with the same prefix in one
-            registry also get the label `broker`, which defaults to the name of the database file.
+            registry also get the label `broker`, which defaults to the name of the database.
     """
 
     def __init__(self, broker: Broker | Mapping[str, Broker], *, prefix: str = "embedq") -> None:
@@ -159,7 +160,7 @@ class Collector:
         path = broker.holder.path
         try:
             with self._connect(broker) as backend:
-                admin = OfflineAdmin(ReadOnlyStore(path)) if backend is None else backend.admin
+                admin = OfflineAdmin(open_reader(path)) if backend is None else backend.admin
                 return list(_Scrape(backend, path, admin.stats()).collect())
         except EmbedqError:
             return [_up(healthy=False)]
@@ -167,11 +168,13 @@ class Collector:
     @contextmanager
     def _connect(self, broker: Broker) -> Iterator[Backend | None]:
         holder = broker.holder
+        # An open broker would wait for PostgreSQL and a new host for longer than a scrape lasts.
+        needs_check = holder.may_become_host or is_postgres_url(holder.path)
+        if needs_check and find_host(holder.path) is None:
+            yield None
+            return
         if not holder.may_become_host:
             yield holder.backend
-            return
-        if find_host(holder.path) is None:
-            yield None
             return
         # A permanent connection would keep a sidecar running after its application has stopped.
         with closing(RemoteEngine(holder.path, name=f"metrics-{os.getpid()}")) as client:
@@ -182,14 +185,18 @@ class Collector:
 def _database(broker: Broker) -> object:
     """Return a value that is equal for the brokers of one database."""
     path = broker.holder.path
-    return broker if path == ":memory:" else os.path.realpath(path)
+    return broker if path == ":memory:" else os.path.realpath(path) if is_file(path) else path
+
+
+def _stem(path: str) -> str:
+    return Path(without_credentials(path) if is_postgres_url(path) else path).stem
 
 
 def _labelled(brokers: Sequence[tuple[str | None, Broker]]) -> list[tuple[dict[str, str], Broker]]:
     """Give each broker a distinct label. A single broker without a name needs none."""
     if len(brokers) == 1 and brokers[0][0] is None:
         return [({}, brokers[0][1])]
-    stems = [Path(each.holder.path).stem if name is None else name for name, each in brokers]
+    stems = [_stem(each.holder.path) if name is None else name for name, each in brokers]
     labelled: dict[str, Broker] = {}
     for stem, (name, each) in zip(stems, brokers, strict=True):
         label = each.holder.path if name is None and stems.count(stem) > 1 else stem
@@ -204,8 +211,8 @@ def render(
 
     Args:
         backend: The connection to the host, or None if no host is running.
-        path: The database path.
-        stats: Statistics that the caller has already read, from the host or from the file.
+        path: The database path or URL.
+        stats: Statistics that the caller has already read, from the host or the database.
     """
     if stats is None and backend is not None:
         with suppress(EmbedqError):
@@ -224,7 +231,7 @@ class _Scrape(NamedTuple):
         if stats is None:
             return
         yield from _gauges(stats.queues)
-        if stats.path is not None and not is_address(path):
+        if stats.path is not None and is_file(path):
             yield from _disk(Path(path).resolve())
         with suppress(EmbedqError):
             yield from _outboxes(backend, path)
@@ -257,7 +264,7 @@ def _gauges(queues: Sequence[QueueStats]) -> Iterator[Metric]:
 
 def _outboxes(backend: Backend | None, path: str) -> list[Metric]:
     if backend is None:
-        store = ReadOnlyStore(path)
+        store = open_reader(path)
         reports, now = store.outbox_reports(), store.now_ms()
     else:
         reports = backend.admin.outbox_reports() if backend.supports(Feature.OUTBOX) else []
@@ -305,7 +312,9 @@ def _counters(stats: BrokerStats) -> Iterator[Metric]:
             outcomes.add_metric([queue.name, outcome], queue.events.get(outcome, 0))
     yield puts
     yield outcomes
-    yield CounterMetricFamily("embedq_host_starts", "Times a host opened the file.", stats.epoch)
+    yield CounterMetricFamily(
+        "embedq_host_starts", "Times a host opened the database.", stats.epoch
+    )
 
 
 def _consumers(queues: Sequence[QueueStats], totals: list[ConsumerMetrics]) -> list[Metric]:

@@ -277,10 +277,10 @@ def render_cli() -> str:
         "`--db`, `--json` and `--help` are omitted from the option lists below.",
         "## While an application is running",
         "`peek`, `queues`, `stats`, `dead list`, `dead show`, `doctor`, `check`, `backup` and"
-        " the `archive`, `report` and `triage` pipelines read snapshots of the file without "
+        " the `archive`, `report` and `triage` pipelines read snapshots of the database without "
         "blocking the host. Above 200,000 messages, counts come from several snapshots and "
         "are approximate.",
-        "Other commands connect to the host. Without one, they open the file exclusively and "
+        "Other commands connect to the host. Without one, they open the database exclusively and "
         "do not serve other processes, except `pipeline replay`, which hosts it for Spark. "
         "They wait up to three seconds for another command or a starting application. A "
         "command fails if its host exits; `get --timeout` waits for the next host instead.",

@@ -21,9 +21,11 @@ def run(arguments: Sequence[str], name: str, **context: Any) -> None:  # noqa: A
     """Run a command of the program `name` and exit. `context` configures the click context."""
     from embedq.cli.exits import stop_at_sigterm  # noqa: PLC0415
     from embedq.cli.output import show_warnings  # noqa: PLC0415
+    from embedq.cli.passwords import mask_process_title  # noqa: PLC0415
     from embedq.cli.program import program, wants_json  # noqa: PLC0415
 
     reserve_standard_descriptors()
+    mask_process_title()
     show_warnings(as_json=wants_json(arguments))
     with stop_at_sigterm():
         program(arguments, name, **context)

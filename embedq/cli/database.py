@@ -28,6 +28,7 @@ from embedq.errors import (
     StoreInUse,
 )
 from embedq.ipc.address import is_address
+from embedq.support.database_url import hide_password, is_postgres_url, without_credentials
 
 if TYPE_CHECKING:
     from embedq.app.settings import Settings
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
     from embedq.cli.remote_reader import RemoteReader
     from embedq.ipc.client.engine import RemoteEngine
     from embedq.storage.read.reader import StoredQueue
-    from embedq.storage.read.readonly import ReadOnlyStore
+    from embedq.storage.read.standalone import StandaloneReader
 
 #: Seconds after which a read-only command stops waiting for a connected host.
 OBSERVE_TIMEOUT_S: Final = 3.0
@@ -131,14 +132,17 @@ def redact_setting(settings: Settings) -> Redact | None:
 @contextmanager
 def path_errors(path: str | None, name: str = "--db") -> Iterator[None]:
     """Reword errors about the database path in terms of the command-line option `name`."""
+    if path is not None and is_postgres_url(path):
+        hide_password(path, name)  # validates the URL
     try:
         yield
     except InvalidOption as error:
         if error.details.get("argument") != "path":
             raise
         if path is not None:
+            shown = without_credentials(path) if "://" in path else path
             raise InvalidOption(
-                f"{name} must be a database path, got {path!r}",
+                f"{name} must be a database path or a PostgreSQL URL, got {shown!r}",
                 hint=(
                     f"for example, {'--db ' if name == '--db' else ''}var/app.db; an empty value "
                     "may come from an unset shell variable"
@@ -153,11 +157,13 @@ def path_errors(path: str | None, name: str = "--db") -> Iterator[None]:
 
 
 def existing_path(common: GlobalOptions) -> str:
-    """Return the path of an existing local database file, or raise InvalidOption."""
+    """Return the path of an existing file or PostgreSQL store, or raise InvalidOption."""
     path = load_settings(common).path
+    if is_postgres_url(path):
+        return open_readonly(common).path
     if is_address(path):
         raise InvalidOption(
-            f"this command needs a local database file, got {path}",
+            f"this command needs a local database file or a PostgreSQL URL, got {path}",
             hint="run it on the host's machine",
             argument="path",
         )
@@ -187,14 +193,15 @@ def _path_problem(path: str) -> tuple[str, str] | None:
     return None
 
 
-def open_readonly(common: GlobalOptions) -> ReadOnlyStore:
+def open_readonly(common: GlobalOptions) -> StandaloneReader:
     """Open a read-only view of the database, which does not block its host."""
-    from embedq.app.status_reader import StatusReader  # noqa: PLC0415
+    from embedq.app import status_reader  # noqa: PLC0415
 
-    return StatusReader(existing_path(common))
+    path = load_settings(common).path
+    return status_reader.open_reader(path if is_postgres_url(path) else existing_path(common))
 
 
-def open_reader(common: GlobalOptions) -> ReadOnlyStore | RemoteReader:
+def open_reader(common: GlobalOptions) -> StandaloneReader | RemoteReader:
     """Like `open_readonly`, but connect to a remote host until the command ends."""
     from embedq.cli.remote_reader import RemoteReader  # noqa: PLC0415
 
@@ -204,7 +211,7 @@ def open_reader(common: GlobalOptions) -> ReadOnlyStore | RemoteReader:
 
 
 @contextmanager
-def observed_host(view: ReadOnlyStore | RemoteReader) -> Iterator[Backend | None]:
+def observed_host(view: StandaloneReader | RemoteReader) -> Iterator[Backend | None]:
     """Yield a connection to the host of a reader's database, or None if there is no host.
 
     Raises NoHost if a local host stops responding. Its connection can stay open in that case.
@@ -280,7 +287,7 @@ def _open(path: str, settings: Settings, clock: Clock) -> Engine | RemoteEngine:
         raise InvalidOption(_IN_MEMORY, hint="use a file path", argument="path")
     if is_address(path):
         return _connect_remote(path, settings)
-    holder: tuple[object, object] = (0, 0)
+    holder: object = None
     deadline = 0.0
     while True:
         try:
@@ -290,14 +297,24 @@ def _open(path: str, settings: Settings, clock: Clock) -> Engine | RemoteEngine:
             if connected is not None:
                 return connected
             started = error.details.get("started_ms")
-            if holder != (error.pid, started):  # a different process holds the lock now
-                holder, deadline = (error.pid, started), clock.monotonic() + WAIT_S
+            current = (error.pid, started, error.message)
+            if holder != current:  # a different process holds the lock now
+                holder, deadline = current, clock.monotonic() + WAIT_S
             long_lived = isinstance(started, int) and clock.time() - started / 1000 > _LONG_LIVED_S
             if long_lived or clock.monotonic() >= deadline:
-                raise StoreInUse(
-                    error.message, hint=_IN_USE_HINT, pid=error.pid, started_ms=started
-                ) from error
+                raise _in_use(path, error) from error
         time.sleep(_RETRY_S)
+
+
+def _in_use(path: str, error: StoreInUse) -> StoreInUse:
+    """Return the error for a host that this process cannot connect to."""
+    if is_postgres_url(path):
+        from embedq.ipc.published_host import why_no_host  # noqa: PLC0415
+
+        reason = why_no_host(path)
+        return StoreInUse(reason.message, hint=reason.hint)
+    started = error.details.get("started_ms")
+    return StoreInUse(error.message, hint=_IN_USE_HINT, pid=error.pid, started_ms=started)
 
 
 def _open_offline(path: str, settings: Settings) -> Engine:
@@ -352,7 +369,7 @@ def queue_not_found(name: str, names: list[str]) -> QueueNotFound:
     return QueueNotFound(f"queue {name!r} does not exist", hint=hint)
 
 
-def find_queue(view: ReadOnlyStore | RemoteReader, name: str) -> StoredQueue | QueueInfo:
+def find_queue(view: StandaloneReader | RemoteReader, name: str) -> StoredQueue | QueueInfo:
     """Return a queue, or raise QueueNotFound with the existing names as a hint."""
     try:
         return view.queue(name)

@@ -38,8 +38,8 @@ MEANINGS: Final[dict[Exit, str]] = {
     Exit.USAGE: "invalid option, name, body or path",
     Exit.IN_USE: "the database is held by a process that does not accept connections",
     Exit.STORE: (
-        "the operation failed: disk or queue full, database locked, failed or in an "
-        "unsafe location, listener address unavailable, or job or Spark error"
+        "the operation failed: disk or queue full, database locked, unreachable, failed or in "
+        "an unsafe location, listener address unavailable, or job or Spark error"
     ),
     Exit.DAMAGE: "the database is corrupt",
     Exit.FOREIGN: "not an embedq database, or created by a newer version",

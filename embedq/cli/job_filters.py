@@ -18,7 +18,7 @@ from embedq.storage.read.jobs import STATES
 if TYPE_CHECKING:
     from embedq.cli.options import GlobalOptions
     from embedq.cli.remote_reader import RemoteReader
-    from embedq.storage.read.readonly import ReadOnlyStore
+    from embedq.storage.read.standalone import StandaloneReader
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -54,14 +54,14 @@ def filter_options(command: F) -> F:
     return command
 
 
-def job_filter(view: ReadOnlyStore | RemoteReader, options: Mapping[str, Any]) -> JobFilter:
+def job_filter(view: StandaloneReader | RemoteReader, options: Mapping[str, Any]) -> JobFilter:
     """Convert the values of the filter options."""
     times = parse_period(options["since"], options["until"])
     return make_filter(view.ids, view.now_ms(), view.outbox_job, **{**options, **times})
 
 
 def explain_no_match(
-    common: GlobalOptions, view: ReadOnlyStore | RemoteReader, selection: JobFilter
+    common: GlobalOptions, view: StandaloneReader | RemoteReader, selection: JobFilter
 ) -> None:
     """Print hints for a filter that has matched no jobs."""
     if hint := name_hint(view, selection.name):

@@ -41,7 +41,8 @@ def db_option(command: F) -> F:
         metavar="PATH",
         expose_value=False,
         callback=_store_value,
-        help="The database file. Default: EMBEDQ_PATH, then path in [tool.embedq].",
+        help="The database file or PostgreSQL URL. Default: EMBEDQ_PATH, then path in "
+        "[tool.embedq].",
     )(command)
 
 

@@ -15,6 +15,7 @@ from typing import Final, Self, TextIO
 
 import click
 
+from embedq.cli.passwords import mask_passwords
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError
 from embedq.support.log_routing import TextHandler
@@ -98,7 +99,9 @@ def note(text: str, *, as_json: bool, keep: str = "") -> None:
 def print_error(
     code: str, message: str, hint: str | None, details: dict[str, object], *, as_json: bool
 ) -> None:
-    """Print an error on standard error."""
+    """Print an error on standard error, without the passwords of URLs that it quotes."""
+    message, hint = mask_passwords(message), hint and mask_passwords(hint)
+    details = {n: mask_passwords(v) if isinstance(v, str) else v for n, v in details.items()}
     if as_json:
         data = {"code": code, "message": message, "hint": hint, **_scalar_details(details)}
         text = _json({"error": data})

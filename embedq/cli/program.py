@@ -304,9 +304,9 @@ SECTIONS: Final = {
     "Database": {
         "doctor": _command("doctor", "Diagnose problems with the database and its environment."),
         "config": _command("config", "Show the effective settings and their sources."),
-        "check": _command("recovery.check", "Verify the integrity of the whole database."),
-        "backup": _command("recovery.backup", "Copy the database, even while it is in use."),
-        "salvage": _command("recovery.salvage", "Recover data from a corrupt database."),
+        "check": _command("recovery.check", "Verify the integrity of a database file."),
+        "backup": _command("recovery.backup", "Copy a database file, even while it is in use."),
+        "salvage": _command("recovery.salvage", "Recover data from a corrupt database file."),
         "export": _command("export", "Export messages, dead letters or history."),
         "import": _command("import_file", "Restore messages or dead letters from an export."),
         "redaction": _group(redaction),
@@ -325,9 +325,9 @@ SECTIONS: Final = {
 }
 COMMANDS: Final = {name: entry for table in SECTIONS.values() for name, entry in table.items()}
 
-_HELP: Final = """Background jobs and durable message queues in one SQLite file.
+_HELP: Final = """Background jobs and durable message queues in one SQLite file, or in PostgreSQL.
 
-Commands can be used while an application is running. Read-only commands read the database file
+Commands can be used while an application is running. Read-only commands read the database
 directly. The others connect to the application, or open the database if it is not running.
 """
 

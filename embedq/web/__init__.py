@@ -33,7 +33,7 @@ def app(
     `token`, `auth` or both must be given. The dashboard does not start or stop the broker.
 
     Args:
-        broker: The broker to show. Its database must be on this machine or in memory.
+        broker: The broker to show. Its path must not be a `tcp://` address.
         token: A secret that is accepted in the sign-in form, as `?token=` and as a Bearer token.
         auth: A function or coroutine function that takes the Starlette `Request`. It returns True
             to allow the request, or a `Response` to send instead; any other value denies it.

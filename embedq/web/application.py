@@ -85,8 +85,7 @@ class Dashboard:
         except HTTPException as error:
             response = _error_page(context, error.status_code, error.detail)
         except errors.EmbedqError as error:
-            message = context.redact(error.message)
-            response = _error_page(context, _status_of(error), message, error.hint)
+            response = await security.run_blocking(request, partial(_report, context, error))
         except ClientDisconnect:
             response = Response(status_code=HTTPStatus.BAD_REQUEST)
         response.headers.update(security.SECURITY_HEADERS)
@@ -173,7 +172,14 @@ def _status_of(error: errors.EmbedqError) -> int:
         return HTTPStatus.NOT_FOUND
     if isinstance(error, errors.StorageError | errors.NotRunning):
         return HTTPStatus.SERVICE_UNAVAILABLE
+    if error.details.get("argument") == "path":  # a missing database, or a refused password
+        return HTTPStatus.SERVICE_UNAVAILABLE
     return HTTPStatus.BAD_REQUEST
+
+
+def _report(context: Context, error: errors.EmbedqError) -> Response:
+    """Return the page for an error. This blocks, because the redaction rules are stored."""
+    return _error_page(context, _status_of(error), context.redact(error.message), error.hint)
 
 
 def _error_page(context: Context, status: int, message: str, hint: str | None = None) -> Response:

@@ -24,6 +24,12 @@ from embedq.errors import EmbedqError, QueueNotFound, short_repr
 from embedq.payload import JSON, content_type
 from embedq.storage.read.reader import DatabaseReader, StoredQueue
 from embedq.support import humanize
+from embedq.support.database_url import (
+    DEFAULT_SCHEMA,
+    is_postgres_url,
+    parse_url,
+    without_credentials,
+)
 from embedq.support.fingerprints import error_location
 from embedq.support.printable import escape_controls
 from embedq.version import __version__
@@ -119,8 +125,12 @@ class Context:
 
     @property
     def database(self) -> str:
-        """The file name of the database."""
-        return PurePath(self.source.path).name
+        """The file name of the database, or its PostgreSQL server, name and schema."""
+        path = self.source.path
+        if not is_postgres_url(path):
+            return PurePath(path).name
+        schema = parse_url(path).schema
+        return without_credentials(path) + f"?schema={schema}" * (schema != DEFAULT_SCHEMA)
 
     def queue_stats(self, name: str) -> QueueStats:
         """Return the statistics of a queue, or raise QueueNotFound."""

@@ -17,7 +17,6 @@ from embedq.broker.monitoring.processes import ProcessInfo
 from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
 from embedq.errors import HostGone, NoHost, StoreClosed, UnsupportedOption
 from embedq.ipc.runtime_dir import find_host
-from embedq.storage.read.readonly import ReadOnlyStore
 from embedq.support.locks import new_lock
 from embedq.web.source import Source
 
@@ -60,8 +59,8 @@ class Alert(NamedTuple):
 class Snapshot:
     """The state of the broker at monotonic time `at`.
 
-    Without a `backend`, the statistics come from the file, and `unresponsive` says whether a
-    host failed to answer. `processes` is None if the host cannot list them.
+    Without a `backend`, the statistics come from the database, and `unresponsive` says whether
+    a host failed to answer. `processes` is None if the host cannot list them.
     """
 
     at: float
@@ -144,8 +143,8 @@ class Monitor:
         return snapshot
 
     def _read_file(self) -> BrokerStats:
-        """Read statistics from the file. After a crash this counts all rows, so it is cached."""
-        store = ReadOnlyStore(self._source.path)
+        """Read the stored statistics. After a crash this counts all rows, so it is cached."""
+        store = self._source.standalone_reader()
         version = store.signature(), find_host(store.path), store.now_ms() // _FILE_CACHE_MS
         if self._file_stats is None or self._file_stats[0] != version:
             self._file_stats = version, store.now_ms(), OfflineAdmin(store).stats()

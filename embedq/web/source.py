@@ -1,7 +1,7 @@
 """The dashboard's access to a database.
 
-Pages query the file directly, so they work without a host and take no time from a running one.
-Statistics and actions go through the host.
+Pages query the database directly, so they work without a host and take no time from a running
+one. Statistics and actions go through the host.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Final
 
 from embedq.app.broker import Broker
 from embedq.app.roles import open_node
-from embedq.app.status_reader import StatusReader
+from embedq.app.status_reader import open_reader
 from embedq.broker.backend import Backend
 from embedq.broker.redaction import Redact
 from embedq.broker.redactor import Redactor
@@ -25,7 +25,8 @@ from embedq.ipc.address import is_address
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.runtime_dir import HostInfo, find_host
 from embedq.storage.read.reader import DatabaseReader
-from embedq.storage.read.readonly import ReadOnlyStore
+from embedq.storage.read.standalone import StandaloneReader
+from embedq.support.database_url import is_postgres_url
 from embedq.support.fork import detect_fork, immortalise, on_fork
 from embedq.support.locks import new_lock
 
@@ -35,10 +36,13 @@ _HOST_TIMEOUT_S: Final = 2.0
 class Source(ABC):
     """A database and, if one is running, its host. All methods may block."""
 
+    #: Keeps the connections to PostgreSQL open between requests.
+    _latest_reader: StandaloneReader | None = None
+
     @property
     @abstractmethod
     def path(self) -> str:
-        """The database path, or ":memory:"."""
+        """The database path, its URL without the password, or ":memory:"."""
 
     @abstractmethod
     def redactor(self, stored: Sequence[tuple[str, str]]) -> Redactor:
@@ -59,7 +63,12 @@ class Source(ABC):
 
     def reader(self) -> DatabaseReader:
         """Return read access to the stored data."""
-        return StatusReader(self.path)
+        return self.standalone_reader()
+
+    def standalone_reader(self) -> StandaloneReader:
+        """Return a reader that does not depend on the host."""
+        reader = self._latest_reader = open_reader(self.path)
+        return reader
 
 
 class BrokerSource(Source):
@@ -93,18 +102,27 @@ class BrokerSource(Source):
         """Return the broker's backend, unless it is a client that has lost its host."""
         if is_address(self.path):
             raise InvalidOption(
-                f"the dashboard needs a local database, got {self.path}",
+                f"the dashboard needs a local database or a PostgreSQL URL, got {self.path}",
                 hint="run it on the host's machine",
                 argument="broker",
             )
         if self._broker.holder.may_become_host:
-            if not Path(self.path).exists():
+            if not self._exists():
                 with self._open_temporarily():
                     pass  # creates the database
             return self._observer.connect(self.path)
         self._observer.close()
         backend = self._broker.backend
         return backend if backend.local_engine or find_host(self.path) else None
+
+    def _exists(self) -> bool:
+        if not is_postgres_url(self.path):
+            return Path(self.path).exists()
+        try:
+            self.standalone_reader()
+        except InvalidOption:
+            return False
+        return True
 
     @property
     def starts_host(self) -> bool:
@@ -125,13 +143,15 @@ class BrokerSource(Source):
 
     def reader(self) -> DatabaseReader:
         """Use the engine's connections in a host, and separate ones in a client."""
+        if is_postgres_url(self.path) and self._exists():  # also if the host is unreachable
+            return super().reader()
         backend = self.backend()
         engine = None if backend is None else backend.local_engine
         return super().reader() if engine is None else engine.reader
 
 
 class FileSource(Source):
-    """A database file whose application may start and stop at any time.
+    """A database whose application may start and stop at any time.
 
     This process takes no part in failover, because the application would then run with the
     dashboard's settings, or fail to start with `role="host"`. `open_backend` connects to the host
@@ -146,7 +166,7 @@ class FileSource(Source):
         redact_args: Sequence[str] = (),
         additional: Redact | None = None,
     ) -> None:
-        self._path = ReadOnlyStore(path).path  # also validates the file
+        self._path = open_reader(path).path  # also validates the database
         self._open_backend = open_backend
         self._settings = redact, redact_args
         self._additional = additional
@@ -154,7 +174,7 @@ class FileSource(Source):
 
     @property
     def path(self) -> str:
-        """The absolute database path."""
+        """The absolute database path, or the URL without its password."""
         return self._path
 
     def redactor(self, stored: Sequence[tuple[str, str]]) -> Redactor:

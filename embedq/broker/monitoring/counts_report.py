@@ -1,4 +1,4 @@
-"""The figures of `embedq stats` and `embedq queues`, from a file or from its host."""
+"""The figures of `embedq stats` and `embedq queues`, from a database or from its host."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from embedq.storage.disk.lockfile import Owner, owner_of
+from embedq.storage.disk.lockfile import Owner
+from embedq.storage.ownership import find_owner
 from embedq.storage.read import browse
 from embedq.storage.read.counts import OfflineStats, collect_stats
 from embedq.storage.read.reader import DatabaseReader
@@ -22,16 +23,19 @@ class CountsReport(msgspec.Struct, frozen=True):
     counts: OfflineStats
     dead: dict[tuple[str, str], int]
     owner: Owner | None
+    #: The host's machine, if the database can have hosts on several.
+    machine: str = ""
 
 
 def counts_report(
     reader: DatabaseReader, path: str, signature: Callable[[], object]
 ) -> CountsReport:
     """Count the rows of the database at `path`. See `collect_stats` for `signature`."""
-    owner = owner_of(path)
+    owner, machine = find_owner(path)
     counts = collect_stats(reader, alive=owner is not None and owner.alive, signature=signature)
     has_dead = any(queue.dead for queue in counts.queues)
-    return CountsReport(counts, reader.read(browse.dead_letter_counts) if has_dead else {}, owner)
+    dead = reader.read(browse.dead_letter_counts) if has_dead else {}
+    return CountsReport(counts, dead, owner, machine)
 
 
 def host_counts(engine: Core) -> CountsReport:

@@ -9,6 +9,7 @@ import click
 from embedq.cli import database, output
 from embedq.cli.formatting import ABSENT, table
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.passwords import mask_passwords
 from embedq.errors import EmbedqError, InvalidOption
 from embedq.policy import QueuePolicy
 
@@ -62,7 +63,9 @@ def _settings(common: GlobalOptions) -> list[tuple[str, object, str]]:
     rows.append(("redact_args", list(found.redact_args) or None, found.sources["redact_args"]))
     variables = [name for name in os.environ if name.startswith("EMBEDQ_")]
     unknown = sorted(set(variables) - _KNOWN_VARIABLES)
-    rows += [(name, os.environ[name], "unknown variable, ignored") for name in unknown]
+    rows += [
+        (name, mask_passwords(os.environ[name]), "unknown variable, ignored") for name in unknown
+    ]
     return rows
 
 
@@ -78,6 +81,7 @@ _KNOWN_VARIABLES = {
     "EMBEDQ_ENDPOINT",
     "EMBEDQ_KEYS",
     "EMBEDQ_DEBUG",
+    "EMBEDQ_WEB_TOKEN",
 }
 
 

@@ -13,6 +13,7 @@ from typing import Final
 import click
 
 import embedq
+from embedq.app.status_reader import open_reader
 from embedq.broker.monitoring.outbox_problems import outbox_problems
 from embedq.cli import database, output
 from embedq.cli.commands.admin import delete_group_command
@@ -34,9 +35,10 @@ from embedq.jobs.unknown import describe_unknown, unknown_calls
 from embedq.limits import LIMITS
 from embedq.storage.disk.crashlog import read
 from embedq.storage.disk.files import PRIVATE_MODE, filesystem_of, filesystem_warning
-from embedq.storage.disk.lockfile import Owner, owner_of, resume_hint
+from embedq.storage.disk.lockfile import Owner, resume_hint
 from embedq.storage.disk.wal import readers_of
 from embedq.storage.inspect import Finding, Severity
+from embedq.storage.ownership import find_owner
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.counts import (
     STRANDED_MAX,
@@ -45,6 +47,8 @@ from embedq.storage.read.counts import (
     QueueCount,
 )
 from embedq.storage.read.readonly import ReadOnlyStore, sqlite_version
+from embedq.storage.read.standalone import StandaloneReader
+from embedq.support.database_url import is_postgres_url
 from embedq.support.printable import escape_controls
 from embedq.support.processes import is_suspended
 
@@ -71,21 +75,31 @@ def doctor(common: GlobalOptions, *, skip_check: bool) -> int:
     """Diagnose problems with the database and its environment, and suggest fixes.
 
     This is read-only and can run while the database is in use. Each finding is damage (exit code
-    5), a warning (needs attention) or a note. Use `embedq check` to verify every row.
+    5), a warning (needs attention) or a note. Use `embedq check` to verify every row of a file.
+
+    For PostgreSQL, it checks the server's settings, old transactions, replication and the
+    connection to the host. An unreachable server or a transaction pooler is an error.
     """
     path = database.existing_path(common)
     facts: Facts = [
         ("embedq", embedq.__version__),
         ("Python", f"{platform.python_version()} on {platform.system()} {platform.release()}"),
     ]
-    owner = owner_of(path)
-    findings = [*_check_environment(path, owner, facts)]
-    facts.append(("host", host_text(owner)))
+    owner, machine = find_owner(path)
+    if is_postgres_url(path):
+        from embedq.cli.commands.doctor_postgres import check_postgres  # noqa: PLC0415
+
+        view = database.open_readonly(common)
+        findings = [*check_postgres(view, facts, has_host=owner is not None)]
+    else:
+        findings = [*_check_environment(path, owner, facts)]
+    facts.append(("host", host_text(owner, machine)))
     snapshot = _check_database(path, owner, facts, findings, check=not skip_check)
     order = list(Severity)
     findings.sort(key=lambda finding: order.index(finding.severity))
     if common.json:
-        output.print_json(_json_report(path, owner, facts, findings, snapshot))
+        host = host_for_json(owner, machine)
+        output.print_json(_json_report(path, host, facts, findings, snapshot))
     else:
         output.echo(f"{fields(facts)}\n")
         for finding in findings:
@@ -116,8 +130,8 @@ def _check_database(
     """Check the contents. Corruption is a finding, but a foreign or newer file is an error."""
     alive = owner is not None and owner.alive
     try:
-        view = ReadOnlyStore(path)
-        if check:
+        view = open_reader(path) if is_postgres_url(path) else ReadOnlyStore(path)
+        if check and isinstance(view, ReadOnlyStore):
             found = view.quick_check()
             findings += _structure_findings(found)
             facts.append(("quick check", "ok" if not found else "damage found"))
@@ -138,14 +152,14 @@ def _check_database(
 
 def _json_report(
     path: str,
-    owner: Owner | None,
+    host: dict[str, object] | None,
     facts: Facts,
     findings: list[Finding],
     snapshot: OfflineStats | None,
 ) -> dict[str, object]:
     return {
         "path": path,
-        "host": host_for_json(owner),
+        "host": host,
         "facts": {name.replace(" ", "_").lower(): value for name, value in facts},
         "exact": None if snapshot is None else snapshot.exact,
         "limits": {name: getattr(LIMITS, name) for name in _LIMITS},
@@ -354,7 +368,7 @@ def _structure_findings(found: Iterable[str]) -> Iterator[Finding]:
 
 
 def _check_contents(
-    view: ReadOnlyStore, owner: Owner | None, snapshot: OfflineStats, facts: Facts
+    view: StandaloneReader, owner: Owner | None, snapshot: OfflineStats, facts: Facts
 ) -> Iterator[Finding]:
     """Yield findings about queues and groups, and append to `facts`."""
     alive = owner is not None and owner.alive
@@ -384,7 +398,7 @@ def _check_contents(
             yield from _check_unused_group(queue, group, alive=alive, external=external)
 
 
-def _check_jobs(view: ReadOnlyStore, path: str, *, alive: bool) -> Iterator[Finding]:
+def _check_jobs(view: StandaloneReader, path: str, *, alive: bool) -> Iterator[Finding]:
     """Report calls that no running worker knows. Without a host, that applies to all calls."""
     backlog = view.read(job_queries.backlog, _CALLS_CHECKED)
     if not backlog:
@@ -397,12 +411,12 @@ def _check_jobs(view: ReadOnlyStore, path: str, *, alive: bool) -> Iterator[Find
             with connect_admin(path, host_timeout=_HOST_TIMEOUT_S) as admin:
                 processes = admin.processes()
         except EmbedqError:
-            return  # `_check_live_host` reports a host that does not respond
+            return  # another check reports a host that does not respond
     for calls in unknown_calls(backlog, processes):
         yield Finding(Severity.WARNING if alive else Severity.NOTE, *describe_unknown(calls))
 
 
-def _check_outboxes(view: ReadOnlyStore, facts: Facts) -> Iterator[Finding]:
+def _check_outboxes(view: StandaloneReader, facts: Facts) -> Iterator[Finding]:
     """Yield findings from the latest reports of the relays, and append to `facts`."""
     now, summaries = view.now_ms(), []
     for status in view.outbox_reports():

@@ -33,8 +33,8 @@ from embedq.payload import content_type
 from embedq.storage.read.jobs import job_queues
 from embedq.storage.read.queries import call_body
 from embedq.storage.read.reader import StoredQueue
-from embedq.storage.read.readonly import ReadOnlyStore
 from embedq.storage.read.settled import settled_from
+from embedq.storage.read.standalone import StandaloneReader
 from embedq.storage.rows import ATTEMPT_MASK
 from embedq.storage.schema import APPLICATION_ID
 from embedq.support.printable import escape_controls
@@ -175,11 +175,11 @@ class _Dataset(NamedTuple):
     table: str
     noun: str
     columns: list[str]
-    read: Callable[[ReadOnlyStore, StoredQueue | QueueInfo, int, Redactor], Iterator[Record]]
+    read: Callable[[StandaloneReader, StoredQueue | QueueInfo, int, Redactor], Iterator[Record]]
 
 
 def _messages(
-    view: ReadOnlyStore, queue: StoredQueue | QueueInfo, since_ms: int, _: Redactor
+    view: StandaloneReader, queue: StoredQueue | QueueInfo, since_ms: int, _: Redactor
 ) -> Iterator[Record]:
     is_job = queue.name in view.read(job_queues)
     offset_groups = [g.id for g in view.queue(queue.name).groups if g.hold_ms is not None]
@@ -198,7 +198,7 @@ def _messages(
 
 
 def _dead_letters(
-    view: ReadOnlyStore, queue: StoredQueue | QueueInfo, since_ms: int, redact: Redactor
+    view: StandaloneReader, queue: StoredQueue | QueueInfo, since_ms: int, redact: Redactor
 ) -> Iterator[Record]:
     groups = {group.id: group.name for group in view.catalogue()[1]}
     is_job = queue.name in view.read(job_queues)
@@ -234,7 +234,7 @@ def _dead_letters(
 
 
 def _history(
-    view: ReadOnlyStore, queue: StoredQueue | QueueInfo, since_ms: int, redact: Redactor
+    view: StandaloneReader, queue: StoredQueue | QueueInfo, since_ms: int, redact: Redactor
 ) -> Iterator[Record]:
     for row in view.iter_history(queue.id):
         if row.ended >= since_ms:
@@ -289,7 +289,7 @@ _HISTORY: Final = _Dataset(
 # Output
 
 
-def _check_target(path: Path, view: ReadOnlyStore, *, overwrite: bool) -> None:
+def _check_target(path: Path, view: StandaloneReader, *, overwrite: bool) -> None:
     hint = "choose another --output"
     if os.path.realpath(path) in {view.path + suffix for suffix in _DATABASE_SUFFIXES}:
         problem = "belongs to the database"

@@ -11,7 +11,7 @@ from embedq.cli import database, output
 from embedq.cli.formatting import number, table
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
 from embedq.ipc.address import is_address
-from embedq.ipc.runtime_dir import find_host
+from embedq.ipc.client.observer import observe_host
 from embedq.jobs.suggestions import name_hint
 from embedq.names import check_key, check_queue_name
 from embedq.storage.read.history import PERIODS
@@ -99,11 +99,11 @@ def job_stats(common: GlobalOptions, name: str | None, period: str) -> None:
 
 def _admin(common: GlobalOptions) -> Admin | OfflineAdmin:
     """Prefer the running host, which also has the history that it has not saved yet."""
-    if is_address(database.load_settings(common).path) or find_host(
-        database.existing_path(common)
-    ):
-        return click.get_current_context().with_resource(database.open_backend(common)).admin
-    return OfflineAdmin(database.open_readonly(common))
+    context = click.get_current_context()
+    if is_address(database.load_settings(common).path):
+        return context.with_resource(database.open_backend(common)).admin
+    host = context.with_resource(observe_host(database.existing_path(common)))
+    return OfflineAdmin(database.open_readonly(common)) if host is None else host.admin
 
 
 def _start(interval: QueueInterval | JobStats) -> str:

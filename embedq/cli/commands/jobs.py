@@ -50,7 +50,7 @@ from embedq.jobs.timeline import Entry, Timeline, TimelineBuilder, failure_worke
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.job_failures import FailureRecord
 from embedq.storage.read.jobs import JobProgress, JobRecord
-from embedq.storage.read.readonly import ReadOnlyStore
+from embedq.storage.read.standalone import StandaloneReader
 from embedq.storage.read.timeline import LATEST_ENTRIES, EntryRecord, TimelineRecord
 from embedq.support.humanize import elapsed
 from embedq.support.printable import escape_controls
@@ -220,14 +220,14 @@ def show(common: GlobalOptions, job_id: str) -> None:
         output.echo("\n".join(map(escape_controls, text.split("\n"))))
 
 
-def _signatures(view: ReadOnlyStore | RemoteReader) -> dict[str, list[str]]:
+def _signatures(view: StandaloneReader | RemoteReader) -> dict[str, list[str]]:
     try:
         return view.job_signatures()
     except UnsupportedOption:  # a remote host of an older version
         return {}
 
 
-def _history(view: ReadOnlyStore | RemoteReader, record: JobRecord) -> TimelineRecord:
+def _history(view: StandaloneReader | RemoteReader, record: JobRecord) -> TimelineRecord:
     try:
         return view.job_timeline(record.seq)
     except UnsupportedOption:  # such a host does not tell steps from waits, or their outcomes
@@ -237,7 +237,7 @@ def _history(view: ReadOnlyStore | RemoteReader, record: JobRecord) -> TimelineR
 
 
 def _why_waiting(
-    view: ReadOnlyStore | RemoteReader, record: JobRecord, redactor: Redactor
+    view: StandaloneReader | RemoteReader, record: JobRecord, redactor: Redactor
 ) -> str | None:
     def stored(seq: int) -> Blockers | None:
         return None if isinstance(view, RemoteReader) else stored_blockers(view, seq)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from shlex import join
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -13,6 +14,8 @@ from embedq.cli.exits import Exit
 from embedq.cli.formatting import number, pluralize
 from embedq.cli.options import GlobalOptions, global_options, json_option, pass_global_options
 from embedq.cli.values import UserPath
+from embedq.errors import InvalidOption
+from embedq.support.database_url import hide_password, is_postgres_url, parse_url
 from embedq.support.printable import escape_controls
 
 if TYPE_CHECKING:
@@ -21,6 +24,40 @@ if TYPE_CHECKING:
 
 _COLOURS: Final = {"damage": "red", "warning": "yellow", "note": "cyan"}
 _MAX_RANGES: Final = 10
+#: What to use instead of each command for a PostgreSQL store.
+_POSTGRES_HINTS: Final = {
+    "check": "run `{amcheck}` as a superuser, and `embedq doctor`",
+    "backup": "run `{dump}`; to restore the copy, run `{restore}`",
+    "salvage": "find the damage with `{amcheck}`; to restore a backup, stop the application, "
+    "rename or drop the schema, and run `{restore}`",
+}
+
+
+def _refuse_postgres(command: str, path: str, dump: str = "embedq.dump") -> None:
+    """Raise InvalidOption, with the equivalent PostgreSQL commands, if `path` is a URL."""
+    if not is_postgres_url(path):
+        return
+    url = parse_url(hide_password(path))
+    schema, server = f"--schema={url.schema}", f"--dbname={url.address}"
+    hint = _POSTGRES_HINTS[command].format(
+        amcheck=join(["pg_amcheck", "--install-missing", schema, url.address]),
+        dump=join(["pg_dump", schema, "--format=custom", f"--file={dump}", server]),
+        restore=join(["pg_restore", "--single-transaction", server, dump]),
+    )
+    raise InvalidOption(
+        f"`embedq {command}` needs a database file, but {url.public} is a PostgreSQL store",
+        hint=hint,
+        argument="path",
+    )
+
+
+def _require_file_target(target: str) -> None:
+    if is_postgres_url(target):
+        raise InvalidOption(
+            "TARGET must be a file, got a PostgreSQL URL",
+            hint="to move a database to PostgreSQL, use `embedq copy SOURCE TARGET`",
+            argument="target",
+        )
 
 
 def finding_text(finding: Finding) -> str:
@@ -43,9 +80,11 @@ def check(common: GlobalOptions) -> int:
 
     The check is read-only and takes about a second per 100 MB. It can run while the database is in
     use, but the write-ahead log grows until it finishes. Exits with code 5 if it finds damage.
+    For PostgreSQL, use pg_amcheck instead.
     """
     from embedq.storage.inspect import check as check_file  # noqa: PLC0415
 
+    _refuse_postgres("check", database.load_settings(common).path)
     path = os.path.realpath(database.existing_path(common))
     with output.Steps(as_json=common.json) as steps:
         report = check_file(
@@ -82,9 +121,14 @@ def backup(common: GlobalOptions, target: str, *, overwrite: bool) -> None:
     """Write a consistent copy of the database to the file TARGET.
 
     A running application is not blocked, but its write-ahead log grows until the copy finishes.
-    The copy is verified and synced to disk before it is renamed to TARGET.
+    The copy is verified and synced to disk before it is renamed to TARGET. For PostgreSQL, use
+    pg_dump instead.
     """
-    view = database.open_readonly(common)
+    from embedq.storage.read.readonly import ReadOnlyStore  # noqa: PLC0415
+
+    _require_file_target(target)
+    _refuse_postgres("backup", database.load_settings(common).path, target)
+    view = ReadOnlyStore(database.existing_path(common))
     with output.Progress("copying pages", as_json=common.json) as bar:
         report = view.backup(target, overwrite=overwrite, progress=bar)
     if common.json:
@@ -113,10 +157,13 @@ def salvage(common: GlobalOptions, source: str, target: str) -> int:
 
     SOURCE is not modified. Messages that fail their checksum become dead letters with the reason
     "corrupt". Needs free space of twice the size of SOURCE. Exits with code 5 if data was lost.
+    For PostgreSQL, restore a backup with pg_restore instead.
     """
     from embedq.storage.disk.lockfile import exclude_owners  # noqa: PLC0415
     from embedq.storage.salvage import salvage as salvage_file  # noqa: PLC0415
 
+    _refuse_postgres("salvage", source)
+    _require_file_target(target)
     with (
         exclude_owners(source),
         output.Steps(as_json=common.json) as steps,

@@ -30,8 +30,10 @@ from embedq.cli.options import (
 from embedq.cli.remote_reader import RemoteReader
 from embedq.cli.values import parse_identifier
 from embedq.message import ErrorInfo
+from embedq.support.printable import escape_controls
 
 if TYPE_CHECKING:
+    from embedq.broker.monitoring.counts_report import CountsReport
     from embedq.broker.redactor import Redactor
     from embedq.storage.disk.lockfile import Owner
     from embedq.storage.read.counts import GroupCount, OfflineStats, QueueCount
@@ -122,10 +124,11 @@ def queues(common: GlobalOptions) -> None:
 
     MESSAGES counts the messages that at least one group has not settled.
     """
-    snapshot, dead, owner = _read_counts(common)
+    report = _read_counts(common)
+    snapshot, dead = report.counts, report.dead
     if common.json:
         data = [_json_queue(queue, snapshot, dead) for queue in snapshot.queues]
-        output.print_json({**_json_head(snapshot, owner), "queues": data})
+        output.print_json({**_json_head(report), "queues": data})
         return
     rows = [
         (
@@ -141,7 +144,7 @@ def queues(common: GlobalOptions) -> None:
     ]
     head = ("QUEUE", "MESSAGES", "LEASED", "DEAD", "GROUPS", "OLDEST", "")
     output.echo(table(head, rows, right="MESSAGES LEASED DEAD GROUPS OLDEST"))
-    output.echo(_footer(snapshot, owner))
+    output.echo(_footer(report))
 
 
 def _status(queue: QueueCount) -> str:
@@ -162,13 +165,14 @@ def stats(common: GlobalOptions, queue: str | None) -> None:
     DEAD counts dead letters; list them with `embedq dead list`. OLDEST is the age of the oldest
     unsettled message, and OVERDUE the longest time that a waiting message has been due.
     """
-    snapshot, dead, owner = _read_counts(common)
+    report = _read_counts(common)
+    snapshot, dead = report.counts, report.dead
     chosen = [each for each in snapshot.queues if queue in {None, each.name}]
     if queue is not None and not chosen:
         raise database.queue_not_found(queue, [each.name for each in snapshot.queues])
     if common.json:
         data = [_json_queue(each, snapshot, dead) for each in chosen]
-        output.print_json({**_json_head(snapshot, owner), "queues": data})
+        output.print_json({**_json_head(report), "queues": data})
         return
     rows = [(*row, _status(each)) for each in chosen for row in _group_rows(each, snapshot, dead)]
     head = (
@@ -184,7 +188,7 @@ def stats(common: GlobalOptions, queue: str | None) -> None:
         "",
     )
     output.echo(table(head, rows, right=" ".join(head[2:])))
-    output.echo(_footer(snapshot, owner))
+    output.echo(_footer(report))
 
 
 def _group_rows(
@@ -207,39 +211,41 @@ def _ages(count: QueueCount | GroupCount, snapshot: OfflineStats) -> tuple[str, 
     return age(_age(count.oldest_at, snapshot)), age(_age(count.due_at, snapshot))
 
 
-def _read_counts(common: GlobalOptions) -> tuple[OfflineStats, _DeadCounts, Owner | None]:
+def _read_counts(common: GlobalOptions) -> CountsReport:
     from embedq.broker.monitoring.counts_report import counts_report  # noqa: PLC0415
 
     view = database.open_reader(common)
     if isinstance(view, RemoteReader):
-        report = view.stored_counts()
-    else:
-        report = counts_report(view, view.path, view.signature)
-    return report.counts, report.dead, report.owner
+        return view.stored_counts()
+    return counts_report(view, view.path, view.signature)
 
 
 def _age(at: int | None, snapshot: OfflineStats) -> float | None:
     return None if at is None else max(0, snapshot.at_ms - at) / 1000
 
 
-def host_for_json(owner: Owner | None) -> dict[str, object] | None:
+def host_for_json(owner: Owner | None, machine: str = "") -> dict[str, object] | None:
     """Return the JSON description of the running host, or None."""
     if owner is None or not owner.alive:
         return None
-    return {"pid": owner.pid, "since": iso(owner.started_ms), "version": owner.version}
+    host = {"pid": owner.pid, "since": iso(owner.started_ms), "version": owner.version}
+    return {**host, "machine": machine} if machine else {**host}
 
 
-def host_text(owner: Owner | None) -> str:
+def host_text(owner: Owner | None, machine: str = "") -> str:
     """Describe the running host."""
     if owner is None or not owner.alive:
         return "no host"
+    if machine:
+        return f"host: process {owner.pid or 'unknown'} on {escape_controls(machine)}"
     process = "in another container" if owner.pid is None else f"{owner.pid}"
     since = "" if owner.started_ms is None else f", since {timestamp(owner.started_ms)}"
     return f"host: process {process}{since}"
 
 
-def _json_head(snapshot: OfflineStats, owner: Owner | None) -> dict[str, object]:
-    return {"at": iso(snapshot.at_ms), "exact": snapshot.exact, "host": host_for_json(owner)}
+def _json_head(report: CountsReport) -> dict[str, object]:
+    host = host_for_json(report.owner, report.machine)
+    return {"at": iso(report.counts.at_ms), "exact": report.counts.exact, "host": host}
 
 
 def _json_queue(queue: QueueCount, snapshot: OfflineStats, dead: _DeadCounts) -> dict[str, object]:
@@ -269,6 +275,7 @@ def _json_queue(queue: QueueCount, snapshot: OfflineStats, dead: _DeadCounts) ->
     }
 
 
-def _footer(snapshot: OfflineStats, owner: Owner | None) -> str:
+def _footer(report: CountsReport) -> str:
+    snapshot, host = report.counts, host_text(report.owner, report.machine)
     accuracy = "exact counts" if snapshot.exact else "approximate counts (the host was writing)"
-    return f"\n{timestamp(snapshot.at_ms)}, {accuracy}; {host_text(owner)}"
+    return f"\n{timestamp(snapshot.at_ms)}, {accuracy}; {host}"

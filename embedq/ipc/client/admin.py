@@ -23,6 +23,7 @@ from embedq.ipc.keys import ClientKeys, client_keys
 from embedq.ipc.rpc import OnProgress, admin_proxy
 from embedq.ipc.runtime_dir import HostInfo, check_user, find_host
 from embedq.limits import LIMITS, Limits
+from embedq.support.database_url import hide_password, is_postgres_url, without_credentials
 
 HOST_TIMEOUT_S: Final = 30.0
 
@@ -42,7 +43,7 @@ def connect_admin(
     forked child must open its own connection.
 
     Args:
-        address: A database path or `tcp://host:port`.
+        address: A database path, a PostgreSQL URL or `tcp://host:port`.
         keys: For TCP, the client's secret key file, a folder that contains one, or `env:NAME`.
         host_timeout: Seconds to wait for a host, initially and during a failover.
         name: The client name shown in the host's events.
@@ -56,7 +57,9 @@ def connect_admin(
         InsecurePermissions: Other users can access the keys.
     """
     endpoint = os.fspath(address)
-    remote = _remote_host(endpoint, keys)
+    url = hide_password(endpoint, "endpoint") if is_postgres_url(endpoint) else None
+    endpoint = url or endpoint
+    remote = None if url else _remote_host(endpoint, keys)
     if remote is None:
         check_user(endpoint)
     token = os.urandom(16)
@@ -67,6 +70,7 @@ def connect_admin(
         lambda: hello,
         host_timeout=host_timeout,
         max_bytes=limits.batch_bytes + protocol.OVERHEAD,
+        url=url,
     )
 
     def invoke(method: str, args: bytes, idempotent: bool, progress: OnProgress | None) -> bytes:  # noqa: FBT001
@@ -122,8 +126,8 @@ def _load_keys(endpoint: str, keys: str | os.PathLike[str] | None) -> ClientKeys
 
 def _invalid_endpoint(endpoint: str) -> InvalidOption:
     return InvalidOption(
-        f"invalid endpoint {endpoint!r}",
-        hint="use the path of a local database file, or tcp://host:port",
+        f"invalid endpoint {without_credentials(endpoint)!r}",
+        hint="use the path of a local database file, a PostgreSQL URL, or tcp://host:port",
         argument="endpoint",
     )
 
@@ -132,7 +136,7 @@ def _no_host(endpoint: str, error: NoHost) -> NoHost:
     """Add the endpoint and the name of the option to a NoHost error."""
     if is_address(endpoint):
         return NoHost(error.message, hint=f"{error.hint}; the `endpoint` option sets the address")
-    if "pid" in error.details:  # there is a host, but it does not respond
+    if "pid" in error.details or is_postgres_url(endpoint):  # it already states the cause
         return error
     suffix = "" if Path(endpoint).exists() else ", and the file does not exist"
     details: dict[str, Any] = {"path": endpoint}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Collection, Iterator
-from functools import partial
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
 
 from embedq.clock import Clock, SystemClock
@@ -16,9 +15,10 @@ from embedq.storage.database import Connection, ServerError
 from embedq.storage.postgres import election, schema
 from embedq.storage.postgres.connection import PostgresConnection
 from embedq.storage.postgres.readers import ConnectionPool
+from embedq.storage.read import browse
 from embedq.storage.read.interrupted import INTERRUPTED
 from embedq.storage.read.standalone import StandaloneReader
-from embedq.support.database_url import hide_password
+from embedq.support.database_url import hide_password, with_password
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -32,6 +32,24 @@ WITH delivery AS NOT MATERIALIZED (
     CASE WHEN lost THEN decode('{INTERRUPTED.encode().hex()}','hex') ELSE error END AS error
   FROM (SELECT *,ended IS NULL AND coalesce(session,0) NOT IN ({{}}) AS lost FROM delivery) d)
 """  # only constants and integers are interpolated
+
+
+class _SharedPool:
+    """The connections of all readers of a URL, which are closed when the last one is collected."""
+
+    def __init__(self, url: str) -> None:
+        self._pool = ConnectionPool(url)
+        weakref.finalize(self, self._pool.close)
+
+    def read(self, query: Callable[[Any], T]) -> T:
+        try:
+            return self._pool.read(query)
+        except ServerError as error:
+            raise error.translated from None
+
+
+#: The dashboard creates a reader for each request, and only the garbage collector frees it.
+_pools: weakref.WeakValueDictionary[str, _SharedPool] = weakref.WeakValueDictionary()
 
 
 class PostgresReader(StandaloneReader):
@@ -48,16 +66,19 @@ class PostgresReader(StandaloneReader):
     ) -> None:
         self.path = hide_password(url)
         self._running_sessions = running_sessions
-        pool = ConnectionPool(self.path)
-        weakref.finalize(self, pool.close)
-        run = partial(_read, pool)
+        run = _pools.setdefault(with_password(self.path), _SharedPool(self.path)).read
         self.meta, origin = run(_identify)
         super().__init__(run, MessageIds(self.meta["store_key"]), clock or SystemClock(), origin)
 
     def signature(self) -> object:
-        """Return a value that changes with each commit to any database of the server."""
-        query = "SELECT CAST(pg_current_snapshot() AS TEXT)"
-        return self.read(lambda db: db.execute(query).fetchone())
+        """Return a value that changes with each host, and with each commit while there is one."""
+
+        def read(db: Connection) -> object:
+            if election.current_host(cast("PostgresConnection", db)) is None:
+                return self.identity, browse.epoch(db)
+            return db.execute("SELECT CAST(pg_current_snapshot() AS TEXT)").fetchone()
+
+        return self.read(read)
 
     def read_status(
         self, query: Callable[Concatenate[Connection, P], T], /, *args: P.args, **kwargs: P.kwargs
@@ -92,13 +113,6 @@ class _WithView:
 
     def stream(self, query: str, parameters: Any) -> Iterator[Any]:  # noqa: ANN401
         return self._db.stream(self._extend(query), parameters)
-
-
-def _read(pool: ConnectionPool, query: Callable[[Any], T]) -> T:
-    try:
-        return pool.read(query)
-    except ServerError as error:
-        raise error.translated from None
 
 
 def _identify(db: PostgresConnection) -> tuple[dict[str, Any], int]:

@@ -11,6 +11,7 @@ from embedq.app.worker_info import activity_of
 from embedq.broker.monitoring.running import ProcessActivity
 from embedq.errors import EmbedqError, HostGone, NoHost, StoreClosed
 from embedq.metrics import render
+from embedq.support.database_url import is_postgres_url
 from embedq.web.context import Context
 
 
@@ -25,9 +26,16 @@ def workers(context: Context) -> Response:
 
 
 def metrics(context: Context) -> Response:
-    """Return the Prometheus metrics."""
-    snapshot = context.snapshot
-    body, content_type = render(snapshot.backend, context.source.path, snapshot.stats)
+    """Return the Prometheus metrics, or only `embedq_up 0` if PostgreSQL is unavailable."""
+    path = context.source.path
+    try:
+        snapshot = context.snapshot
+    except EmbedqError:
+        if not is_postgres_url(path):
+            raise
+        body, content_type = render(None, path)
+    else:
+        body, content_type = render(snapshot.backend, path, snapshot.stats)
     return Response(body, media_type=content_type)
 
 
