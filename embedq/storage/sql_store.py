@@ -132,7 +132,8 @@ class SqlStore(ABC):
         execute = self._execute
         execute(sql.BEGIN)
         tx = self._tx
-        if len(batch) == 1 and not self._exact and (pages := batch[0].execute_alone(tx)):
+        is_alone = len(batch) == 1 and not self._exact and tx.postponed is None
+        if is_alone and (pages := batch[0].execute_alone(tx)):
             execute(sql.COMMIT)
             return pages
         self._commits += 1

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 
 from embedq.limits import LIMITS
 from embedq.storage.catalogue import Catalogue
-from embedq.storage.database import Connection
+from embedq.storage.database import Connection, Cursor
 from embedq.storage.workflow_tracker import WorkflowTracker
 
 
@@ -32,6 +33,8 @@ class Transaction:
         self.attempts_kept = LIMITS.attempts_kept
         #: Whether the database can number new messages itself, from the highest seq.
         self.has_rowids = True
+        #: If reading a result takes a round trip, the calls that `receive` has postponed.
+        self.postponed: list[Callable[[], object]] | None = None
         #: The value of `delivery.closed` for the current commit.
         self.closing = 0
         #: The highest session id assigned. The ids of removed sessions are not reused.
@@ -40,6 +43,15 @@ class Transaction:
         self.unused_sessions: set[int | None] = set()
         #: The cache of `session_name`. Opening a session, which can rename it, clears the cache.
         self.session_names: dict[int | None, str | None] = {}
+
+    def receive(
+        self, cursors: Iterable[Cursor], receiver: Callable[[Iterable[Cursor]], object]
+    ) -> None:
+        """Run statements now, and pass their cursors to `receiver`, possibly after the commit."""
+        if self.postponed is None:
+            receiver(cursors)
+        else:
+            self.postponed.append(partial(receiver, list(cursors)))
 
     def session_name(self, session: int | None) -> str | None:
         """Return the name of a session, or None if it does not exist."""

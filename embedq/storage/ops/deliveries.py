@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import cache
 from typing import NamedTuple
 
@@ -9,11 +10,12 @@ import msgspec
 
 from embedq.lifecycle import Outcome
 from embedq.storage import statements as sql, tail
+from embedq.storage.database import Cursor
 from embedq.storage.dialect import replace
 from embedq.storage.fanout import deletion_candidates
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.job_failures import record_failure
-from embedq.storage.ops.messages import PutPlain, PutRows, delete_messages, delete_settled
+from embedq.storage.ops.messages import PutPlain, PutRows, delete_settled, request_deletion
 from embedq.storage.read import queries
 from embedq.storage.rows import Stored
 from embedq.storage.statements import placeholders
@@ -127,7 +129,9 @@ class Start(Op):
         counter, closing = self.counter + len(fresh), tx.closing_of(self.group)
         for number, again in enumerate(self.again, counter):
             seq, attempt, crashes, error, outcome = again
-            record_failure(tx, self.group, seq, self.started, error or outcome, (1, attempt - 1))
+            if attempt > 1:  # otherwise the message was only released
+                cause = error or outcome
+                record_failure(tx, self.group, seq, self.started, cause, (1, attempt - 1))
             tx.execute(
                 CLOSE_EARLIER,
                 {
@@ -147,7 +151,10 @@ class Start(Op):
         if self.reads:
             # Reading here loads the pages into the writer's cache, where the ack will need them.
             seqs = [*fresh, *[again.seq for again in self.again]] if self.again else fresh
-            self.messages = queries.messages(tx.connection, seqs)
+            tx.receive(queries.select_messages(tx.connection, seqs), self._set_messages)
+
+    def _set_messages(self, cursors: Iterable[Cursor]) -> None:
+        self.messages = queries.fetch_messages(cursors)
 
     def execute_alone(self, tx: Transaction) -> int:
         """Open a single first delivery and read its message."""
@@ -179,6 +186,12 @@ class Ack(Op):
     def execute(self, tx: Transaction) -> None:
         execute_acks(tx, [self])
 
+    def count_removed(self, cursors: Iterable[Cursor]) -> None:
+        """Set the result from the cursors of `request_deletion`."""
+        self.removed = 0
+        for cursor in cursors:
+            self.removed += cursor.rowcount
+
     def execute_alone(self, tx: Transaction) -> int:
         """Delete a single message that no other group, history or workflow needs."""
         if len(self.seqs) != 1 or self.group not in tx.catalogue.sole or tx.workflows.queues:
@@ -203,7 +216,7 @@ def execute_acks(tx: Transaction, ops: list[Ack]) -> None:
     seqs = first.seqs if len(ops) == 1 else [seq for op in ops for seq in op.seqs]
     tx.note_settled(first.group, seqs)
     if first.group in tx.catalogue.sole:
-        first.removed = delete_messages(tx, seqs)
+        tx.receive(request_deletion(tx, seqs), first.count_removed)
         return
     closing = tx.closing_of(first.group)
     for size, part in sql.in_chunks(seqs):

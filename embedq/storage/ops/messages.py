@@ -10,6 +10,7 @@ import msgspec
 
 from embedq.errors import StoreCorrupt
 from embedq.storage import statements as sql
+from embedq.storage.database import Cursor
 from embedq.storage.dialect import json_list, listed, lookup
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.read import jobs as job_queries
@@ -214,15 +215,20 @@ DELETE_DELIVERIES_BETWEEN = "DELETE FROM delivery WHERE seq BETWEEN ? AND ?"
 
 def delete_messages(tx: Transaction, seqs: list[int]) -> int:
     """Delete messages and their deliveries. Return the number of messages deleted."""
+    return sum(cursor.rowcount for cursor in request_deletion(tx, seqs))
+
+
+def request_deletion(tx: Transaction, seqs: list[int]) -> list[Cursor]:
+    """Like `delete_messages`, but return the cursors that count the messages."""
     if sql.is_run(seqs):
         ends = (seqs[0], seqs[-1])
         tx.execute(DELETE_DELIVERIES_BETWEEN, ends)
-        return tx.execute(DELETE_MESSAGES_BETWEEN, ends).rowcount
-    removed = 0
+        return [tx.execute(DELETE_MESSAGES_BETWEEN, ends)]
+    cursors = []
     for size, part in sql.in_chunks(seqs):
-        removed += tx.execute(delete_messages_in(size), part).rowcount
+        cursors.append(tx.execute(delete_messages_in(size), part))
         tx.execute(delete_deliveries_in(size), part)
-    return removed
+    return cursors
 
 
 @cache

@@ -295,15 +295,26 @@ class PostgresConnection:
         self._is_busy = False
         return cursor
 
+    def end_snapshot(self) -> None:
+        """Commit a read-only transaction without waiting. The next `wait` reads the response."""
+        if len(self._prepared) > _MAX_PREPARED:
+            self.execute(COMMIT)
+        else:
+            self._queue(COMMIT, ())
+            self._send(wait=False)
+
     def wait(self) -> None:
         """Send the queued statements and read their results. Raises the first error."""
+        self._send(wait=True)
+
+    def _send(self, *, wait: bool) -> None:
         self._begin_call()
         try:
             self._pg.pipeline_sync()
             self._pending.append(None)
             while self._pg.flush():
                 self._poll(select.POLLIN | select.POLLOUT)
-            error = self._read_results()
+            error = self._read_results() if wait else None
         except self._driver.OperationalError as failure:
             self._fail(str(failure))
         self._is_busy = False
@@ -368,6 +379,8 @@ class PostgresConnection:
         self.abandon("it was closed")
         if not self._closed:
             self._closed = True
+            with suppress(self._driver.OperationalError):
+                self._pg.consume_input()  # with unread data, the server would log a reset
             self._driver.close()
 
     def forked_in_child(self) -> None:

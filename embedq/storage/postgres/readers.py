@@ -9,7 +9,6 @@ from typing import Final, TypeVar
 
 from embedq.storage.database import ServerError
 from embedq.storage.postgres.connection import PostgresConnection
-from embedq.storage.statements import COMMIT
 
 T = TypeVar("T")
 
@@ -33,7 +32,7 @@ class ConnectionPool:
         def in_snapshot(connection: PostgresConnection) -> T:
             connection.execute(BEGIN_SNAPSHOT)
             result = query(connection)
-            connection.execute(COMMIT)
+            connection.end_snapshot()
             return result
 
         return self.run(in_snapshot)

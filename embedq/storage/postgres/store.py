@@ -192,6 +192,7 @@ class PostgresStore(SqlStore):
             if self._stopped is not None:
                 self.refused += 1
                 raise self._stopped
+            postponed = self._tx.postponed = []
             try:
                 self._commit_group(batch)
             except Exception as error:
@@ -200,6 +201,8 @@ class PostgresStore(SqlStore):
                 with suppress(ServerError):  # the server would soon end an idle transaction
                     self._roll_back()
                 raise
+            for receive in postponed:
+                receive()
 
     def put(self, op: PutPlain) -> bool:
         """Commit one plain put."""

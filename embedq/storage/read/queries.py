@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import repeat
 
 from embedq.limits import LIMITS
 from embedq.storage import statements as sql
-from embedq.storage.database import Connection
+from embedq.storage.database import Connection, Cursor
 from embedq.storage.read import ranges
 from embedq.storage.rows import (
     Chunk,
@@ -212,13 +212,23 @@ def open_among(connection: Connection, group: int, epoch: int, seqs: list[int]) 
 
 def messages(connection: Connection, seqs: Sequence[int]) -> list[Stored]:
     """Implement `Store.messages`."""
-    wanted = list(seqs)
-    if sql.is_run(wanted):
-        ends = (wanted[0], wanted[-1])
-        return _stored(connection.execute(sql.SELECT_MESSAGES_BETWEEN, ends).fetchall())
+    return fetch_messages(select_messages(connection, list(seqs)))
+
+
+def select_messages(connection: Connection, seqs: list[int]) -> Iterator[Cursor]:
+    """Run the queries for some messages, each when its cursor is requested."""
+    if sql.is_run(seqs):
+        yield connection.execute(sql.SELECT_MESSAGES_BETWEEN, (seqs[0], seqs[-1]))
+    else:
+        for size, part in sql.in_chunks(seqs):
+            yield connection.execute(sql.select_messages(size), part)
+
+
+def fetch_messages(cursors: Iterable[Cursor]) -> list[Stored]:
+    """Return the messages that `select_messages` has selected."""
     found: list[Stored] = []
-    for size, part in sql.in_chunks(wanted):
-        found += _stored(connection.execute(sql.select_messages(size), part).fetchall())
+    for cursor in cursors:
+        found += _stored(cursor.fetchall())
     return found
 
 
