@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from embedq.storage import statements as sql
-from embedq.storage.dialect import RETURNING_ID, greatest
+from embedq.storage.dialect import RETURNING_ID, either, greatest
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.messages import PutPlain, PutRows
 
@@ -20,6 +20,8 @@ SESSION_ADD = (
     f"{RETURNING_ID}"
 )
 SESSION_RESUME = "UPDATE session SET name=?,epoch=?,opened=?,awaited=? WHERE id=?"
+#: See `SESSION_SAVE_RESULTS`.
+_APPLY_RESULTS: Final = either("SELECT 1", "SELECT apply_request_log()")
 SESSION_EXPIRE_TOKENS = (
     "UPDATE session SET token=NULL,requests=NULL WHERE token IS NOT NULL AND epoch<? AND opened<?"
 )
@@ -43,6 +45,7 @@ class OpenSession(Op, msgspec.Struct):
     def execute(self, tx: Transaction) -> None:
         self.requests = b""
         tx.session_names.clear()
+        tx.execute(_APPLY_RESULTS)
         values = (self.name, tx.epoch, self.opened, self.awaited)
         if self.token is not None:
             tx.execute(SESSION_EXPIRE_TOKENS, (tx.epoch - 1, self.opened - SESSION_TTL_MS))
@@ -97,7 +100,10 @@ class RemoveSessions(Op, msgspec.Struct):
         self.removed = sum(tx.execute(SESSION_REMOVE_ENDED, row).rowcount for row in rows)
 
 
-SESSION_SAVE_RESULTS = "UPDATE session SET requests=? WHERE id=? AND token IS NOT NULL"
+#: PostgreSQL appends the results to a log, which must be applied before a session is opened.
+SESSION_SAVE_RESULTS = either(
+    "UPDATE session SET requests=? WHERE id=? AND token IS NOT NULL", "SELECT log_requests(?,?)"
+)
 
 
 class SavePutResults(Op):

@@ -30,6 +30,7 @@ _FLAGS: Final = frozenset(
 #: Most rows are deleted soon, so vacuuming must not wait for a large part of a large table.
 _STORAGE: Final = "autovacuum_vacuum_scale_factor=0.02, autovacuum_vacuum_cost_delay=0"
 _SECRET_BYTES: Final = 32
+REQUEST_LOG_ROWS: Final = 1_000
 
 _ADDITIONS: Final = (
     # A column of SQLite can have values of any type. See `dialect.META_BLOB`.
@@ -52,6 +53,37 @@ BEGIN
   PERFORM FROM meta WHERE key='epoch' AND value=expected FOR SHARE;
   IF NOT FOUND THEN
     RAISE 'another process has become the host' USING ERRCODE='{DEPOSED}';
+  END IF;
+END $$""",
+    # New values of `session.requests`. While any transaction on the server is open, an update of
+    # that row for each put would have to skip the row versions of all earlier puts.
+    f"""CREATE TABLE request_log (
+  id       BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+  session  BIGINT NOT NULL,
+  requests BYTEA NOT NULL
+) WITH ({_STORAGE})""",
+    # The setting is the position below which all rows are deleted. A rollback also restores it.
+    """CREATE FUNCTION apply_request_log() RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  applied BIGINT = coalesce(nullif(current_setting('embedq.applied',TRUE),''),'0');
+  latest RECORD;
+BEGIN
+  FOR latest IN SELECT DISTINCT ON (session) session,requests FROM request_log
+    WHERE id>applied ORDER BY session,id DESC
+  LOOP
+    UPDATE session SET requests=latest.requests WHERE id=latest.session AND token IS NOT NULL;
+  END LOOP;
+  DELETE FROM request_log WHERE id>applied;
+  PERFORM set_config('embedq.applied',CAST(nextval('request_log_id_seq') AS TEXT),FALSE);
+END $$""",
+    f"""CREATE FUNCTION log_requests(results BYTEA, owner BIGINT) RETURNS void
+LANGUAGE plpgsql AS $$
+DECLARE
+  added BIGINT;
+BEGIN
+  INSERT INTO request_log(session,requests) VALUES (owner,results) RETURNING id INTO added;
+  IF added%{REQUEST_LOG_ROWS}=0 THEN
+    PERFORM apply_request_log();
   END IF;
 END $$""",
     "CREATE FUNCTION to_blob(BYTEA) RETURNS BYTEA LANGUAGE sql IMMUTABLE RETURN $1",
