@@ -1,0 +1,126 @@
+"""Compare the applications' journal with an audit of what PostgreSQL has committed."""
+
+import json
+from collections import Counter, defaultdict
+from itertools import pairwise
+from pathlib import Path
+from typing import NamedTuple
+
+#: Triggers record each stored message and each host in the transaction that writes it.
+#: While `audit.unlock` names a session, its next put loses the lock and waits for another host.
+AUDIT = """
+CREATE SCHEMA audit;
+CREATE TABLE audit.message (seq BIGINT, body BYTEA, backend INTEGER, epoch BIGINT);
+CREATE TABLE audit.host (machine TEXT);
+CREATE TABLE audit.unlock (backend BIGINT);
+CREATE FUNCTION audit.epoch() RETURNS BIGINT LANGUAGE sql
+RETURN (SELECT value FROM embedq.meta WHERE key='epoch');
+CREATE FUNCTION audit.on_message() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$
+DECLARE
+  epoch BIGINT = audit.epoch();
+BEGIN
+  IF pg_backend_pid() IN (SELECT backend FROM audit.unlock) THEN
+    PERFORM pg_advisory_unlock_all();
+    WHILE audit.epoch()=epoch LOOP
+      PERFORM pg_sleep(0.05);
+    END LOOP;
+  END IF;
+  INSERT INTO audit.message VALUES (NEW.seq,NEW.body,pg_backend_pid(),audit.epoch());
+  RETURN NULL;
+END $$;
+CREATE FUNCTION audit.on_host() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$
+BEGIN
+  INSERT INTO audit.host VALUES (NEW.machine);
+  RETURN NULL;
+END $$;
+CREATE TRIGGER audit AFTER INSERT ON embedq.msg FOR EACH ROW EXECUTE FUNCTION audit.on_message();
+CREATE TRIGGER audit AFTER UPDATE OF backend ON embedq.host
+FOR EACH ROW EXECUTE FUNCTION audit.on_host();
+"""
+POOLS = ("thread", "process")
+
+
+class Entry(NamedTuple):
+    at: float
+    machine: str
+    event: str
+    kind: str
+    tag: str
+    id: str
+
+
+class Journal:
+    def __init__(self):
+        Path("journal").touch()
+        self._file = Path("journal").open("rb")  # noqa: SIM115
+        self._partial = b""
+        self._entries = []
+
+    def since(self, start=0.0):
+        *lines, self._partial = (self._partial + self._file.read()).split(b"\n")
+        self._entries += [Entry(*json.loads(line)) for line in lines]
+        return [each for each in self._entries if each.at >= start]
+
+    def idle(self, machines, start):
+        """Return the producers and consumers that have done nothing since `start`."""
+        entries = self.since(start)
+        active = {(each.machine, each.kind) for each in entries if each.event == "ran"}
+        active |= {(each.machine, "producer") for each in entries if each.event == "confirmed"}
+        active |= {("any", kind) for _, kind in active}
+        expected = {(name, kind) for name in machines for kind in ("producer", *POOLS)}
+        return sorted((expected | {("any", "tick")}) - active)
+
+    def pause(self, machines, start, end):
+        """Return the longest time without a put on one of `machines`, or without a job in a pool."""
+        times = defaultdict(list)
+        for each in self.since(start):
+            if each.machine in machines and each.event == "confirmed":
+                times[each.machine].append(each.at)
+            elif each.event == "ran":
+                times[each.kind].append(each.at)
+        return max(
+            later - earlier
+            for key in (*machines, *POOLS)
+            for earlier, later in pairwise(sorted([start, *times[key], end]))
+        )
+
+    def unfinished(self):
+        """Return the confirmed jobs that have not run."""
+        entries = self.since()
+        ran = {each[3:] for each in entries if each.event == "ran"}
+        return [each for each in entries if each.event == "confirmed" and each[3:] not in ran]
+
+    def missed_ticks(self):
+        ticks = {int(each.tag) for each in self.since() if each.kind == "tick"}
+        return sorted(set(range(min(ticks), max(ticks))) - ticks)
+
+
+def deposed_commits(query):
+    rows = query("SELECT epoch FROM audit.message GROUP BY 1 HAVING count(DISTINCT backend)>1")
+    return [f"a deposed host committed in epoch {epoch}" for (epoch,) in rows]
+
+
+def problems(journal, query):
+    """Yield each violated guarantee. The producers must have finished."""
+    entries = journal.since()
+    yield from deposed_commits(query)
+    yield from (f"lost: {each}" for each in journal.unfinished())
+    yield from (f"tick {each} did not fire" for each in journal.missed_ticks())
+    yield from (f"permanent error: {each}" for each in entries if each.event == "failed")
+    yield from (f"dead letter: {row}" for row in query("SELECT * FROM embedq.dead"))
+
+    messages = query("SELECT seq,body FROM audit.message")
+    calls = [json.loads(body) for _, body in messages]
+    stored = Counter(call["args"][0] for call in calls if call["job"] != "tick")
+    yield from (f"{tag} was stored {n} times" for tag, n in stored.items() if n > 1)
+    seqs = Counter(seq for seq, _ in messages)
+    yield from (f"seq {seq} was used {n} times" for seq, n in seqs.items() if n > 1)
+
+    put = {each.tag for each in entries if each.event == "putting"}
+    ids = defaultdict(set)
+    for each in entries:
+        if each.event in {"confirmed", "ran"}:
+            ids[each.kind, each.tag].add(each.id)
+            if each.kind != "tick" and not (stored[each.tag] and each.tag.split("/")[0] in put):
+                yield f"not stored, or never put: {each}"
+    yield from (f"{key} has the ids {found}" for key, found in ids.items() if len(found) > 1)

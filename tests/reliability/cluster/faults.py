@@ -1,0 +1,256 @@
+"""Run an application on three machines, inject faults one at a time, and check the guarantees.
+
+`run_faults` starts this module as a program in new namespaces, where it prints a `Report`.
+"""
+
+import json
+import os
+import signal
+import sys
+import time
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from embedq import Broker
+from tests.polling import wait_until
+from tests.processes import PYTHONPATH, TIMEOUT_S, run
+from tests.reliability.cluster import checker
+from tests.reliability.cluster.database import PASSWORD, Database
+from tests.reliability.cluster.network import Machine, create_bridge
+from tests.spark.machines import ISOLATED
+
+APPLICATION = Path(__file__).with_name("application.py")
+#: Long enough for a host and a client to give each other up.
+DISCONNECTED_S = 6.0
+poll = partial(wait_until, interval=0.1)
+
+
+class Outcome(NamedTuple):
+    fault: str
+    pause_s: float
+    unexplained_hosts: int
+
+
+class Report(NamedTuple):
+    outcomes: list[Outcome]
+    problems: list[str]
+    confirmed: int
+    retryable_errors: int
+
+
+class Cluster:
+    def __init__(self):
+        create_bridge()
+        self.database = Database()
+        self.machines = [Machine(f"app{n}", 10 + n) for n in (1, 2, 3)]
+        self.journal = checker.Journal()
+        self.processes = {}
+        create = [sys.executable, "-m", __spec__.name, "--create"]
+        assert self.machines[0].start(create, EMBEDQ_PATH=self.database.url).wait(TIMEOUT_S) == 0
+        self.query(checker.AUDIT)
+        for machine in self.machines:
+            self.start(machine)
+        self.wait_for_work(self.machines)
+
+    def query(self, statement):
+        return self.database.primary.query(statement)
+
+    def start(self, machine):
+        command = [sys.executable, APPLICATION]
+        self.processes[machine] = machine.start(command, EMBEDQ_PATH=self.database.url)
+
+    def stop(self, machine, number):
+        process = self.processes.pop(machine)
+        process.send_signal(number)
+        code = process.wait(TIMEOUT_S)
+        assert number == signal.SIGKILL or code == 0, f"{machine.name} exited with {code}"
+
+    def host(self):
+        [(name,)] = self.query("SELECT machine FROM embedq.host")
+        return next(each for each in self.machines if each.name == name)
+
+    def others(self, machine):
+        return [each for each in self.machines if each is not machine]
+
+    def count_hosts(self):
+        return self.query("SELECT count(*) FROM audit.host")[0][0]
+
+    def wait_for_work(self, machines, after_s=0.0):
+        """Wait until every producer and consumer of `machines` has worked from now on."""
+        idle = partial(self.journal.idle, [m.name for m in machines], time.monotonic() + after_s)
+
+        def has_resumed():
+            for machine, process in self.processes.items():
+                assert process.poll() is None, f"{machine.name} exited with {process.returncode}"
+            return not idle()
+
+        try:
+            poll(has_resumed)
+        except AssertionError as error:
+            raise AssertionError(f"did not resume: {idle()}: {error}") from None
+
+    def inject(self, name):
+        fault, target, new_hosts = FAULTS[name]
+        host, hosts = self.host(), self.count_hosts()
+        victim = host if target == "host" else self.others(host)[hosts % 2]
+        start = time.monotonic()
+        healthy = fault(self, victim)
+        self.wait_for_work(self.machines)
+        pause_s = self.journal.pause([each.name for each in healthy], start, time.monotonic())
+        return Outcome(name, round(pause_s, 2), self.count_hosts() - hosts - new_hosts)
+
+    def finish(self):
+        """Stop the producers, let the consumers finish, and return the violated guarantees."""
+        Path("finish").touch()
+        journal = self.journal
+        poll(lambda: sum(each.event == "finished" for each in journal.since()) == 3)
+        with suppress(AssertionError):  # reported below
+            poll(lambda: not (journal.unfinished() or journal.missed_ticks()))
+        found = list(checker.problems(journal, self.query))
+        for machine in self.machines:
+            self.stop(machine, signal.SIGTERM)
+            log = Path(f"{machine.name}.log").read_text()
+            found += [f"{machine.name} logged {x!r}" for x in (PASSWORD, "Traceback") if x in log]
+        return found
+
+
+# Each fault also repairs the cluster, and returns the machines whose pause is measured.
+
+
+def stop(cluster, victim, number):
+    cluster.stop(victim, number)
+    cluster.wait_for_work(cluster.others(victim))
+    cluster.start(victim)
+    return cluster.others(victim)
+
+
+def power_off(cluster, victim):
+    """Kill all processes of a machine, which does not close their connections."""
+    everything = [*cluster.others(victim), *cluster.database.machines]
+    victim.disconnect(everything)
+    victim.signal_all(signal.SIGKILL)
+    cluster.processes.pop(victim).wait(TIMEOUT_S)
+    cluster.wait_for_work(cluster.others(victim), DISCONNECTED_S)
+    victim.reconnect(everything)
+    cluster.start(victim)
+    return cluster.others(victim)
+
+
+def freeze(cluster, victim):
+    victim.signal_all(signal.SIGSTOP)
+    cluster.wait_for_work(cluster.others(victim), DISCONNECTED_S)
+    victim.signal_all(signal.SIGCONT)
+    return cluster.others(victim)
+
+
+def partition(cluster, victim, *, peers, postgres):
+    unreachable = cluster.others(victim) * peers + cluster.database.machines * postgres
+    victim.disconnect(unreachable)
+    # A host that still reaches PostgreSQL keeps its lock, so the others wait for the network.
+    working = cluster.others(victim) if postgres else [victim]
+    cluster.wait_for_work(working, DISCONNECTED_S)
+    victim.reconnect(unreachable)
+    return cluster.others(victim)
+
+
+def restart_postgres(cluster, _, number):
+    cluster.database.primary.stop(number)
+    cluster.database.primary.start()
+    cluster.database.wait_for_standby()
+    return cluster.machines
+
+
+def promote(cluster, _, *, hang):
+    failed = cluster.database.primary
+    if hang:  # its kernel still acknowledges every packet
+        failed.machine.signal_all(signal.SIGSTOP)
+    else:
+        failed.kill()
+    cluster.database.promote()
+    cluster.wait_for_work(cluster.machines, 1.0)
+    failed.kill()
+    cluster.database.replace_standby()
+    return cluster.machines
+
+
+def lose_lock(cluster, victim):
+    """Release the lock in the middle of a commit, as a proxy could, and let another host start."""
+    other = cluster.others(victim)[0]
+    cluster.stop(other, signal.SIGKILL)
+    hosts = cluster.count_hosts()
+    cluster.query("INSERT INTO audit.unlock SELECT backend FROM embedq.host")
+    poll(lambda: not cluster.query("SELECT 1 FROM pg_locks WHERE locktype='advisory'"))
+    cluster.start(other)
+    poll(lambda: cluster.count_hosts() > hosts)
+    cluster.wait_for_work([victim])
+    cluster.query("DELETE FROM audit.unlock")
+    return cluster.others(other)
+
+
+#: The function, the machine that it receives, and the expected number of new hosts.
+FAULTS = {
+    "kill-host": (partial(stop, number=signal.SIGKILL), "host", 1),
+    "kill-client": (partial(stop, number=signal.SIGKILL), "client", 0),
+    "stop-host": (partial(stop, number=signal.SIGTERM), "host", 1),
+    "power-off-host": (power_off, "host", 1),
+    "freeze-host": (freeze, "host", 1),
+    "freeze-client": (freeze, "client", 0),
+    "isolate-host": (partial(partition, peers=True, postgres=True), "host", 1),
+    "isolate-client": (partial(partition, peers=True, postgres=True), "client", 0),
+    "host-without-postgres": (partial(partition, peers=False, postgres=True), "host", 1),
+    "host-without-clients": (partial(partition, peers=True, postgres=False), "host", 0),
+    "restart-postgres": (partial(restart_postgres, number=signal.SIGINT), "host", 1),
+    "crash-postgres": (partial(restart_postgres, number=signal.SIGQUIT), "host", 1),
+    "promote-standby": (partial(promote, hang=False), "host", 1),
+    "hang-primary": (partial(promote, hang=True), "host", 1),
+    "lose-lock": (lose_lock, "host", 1),
+}
+#: This step plants a bug, which the checks must detect.
+REMOVE_EPOCH_CHECK = "remove-epoch-check"
+_NO_CHECK = """
+CREATE OR REPLACE FUNCTION embedq.check_epoch(expected BIGINT) RETURNS void
+LANGUAGE plpgsql AS 'BEGIN END'
+"""
+
+
+def _run(steps):
+    cluster = Cluster()
+    outcomes, problems = [], []
+    try:
+        for step in steps:
+            print(time.strftime("%X"), step, file=sys.stderr, flush=True)
+            if step == REMOVE_EPOCH_CHECK:
+                cluster.query(_NO_CHECK)
+                continue
+            outcomes.append(cluster.inject(step))
+            print(outcomes[-1], file=sys.stderr, flush=True)
+            if problems := checker.deposed_commits(cluster.query):
+                break
+        else:
+            problems = cluster.finish()
+    except AssertionError as error:
+        problems.append(f"after {len(outcomes)} faults: {error}")
+    events = [each.event for each in cluster.journal.since()]
+    return Report(outcomes, problems, events.count("confirmed"), events.count("retryable"))
+
+
+def run_faults(folder, steps):
+    """Inject the named faults in order. The journal and all logs remain in `folder`."""
+    command = [*ISOLATED, sys.executable, "-m", __name__, *steps]
+    env = {**os.environ, "PYTHONPATH": PYTHONPATH}
+    log = folder / "faults.log"
+    with log.open("w") as errors:
+        timeout = TIMEOUT_S * (3 + len(steps))
+        done = run(command, cwd=folder, env=env, stdout=-1, stderr=errors, timeout=timeout)
+    assert done.returncode == 0, log.read_text()
+    outcomes, *rest = json.loads(done.stdout)
+    return Report([Outcome(*each) for each in outcomes], *rest)
+
+
+if __name__ == "__main__":
+    if sys.argv[1:] == ["--create"]:
+        with Broker():
+            sys.exit()
+    print(json.dumps(_run(sys.argv[1:])))
