@@ -49,6 +49,8 @@ _SETTINGS: Final = {
 }
 _MAX_PREPARED: Final = 400
 _POLL_MS: Final = 250
+#: After this many polls without data, check whether the server hangs with its connections open.
+_POLLS_PER_CHECK: Final = 16
 _STREAMED_ROWS: Final = 64
 
 # The values of libpq's enumerations, and the ids of PostgreSQL's types.
@@ -202,6 +204,7 @@ class PostgresConnection:
         self.epoch: int | None = None
         self._driver = driver.connect(parsed)
         self._pg = self._driver.pgconn
+        self._server_id: str | None = None
         self._socket = self._pg.socket
         self._prepared: dict[str, _Prepared] = {}
         self._names = count()
@@ -215,8 +218,9 @@ class PostgresConnection:
             self._pg.enter_pipeline_mode()
             values = {"search_path": f'"{self.schema}"', **_SETTINGS, **(settings or {})}
             calls = ",".join(["set_config(?,?,FALSE)"] * len(values))
-            self.execute(f"SELECT {calls}", [each for pair in values.items() for each in pair])
-            self.wait()
+            arguments = [each for pair in values.items() for each in pair]
+            cursor = self.execute(f"SELECT {driver.SERVER_ID},{calls}", arguments)
+            self._server_id = cursor.fetchone()[0]
         except BaseException:
             self.close()
             raise
@@ -353,9 +357,15 @@ class PostgresConnection:
     def _poll(self, events: int) -> None:
         poller = select.poll()
         poller.register(self._socket, events)
+        polls = 0
         while not poller.poll(_POLL_MS):
             if self.failure is not None:
                 raise self.failure
+            polls += 1
+            if polls % _POLLS_PER_CHECK == 0:
+                is_current = driver.is_current(parse_url(self.url), self._server_id)
+                if not (is_current or poller.poll(0)):
+                    self._fail(driver.NO_RESPONSE)
         self._pg.consume_input()
 
     def _begin_call(self) -> None:

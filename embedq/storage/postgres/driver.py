@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import select
 from contextlib import closing
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from embedq.errors import (
+    EmbedqError,
     InvalidOption,
     MissingExtra,
     StorageError,
@@ -24,9 +27,13 @@ if TYPE_CHECKING:
 OLDEST_SERVER: Final = 15
 #: Seconds after which either side gives up a connection on which the other side is silent.
 SILENCE_S: Final = 7
+#: Seconds in which a server must accept a connection, or respond to a trivial query.
+RESPONSE_S: Final = 3
+#: An expression that differs between servers, and between runs of a server.
+SERVER_ID: Final = "CAST(extract(epoch FROM pg_postmaster_start_time()) AS TEXT)"
 #: The URL can override these.
 _DEFAULTS: Final = {
-    "connect_timeout": "3",
+    "connect_timeout": str(RESPONSE_S),
     "fallback_application_name": "embedq",
     "keepalives_idle": "2",
     "keepalives_interval": "1",
@@ -42,6 +49,9 @@ _PERMANENT_FAILURES: Final = (
     "pg_hba.conf",
     "permission denied for database",
 )
+#: A server that refuses a connection for one of these reasons is running.
+_REFUSALS: Final = (*_PERMANENT_FAILURES, "too many", "slots are reserved")
+NO_RESPONSE: Final = "the server does not respond, or has been replaced"
 #: The exception class and hint by SQLSTATE, or by its first two characters.
 _ERRORS: Final[dict[str, tuple[type[StorageError], str]]] = {
     "53100": (StoreFull, "free disk space on the PostgreSQL server"),
@@ -56,6 +66,8 @@ _ERRORS: Final[dict[str, tuple[type[StorageError], str]]] = {
 }
 #: The addresses that lead to a server session of their own, although through a proxy.
 _session_proxies: set[str] = set()
+#: For each address, the host and port that accepted the latest connection.
+_latest_servers: dict[str, tuple[str, str]] = {}
 
 
 def connect(url: DatabaseUrl) -> psycopg.Connection[Any]:
@@ -87,16 +99,63 @@ def _connect(url: DatabaseUrl) -> psycopg.Connection[Any]:
     try:
         given = psycopg.conninfo.conninfo_to_dict(url.address)
         options: dict[str, Any] = {**_DEFAULTS, **given, **url.secrets, "client_encoding": "UTF8"}
-        return psycopg.connect(autocommit=True, prepare_threshold=None, **options)
+        options |= _server_order(options, _latest_servers.get(url.address))
+        connection = psycopg.connect(autocommit=True, prepare_threshold=None, **options)
     except psycopg.Error as error:
         reason = " ".join(str(error).split())
         is_temporary = isinstance(error, psycopg.OperationalError)
+    else:
+        _latest_servers[url.address] = connection.info.host, str(connection.info.port)
+        return connection
     # Raised here, because psycopg's exception refers to the connection and its password.
     message = f"cannot connect to {url.public}: {reason}"
     if is_temporary and not any(each in reason for each in _PERMANENT_FAILURES):
         raise StoreBusy(message, hint="check that PostgreSQL is running at this address")
     hint = "correct the URL; the database and the role must exist"
     raise InvalidOption(message, hint=hint, argument="path")
+
+
+def _server_order(options: dict[str, Any], first: tuple[str, str] | None) -> dict[str, str]:
+    """Move a server to the front of the list, so that a failed one delays only one connection."""
+    hosts, ports = (options.get(name, "").split(",") for name in ("host", "port"))
+    ports *= len(hosts) if len(ports) == 1 else 1
+    if first is None or len(hosts) == 1 or len(ports) != len(hosts) or "hostaddr" in options:
+        return {}
+    servers = sorted(
+        zip(hosts, ports, strict=True), key=lambda at: at not in {first, (first[0], "")}
+    )
+    return {"host": ",".join(at[0] for at in servers), "port": ",".join(at[1] for at in servers)}
+
+
+def _select(connection: psycopg.Connection[Any], url: DatabaseUrl, expression: str) -> str:
+    """Return the value of an expression. Raises StoreBusy unless the server responds promptly."""
+    pg, poller = connection.pgconn, select.poll()
+    value = None
+    try:
+        poller.register(pg.socket, select.POLLIN)
+        pg.send_query(f"SELECT {expression}".encode())
+        while True:
+            while pg.is_busy():
+                if not poller.poll(RESPONSE_S * 1000):
+                    raise lost_connection(url.public, NO_RESPONSE)
+                pg.consume_input()
+            if (result := pg.get_result()) is None:
+                break
+            value = result.get_value(0, 0) if result.ntuples else None
+    except connection.OperationalError as error:
+        raise lost_connection(url.public, str(error)) from None
+    if value is None:
+        raise lost_connection(url.public, pg.error_message.decode(errors="replace"))
+    return value.decode()
+
+
+def is_current(url: DatabaseUrl, server_id: str | None) -> bool:
+    """Return whether a new connection leads to the server that has this `SERVER_ID`."""
+    try:
+        with closing(_connect(url)) as connection:
+            return _select(connection, url, SERVER_ID) == server_id
+    except EmbedqError as error:
+        return any(each in error.message for each in _REFUSALS)
 
 
 def _check_server(connection: psycopg.Connection[Any], url: DatabaseUrl) -> None:
@@ -124,23 +183,15 @@ def _check_server(connection: psycopg.Connection[Any], url: DatabaseUrl) -> None
 
 def _shares_sessions(connection: psycopg.Connection[Any], url: DatabaseUrl) -> bool:
     """Return whether a pooler moves the connection between sessions, or lends them to others."""
-    import psycopg  # noqa: PLC0415
-
-    def session(of: psycopg.Connection[Any]) -> bytes | None:
-        result = of.execute("SELECT pg_backend_pid()").pgresult
-        return None if result is None else result.get_value(0, 0)
-
-    try:
-        first = session(connection)
-        if first == b"%d" % connection.info.backend_pid:  # a proxy reports a pid of its own
-            return False
-        with closing(_connect(url)) as other:
-            if session(connection) != first or session(other) == first:
-                return True
-        if session(connection) != first:
+    session = partial(_select, url=url, expression="pg_backend_pid()")
+    first = session(connection)
+    if first == str(connection.info.backend_pid):  # a proxy reports a pid of its own
+        return False
+    with closing(_connect(url)) as other:
+        if session(connection) != first or session(other) == first:
             return True
-    except psycopg.Error as error:
-        raise lost_connection(url.public, str(error)) from None
+    if session(connection) != first:
+        return True
     _session_proxies.add(url.address)
     return False
 
