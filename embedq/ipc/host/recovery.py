@@ -325,7 +325,8 @@ class SessionCleanup:
 
     def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
-        if not task.cancelled() and task.exception() is not None:
+        # After the loss of the store, the next host does this work.
+        if not (task.cancelled() or task.exception() is None or self._engine.store.is_lost):
             _log.error("cannot open or clean up an IPC session", exc_info=task.exception())
 
 

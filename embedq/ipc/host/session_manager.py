@@ -235,7 +235,8 @@ class SessionManager:
             return
         self._stop_timer(session)
         grace_s = self._grace_s
-        if session.recovering and session.table_path is None:
+        # To find the host in PostgreSQL, a local client may also have to wait for a timeout.
+        if session.recovering and (session.table_path is None or not self._engine.store.is_local):
             grace_s = max(grace_s, AWAITED_GRACE_S)
         deadline = self._loop.time() + grace_s
 
