@@ -162,31 +162,31 @@ def restart_postgres(cluster, _, number):
     return cluster.machines
 
 
-def promote(cluster, _, *, hang):
+def promote(cluster, _, number, *, power_off=False):
+    """Replace the primary. After SIGSTOP, its kernel still acknowledges every packet."""
     failed = cluster.database.primary
-    if hang:  # its kernel still acknowledges every packet
-        failed.machine.signal_all(signal.SIGSTOP)
-    else:
-        failed.kill()
+    if power_off:
+        failed.machine.disconnect(cluster.machines)
+    failed.machine.signal_all(number)
     cluster.database.promote()
     cluster.wait_for_work(cluster.machines, 1.0)
     failed.kill()
+    if power_off:
+        failed.machine.reconnect(cluster.machines)
     cluster.database.replace_standby()
     return cluster.machines
 
 
 def lose_lock(cluster, victim):
-    """Release the lock in the middle of a commit, as a proxy could, and let another host start."""
-    other = cluster.others(victim)[0]
-    cluster.stop(other, signal.SIGKILL)
+    """Release the lock in the middle of a commit, which continues once there is another host."""
     hosts = cluster.count_hosts()
     cluster.query("INSERT INTO audit.unlock SELECT backend FROM embedq.host")
     poll(lambda: not cluster.query("SELECT 1 FROM pg_locks WHERE locktype='advisory'"))
-    cluster.start(other)
-    poll(lambda: cluster.count_hosts() > hosts)
-    cluster.wait_for_work([victim])
     cluster.query("DELETE FROM audit.unlock")
-    return cluster.others(other)
+    victim.signal_all(signal.SIGSTOP)  # clients look for a host only when theirs is silent
+    poll(lambda: cluster.count_hosts() > hosts)
+    victim.signal_all(signal.SIGCONT)
+    return cluster.others(victim)
 
 
 #: The function, the machine that it receives, and the expected number of new hosts.
@@ -203,8 +203,9 @@ FAULTS = {
     "host-without-clients": (partial(partition, peers=True, postgres=False), "host", 0),
     "restart-postgres": (partial(restart_postgres, number=signal.SIGINT), "host", 1),
     "crash-postgres": (partial(restart_postgres, number=signal.SIGQUIT), "host", 1),
-    "promote-standby": (partial(promote, hang=False), "host", 1),
-    "hang-primary": (partial(promote, hang=True), "host", 1),
+    "kill-primary": (partial(promote, number=signal.SIGKILL), "host", 1),
+    "power-off-primary": (partial(promote, number=signal.SIGKILL, power_off=True), "host", 1),
+    "freeze-primary": (partial(promote, number=signal.SIGSTOP), "host", 1),
     "lose-lock": (lose_lock, "host", 1),
 }
 #: This step plants a bug, which the checks must detect.
