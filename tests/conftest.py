@@ -6,6 +6,7 @@ import os
 import shutil
 import signal
 import sys
+from contextlib import closing
 
 import hypothesis
 import pytest
@@ -19,6 +20,7 @@ from embedq.clock import VirtualClock
 from embedq.ipc.rpc import method_specs
 from tests import processes, released
 from tests.postgres import Server, find_programs
+from tests.storages import NAMES, SQLITE, Postgres
 
 IN_CI = bool(os.environ.get("CI"))
 
@@ -144,6 +146,45 @@ def postgres():
 def postgres_url(postgres):
     """The URL of a schema that does not exist yet."""
     return postgres.new_schema()
+
+
+@pytest.fixture(scope="session")
+def postgres_storage(postgres):
+    with closing(Postgres(postgres)) as storage:
+        yield storage
+
+
+@pytest.fixture(params=NAMES)
+def storage(request):
+    """Runs a test on SQLite and on PostgreSQL. See `tests.storages`."""
+    return SQLITE if request.param == "sqlite" else request.getfixturevalue("postgres_storage")
+
+
+@pytest.fixture
+def location(storage, path):
+    """The path or URL of an empty database."""
+    if storage.is_postgres:
+        with storage.database() as url:
+            yield url
+    else:
+        yield path
+
+
+@pytest.fixture
+def sandbox_storage(storage, monkeypatch):
+    """Makes a sandbox store its database in `storage`. It then records no messages."""
+
+    def open_store():
+        from embedq.storage.postgres.store import open_postgres_store
+
+        with storage.database() as url:
+            store = open_postgres_store(url, durability="normal")
+        store.recorded = {}
+        return store
+
+    if storage.is_postgres:
+        monkeypatch.setattr("embedq.testing.database.RecordingStore", open_store)
+    return storage
 
 
 @pytest.fixture(scope="session")

@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
-import sqlite3
 from dataclasses import dataclass, field, fields
 
+from embedq.storage.database import Connection
+from embedq.storage.dialect import either
+
+_DONE = either(
+    "json_extract(CAST(report AS TEXT),'$.done')",
+    "CAST(CAST(convert_from(report,'UTF8') AS json)->>'done' AS BIGINT)",
+)
 #: By table, a query for its rows and the number of leading columns that form their key.
 _QUERIES = {
     "job_queues": ("SELECT name FROM queue WHERE is_job", 1),
     "finished": ("SELECT seq,queue,state,attempts,expires,successor,result FROM job", 1),
     "steps": ("SELECT seq,name,finished,result FROM job_step", 2),
-    "progress": ("SELECT seq,json_extract(CAST(report AS TEXT),'$.done') FROM job_progress", 1),
-    "keys": ("SELECT seq,ifnull(q.name,queue),key FROM job_key LEFT JOIN queue q ON id=queue", 1),
+    "progress": (f"SELECT seq,{_DONE} FROM job_progress", 1),
+    "keys": ("SELECT seq,coalesce(name,'?'),key FROM job_key LEFT JOIN queue ON id=queue", 1),
     "schedules": ("SELECT name,last_tick,last_seq,paused FROM schedule", 1),
     "limits": ("SELECT id,limits FROM consumer_group WHERE limits IS NOT NULL", 1),
-    "usage": ("SELECT grp,expires,window,deliveries FROM rate_usage", 3),
+    "usage": ('SELECT grp,expires,"window",deliveries FROM rate_usage', 3),
 }
 Table = dict[tuple, tuple]
 
@@ -33,7 +39,7 @@ class JobTables:
     usage: Table = field(default_factory=dict)
 
     @classmethod
-    def read(cls, db: sqlite3.Connection) -> JobTables:
+    def read(cls, db: Connection) -> JobTables:
         return cls(
             **{
                 name: {row[:width]: row[width:] for row in db.execute(query)}

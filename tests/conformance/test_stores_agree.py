@@ -1,9 +1,8 @@
-"""The SQLite store matches the oracle under random sequences of operations."""
+"""The SQLite and PostgreSQL stores match the oracle under random sequences of operations."""
 
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
@@ -16,8 +15,9 @@ from hypothesis.stateful import run_state_machine_as_test
 
 from embedq.limits import LIMITS
 from embedq.storage.ops import Op, Release, Start
+from embedq.storage.postgres.store import open_postgres_store
 from embedq.storage.rows import DeliveryRow, GroupRow
-from embedq.storage.sqlite import SqliteStore, open_store
+from embedq.storage.sqlite import open_store
 from embedq.storage.store import Store
 from tests.conformance.job_machine import JobStoresAgree
 from tests.conformance.machine import StoresAgree
@@ -54,18 +54,17 @@ class OracleStores:
         return store.reopen()
 
 
-class SqliteStores:
-    """Creates stores in a folder that is emptied for each example."""
+class SqlStores:
+    """Creates stores in the database at a path or URL."""
 
-    def __init__(self, folder: Path) -> None:
-        shutil.rmtree(folder, ignore_errors=True)
-        folder.mkdir()
-        self._path = folder / "store.db"
+    def __init__(self, location: Path | str) -> None:
+        self._location = location
 
-    def make_store(self) -> SqliteStore:
-        return open_store(self._path, durability="normal", limits=SMALL)
+    def make_store(self) -> Store:
+        opener = open_store if isinstance(self._location, Path) else open_postgres_store
+        return opener(self._location, durability="normal", limits=SMALL)
 
-    def reopen(self, store: Store, *, clean: bool) -> SqliteStore:
+    def reopen(self, store: Store, *, clean: bool) -> Store:
         store.close(clean=clean)
         return self.make_store()
 
@@ -82,9 +81,15 @@ def machine(
 
 @pytest.mark.parametrize("rules", [StoresAgree, JobStoresAgree])
 @pytest.mark.essential(cases=1)
-def test_sqlite_store_matches_the_oracle(tmp_path: Path, rules: type[StoresAgree]) -> None:
-    compared = machine(OracleStores, lambda: SqliteStores(tmp_path / "example"), rules)
-    run_state_machine_as_test(compared, settings=SETTINGS)
+def test_store_matches_the_oracle(storage, rules: type[StoresAgree]) -> None:
+    with ExitStack() as example:
+
+        def stores() -> SqlStores:
+            example.close()
+            return SqlStores(example.enter_context(storage.database()))
+
+        compared = machine(OracleStores, stores, rules)
+        run_state_machine_as_test(compared, settings=storage.runs(SETTINGS))
 
 
 @pytest.mark.parametrize(
@@ -102,10 +107,10 @@ def test_sqlite_store_matches_the_oracle(tmp_path: Path, rules: type[StoresAgree
     ],
 )
 @pytest.mark.essential
-def test_machine_detects_a_disabled_job_operation(tmp_path, monkeypatch, target) -> None:
+def test_machine_detects_a_disabled_job_operation(path, monkeypatch, target) -> None:
     if target:
         monkeypatch.setattr(f"embedq.storage.ops.{target}", lambda *_, **__: None)
-    run = JobStoresAgree(OracleStores(), SqliteStores(tmp_path / "example"))
+    run = JobStoresAgree(OracleStores(), SqlStores(path))
     steps = (
         run.begin,
         lambda: run.enqueue(0, ["u"]),

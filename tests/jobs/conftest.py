@@ -19,3 +19,10 @@ def job_folder(tmp_path, monkeypatch):
     """The directory of the database that `deploy.deploy` uses."""
     monkeypatch.setenv(deploy.VARIABLE, str(tmp_path))
     return tmp_path
+
+
+@pytest.fixture
+def job_location(job_folder, location, monkeypatch):
+    """Like `job_folder`, on each kind of database. Returns the path or URL."""
+    monkeypatch.setenv(deploy.LOCATION, str(location))
+    return location

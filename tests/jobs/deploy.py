@@ -11,6 +11,8 @@ from pathlib import Path
 from embedq import Broker
 
 VARIABLE = "TEST_JOB_FOLDER"
+#: The path or URL of the database, if it is not the file in that folder.
+LOCATION = "TEST_JOB_DATABASE"
 
 
 def folder():
@@ -26,7 +28,7 @@ def deploy(declare, *arguments, **settings):
 
 def load(**settings):
     declare, arguments = pickle.loads((folder() / "declaration").read_bytes())
-    broker = Broker(folder() / "q.db", durability="normal", **settings)
+    broker = Broker(os.environ.get(LOCATION, folder() / "q.db"), durability="normal", **settings)
     return broker, declare(broker, *arguments)
 
 

@@ -1,4 +1,4 @@
-"""The application of the kill test. It keeps its database and journal in the working directory."""
+"""The application of the kill test. Its journal is in the working directory."""
 
 import json
 import os
@@ -17,7 +17,7 @@ TICK_MS = 100
 RETRY = RetryPolicy(None, base=0.01, cap=0.01)
 too_many = threading.Barrier(PER_KEY + 1, timeout=5)
 
-broker = Broker("q.db", durability="normal")
+broker = Broker(os.environ["TEST_JOB_DATABASE"], durability="normal")
 for name in ("square", "pipeline", "keyed", "rated", "tick"):
     broker.queue(name, max_crashes=255)
 

@@ -344,7 +344,7 @@ def test_sandbox(job_folder, row):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("row", ROWS, ids=name_of)
-def test_real_broker(job_folder, row):
+def test_real_broker(job_location, row):
     broker, _ = deploy(Application, row, False)
     with ExitStack() as stack:
         if row.event == "failover":

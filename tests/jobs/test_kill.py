@@ -17,6 +17,7 @@ from embedq.ipc.client.engine import RemoteEngine
 from embedq.jobs.status import job_status
 from embedq.message import draft
 from tests import processes
+from tests.jobs.deploy import LOCATION
 from tests.polling import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.reliability]
@@ -56,10 +57,10 @@ class Cluster:
             node.wait()
 
 
-def run(folder, rounds, *arguments):
+def run(folder, location, rounds, *arguments):
     """Run the workload. Return the final status of each job by name, and the journal."""
     seqs = defaultdict(list)
-    client = RemoteEngine(folder / "q.db", host_timeout=processes.TIMEOUT_S)
+    client = RemoteEngine(location, host_timeout=processes.TIMEOUT_S)
 
     def enqueue(name, calls):
         drafts = [draft(json.dumps({"job": name, "kwargs": each}).encode()) for each in calls]
@@ -137,14 +138,15 @@ def limit_violations(jobs, journal):
         yield "rate", journal["rated"]
 
 
-def test_guarantees_hold_under_kills(tmp_path):
-    jobs, journal = run(tmp_path, ROUNDS)
+def test_guarantees_hold_under_kills(tmp_path, job_location):
+    jobs, journal = run(tmp_path, job_location, ROUNDS)
     assert list(violations(jobs, journal)) == []
     assert jobs["pipeline"][0].attempts > 1
 
 
-def test_planted_faults_are_detected(tmp_path):
-    assert {name for name, _ in violations(*run(tmp_path, 1, "--faults"))} == {
+def test_planted_faults_are_detected(tmp_path, path, monkeypatch):
+    monkeypatch.setenv(LOCATION, str(path))
+    assert {name for name, _ in violations(*run(tmp_path, path, 1, "--faults"))} == {
         "results",
         "ticks",
         "step changed",

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import shutil
-import tempfile
 import threading
+from contextlib import ExitStack
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -28,9 +27,9 @@ from embedq.limits import LIMITS
 from embedq.message import draft
 from embedq.policy import QueuePolicy
 from tests.reliability.engine_model import ClaimCheck, Group, Message, Queue
+from tests.storages import SQLITE, Sqlite
 
 UNLIMITED = 0
-TMPFS = "/dev/shm" if Path("/dev/shm").is_dir() else None
 LEASE_S = 30.0
 TICK_S = 0.25  # exact in binary, so engine and model agree on every millisecond
 
@@ -74,10 +73,10 @@ class EngineMachine(RuleBasedStateMachine):
     load_chunk = 3
     head_max = 8
 
-    def __init__(self) -> None:
+    def __init__(self, storage: Sqlite = SQLITE) -> None:
         super().__init__()
-        self.folder = Path(tempfile.mkdtemp(prefix="embedq-model-", dir=TMPFS))
-        self.openings = 0
+        self.storage, self.databases = storage, ExitStack()
+        self.location = self.databases.enter_context(storage.database())
         self.clock = VirtualClock()
         self.limits = dataclasses.replace(
             LIMITS,
@@ -112,7 +111,7 @@ class EngineMachine(RuleBasedStateMachine):
 
     def open(self) -> None:
         self.engine: Engine = open_engine(
-            self.path(),
+            self.location,
             durability="normal",
             clock=self.clock,
             limits=self.limits,
@@ -124,12 +123,9 @@ class EngineMachine(RuleBasedStateMachine):
     def teardown(self) -> None:
         if hasattr(self, "engine"):
             self.engine.store.close(clean=False)
-        shutil.rmtree(self.folder)
+        self.databases.close()
 
     # Helpers
-
-    def path(self) -> Path:
-        return self.folder / f"q{self.openings}.db"
 
     @property
     def now(self) -> int:
@@ -402,11 +398,11 @@ class EngineMachine(RuleBasedStateMachine):
     def reopen_after_crash(self, *, copied: bool) -> None:
         """Simulate a crash. With `copied`, the next host also has to recover the WAL."""
         self.possible_events |= {Event.HOST_DIED}
-        if copied:
-            old = self.path()
-            self.openings += 1
+        if copied and not self.storage.is_postgres:
+            old = self.location
+            self.location = self.databases.enter_context(self.storage.database())
             for suffix in ("", "-wal"):
-                shutil.copyfile(f"{old}{suffix}", f"{self.path()}{suffix}")
+                shutil.copyfile(f"{old}{suffix}", f"{self.location}{suffix}")
         self.engine.store.close(clean=False)
         for model in self.model.values():
             model.crashed()

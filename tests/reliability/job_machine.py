@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import shutil
-import tempfile
+from contextlib import ExitStack
 from dataclasses import dataclass, field
-from pathlib import Path
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -20,7 +18,7 @@ from embedq.message import Draft
 from embedq.policy import QueuePolicy
 from embedq.storage.read.jobs import ScheduleDefinition
 from tests.broker.support import die, open_test_engine
-from tests.reliability.engine_machine import TMPFS
+from tests.storages import SQLITE, Sqlite
 
 QUEUE = "jobs"
 RATE, PERIOD_S, CONCURRENCY = 4, 10, 3
@@ -48,9 +46,10 @@ class Job:
 class JobMachine(RuleBasedStateMachine):
     """One job queue without attempt limits, beside a queue that must never be affected."""
 
-    def __init__(self) -> None:
+    def __init__(self, storage: Sqlite = SQLITE) -> None:
         super().__init__()
-        self.folder = Path(tempfile.mkdtemp(prefix="embedq-model-", dir=TMPFS))
+        self.databases = ExitStack()
+        self.location = self.databases.enter_context(storage.database())
         self.clock = VirtualClock()
         self.jobs: dict[int, Job] = {}
         self.leases: list[Lease] = []  # of this host, including stale ones
@@ -65,7 +64,7 @@ class JobMachine(RuleBasedStateMachine):
         self.engine.admin.schedule_declare("daily", definition, self.last_tick, None)
 
     def open(self) -> None:
-        self.engine = open_test_engine(self.folder / "q.db", self.clock)
+        self.engine = open_test_engine(self.location, self.clock)
         self.engine.maintenance.recount()
         self.declare()
 
@@ -76,7 +75,7 @@ class JobMachine(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         die(self.engine)
-        shutil.rmtree(self.folder)
+        self.databases.close()
 
     def having(self, *states: str) -> list[int]:
         return [seq for seq, job in self.jobs.items() if job.state in states]

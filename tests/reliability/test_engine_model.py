@@ -52,15 +52,15 @@ def short_gaps(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("short_gaps")
-def test_engine_and_model_agree_with_gaps():
-    run_state_machine_as_test(EngineMachine, settings=RUNS)
+def test_engine_and_model_agree_with_gaps(storage):
+    run_state_machine_as_test(lambda: EngineMachine(storage), settings=storage.runs(RUNS))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("machine", [EngineMachine, WaitingMachine, LargeIndexMachine])
 @pytest.mark.essential(cases=1)
-def test_engine_and_model_agree(machine):
-    run_state_machine_as_test(machine, settings=RUNS)
+def test_engine_and_model_agree(storage, machine):
+    run_state_machine_as_test(lambda: machine(storage), settings=storage.runs(RUNS))
 
 
 # Planted faults

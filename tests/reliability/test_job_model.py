@@ -9,19 +9,20 @@ from embedq.storage.ops import dead_letters, queues
 from embedq.storage.read import jobs as job_queries
 from tests.reliability.job_machine import JobMachine
 from tests.reliability.test_engine_model import RUNS, short_gaps, silence  # noqa: F401
+from tests.storages import SQLITE
 
 pytestmark = [pytest.mark.reliability, pytest.mark.slow]
 
 
 @pytest.mark.usefixtures("short_gaps")
 @pytest.mark.essential
-def test_engine_and_model_agree():
-    run_state_machine_as_test(JobMachine, settings=RUNS)
+def test_engine_and_model_agree(storage):
+    run_state_machine_as_test(lambda: JobMachine(storage), settings=storage.runs(RUNS))
 
 
-def run_scenario():
+def run_scenario(storage=SQLITE):
     """Use every kind of state, checking the invariant after each step."""
-    machine = JobMachine()
+    machine = JobMachine(storage)
     steps = (
         machine.set_limits,
         lambda: machine.enqueue(["a", "b", None, None, None]),
@@ -68,8 +69,8 @@ FAULTS = {
 }
 
 
-def test_scenario_passes_without_a_fault():
-    run_scenario()
+def test_scenario_passes_without_a_fault(storage):
+    run_scenario(storage)
 
 
 @pytest.mark.parametrize("fault", FAULTS)

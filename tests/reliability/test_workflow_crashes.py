@@ -45,9 +45,10 @@ def has(problems, text):
 @pytest.mark.parametrize("number", range(CHAINS))
 @pytest.mark.parametrize("durability", ["full", "normal"])
 @pytest.mark.essential(cases=1)
-def test_workflows_finish_after_kills(program, folder, durability, number):
-    options = {"kills": KILLS, "seed": f"{durability}-{number}", "durability": durability}
-    crashes = list(kill_workflows(program, folder / "q.db", **options))
+def test_workflows_finish_after_kills(program, storage, durability, number):
+    options = {"seed": f"{durability}-{number}", "durability": durability}
+    with storage.database() as location:
+        crashes = list(kill_workflows(program, location, kills=storage.share(KILLS), **options))
     assert problems_of(crashes) == []
     assert crashes[-1].after_drain == []
 

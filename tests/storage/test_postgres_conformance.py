@@ -20,5 +20,6 @@ class PostgresStores:
 
 class TestPostgresStore(StoreSuite):
     @pytest.fixture
-    def stores(self, postgres_url):
-        return PostgresStores(postgres_url)
+    def stores(self, postgres_storage):
+        with postgres_storage.database() as url:
+            yield PostgresStores(url)

@@ -4,7 +4,7 @@ import pytest
 
 from embedq import Broker
 from embedq.testing import Sandbox
-from tests.jobs.conftest import job_folder  # noqa: F401
+from tests.jobs.conftest import job_folder, job_location  # noqa: F401
 
 
 @pytest.fixture

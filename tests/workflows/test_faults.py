@@ -10,6 +10,11 @@ from embedq.storage.workflow_tracker import WorkflowTracker
 from tests.processes import TIMEOUT_S
 
 
+@pytest.fixture
+def app(app, sandbox_storage):
+    return app
+
+
 def fail_once(monkeypatch, owner, name, error, when):
     """Raise `error` after the first call of a method that leaves `when()` true."""
     original = getattr(owner, name)
@@ -59,8 +64,9 @@ def test_interruption_after_the_commit_does_not_lose_the_resumption(app, box, mo
 
 
 @pytest.mark.slow
-def test_concurrent_workflows_finish_with_an_index_that_holds_few_jobs(path):
-    broker = Broker(path, durability="normal", limits=replace(LIMITS, head_max=4, load_chunk=3))
+def test_concurrent_workflows_finish_with_an_index_that_holds_few_jobs(location):
+    limits = replace(LIMITS, head_max=4, load_chunk=3)
+    broker = Broker(location, durability="normal", limits=limits)
     rng, leaves = random.Random(1), []
     options = {"queue": "q", "concurrency": 4, "retry": RetryPolicy(max_attempts=1)}
     leaf = broker.job(lambda n, k: leaves.append((n, k)) or k, name="leaf", **options)

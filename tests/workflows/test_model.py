@@ -5,6 +5,7 @@ EMBEDQ_TEST_LONG=1 runs 3,000 seeds.
 
 import pytest
 
+from tests import storages
 from tests.reliability.test_engine_model import LONG, silence  # noqa: F401
 from tests.workflows.model.faults import FAULTS
 from tests.workflows.model.scenarios import Mismatch, build, check
@@ -13,7 +14,8 @@ SEEDS = sorted({*range(3_000 if LONG else 50), *(fault.seed for fault in FAULTS.
 
 
 @pytest.mark.essential
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.usefixtures("sandbox_storage")
+@storages.parametrize("seed", SEEDS)
 def test_embedq_and_interpreter_agree(seed):
     check(build(seed))
 

@@ -29,6 +29,7 @@ from embedq.storage.connection import Durability
 from embedq.storage.ops import Op
 from embedq.storage.sqlite import SqliteStore, open_store
 from embedq.storage.writer import Task
+from embedq.support.database_url import is_postgres_url
 from tests.reliability.harness import job_workload, vfs_recorder
 from tests.reliability.harness.engine_workload import RecordedCalls, mix, script
 from tests.reliability.harness.events import Call, Closed, Elapsed, Event, Result, line_of
@@ -247,6 +248,8 @@ def main() -> None:
         job = decode(line)
         if job.kind.startswith(("mixed", "workflows")):
             preload(_HOST_MODULES)
+        if is_postgres_url(job.path):
+            preload(["psycopg", "embedq.storage.postgres.store"])
         pid = os.fork()
         if pid == 0:
             signal.signal(signal.SIGINT, signal.SIG_IGN)

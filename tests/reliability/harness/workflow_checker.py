@@ -1,4 +1,4 @@
-"""Check the nested workflows of `workflow_host` in a database file, without embedq's queries.
+"""Check the nested workflows of `workflow_host` in a database, without embedq's queries.
 
 A root gathers two branches, waits for a signal and lets a second wait time out. A branch sleeps
 and gathers three leaves, the last of which fails. A call's arguments are its path, like (7, 1, 2).
@@ -14,7 +14,10 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
+from embedq.storage.postgres.connection import PostgresConnection
+from embedq.storage.postgres.readers import BEGIN_SNAPSHOT
 from embedq.storage.rows import SUSPENDED
+from embedq.support.database_url import is_postgres_url
 from tests.reliability.harness.events import Event, Result
 
 BRANCHES, LEAVES = 2, 3
@@ -26,8 +29,8 @@ CallPath = tuple[int, ...]
 _JOBS = f"""
 SELECT seq,body,state,result FROM job
 UNION ALL SELECT seq,body,'failed',NULL FROM dead
-UNION ALL SELECT seq,body,CASE (SELECT due FROM delivery WHERE seq=m.seq ORDER BY attempt DESC)
-  WHEN {SUSPENDED} THEN 'suspended' ELSE 'pending' END,NULL
+UNION ALL SELECT seq,body,CASE (SELECT due FROM delivery WHERE seq=m.seq ORDER BY attempt DESC
+  LIMIT 1) WHEN {SUSPENDED} THEN 'suspended' ELSE 'pending' END,NULL
 FROM msg m WHERE seq NOT IN (SELECT seq FROM job UNION SELECT seq FROM dead)
 """
 
@@ -57,10 +60,19 @@ class StoredJob(NamedTuple):
         return self.open_wait is not None and self.open_wait.deadline is not None
 
 
+def _snapshot(path: str | Path) -> sqlite3.Connection | PostgresConnection:
+    if is_postgres_url(path):
+        server = PostgresConnection(str(path))
+        server.execute(BEGIN_SNAPSHOT)
+        return server
+    file = sqlite3.connect(f"file:{path}?mode=ro", uri=True)
+    file.execute("BEGIN")
+    return file
+
+
 def read_jobs(path: str | Path) -> list[StoredJob]:
     """Return one snapshot of all jobs. The WAL is left for the next host to recover."""
-    with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as db:
-        db.execute("BEGIN")
+    with closing(_snapshot(path)) as db:
         query = "SELECT seq,name,kind,deadline FROM job_wait WHERE state='open'"
         waits = {seq: Wait(*rest) for seq, *rest in db.execute(query)}
         signalled = {seq for (seq,) in db.execute("SELECT seq FROM job_signal")}

@@ -38,7 +38,7 @@ class Crash:
 
 
 def kill_workflows(
-    program: ForkServer, path: Path, *, kills: int, seed: str, **options: object
+    program: ForkServer, path: Path | str, *, kills: int, seed: str, **options: object
 ) -> Iterator[Crash]:
     """Kill hosts until `kills` kills have interrupted a wait, then let one finish all jobs."""
     rng, life_s = random.Random(seed), _LIFE_S
@@ -81,7 +81,7 @@ def lose_power(
             yield crash
 
 
-def _check(path: Path, events: list[Event], drain_with: ForkServer | None) -> Crash:
+def _check(path: Path | str, events: list[Event], drain_with: ForkServer | None) -> Crash:
     jobs = read_jobs(path)
     waits = {job.open_wait.kind for job in jobs if job.open_wait is not None}
     crash = Crash(problems(jobs, events, drained=False), waits)

@@ -75,8 +75,8 @@ class WorkflowHost:
         numbers = islice(count(self._job.first), limit)
         with self._broker:
             engine = self._broker.backend
-            assert isinstance(engine, Engine)
             if self._job.planted:
+                assert isinstance(engine, Engine)
                 PLANTED[self._job.planted](engine)
             succeeded: set[int] = set()
             for jobs in self._snapshots():
