@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from embedq.storage.database import Connection
-from embedq.storage.dialect import among_selected, exists, indexed_by, listed, lookup
+from embedq.storage.dialect import among_selected, either, exists, indexed_by, listed, lookup
 from embedq.storage.read import jobs as job_queries
 
 _CHILDREN: Final = (
@@ -19,10 +19,11 @@ _UNFINISHED: Final = (
 )
 _OTHER_WAIT: Final = lookup("job_wait other", "other.id=o.wait")
 _HAS_GATHER: Final = exists("job_wait WHERE seq=c.seq AND kind='gather'")
-#: A child that another job also waits for continues.
+#: A child that another job also waits for continues. PostgreSQL refuses to insert a child twice.
 _CANCEL: Final = f"""
 INSERT INTO job_cancellation(seq,cleanup) SELECT c.seq,:cleanup {_UNFINISHED}
 AND NOT {exists(f"job_child o {_OTHER_WAIT} WHERE o.seq=c.seq AND other.state='open'")}
+{either("", "GROUP BY c.seq")}
 ON CONFLICT(seq) DO UPDATE SET cleanup=job_cancellation.cleanup AND excluded.cleanup
 """
 #: The jobs that still wait for such a child become its owners, so the last of them cancels it.

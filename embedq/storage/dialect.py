@@ -119,6 +119,8 @@ NO_LIMIT: Final = (1 << 63) - 1
 #: The columns of `meta` for bytes and for text. Integers are in `value`.
 META_BLOB: Final = either("value", "data")
 META_TEXT: Final = either("value", "document")
+#: The unique key of `rate_usage`. A window can be too long for an index entry of PostgreSQL.
+RATE_USAGE_KEY: Final = "grp,expires," + either('"window"', 'hashtextextended("window",0)')
 #: The name in the job call of the row `m`, or "" if its body is not a call.
 JOB_NAME: Final = either(
     "coalesce(CASE WHEN json_valid(CAST(m.body AS TEXT)) "

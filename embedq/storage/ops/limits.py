@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from embedq.storage.dialect import lookup
+from embedq.storage.dialect import RATE_USAGE_KEY, lookup
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.read.limits import Usage
 
@@ -29,7 +29,7 @@ class RecordUsage(Op, msgspec.Struct):
         for usage in self.usage:
             tx.execute(
                 'INSERT INTO rate_usage(grp,"window",deliveries,expires) VALUES (?,?,?,?) '
-                'ON CONFLICT(grp,expires,"window") '
+                f"ON CONFLICT({RATE_USAGE_KEY}) "
                 "DO UPDATE SET deliveries=rate_usage.deliveries+excluded.deliveries",
                 (self.group, *usage),
             )

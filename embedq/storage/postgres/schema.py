@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from embedq.errors import NotAnEmbedqFile, SchemaTooNew
 from embedq.storage import schema as file_schema
-from embedq.storage.dialect import EMPTY_BLOB
+from embedq.storage.dialect import EMPTY_BLOB, RATE_USAGE_KEY
 from embedq.storage.postgres.connection import DEPOSED, PostgresConnection
 from embedq.storage.statements import BEGIN, COMMIT
 
@@ -35,6 +35,8 @@ REQUEST_LOG_ROWS: Final = 1_000
 _ADDITIONS: Final = (
     # A column of SQLite can have values of any type. See `dialect.META_BLOB`.
     "ALTER TABLE meta ADD COLUMN data BYTEA, ADD COLUMN document TEXT",
+    "ALTER TABLE rate_usage DROP CONSTRAINT rate_usage_pkey, REPLICA IDENTITY FULL",
+    f"CREATE UNIQUE INDEX rate_usage_key ON rate_usage ({RATE_USAGE_KEY})",
     """CREATE TABLE host (
   format        BIGINT NOT NULL,           -- the version of the schema
   client_secret BYTEA NOT NULL,            -- the CURVE key of all clients

@@ -440,7 +440,7 @@ def few_failed_jobs(db: Connection) -> list[int] | None:
 
 def job_queues(db: Connection) -> list[str]:
     """Return the names of the queues whose messages are jobs."""
-    return [name for (name,) in db.execute("SELECT name FROM queue q WHERE q.is_job")]
+    return [name for (name,) in db.execute("SELECT name FROM queue WHERE is_job ORDER BY id")]
 
 
 def signatures(db: Connection) -> dict[str, list[str]]:

@@ -112,7 +112,7 @@ def load(db: Connection, seq: int, now: int) -> TimelineRecord:
         state.cleanup,
         state.continuations,
         _last_worker(db, seq),
-        db.execute(query, (seq,)).fetchall(),
+        db.execute(f"{query} ORDER BY id", (seq,)).fetchall(),
     )
 
 
@@ -177,7 +177,7 @@ def _add_children(db: Connection, gathers: list[tuple[int, EntryRecord]], now: i
             "state='succeeded'": succeeded,
         }
         limit = min(CHILDREN_PER_GATHER, remaining)
-        query = "SELECT position,seq,state FROM job_child WHERE wait=? AND {} LIMIT ?"
+        query = "SELECT position,seq,state FROM job_child WHERE wait=? AND {} ORDER BY 1 LIMIT ?"
         rows = (
             row
             for condition, count in conditions.items()

@@ -1,0 +1,257 @@
+"""Every query of `embedq.storage.read` gives the same result on SQLite and on PostgreSQL.
+
+Each function is called with combinations of the `Arguments` that have the names of its parameters.
+"""
+
+import importlib
+import inspect
+import json
+import pkgutil
+import random
+from contextlib import closing, suppress
+from itertools import product
+
+import pytest
+
+from embedq import Broker, EmbedqError, JobFailed, Reject, RetryPolicy, gather, step, wait_for
+from embedq.message import draft
+from embedq.policy import QueuePolicy
+from embedq.storage import read, schema, statements
+from embedq.storage.ops import OpenSession
+from embedq.storage.ops.outbox import ReleaseOutboxKeys, SaveOutboxKeys, SaveOutboxReport
+from embedq.storage.postgres.connection import PostgresConnection
+from embedq.storage.postgres.schema import columns_of
+from embedq.storage.read import (
+    blockers,
+    counts,
+    history,
+    jobs,
+    outbox,
+    queries,
+    running,
+    scan,
+    workflows,
+)
+from embedq.storage.read.job_scan import JobFilter
+from embedq.storage.read.reader import DatabaseReader
+from embedq.storage.rows import Load, LoadDue
+from embedq.testing import Sandbox
+
+#: The most calls of one function.
+CALLS = 60
+#: Upper case, a character outside ASCII, and the characters that need escapes.
+TEXT = 'Grüße \0\1\1 \\ "50%_x"'
+FOREIGN_CALLS = [b"", b"\xff\0", b"[1]", b"{", b'{"args":[], "job":"caf\\u00e9"}', b'{"job":7}']
+#: Their callers pass the arguments, or the result describes the database system.
+NOT_CALLED = {"jobs.to_record", "scan.joins_blobs"}
+#: Their callers do not depend on the order of the result.
+UNORDERED = {"jobs.few_failed_jobs", "history.job_rows"}
+
+FUNCTIONS = {
+    f"{each.name}.{name}": function
+    for each in pkgutil.iter_modules(read.__path__)
+    for module in [importlib.import_module(f"{read.__name__}.{each.name}")]
+    for name, function in inspect.getmembers(module, inspect.isfunction)
+    if function.__module__ == module.__name__
+    and not name.startswith("_")
+    and "Connection" in function.__annotations__.values()
+}
+
+
+def fill(sandbox):
+    """Create jobs and messages in every state, and return the engine."""
+    broker = Broker("q.db")
+    broker.queue("work", retain="1d")
+    options = {"queue": "work", "retry": RetryPolicy(2, base=3000, cap=3000)}
+
+    @broker.job(name="Leaf", rate_per_key="99/h", limit_key=lambda *_: "k", **options)
+    def leaf(outcome: str, text: str = TEXT) -> str:
+        step("b", str)
+        step("a", str)
+        if outcome != "ok":
+            raise {"reject": Reject, "retry": ValueError}[outcome](text)
+        return text
+
+    @broker.job(name="parent", queue="flows")
+    def parent(outcomes: list[str]) -> None:
+        with suppress(JobFailed):
+            gather("a", [leaf.call(each) for each in outcomes])
+        with suppress(TimeoutError):
+            wait_for("late", timeout=1)
+        wait_for("b")
+        wait_for("never", timeout="1d")
+
+    @broker.job(name="brief", result_ttl=1, retry=RetryPolicy(2, base=1, cap=1))
+    def brief() -> None:
+        if len(broker.jobs.list(name="brief")[0].errors) == 0:
+            raise ValueError(TEXT)
+
+    brief.enqueue()
+    handles = [leaf.enqueue(each) for each in ("ok", "reject", "reject", "retry")]
+    leaf.using(delay="1h", unique_key="k", ttl="2h").enqueue("ok")
+    leaf.using(delay="1h").enqueue("ok").cancel()
+    parent.enqueue(["ok"] * 7 + ["reject"] * 2).signal("b", TEXT)
+    parent.enqueue(["retry", "ok", "retry"])
+    for name in ("b", "B", "a"):
+        broker.jobs.set_schedule(name, leaf, every="1h", args=["ok"])
+    sandbox.advance(130)
+    broker.jobs.redrive([handles[1].id])
+    sandbox.advance(1)
+
+    engine = broker.backend
+    work, plain = engine.queue("work"), engine.queue("Plain")
+    for queue in (work, plain):
+        engine.put_many(queue, FOREIGN_CALLS)
+        engine.put_drafts(queue, [draft(b"{}", ordering_key="k", priority=n) for n in (0, 0, 1)])
+        engine.claim(engine.group(queue), 3)
+    now = engine.now_ms()
+    messages = [outbox.OutboxMessage(key, draft(b""), is_job=False) for key in "ka"]
+    engine.store.commit(
+        [
+            SaveOutboxKeys("a", now, messages, None),
+            SaveOutboxKeys("a", now + 1, [outbox.OutboxMessage("b", draft(b""), False)], None),
+            ReleaseOutboxKeys(["a"]),
+            *(SaveOutboxReport(outbox.OutboxStatus(name, now)) for name in "aB"),
+            OpenSession(TEXT, now, b"token"),
+        ]
+    )
+    return engine
+
+
+def copy_in_reverse(file, server):
+    """Copy all rows, so that a query without ORDER BY can find them in the opposite order."""
+    for table in schema.TABLES:
+        columns = columns_of(file, table)
+        for row in reversed(file.execute(f"SELECT * FROM {table}").fetchall()):
+            names = [f'"{each.name}"' for each in columns]
+            if table == "meta":
+                names[1] = {bytes: "data", str: "document"}.get(type(row[1]), "value")
+            values = [
+                bool(value) if column.type == "BOOLEAN" else value
+                for column, value in zip(columns, row, strict=True)
+            ]
+            marks = statements.placeholders(len(row))
+            server.execute(f"INSERT INTO {table}({','.join(names)}) VALUES ({marks})", values)
+    server.execute("SELECT setval('dead_id_seq',max(id)) FROM dead").fetchall()
+
+
+def arguments_of(engine):
+    """Return the values to try, by parameter name or by "function.parameter"."""
+    db, now = engine.store.connection, engine.now_ms()
+    seqs = list(range(1, engine.store.last_seq + 2))
+    queues, groups = engine.store.catalogue()
+    queue_ids, group_ids = [each.id for each in queues], [each.id for each in groups]
+    named_waits = db.execute("SELECT seq,name FROM job_wait").fetchall()
+    waits = [workflows.get_wait(db, *each) for each in named_waits]
+    leases = db.execute("SELECT seq,grp FROM delivery WHERE ended IS NULL").fetchall()
+    short_ids = [engine.ids.encode(seq)[-8:] for seq in (2, 3)]
+    words = ["ok", "grüße", "50%_x", "outcome=retry", "valueerror", "absent", *short_ids]
+    columns = {feed: (*scan.NUMBERS[feed], *scan.TEXTS[feed]) for feed in scan.SOURCES}
+    # fmt: off
+    return {
+        "after": [0, 5], "before": [None, 9], "body_bytes": [None, 2], "bound": [0],
+        "candidates": [None, seqs[::2]], "count": [1, 99], "cursor": [read.overdue.Cursor()],
+        "decode": [QueuePolicy.decode], "deliveries": [running.open_deliveries(db, leases)],
+        "epoch": [1, 2], "feed": list(scan.SOURCES), "floor": [0, 5], "group": group_ids,
+        "groups": [group_ids], "ids": [[1, 2]], "jobs": [[], ["Leaf", "café"]], "key": ["k"],
+        "keys": [["k", "a", "b"]], "leases": [leases], "limit": [2, 99], "live": [None],
+        "live_spans": [None], "max_bytes": [9, 9999], "name": ["a", "b"],
+        "now": [now, now + 10**10], "number": [1, 2], "numbers": [[2, 1]],
+        "of": [(each,) for each in queue_ids], "offset_groups": [[], group_ids],
+        "outbox": ["a"], "part_bytes": [None], "prefetched": [{}], "queue": queue_ids,
+        "requeued": [(), seqs], "rows": [1, 3], "seq": seqs, "seqs": [[], seqs, seqs[::-3]],
+        "since_ms": [0, now], "size": [1, 99], "spans": [[(0, 4), (6, 99)]], "start": [0, 1],
+        "starts": [history.PERIODS["hour"].starts(now)], "step": [60_000],
+        "table": jobs.DETAIL_TABLES, "time_ms": [0, now], "tokens": [[b"token", b"\0"]],
+        "unsettled": [False, True], "until": [now], "upto": [9, 99],
+        "wait": [each.id for each in waits],
+        "window": [name for (name,) in db.execute("SELECT window FROM rate_usage")],
+        "letter": [each for id_ in queue_ids for each in queries.dead(db, id_, 0, 9)],
+        "message": [each for seq in seqs if (each := blockers.waiting_message(db, seq))],
+        "record": jobs.schedules(db),
+        "statement": [statements.RANGE], "parameters": [(id_, 0, 99) for id_ in queue_ids],
+        "selection": [
+            *(JobFilter(state) for state in (None, *jobs.STATES)),
+            *(JobFilter(words=(word,)) for word in words),
+            *(JobFilter(parent=seq) for seq, _ in named_waits[:1]),
+            JobFilter(errors=True), JobFilter(errors=True, since_ms=1), JobFilter(until_ms=now),
+            JobFilter(name="Leaf", queue="work"), JobFilter(seq=3),
+        ],
+        "scan.ids": [engine.ids], "scan.now": [now], "scan.limit": [0, 99], "scan.before": [None],
+        "scan.candidates": [None],
+        "list_jobs.state": [None, *jobs.STATES], "list_jobs.name": [None, "Leaf"],
+        "list_jobs.queue": [None, "work"], "job_spans.queue": [None, "work"],
+        "queue_by_name.name": ["work", "plain"], "job_rows.name": [None, "Leaf"],
+        "staged.name": [None, "a"], "tally.groups": [groups],
+        "last_unsuccessful_wait.state": ["done", "timeout"],
+        "accepts_correction.wait": waits, "plan.wait": waits,
+        **{
+            f"{name}.after": [(0, 0)] for name in ("delayed", "retrying", "expired", "window_end")
+        },
+        "load.request": [Load(id_, n, 0, 99, 99) for id_ in group_ids for n in (0, 1)],
+        "load_due.request": [
+            LoadDue(id_, retries, (0, 0), 99) for id_ in group_ids for retries in (False, True)
+        ],
+        "read.request": [
+            scan.ScanRequest(feed, (id_,), 0, 1 << 50, names, varying=varying)
+            for feed, names in columns.items() for id_ in queue_ids for varying in (None, ())
+        ],
+    }
+    # fmt: on
+
+
+@pytest.fixture(scope="module")
+def databases(postgres_storage):
+    """An engine on SQLite, a connection to a copy in PostgreSQL, and the arguments."""
+    with Sandbox() as sandbox:
+        engine = fill(sandbox)
+        with postgres_storage.database() as url, closing(PostgresConnection(url)) as server:
+            copy_in_reverse(engine.store.connection, server)
+            yield engine, server, arguments_of(engine)
+
+
+def outcome(name, db, arguments):
+    positional = ()
+    if "parameters" in arguments:
+        positional, arguments = (arguments["statement"], *arguments["parameters"]), {}
+    try:
+        result = FUNCTIONS[name](db, *positional, **arguments)
+    except EmbedqError as error:
+        return type(error)
+    if isinstance(result, scan.ScanResult) and "steps" in result.texts:
+        steps = result.texts.pop("steps").replace(b"][", b"],[")  # JSON with other whitespace
+        result.numbers.pop("steps", None)
+        return result, json.loads(b"[%b]" % steps)
+    if name == "job_scan.scan" and arguments["selection"].words:
+        return [each for each in result.records if each.name]  # it can return additional jobs
+    if inspect.isgenerator(result):
+        result = list(result)
+    return sorted(map(repr, result)) if name in UNORDERED else result
+
+
+def test_queries_return_the_same_results(databases):
+    engine, server, values = databases
+    differences = {}
+    for name in sorted(FUNCTIONS.keys() - NOT_CALLED):
+        function = FUNCTIONS[name]
+        names = list(inspect.signature(function).parameters)[1:]
+        choices = [values.get(f"{function.__name__}.{each}") or values[each] for each in names]
+        calls = list(product(*choices))
+        server.execute("BEGIN")
+        for call in random.Random(0).sample(calls, min(len(calls), CALLS)):
+            arguments = dict(zip(names, call, strict=True))
+            expected = outcome(name, engine.store.connection, arguments)
+            if (actual := outcome(name, server, arguments)) != expected:
+                differences[name] = (arguments, expected, actual)
+        server.execute("ROLLBACK")
+    assert differences == {}
+
+
+@pytest.mark.parametrize("alive", [False, True])
+def test_statistics_are_the_same(databases, alive):
+    engine, server, _ = databases
+    file, copy = (
+        DatabaseReader(lambda query, db=db: query(db), engine.ids, engine.clock)
+        for db in (engine.store.connection, server)
+    )
+    assert counts.collect_stats(copy, alive=alive) == counts.collect_stats(file, alive=alive)
