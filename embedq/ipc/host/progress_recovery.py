@@ -37,12 +37,15 @@ _OUTCOME_LOST: Final = ErrorInfo.capped(
 _RUNNING: Final = {Progress.STARTED: Outcome.CRASHED, Progress.LISTENER: Outcome.TIMED_OUT}
 
 
-def recover_progress(engine: Engine, redact: Redact | None = None) -> None:
+def recover_progress(
+    engine: Engine, redact: Redact | None = None, *, strict: bool = False
+) -> None:
     """Settle the open deliveries of exited processes. Call before the first claim.
 
     Unstarted deliveries are released, finished ones are settled, and running ones become failed
     attempts. Doing this at startup preserves the delivery order, and does not depend on whether
-    this host ever consumes from those queues. `redact` is applied to crash reports.
+    this host ever consumes from those queues. `redact` is applied to crash reports. Errors are
+    logged, or raised if `strict` is true.
     """
     store = engine.store
     if engine.path == ":memory:":
@@ -70,6 +73,8 @@ def recover_progress(engine: Engine, redact: Redact | None = None) -> None:
         if rows:
             _record_interruptions(engine, rows, progress, hosts, redact)
     except (OSError, EmbedqError) as error:
+        if strict:
+            raise
         # The IPC server and maintenance try again.
         _log.warning("cannot recover the open deliveries of %s: %s", engine.path, error)
 
