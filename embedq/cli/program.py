@@ -306,6 +306,7 @@ SECTIONS: Final = {
         "config": _command("config", "Show the effective settings and their sources."),
         "check": _command("recovery.check", "Verify the integrity of a database file."),
         "backup": _command("recovery.backup", "Copy a database file, even while it is in use."),
+        "copy": _command("copy", "Copy a stopped database between a file and PostgreSQL."),
         "salvage": _command("recovery.salvage", "Recover data from a corrupt database file."),
         "export": _command("export", "Export messages, dead letters or history."),
         "import": _command("import_file", "Restore messages or dead letters from an export."),

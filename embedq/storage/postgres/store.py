@@ -47,7 +47,7 @@ _HEARTBEAT_S: Final = 1.0
 #: numbers of seqs and dead letters, and of epochs, queues and groups, which they may have used.
 SKIPPED_SEQS: Final = 100_000_000
 _SKIPPED_OTHERS: Final = 1_000
-_TIMELINE: Final = """
+TIMELINE: Final = """
 SELECT CAST(CAST('x'||substr(pg_walfile_name(pg_current_wal_lsn()),1,8) AS BIT(32)) AS BIGINT)
 """
 #: The tables that have outgrown their statistics, which autovacuum updates only once a minute.
@@ -85,7 +85,7 @@ def open_postgres_store(
 def _skip_lost_ids(db: PostgresConnection) -> None:
     """Advance all counters if the server is on another timeline than at the last start."""
     try:
-        (timeline,) = db.execute(_TIMELINE).fetchone()
+        (timeline,) = db.execute(TIMELINE).fetchone()
     except ServerError:  # some services replace the WAL with storage that loses no commits
         return
     db.execute(sql.BEGIN)

@@ -1,0 +1,207 @@
+"""A PostgreSQL schema as the source or the target of a copy.
+
+One session holds the host's lock and runs one transaction, so losing the lock ends the copy.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from itertools import chain
+from typing import Final
+
+from embedq.errors import EmbedqError, InvalidOption, StoreFailed
+from embedq.limits import LIMITS
+from embedq.storage.copy.tables import BATCH_BYTES, BATCH_ROWS, Row, Table, require_empty, tables
+from embedq.storage.database import ServerError
+from embedq.storage.postgres import election, schema
+from embedq.storage.postgres.connection import PostgresConnection
+from embedq.storage.postgres.readers import BEGIN_SNAPSHOT
+from embedq.storage.postgres.schema import Column
+from embedq.storage.postgres.store import TIMELINE
+from embedq.storage.statements import BEGIN, COMMIT, ROLLBACK
+from embedq.support.locks import new_lock
+
+_HEARTBEAT_S: Final = 1.0
+_ROWS_PER_INSERT: Final = 32
+#: The columns that follow `meta.value`, for the values that are not integers.
+_META_COLUMNS: Final = (
+    Column("data", "BYTEA", is_required=False, default=None, key=0),
+    Column("document", "TEXT", is_required=False, default=None, key=0),
+)
+
+
+def _columns(table: Table) -> list[Column]:
+    return [*table.columns, *_META_COLUMNS] if table.name == "meta" else table.columns
+
+
+def _names(columns: Sequence[Column]) -> str:
+    return ",".join(f'"{each.name}"' for each in columns)
+
+
+def _split_meta(key: str, value: object) -> Row:
+    return key, *(value if isinstance(value, kind) else None for kind in (int, bytes, str))
+
+
+def _join_meta(key: str, *values: object) -> Row:
+    return key, next((each for each in values if each is not None), None)
+
+
+class PostgresDatabase:
+    """Implements `tables.Target`. Create it with `open_source` or `open_target`."""
+
+    def __init__(self, connection: PostgresConnection) -> None:
+        self.name = connection.url
+        self._db = connection
+        #: Keeps the heartbeat out of other calls.
+        self._mutex = new_lock()
+        self._closing = threading.Event()
+        self._heartbeat = threading.Thread(target=self._beat, name="embedq-lock", daemon=True)
+        self._heartbeat.start()
+
+    def _beat(self) -> None:
+        """Keep the session from timing out while the other database is busy."""
+        while not self._closing.wait(_HEARTBEAT_S):
+            with suppress(EmbedqError):  # the next call reports a lost connection
+                self.query("SELECT 1")
+
+    @contextmanager
+    def _connection(self) -> Iterator[PostgresConnection]:
+        with self._mutex:
+            try:
+                yield self._db
+                self._db.wait()
+            except ServerError as error:
+                raise error.translated from None
+
+    def query(self, statement: str, parameters: Row = ()) -> list[Row]:
+        """Implement `Source.query`."""
+        with self._connection() as db:
+            cursor = db.execute(statement, parameters)
+        return cursor.fetchall()
+
+    def version(self) -> int:
+        """Return the version of the schema, or 0. Raises the errors of `schema.version_of`."""
+        with self._connection() as db:
+            return schema.version_of(db)
+
+    def rows(self, table: Table) -> Iterator[Row]:
+        """Implement `Source.rows`. The server limits the size of each batch."""
+        columns = _columns(table)
+        key = sorted((each for each in columns if each.key), key=lambda each: each.key)
+        size = "+".join(
+            f'coalesce(octet_length("{each.name}"),0)'
+            for each in columns
+            if each.type not in {"BIGINT", "BOOLEAN"}
+        )
+        where = ""
+        after: Row = ()
+        while batch := self.query(
+            f"SELECT {_names(columns)} FROM (SELECT *,sum({size or 0}) OVER (ORDER BY "
+            f"{_names(key)} ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING) AS earlier_bytes "
+            f"FROM {table.name} {where} ORDER BY {_names(key)} LIMIT {BATCH_ROWS}) batch "
+            f"WHERE coalesce(earlier_bytes,0)<{BATCH_BYTES} ORDER BY {_names(key)}",
+            after,
+        ):
+            where = f"WHERE ({_names(key)})>({','.join('?' * len(key))})"
+            after = tuple(batch[-1][columns.index(each)] for each in key)
+            yield from (_join_meta(*row) for row in batch) if table.name == "meta" else batch
+
+    def last_id(self, table: Table) -> int:
+        """Implement `Source.last_id`."""
+        ((last,),) = self.query(
+            f"SELECT greatest((SELECT max(id) FROM {table.name}),"
+            f"(SELECT last_value FROM {table.name}_id_seq WHERE is_called))"
+        )
+        return last or 0
+
+    def begin(self) -> None:
+        """Implement `Target.begin`."""
+        with self._connection() as db:
+            db.execute(BEGIN)
+            db.execute(
+                "SELECT set_config('synchronous_commit','on',TRUE) "
+                "WHERE current_setting('synchronous_commit')='off'"
+            )
+            if schema.version_of(db):
+                # After RESTART IDENTITY, a rollback also reverts `setval`.
+                db.execute(f"TRUNCATE {','.join(each.name for each in tables())} RESTART IDENTITY")
+                db.execute("UPDATE host SET timeline=NULL")
+            else:
+                schema.create(db)
+
+    def insert(self, table: Table, rows: Sequence[Row]) -> None:
+        """Implement `Target.insert`."""
+        columns = _columns(table)
+        if table.name == "meta":
+            rows = [_split_meta(*row) for row in rows]
+        values = ",".join("?<>0" if each.type == "BOOLEAN" else "?" for each in columns)
+        single = f"INSERT INTO {table.name}({_names(columns)}) VALUES ({values})"
+        multiple = single + f",({values})" * (_ROWS_PER_INSERT - 1)
+        rest = len(rows) - len(rows) % _ROWS_PER_INSERT
+        with self._connection() as db:
+            for at in range(0, rest, _ROWS_PER_INSERT):
+                db.execute(multiple, list(chain.from_iterable(rows[at : at + _ROWS_PER_INSERT])))
+            db.executemany(single, rows[rest:])
+
+    def set_last_id(self, table: Table, last: int) -> None:
+        """Implement `Target.set_last_id`."""
+        self.query(f"SELECT setval('{table.name}_id_seq',?)", (last,))
+
+    def commit(self) -> None:
+        """Implement `Target.commit`."""
+        self.query(f"ANALYZE {','.join(each.name for each in tables())}")
+        self.query(COMMIT)
+
+    def close(self) -> None:
+        """Roll back an open transaction, and wait until the lock is released."""
+        self._closing.set()
+        self._heartbeat.join()
+        with suppress(EmbedqError), self._connection() as db:
+            if db.in_transaction:
+                db.execute(ROLLBACK)
+            election.release(db)
+
+
+@contextmanager
+def _locked(url: str) -> Iterator[PostgresDatabase]:
+    settings = {**election.HOST_SETTINGS, "lock_timeout": f"{LIMITS.busy_timeout_s * 1000:.0f}"}
+    try:
+        with closing(PostgresConnection(url, settings)) as connection:
+            election.acquire(connection)
+            with closing(PostgresDatabase(connection)) as database:
+                yield database
+    except ServerError as error:
+        raise error.translated from None
+
+
+@contextmanager
+def open_source(url: str) -> Iterator[PostgresDatabase]:
+    """Lock an existing schema, and start a read-only snapshot."""
+    with _locked(url) as source:
+        if not source.version():
+            raise InvalidOption(
+                f"the source {url} has no embedq tables",
+                hint="check the database and the schema= parameter of the URL",
+                argument="source",
+            )
+        # A host records the timeline only if the server reveals it.
+        ((previous,),) = source.query("SELECT timeline FROM host")
+        if previous is not None and source.query(TIMELINE) != [(previous,)]:
+            raise StoreFailed(
+                f"the server of the source {url} was promoted or restored after the last host "
+                "started, so it may not know all ids that are in use",
+                hint="start and stop the application once, which skips those ids, then copy",
+            )
+        source.query(BEGIN_SNAPSHOT)
+        yield source
+
+
+@contextmanager
+def open_target(url: str) -> Iterator[PostgresDatabase]:
+    """Lock a schema that is empty or does not exist."""
+    with _locked(url) as target:
+        if target.version():
+            require_empty(target)
+        yield target
