@@ -140,9 +140,19 @@ def test_server_has_no_other_data_and_has_statistics(embedq, new, postgres_url):
     embedq.ok("copy", fill(new("file")), postgres_url)
     query = "SELECT CAST(tablename AS TEXT) FROM pg_tables WHERE schemaname=current_schema()"
     not_copied = {name for (name,) in sql(postgres_url, query)} - {t.name for t in tables.tables()}
-    assert not_copied <= {"host", "request_log"}  # they concern only running processes
+    assert not_copied == {"host", "request_log"}
     query = "SELECT CAST(reltuples AS BIGINT) FROM pg_class WHERE oid=to_regclass('msg')"
     assert sql(postgres_url, query) == [(2,)]
+
+
+def test_request_log_is_applied_to_the_copied_sessions(embedq, new, postgres_url):
+    sql(
+        fill(postgres_url), "INSERT INTO session(id,name,epoch,opened,token) VALUES (9,'',1,1,'t')"
+    )
+    for results in (b"earlier", b"latest"):
+        sql(postgres_url, "SELECT log_requests(?,9)", results)
+    embedq.ok("copy", postgres_url, "new.db")
+    assert sql("new.db", "SELECT requests FROM session WHERE id=9") == [(b"latest",)]
 
 
 def shop(location, ticks):
@@ -257,27 +267,27 @@ def test_file_of_a_release_is_copied_whole(embedq, new, release_envs, postgres_u
     old = new("file")
     run([sys.executable, "-c", RELEASED_APPLICATION, old], env=release_envs[version], check=True)
     assert_copied_like_a_migration(embedq, old, new("file"), postgres_url, new("file"))
-    assert sql(postgres_url, "SELECT key FROM job_key") == [("key",)]
+    assert sql(postgres_url, "SELECT count(*) FROM job_key JOIN msg USING (seq)") == [(1,)]
 
 
 CRASHING_APPLICATION = """
 import os, signal, sys, embedq
-from embedq.storage.sql_store import SqlStore
-broker, ran = embedq.Broker(sys.argv[1]), []
+from embedq.ipc.progress.table import ProgressTable
+broker = embedq.Broker(sys.argv[1])
 
 @broker.job
 def work(number: int) -> int:
-    ran.append(number)
     return number
 
-def commit(store, batch, original=SqlStore._commit_group):
-    if len(ran) > 20 and any("Result" in type(op).__name__ for op in batch):
-        os.kill(os.getpid(), signal.SIGKILL)
-    return original(store, batch)
+def finish(*args, original=ProgressTable.finish):
+    original(*args)
+    os.kill(os.getpid(), signal.SIGKILL)
 
-SqlStore._commit_group = commit
-broker.jobs.enqueue_many([work.call(number) for number in range(200)])
-broker.run()
+ProgressTable.finish = finish
+with broker:
+    while True:  # until the consumer prefetches, which makes it use the table
+        broker.jobs.enqueue_many([work.call(number) for number in range(50)])
+        broker.join()
 """
 
 
@@ -300,7 +310,7 @@ def test_results_that_a_crashed_host_had_not_committed_are_copied(embedq, new, e
     with Broker(source) as broker:  # the next host of the source
         broker.queue("q").put(b"")
     assert sql(target, results) == sql(source, results) != committed
-    assert len(sql(target, results)) + len(bodies(target)) == 200
+    assert [*bodies(target), b""] == bodies(source)
     assert check(target).sound
 
 

@@ -30,6 +30,18 @@ _META_COLUMNS: Final = (
     Column("data", "BYTEA", is_required=False, default=None, key=0),
     Column("document", "TEXT", is_required=False, default=None, key=0),
 )
+#: The sessions, with the entries of `request_log` that the next host would apply.
+_SESSIONS: Final = """(
+  SELECT {others},coalesce((
+    SELECT requests FROM request_log WHERE s.token IS NOT NULL AND session=s.id
+    ORDER BY id DESC LIMIT 1),requests) AS requests
+  FROM session s) session"""
+
+
+def _relation(table: Table) -> str:
+    if table.name != "session":
+        return table.name
+    return _SESSIONS.format(others=_names([c for c in table.columns if c.name != "requests"]))
 
 
 def _columns(table: Table) -> list[Column]:
@@ -100,7 +112,7 @@ class PostgresDatabase:
         while batch := self.query(
             f"SELECT {_names(columns)} FROM (SELECT *,sum({size or 0}) OVER (ORDER BY "
             f"{_names(key)} ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING) AS earlier_bytes "
-            f"FROM {table.name} {where} ORDER BY {_names(key)} LIMIT {BATCH_ROWS}) batch "
+            f"FROM {_relation(table)} {where} ORDER BY {_names(key)} LIMIT {BATCH_ROWS}) batch "
             f"WHERE coalesce(earlier_bytes,0)<{BATCH_BYTES} ORDER BY {_names(key)}",
             after,
         ):
@@ -126,7 +138,8 @@ class PostgresDatabase:
             )
             if schema.version_of(db):
                 # After RESTART IDENTITY, a rollback also reverts `setval`.
-                db.execute(f"TRUNCATE {','.join(each.name for each in tables())} RESTART IDENTITY")
+                names = ",".join(each.name for each in tables())
+                db.execute(f"TRUNCATE {names},request_log RESTART IDENTITY")
                 db.execute("UPDATE host SET timeline=NULL")
             else:
                 schema.create(db)
