@@ -62,7 +62,7 @@ def why_no_host(url: str) -> NoHost:
         hint = "retry; PostgreSQL soon releases its lock, and another process takes over"
         return NoHost(f"{subject} does not respond", hint=hint, transient=True)
     if not host.endpoint:
-        hint = "retry; if this persists, see its log, or wait for `embedq copy` to finish"
+        hint = "retry; if this persists, see its log, or wait for a database copy to finish"
         return NoHost(f"{subject} does not accept connections yet", hint=hint, transient=True)
     if _is_loopback(host.endpoint):
         return NoHost(
