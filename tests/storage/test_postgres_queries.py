@@ -9,11 +9,22 @@ import json
 import pkgutil
 import random
 from contextlib import closing, suppress
+from datetime import UTC, datetime
 from itertools import product
 
 import pytest
 
-from embedq import Broker, EmbedqError, JobFailed, Reject, RetryPolicy, gather, step, wait_for
+from embedq import (
+    Broker,
+    EmbedqError,
+    JobFailed,
+    Reject,
+    RetryPolicy,
+    current_job,
+    gather,
+    step,
+    wait_for,
+)
 from embedq.message import draft
 from embedq.policy import QueuePolicy
 from embedq.storage import read, schema, statements
@@ -32,7 +43,7 @@ from embedq.storage.read import (
     scan,
     workflows,
 )
-from embedq.storage.read.job_scan import JobFilter
+from embedq.storage.read.job_scan import JobFilter, is_short_id
 from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.rows import Load, LoadDue
 from embedq.testing import Sandbox
@@ -42,8 +53,8 @@ CALLS = 60
 #: Upper case, a character outside ASCII, and the characters that need escapes.
 TEXT = 'Grüße \0\1\1 \\ "50%_x"'
 FOREIGN_CALLS = [b"", b"\xff\0", b"[1]", b"{", b'{"args":[], "job":"caf\\u00e9"}', b'{"job":7}']
-#: Their callers pass the arguments, or the result describes the database system.
-NOT_CALLED = {"jobs.to_record", "scan.joins_blobs"}
+#: Other functions call these, whose arguments or results depend on the connection.
+NOT_CALLED = {"jobs.to_record", "queries.select_messages", "scan.joins_blobs"}
 #: Their callers do not depend on the order of the result.
 UNORDERED = {"jobs.few_failed_jobs", "history.job_rows"}
 
@@ -83,7 +94,7 @@ def fill(sandbox):
 
     @broker.job(name="brief", result_ttl=1, retry=RetryPolicy(2, base=1, cap=1))
     def brief() -> None:
-        if len(broker.jobs.list(name="brief")[0].errors) == 0:
+        if current_job().attempt == 1:
             raise ValueError(TEXT)
 
     brief.enqueue()
@@ -203,11 +214,15 @@ def arguments_of(engine):
 @pytest.fixture(scope="module")
 def databases(postgres_storage):
     """An engine on SQLite, a connection to a copy in PostgreSQL, and the arguments."""
-    with Sandbox() as sandbox:
+    with Sandbox(datetime(2030, 1, 1, tzinfo=UTC)) as sandbox:
         engine = fill(sandbox)
         with postgres_storage.database() as url, closing(PostgresConnection(url)) as server:
             copy_in_reverse(engine.store.connection, server)
             yield engine, server, arguments_of(engine)
+
+
+def text_of(job):
+    return f"{(job.body or b'').decode(errors='replace')} {job.errors} {job.failures}".lower()
 
 
 def outcome(name, db, arguments):
@@ -223,7 +238,9 @@ def outcome(name, db, arguments):
         result.numbers.pop("steps", None)
         return result, json.loads(b"[%b]" % steps)
     if name == "job_scan.scan" and arguments["selection"].words:
-        return [each for each in result.records if each.name]  # it can return additional jobs
+        # A scan can also return jobs without the word.
+        word = arguments["selection"].words[0].rpartition("=")[2]
+        return [each for each in result.records if is_short_id(word) or word in text_of(each)]
     if inspect.isgenerator(result):
         result = list(result)
     return sorted(map(repr, result)) if name in UNORDERED else result
@@ -231,7 +248,6 @@ def outcome(name, db, arguments):
 
 def test_queries_return_the_same_results(databases):
     engine, server, values = databases
-    differences = {}
     for name in sorted(FUNCTIONS.keys() - NOT_CALLED):
         function = FUNCTIONS[name]
         names = list(inspect.signature(function).parameters)[1:]
@@ -241,10 +257,8 @@ def test_queries_return_the_same_results(databases):
         for call in random.Random(0).sample(calls, min(len(calls), CALLS)):
             arguments = dict(zip(names, call, strict=True))
             expected = outcome(name, engine.store.connection, arguments)
-            if (actual := outcome(name, server, arguments)) != expected:
-                differences[name] = (arguments, expected, actual)
+            assert outcome(name, server, arguments) == expected, f"{name}({arguments})"
         server.execute("ROLLBACK")
-    assert differences == {}
 
 
 @pytest.mark.parametrize("alive", [False, True])
