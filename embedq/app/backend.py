@@ -23,6 +23,7 @@ from embedq.app.settings import (
     resolve,
 )
 from embedq.broker.features import Feature
+from embedq.broker.redaction import safe_redactor
 from embedq.clock import Clock
 from embedq.errors import (
     ForkedBroker,
@@ -244,7 +245,8 @@ class BackendHolder:
             node = self.runtime.open_node(self, self.pinned_settings, self.clock, self.limits)
             backend: Backend = node.backend
             try:
-                backend.redact = self.settings.redact
+                backend.redact = redact = self.settings.redact
+                backend.events.hide = None if redact is None else safe_redactor(redact)
                 self.subscriptions.attach(backend.events)  # first, to receive startup events
                 backend.announce()
                 self._store_queue_defaults(backend)

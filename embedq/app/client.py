@@ -119,7 +119,14 @@ class Client:
                     failover.host_failed(started)
             return started
 
-        failover = Failover(lambda: watch(start_host()), SystemClock().monotonic, report, host)
+        def take_over() -> HostHandle:
+            started = watch(start_host())
+            if client is not None:  # otherwise `serve` announces it
+                client._announce(started)
+            return started
+
+        client: Self | None = None
+        failover = Failover(take_over, SystemClock().monotonic, report, host)
         check = _EndpointCheck(path, endpoint)
         backend = create(find=check.find_host, on_missing=failover.trigger)
         if host is not None:
@@ -133,8 +140,21 @@ class Client:
         client._endpoint_check = check
         return client
 
+    @property
+    def host(self) -> Host | None:
+        """The host, if it runs in this process."""
+        started = None if self._failover is None else self._failover.host
+        return started if isinstance(started, Host) else None
+
+    def _announce(self, host: HostHandle | None) -> None:
+        """Give this process the events of its PostgreSQL host, which the host of a file has."""
+        if isinstance(host, Host) and is_postgres_url(self.path):
+            host.backend.events.on("stopped", self.backend.events.dispatch_from_host)
+            host.backend.announce(self.backend.events)
+
     def serve(self) -> None:
-        """Start reporting hosts that do not serve this process's `endpoint`."""
+        """Announce this process's host, and report hosts that do not serve its `endpoint`."""
+        self._announce(self.host)
         if self._endpoint_check is not None:
             self._endpoint_check.start(self.backend.events)
 

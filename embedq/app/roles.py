@@ -52,6 +52,12 @@ def open_node(settings: Settings, clock: Clock | None, limits: Limits) -> Node:
     check_platform()  # before any import that needs fcntl
     if is_worker():
         return _connect_from_worker(settings, limits)
+    if settings.sidecar and not isinstance(clock, SystemClock | None):
+        raise InvalidOption(
+            "sidecar=True cannot be used with a custom clock, because the host is another process",
+            hint="remove either sidecar or clock",
+            argument="clock",
+        )
     if not is_file(settings.path):
         connect = _connect_to_postgres if is_postgres_url(settings.path) else _connect
         return connect(settings, clock, limits)
@@ -155,6 +161,11 @@ def _connect_to_postgres(settings: Settings, clock: Clock | None, limits: Limits
     if settings.role == "client":
         find_host(settings.path)  # raises at once if the URL or the server is unsuitable
         return _connect(settings, clock, limits)
+    connect = Client.connect
+    if settings.sidecar:
+        from embedq.app.sidecar_launcher import SidecarClient  # noqa: PLC0415
+
+        connect = SidecarClient.connect
     start_host = partial(_start_host, settings, clock, limits)
     monotonic = SystemClock().monotonic
     deadline = monotonic() + UNRESPONSIVE_TIMEOUT_S
@@ -166,7 +177,7 @@ def _connect_to_postgres(settings: Settings, clock: Clock | None, limits: Limits
                 raise
             host = None
         try:
-            return Client.connect(
+            return connect(
                 settings.path,
                 limits,
                 CONNECT_TIMEOUT_S,
@@ -192,7 +203,7 @@ def _needs_sidecar(settings: Settings) -> bool:
 
 def _start_host(settings: Settings, clock: Clock | None, limits: Limits) -> HostHandle:
     """Become the host during failover, and return once clients can connect."""
-    if _needs_sidecar(settings):
+    if settings.sidecar or _needs_sidecar(settings):
         from embedq.app.sidecar_launcher import make_config, start_sidecar  # noqa: PLC0415
 
         return start_sidecar(make_config(settings, limits))
@@ -212,12 +223,6 @@ def _connect_to_sidecar(settings: Settings, clock: Clock | None, limits: Limits)
     from embedq.app import sidecar_launcher  # noqa: PLC0415
     from embedq.ipc.runtime_dir import find_host  # noqa: PLC0415
 
-    if not isinstance(clock, SystemClock | None):
-        raise InvalidOption(
-            "sidecar=True cannot be used with a custom clock, because the host is another process",
-            hint="remove either sidecar or clock",
-            argument="clock",
-        )
     start = partial(sidecar_launcher.start_sidecar, sidecar_launcher.make_config(settings, limits))
     in_use = StoreInUse(f"cannot connect to database {settings.path}: its host keeps changing")
     deadline = _HostDeadline()

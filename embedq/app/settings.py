@@ -375,10 +375,10 @@ def _check_sidecar(values: Mapping[str, object], sources: Mapping[str, str]) -> 
             hint="remove either sidecar or role",
             argument="sidecar",
         )
-    if not is_file(str(values["path"])):
+    if not is_readable(str(values["path"])):
         raise InvalidOption(
-            f"{setting} requires a local database file, got {values['path']}",
-            hint="use a file path, or remove sidecar",
+            f"{setting} requires a local database file or a PostgreSQL URL, got {values['path']}",
+            hint="change the path, or remove sidecar",
             argument="sidecar",
         )
     if not isinstance(values["redact"], Patterns | None):

@@ -23,6 +23,7 @@ from embedq.clock import SystemClock
 from embedq.errors import EmbedqError
 from embedq.ipc.protocol import error_to_wire
 from embedq.limits import Limits
+from embedq.support.database_url import hide_password
 from embedq.support.standard_descriptors import reserve_standard_descriptors
 
 #: Exit codes.
@@ -53,6 +54,8 @@ class SidecarConfig(msgspec.Struct, frozen=True):
     parent_pid: int = msgspec.field(name="starter")
     endpoint: str | None = None
     keys: str | None = None
+    #: Set if `path` is a PostgreSQL URL. It contains the password.
+    complete_url: str | None = None
 
 
 def main() -> int:
@@ -87,6 +90,8 @@ class Sidecar:
     def __init__(self, config: SidecarConfig, wakeups: SimpleQueue[Wakeup]) -> None:
         self._parent_pid = config.parent_pid
         self._wakeups = wakeups
+        if config.complete_url is not None:
+            hide_password(config.complete_url)
         redact = Patterns(config.redact) if config.redact else None
         engine, self._server = open_server(
             config.path,
@@ -124,7 +129,7 @@ class Sidecar:
     def _on_empty(self, clean: bool) -> None:  # noqa: FBT001
         """Handle the disconnect of the last client.
 
-        Clearing the endpoint in the lock file tells that client to wait for the sidecar's exit.
+        Withdrawing the published endpoint tells that client to wait for the sidecar's exit.
         """
         if clean:
             self._announce("")
@@ -132,7 +137,7 @@ class Sidecar:
 
     def _announce(self, endpoint: str) -> None:
         with suppress(EmbedqError):  # the store detects a missing lock file itself
-            self._engine.store.announce(endpoint)  # type: ignore[attr-defined]
+            self._server.announce(endpoint)
 
     def _wait(self) -> None:
         monotonic = SystemClock().monotonic

@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -28,9 +28,13 @@ from embedq.ipc.protocol import ErrorResponse, error_from_wire
 from embedq.ipc.runtime_dir import check_user, create_runtime_dir, resolve_runtime_dir
 from embedq.limits import Limits
 from embedq.storage.disk import locks
-from embedq.storage.disk.lockfile import owner_of
+from embedq.storage.disk.lockfile import Owner, owner_of
+from embedq.support.database_url import is_postgres_url, with_password
 from embedq.support.processes import python_executable
 from embedq.support.standard_descriptors import open_descriptor
+
+if TYPE_CHECKING:
+    from embedq.storage.postgres.election import PublishedHost
 
 #: How long the last client waits for the sidecar to close the database.
 _EXIT_TIMEOUT_S: Final = 10.0
@@ -49,6 +53,7 @@ def make_config(settings: Settings, limits: Limits) -> SidecarConfig:
         parent_pid=os.getpid(),
         endpoint=settings.endpoint,
         keys=settings.keys,
+        complete_url=with_password(settings.path) if is_postgres_url(settings.path) else None,
     )
 
 
@@ -77,8 +82,7 @@ def start_sidecar(config: SidecarConfig) -> SidecarProcess:
     """
     check_user(config.path)
     with _launch_lock(config.path):
-        owner = owner_of(config.path)
-        if owner is not None and owner.alive:
+        if (owner := _lock_holder(config.path)) is not None:
             raise StoreInUse(f"database {config.path} already has a host", pid=owner.pid)
         process = _spawn(config)
         try:
@@ -91,6 +95,16 @@ def start_sidecar(config: SidecarConfig) -> SidecarProcess:
         process.wait()
         raise error_from_wire(msgspec.json.decode(failure, type=ErrorResponse))
     return SidecarProcess(process)
+
+
+def _lock_holder(path: str) -> Owner | PublishedHost | None:
+    """Return the process that holds the database's lock, even if it accepts no connections."""
+    if is_postgres_url(path):
+        from embedq.storage.postgres.election import find_host  # noqa: PLC0415  # lazy import
+
+        return find_host(path)
+    owner = owner_of(path)
+    return owner if owner is not None and owner.alive else None
 
 
 @contextmanager
@@ -194,9 +208,9 @@ class SidecarClient(Client):
         deadline = SystemClock().monotonic() + _EXIT_TIMEOUT_S
         while SystemClock().monotonic() < deadline:
             try:
-                owner = owner_of(self.path)
+                owner = _lock_holder(self.path)
             except EmbedqError:
-                return  # the lock file is missing or unreadable
-            if owner is None or not owner.alive or owner.socket:
+                return  # the lock file or PostgreSQL cannot be read
+            if owner is None or owner.socket:
                 return
             time.sleep(_POLL_S)

@@ -632,14 +632,14 @@ class Engine:
         """
         self.store.record_crashes()
 
-    def announce(self) -> None:
+    def announce(self, events: Events | None = None) -> None:
         """Emit `started`, and `unclean_start` if the previous host did not shut down cleanly."""
-        epoch = self.store.epoch
-        self.events.emit("started", path=self.path, epoch=epoch)
+        epoch, events = self.store.epoch, events or self.events
+        events.emit("started", path=self.path, epoch=epoch)
         # `store.clean` is also false after a host that closed normally before it could recount.
         if epoch - 1 in self.store.deaths:
             cause = host_crash_summary(self, epoch - 1)
-            self.events.emit("unclean_start", path=self.path, epoch=epoch, cause=cause)
+            events.emit("unclean_start", path=self.path, epoch=epoch, cause=cause)
 
     def interrupted(self) -> None:
         """Reload in-memory state from the store. Called by the writer after an interruption."""

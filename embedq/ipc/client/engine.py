@@ -120,6 +120,10 @@ class RemoteEvents(Events):
         elif notice.name in CATALOGUE and notice.name in self._listeners:
             self._enqueue(_HostNotice(*notice))
 
+    def dispatch_from_host(self, notice: Notice) -> None:
+        """Call the listeners for an event of a host in this process, even after `close`."""
+        self._dispatch(_HostNotice(*notice))
+
     def _log_event(self, notice: Notice) -> None:
         if not isinstance(notice, _HostNotice):
             super()._log_event(notice)

@@ -188,7 +188,7 @@ class Server:
             raise StoreFailed(
                 f"{self.endpoint}: cannot start the IPC server: {self._failure}"
             ) from self._failure
-        self._announce(self.endpoint)
+        self.announce(self.endpoint)
         on_fork(self)
         for folder in filter(os.path.isdir, self._progress_dirs):
             try:
@@ -202,7 +202,7 @@ class Server:
         if thread is None or self._pid != os.getpid():
             return
         self._thread = None
-        self._announce("")
+        self.announce("")
         if loop is not None:
             with suppress(RuntimeError):  # the loop is already closed
                 loop.call_soon_threadsafe(self._shut_down, reason)
@@ -219,14 +219,15 @@ class Server:
             if is_bound_to(fd, path, port):
                 os.close(fd)
 
-    def _announce(self, endpoint: str) -> None:
+    def announce(self, endpoint: str) -> None:
+        """Publish the local endpoint and the TCP one. An empty `endpoint` withdraws them."""
         announce = getattr(self._engine.store, "announce", None)
         if announce is not None:  # an in-memory store has no lock file
             announce(endpoint, "" if self._tcp is None else self._tcp.published)
 
     def _on_tcp_bound(self) -> None:
         if self._started.is_set() and self._thread is not None:  # otherwise `start` announces it
-            self._announce(self.endpoint)
+            self.announce(self.endpoint)
 
     def report(self, report: WorkerExit) -> None:
         """Report the exit of one of this process's workers. Thread-safe."""
@@ -261,7 +262,7 @@ class Server:
             else:
                 self._engine.abort("embedq-ipc", error)
                 with suppress(StoreFailed):
-                    self._announce("")
+                    self.announce("")
         finally:
             self._started.set()
 
