@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from embedq.app.backend import BackendHolder
 from embedq.app.options import invalid_value
-from embedq.app.settings import MEMORY
+from embedq.app.settings import MEMORY, is_file
 from embedq.errors import InvalidOption
 from embedq.ipc.address import check_key_location, is_address
 from embedq.support.imports import imported_module
@@ -26,12 +26,14 @@ def build_spark_options(
     holder: BackendHolder, queue: str, overrides: Mapping[str, object]
 ) -> dict[str, str]:
     """Implement `Queue.spark_options`."""
+    from embedq.ipc.spark_credentials import hide_passwords  # noqa: PLC0415  # lazy import
+
     converted = {name: _to_string(name, value) for name, value in overrides.items()}
     settings = holder.pinned_settings
     if settings.path == MEMORY:
         raise InvalidOption(
             f"Spark cannot access queue {queue!r} because its broker is in memory",
-            hint="create the Broker with a file path",
+            hint="create the Broker with a file path or a PostgreSQL URL",
             argument="path",
         )
     holder.open_queue(queue)
@@ -39,7 +41,7 @@ def build_spark_options(
     options: dict[str, str | None] = {"endpoint": settings.path, "queue": queue}
     if is_address(settings.path):
         options["keys"] = settings.keys
-    else:
+    elif is_file(settings.path):
         options["path"] = settings.path
     if "," in queue or queue != queue.strip():
         options["subscribePattern"] = re.escape(queue)  # `subscribe` is a comma-separated list
@@ -50,7 +52,8 @@ def build_spark_options(
         from embedq.spark.sessions import register_if_undiscoverable  # noqa: PLC0415  # optional
 
         register_if_undiscoverable()
-    return {name: value for name, value in (options | converted).items() if value is not None}
+    merged = {name: value for name, value in (options | converted).items() if value is not None}
+    return hide_passwords(merged)
 
 
 def _to_string(name: str, value: object) -> str | None:

@@ -50,6 +50,11 @@ def hide_password(url: str, label: str = "path") -> str:
     return parsed.public
 
 
+def has_password(url: str, label: str = "path") -> bool:
+    """Return whether a URL contains a password. Raises InvalidOption like `hide_password`."""
+    return bool(_parse(url, label).secrets)
+
+
 def with_password(path: str) -> str:
     """Undo `hide_password`, to pass a path to another process. Never display the result."""
     return _complete_urls.get(path, path)

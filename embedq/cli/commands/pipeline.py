@@ -27,6 +27,7 @@ from embedq.errors import InvalidOption
 from embedq.ipc.address import is_address, is_key_variable
 from embedq.lifecycle import Outcome, Reason
 from embedq.names import check_queue_name
+from embedq.support.database_url import is_postgres_url
 from embedq.support.printable import escape_controls
 
 if TYPE_CHECKING:
@@ -114,6 +115,8 @@ def _location_options(common: GlobalOptions, queues: Sequence[str]) -> dict[str,
         view = database.open_readonly(common)
         for name in queues:
             find_queue(view, name)
+        if is_postgres_url(view.path):
+            return {"endpoint": view.path}
         return {"path": os.path.realpath(database.existing_path(common))}
     with database.open_backend(common) as backend:
         for name in queues:

@@ -13,9 +13,11 @@ from typing import Final, Literal, NamedTuple, Protocol, TypeVar, cast, runtime_
 from embedq.clock import parse_duration
 from embedq.errors import InvalidName, InvalidOption, short_repr
 from embedq.ipc.address import check_key_location
+from embedq.ipc.spark_credentials import hide_passwords, refuse_passwords
 from embedq.lifecycle import Outcome, Reason
 from embedq.names import check_group_name, check_queue_name
 from embedq.storage.read.scan import ScanSource
+from embedq.support.database_url import is_postgres_url
 
 T = TypeVar("T")
 Start = Literal["earliest", "latest", "committed"]
@@ -110,21 +112,23 @@ def resolve_options(
     elif isinstance(queue, SparkQueue):
         merged = queue.spark_options(**overrides)
     else:
+        shown = "a PostgreSQL URL" if is_postgres_url(queue) else short_repr(queue)
         raise InvalidOption(
-            f"{argument} must be a Queue or a mapping of options, got {short_repr(queue)}",
+            f"{argument} must be a Queue or a mapping of options, got {shown}",
             hint="pass broker.queue(name) or its spark_options()",
             argument=argument,
         )
-    return {
+    options = {
         name.lower(): json.dumps(value) if isinstance(value, dict) else str(value)
         for name, value in merged.items()
         if value is not None
     }
+    return hide_passwords(options)
 
 
 def resolve_source(source: object, overrides: Mapping[str, object]) -> str | Path | dict[str, str]:
     """Return an archive directory unchanged, or else read options. Raises InvalidOption."""
-    if not isinstance(source, str | os.PathLike):
+    if not isinstance(source, str | os.PathLike) or is_postgres_url(source):
         return resolve_options(source, overrides, "source")
     if overrides:
         name = min(overrides)
@@ -140,6 +144,7 @@ def parse_read_options(options: Mapping[str, str]) -> ReadOptions:
     """Parse read options, ignoring the case of their names. Raises InvalidOption."""
     settings = {name.lower(): value for name, value in options.items()}
     _check_names(settings)
+    refuse_passwords(settings)
     endpoint, path = _text(settings, "endpoint"), _text(settings, "path")
     if endpoint is None and path is None:
         raise InvalidOption(

@@ -1,14 +1,19 @@
-"""Range scans for the data source, on the database file or through its host."""
+"""Range scans for the data source, on the database or through its host."""
 
 from __future__ import annotations
 
 import os
+import time
+from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
+from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
-from embedq.errors import InvalidOption, NotAnEmbedqFile, StorageError
+from embedq.clock import SystemClock
+from embedq.errors import InvalidOption, NotAnEmbedqFile, StorageError, StoreBusy
+from embedq.ipc.spark_credentials import CREDENTIALS_HINT, load_password
 from embedq.spark.datasource.options import ReadOptions
 from embedq.storage import schema
 from embedq.storage.connection import (
@@ -22,14 +27,17 @@ from embedq.storage.connection import (
 from embedq.storage.read import scan
 from embedq.storage.read.legacy import emulate_current_format
 from embedq.storage.read.scan import ScanInfo, ScanRequest, ScanResult, ScanSource
+from embedq.support.database_url import is_postgres_url
 
 if TYPE_CHECKING:
     from embedq.broker.admin import Admin
+    from embedq.storage.read.standalone import StandaloneReader
 
 T = TypeVar("T")
 
-#: How long a reader waits while the host opens or recovers the database.
+#: How long a reader waits while the host opens or recovers the database, or PostgreSQL restarts.
 _BUSY_TIMEOUT_S: Final = 30.0
+_RETRY_S: Final = 0.2
 
 
 class Scanner(Protocol):
@@ -50,7 +58,34 @@ class Scanner(Protocol):
         """Return the position of the nth row after `after`, or None if there are fewer."""
 
 
-class _FileScanner(Scanner):
+class _DirectScanner(Scanner):
+    """Runs the queries on a connection of this process."""
+
+    @abstractmethod
+    def _query(self, query: Callable[[Any], T]) -> T:
+        """Run a query in its own short read transaction."""
+
+    def info(self, kind: ScanSource) -> ScanInfo:
+        return self._query(lambda db: scan.scan_info(db, kind))
+
+    def read(self, request: ScanRequest, groups: Sequence[int]) -> ScanResult:
+
+        def query(db: Connection) -> ScanResult:
+            scan.check_offsets(db, groups, request.after)
+            return scan.read(db, request)
+
+        return self._query(query)
+
+    def first_since(self, kind: ScanSource, owners: tuple[int, ...], since_ms: int) -> int | None:
+        return self._query(lambda db: scan.first_since(db, kind, owners, since_ms))
+
+    def nth_after(
+        self, kind: ScanSource, owners: tuple[int, ...], after: int, rows: int
+    ) -> int | None:
+        return self._query(lambda db: scan.nth_after(db, kind, owners, after, rows))
+
+
+class _FileScanner(_DirectScanner):
     """Reads the database file directly, whether or not a host is running."""
 
     def __init__(self, path: str) -> None:
@@ -63,7 +98,6 @@ class _FileScanner(Scanner):
             self._connection.close()
 
     def _query(self, query: Callable[[Connection], T]) -> T:
-        """Run a query in its own short read transaction."""
         try:
             connection = self._connection or self._open()
             self._connection = connection
@@ -107,24 +141,38 @@ class _FileScanner(Scanner):
             )
         return translate_error(error, self.path)
 
-    def info(self, kind: ScanSource) -> ScanInfo:
-        return self._query(lambda db: scan.scan_info(db, kind))
 
-    def read(self, request: ScanRequest, groups: Sequence[int]) -> ScanResult:
+class _PostgresScanner(_DirectScanner):
+    """Reads a PostgreSQL store, whether or not a host is running."""
 
-        def query(db: Connection) -> ScanResult:
-            scan.check_offsets(db, groups, request.after)
-            return scan.read(db, request)
+    def __init__(self, reader: StandaloneReader) -> None:
+        self._reader = reader
 
-        return self._query(query)
+    def _query(self, query: Callable[[Any], T]) -> T:
+        deadline = SystemClock.monotonic() + _BUSY_TIMEOUT_S
+        while True:
+            try:
+                return self._reader.read(query)
+            except StoreBusy:
+                if SystemClock.monotonic() >= deadline:
+                    raise
+            time.sleep(_RETRY_S)
 
-    def first_since(self, kind: ScanSource, owners: tuple[int, ...], since_ms: int) -> int | None:
-        return self._query(lambda db: scan.first_since(db, kind, owners, since_ms))
 
-    def nth_after(
-        self, kind: ScanSource, owners: tuple[int, ...], after: int, rows: int
-    ) -> int | None:
-        return self._query(lambda db: scan.nth_after(db, kind, owners, after, rows))
+@lru_cache(maxsize=4)
+def _open_postgres(url: str, keys: str | None) -> StandaloneReader:
+    """Return a reader that keeps its connection, because a stream polls many times per second."""
+    from embedq.storage.postgres.readonly import PostgresReader  # noqa: PLC0415  # lazy import
+
+    load_password(keys)
+    try:
+        return PostgresReader(url)
+    except InvalidOption as error:
+        if "password" in error.message:
+            raise InvalidOption(
+                error.message, hint=CREDENTIALS_HINT, argument="endpoint"
+            ) from None
+        raise
 
 
 class HostScanner(Scanner):
@@ -154,8 +202,10 @@ class HostScanner(Scanner):
 
 @contextmanager
 def open_scanner(options: ReadOptions) -> Iterator[Scanner]:
-    """Open the database file if `path` is set; otherwise connect to `endpoint`."""
-    if options.path is not None:
+    """Read `path` or a PostgreSQL URL directly; otherwise connect to the host at `endpoint`."""
+    if is_postgres_url(location := options.path or options.endpoint or ""):
+        yield _PostgresScanner(_open_postgres(location, options.keys))
+    elif options.path is not None:
         with closing(_FileScanner(options.path)) as scanner:
             yield scanner
     else:
@@ -166,8 +216,6 @@ def open_scanner(options: ReadOptions) -> Iterator[Scanner]:
 @contextmanager
 def open_host(options: ReadOptions) -> Iterator[Admin]:
     """Connect to the host at `endpoint`."""
-    from embedq.ipc.client.admin import connect_admin  # noqa: PLC0415  # loads ZeroMQ
-
     endpoint = options.endpoint
     if endpoint is None:
         raise InvalidOption(
@@ -175,5 +223,16 @@ def open_host(options: ReadOptions) -> Iterator[Admin]:
             hint="set the option `endpoint`",
             argument="endpoint",
         )
-    with connect_admin(endpoint, options.keys, name=f"spark-{os.getpid()}") as admin:
+    with connect(endpoint, options.keys, str(os.getpid())) as admin:
         yield admin
+
+
+def connect(endpoint: str, keys: str | None, role: str) -> AbstractContextManager[Admin]:
+    """Connect to a host with the options `endpoint` and `keys`."""
+    from embedq.ipc.client.admin import connect_admin  # noqa: PLC0415  # loads ZeroMQ
+
+    if is_postgres_url(endpoint):
+        with suppress(StoreBusy):  # the connection waits for the server
+            _open_postgres(endpoint, keys)
+        keys = None
+    return connect_admin(endpoint, keys, name=f"spark-{role}")

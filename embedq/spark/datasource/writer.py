@@ -49,10 +49,12 @@ from embedq.broker.staging import (
 )
 from embedq.clock import SystemClock, parse_duration
 from embedq.errors import InvalidOption, InvalidPayload, QueueFull, UnsupportedOption
+from embedq.ipc.spark_credentials import refuse_passwords
 from embedq.limits import LIMITS
 from embedq.names import check_key, check_queue_name
 from embedq.payload import BYTES, CONTENT_TYPES, TEXT
 from embedq.spark.datasource.options import READ_OPTIONS, invalid_option
+from embedq.spark.datasource.scanner import connect
 from embedq.storage.staged import Part
 
 if TYPE_CHECKING:
@@ -131,6 +133,7 @@ def parse_write_options(
             hint="use mode('append'), or for streams outputMode('append') or 'update'",
             argument="mode",
         )
+    refuse_passwords(settings)
     endpoint = settings.get("endpoint") or settings.get("path")
     if not endpoint:
         raise InvalidOption(
@@ -391,10 +394,7 @@ class Sink:
         self._options = options
 
     def _connect(self, role: str) -> AbstractContextManager[Admin]:
-        from embedq.ipc.client.admin import connect_admin  # noqa: PLC0415  # loads ZeroMQ
-
-        options = self._options
-        return connect_admin(options.endpoint, options.keys, name=f"spark-{role}")
+        return connect(self._options.endpoint, self._options.keys, role)
 
     def write(self, iterator: Iterator[pa.RecordBatch]) -> WriterCommitMessage:
         """Stage the rows of one task attempt, or put them immediately if mode=direct."""

@@ -21,7 +21,7 @@ from embedq.spark.datasource.options import (
     resolve_options,
     resolve_source,
 )
-from embedq.spark.datasource.scanner import open_scanner
+from embedq.spark.datasource.scanner import connect, open_scanner
 from embedq.spark.pipelines.batches import Dataset
 from embedq.spark.pipelines.causes import with_fingerprints
 from embedq.spark.pipelines.storage import Directory, open_archive
@@ -460,11 +460,9 @@ class _Target:
 
     def last_position(self) -> int:
         """Return the last replayed position, or -1. Raises QueueNotFound or NoHost."""
-        from embedq.ipc.client.admin import connect_admin  # noqa: PLC0415  # loads ZeroMQ
-
         settings = self._options
         place = settings.get("endpoint") or settings["path"]
-        with connect_admin(place, settings.get("keys") or None, name="spark-replay") as admin:
+        with connect(place, settings.get("keys") or None, "replay") as admin:
             admin.info(self.queue)
             newest = admin.newest_batch(self.queue, self._sink)
         return -1 if newest is None else newest

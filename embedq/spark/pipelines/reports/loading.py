@@ -12,6 +12,7 @@ from embedq.spark.datasource.reader import Subscription
 from embedq.spark.datasource.scanner import open_scanner
 from embedq.spark.pipelines.batches import Dataset
 from embedq.spark.pipelines.storage import Directory, open_archive
+from embedq.support.database_url import is_postgres_url, parse_url
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
@@ -118,9 +119,11 @@ def _load_queues(spark: SparkSession, options: Mapping[str, str]) -> ReportInput
 
 def _describe_source(read_options: ReadOptions) -> str:
     """Describe the source without its directory, because reports get shared."""
-    location = (
-        Path(read_options.path).name if read_options.path is not None else read_options.endpoint
-    )
+    location = read_options.path or read_options.endpoint or ""
+    if is_postgres_url(location):
+        location = f"the PostgreSQL schema {parse_url(location).schema}"
+    elif read_options.path is not None:
+        location = Path(location).name
     if read_options.pattern is not None:
         return f"queues matching {read_options.pattern} in {location}"
     noun = "queue" if len(read_options.names) == 1 else "queues"
