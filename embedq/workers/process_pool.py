@@ -131,7 +131,8 @@ class ProcessPool:
         self._spawning_disabled = False
         self._reported_hooks: set[str] = set()
         #: Where workers start if the application's working directory has been removed.
-        self._directories = [Path(runner.backend.key_file or application.path).parent]
+        location = "/" if is_postgres_url(application.path) else application.path
+        self._directories = [Path(runner.backend.key_file or location).parent]
         with suppress(FileNotFoundError):
             self._directories.insert(0, Path.cwd())
         #: Totals of the workers that have been reaped.

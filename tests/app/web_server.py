@@ -197,7 +197,7 @@ def environment(folder: Path) -> dict[str, str]:
 
 @contextmanager
 def run_server(
-    folder: Path, command: Sequence[str]
+    folder: Path, command: Sequence[str], **variables: str
 ) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
     """Run a server in `folder`, replacing `PORT` in the command with a free port.
 
@@ -209,7 +209,7 @@ def run_server(
     with (folder / "log.txt").open("wb") as log:
         process = subprocess.Popen(
             given if Path(given[0]).is_absolute() else [sys.executable, "-m", *given],
-            env=environment(folder),
+            env=environment(folder) | variables,
             cwd=folder,
             stdout=log,
             stderr=subprocess.STDOUT,

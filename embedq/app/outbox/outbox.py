@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -12,12 +13,14 @@ from embedq.app.outbox.drivers import CREATE_HINT, is_missing_table
 from embedq.app.outbox.sources import source_of
 from embedq.app.outbox.table import DIALECTS, Dialect, Owner, Table, ddl
 from embedq.app.outbox.transfer import Transfer, check_owner, new_owner
+from embedq.app.status_reader import open_reader
 from embedq.broker.async_variant import async_variant
 from embedq.clock import parse_duration, to_ms
-from embedq.errors import EmbedqError, OutboxError, UsageError
+from embedq.errors import EmbedqError, InvalidOption, OutboxError, UsageError
 from embedq.names import check_key
 from embedq.policy import Duration
 from embedq.storage.read.outbox import OutboxStatus
+from embedq.support.database_url import is_postgres_url
 from embedq.workers import django_databases
 
 T = TypeVar("T")
@@ -75,11 +78,14 @@ class Outbox:
         holder = self._holder
         if owner is None or self._context.scope:
             return None
-        if holder.current is not None or Path(holder.path).exists():
-            try:
+        try:
+            if holder.current is None and is_postgres_url(holder.path):
+                with suppress(InvalidOption):  # the schema does not exist yet
+                    check_owner(owner, open_reader(holder.path).ids, holder.path)
+            elif holder.current is not None or Path(holder.path).exists():
                 check_owner(owner, holder.reader.ids, str(holder.path))
-            except EmbedqError as error:
-                return str(error).replace("\nhint: ", "; ")
+        except EmbedqError as error:
+            return str(error).replace("\nhint: ", "; ")
         return None
 
     def attach(self) -> None:

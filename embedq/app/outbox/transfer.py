@@ -47,7 +47,7 @@ def check_owner(owner: Owner | None, ids: MessageIds, path: str) -> None:
         return
     message = f"the outbox belongs to another embedq database, which was at {owner.path!r}"
     if owner.path == path:
-        message += "; that file has been replaced, or it is on another machine"
+        message += "; that database has been replaced, or it is on another machine"
     raise OutboxNotAttached(message, path=owner.path)
 
 

@@ -24,7 +24,7 @@ import click
 
 from embedq.app.broker import Broker
 from embedq.cli import output
-from embedq.cli.commands.dev_child import GRACE_S, console_options
+from embedq.cli.commands.dev_child import GRACE_S, URL_VARIABLE, console_options
 from embedq.cli.exits import restore_sigterm
 from embedq.cli.options import GlobalOptions, global_options, log_level_option, pass_global_options
 from embedq.cli.output import restore_logging
@@ -32,6 +32,7 @@ from embedq.cli.values import UserPath
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, InvalidOption
 from embedq.net.shared_sockets import SocketHolder
+from embedq.support.database_url import hide_password, is_postgres_url, with_password
 from embedq.support.printable import escape_controls
 from embedq.support.standard_descriptors import reserve_standard_descriptors
 from embedq.workers.console_log import ConsoleHandler
@@ -90,11 +91,19 @@ def dev(
     """
     sources = SourceTree([Path(each) for each in folders or ["."]], ("*.py", *patterns))
     logging_arguments = [log_level or "", "json" if common.json else "text"]
-    arguments = [*logging_arguments, application, *([] if common.db is None else [common.db])]
+    arguments = [
+        *logging_arguments,
+        application,
+        *([] if common.db is None else [_public(common.db)]),
+    ]
     restore_sigterm()
     restore_logging(always=True)
     ConsoleHandler.install(console_options(*logging_arguments))
     Supervisor(arguments, sources, Log(as_json=common.json)).run()
+
+
+def _public(path: str) -> str:
+    return hide_password(path) if is_postgres_url(path) else path
 
 
 class Log:
@@ -258,7 +267,7 @@ class Supervisor:
         child.start()
 
     def _open(self, message: dict[str, Any]) -> None:
-        path = message["path"]
+        path = _public(message["path"])
         if path == ":memory:":
             raise InvalidOption(
                 "`embedq dev` cannot share an in-memory database with its child process",
@@ -354,7 +363,7 @@ class Child:
                 self._process = subprocess.Popen(  # noqa: S603
                     [*command, *map(str, descriptors), *arguments],
                     pass_fds=descriptors,
-                    env=_environment(),
+                    env=_environment(arguments[-1]),
                 )
         finally:
             os.close(commands)
@@ -433,7 +442,8 @@ def _without_interrupts() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def _environment() -> dict[str, str]:
+def _environment(db: str) -> dict[str, str]:
+    url = {URL_VARIABLE: with_password(db)} if is_postgres_url(db) else {}
     # Cached bytecode is validated by source size and mtime in seconds, so it would miss a second
     # quick edit of the same size.
-    return {**os.environ, "PYTHONDONTWRITEBYTECODE": "1"}
+    return {**os.environ, **url, "PYTHONDONTWRITEBYTECODE": "1"}

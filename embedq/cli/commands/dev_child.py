@@ -16,10 +16,12 @@ from pathlib import Path
 from typing import Any, Final, TextIO
 
 from embedq.app.broker import Broker
+from embedq.app.settings import is_file
 from embedq.cli.application import NoApplication, load
 from embedq.cli.commands.run import consumer_lines
 from embedq.errors import EmbedqError
 from embedq.net.shared_sockets import borrow_sockets
+from embedq.support.database_url import with_password
 from embedq.support.locks import new_lock
 from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
 
@@ -28,6 +30,8 @@ GRACE_S: Final = 2.0
 #: A child whose parent has died exits after this long, even if its handlers are stuck.
 _ORPHAN_S: Final = 4.0
 ORPHANED: Final = 71
+#: Holds the URL of --db with its password, because other users can read a command line.
+URL_VARIABLE: Final = "_EMBEDQ_DEV_URL"
 #: Events that the parent reports itself or that would repeat on every reload.
 _IGNORED_EVENTS: Final = frozenset(
     "started stopped connected consumer_registered drain_started drain_finished".split()
@@ -67,6 +71,7 @@ def main() -> None:
     # the parent blocked it for startup
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
     commands, messages, sockets, level, style, application, *db = sys.argv[1:]
+    db = [os.environ.pop(URL_VARIABLE, each) for each in db]
     borrow_sockets(int(sockets))
     with open(int(commands)) as reads, open(int(messages), "w") as writes:  # noqa: PTH123 - descriptors
         parent, pid = Parent(reads, writes), os.getpid()
@@ -89,8 +94,8 @@ def _load_and_run(
         parent.send("failed", text=error.message, hint=error.hint, traceback=trace)
         return
     ConsoleHandler.install(console, broker.consumers.redact_line)
-    path = settings.path if settings.path == ":memory:" else str(Path(settings.path).absolute())
-    parent.send("loaded", path=path, durability=settings.durability)
+    path = str(Path(settings.path).absolute()) if is_file(settings.path) else settings.path
+    parent.send("loaded", path=with_password(path), durability=settings.durability)
     if parent.receive() == "start":
         _run(parent, broker)
 

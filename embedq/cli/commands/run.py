@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from embedq.app.client import Client
 from embedq.cli import database, output
 from embedq.cli.application import NoApplication, load
 from embedq.cli.exits import restore_sigterm
@@ -19,6 +20,7 @@ from embedq.cli.options import (
 )
 from embedq.cli.output import restore_logging
 from embedq.errors import QueueNotFound
+from embedq.support.database_url import is_postgres_url
 from embedq.support.printable import escape_controls
 from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
 from embedq.workers.options import PROCESSES_MAX
@@ -177,11 +179,13 @@ def print_banner(
 ) -> None:
     """Print the startup banner, with `lines` as its text details or `fields` as JSON."""
     path = broker.settings.path
-    role = "host" if database.is_local(broker.backend) else "client"
+    node = broker.holder.node
+    role = "client" if isinstance(node, Client) and node.host is None else "host"
     if as_json:
         output.print_json_line({"event": "running", "path": path, "role": role, **fields})
     else:
-        output.echo(f"file      {escape_controls(path)} ({role})")
+        label = "database" if is_postgres_url(path) else "file"
+        output.echo(f"{label:9} {escape_controls(path)} ({role})")
         for line in lines:
             output.echo(line)
         output.echo("running   press Ctrl-C to stop, twice to stop immediately")

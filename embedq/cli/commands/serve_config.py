@@ -17,6 +17,7 @@ from embedq.errors import EmbedqError, InvalidOption
 from embedq.net.auth import TokenFile, UsersFile
 from embedq.net.limits import NetLimits
 from embedq.net.tls import TLS
+from embedq.support.database_url import is_postgres_url
 from embedq.support.sizes import parse_size
 from embedq.support.textfile import expand_path, parse_file
 
@@ -47,7 +48,9 @@ def read_config(path: Path) -> ServeConfig:
     config = ServeConfig(durability=found.get("durability"))
     with error_context(str(path)):
         check_arguments({"durability": config.durability})
-    if "path" in found:
+    if is_postgres_url(found.get("path")):
+        config.path = found["path"]
+    elif "path" in found:
         config.path = str(_path(path, "path", found["path"]))
     for name, options in _table(path, "queues", found.get("queues", {})).items():
         section = f"queues.{name}"

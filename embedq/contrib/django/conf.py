@@ -10,6 +10,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from embedq.app.broker import Broker
 from embedq.errors import InvalidOption, short_repr
+from embedq.support.database_url import is_postgres_url
 
 
 @cache
@@ -25,7 +26,7 @@ def get_broker() -> Broker:
     options = getattr(settings, "EMBEDQ", {})
     if not isinstance(options, Mapping):
         raise ImproperlyConfigured(
-            f'EMBEDQ must be a dict such as {{"PATH": "queue.db"}}, got {short_repr(options)}'
+            f'EMBEDQ must be a dict such as {{"PATH": "queue.db"}}, got {_shown(options)}'
         )
     valid = ["BROKER", *(name.upper() for name in inspect.signature(Broker).parameters)]
     for key in options:
@@ -43,8 +44,16 @@ def get_broker() -> Broker:
         raise ImproperlyConfigured(f"invalid EMBEDQ setting: {error}") from error
 
 
+def _shown(value: object) -> str:
+    return "a URL" if isinstance(value, str) and "://" in value else short_repr(value)
+
+
 def _import_broker(name: str) -> Broker:
-    message = f'EMBEDQ["BROKER"] must name a Broker, such as "shop.queues.broker", got {name!r}'
+    message = (
+        f'EMBEDQ["BROKER"] must name a Broker, such as "shop.queues.broker", got {_shown(name)}'
+    )
+    if is_postgres_url(name):
+        raise ImproperlyConfigured(f'{message}; put the URL in EMBEDQ["PATH"]')
     try:
         broker = pkgutil.resolve_name(name)
     except (ImportError, AttributeError, ValueError, TypeError) as error:
