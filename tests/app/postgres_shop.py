@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import signal
 import time
 from pathlib import Path
 
@@ -36,10 +37,15 @@ async def in_task(gate: str) -> int:
     return os.getpid()
 
 
+def crash() -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
 _ONCE = {"retry": RetryPolicy(max_attempts=1), "concurrency": 1}
 JOBS = [
     broker.job(in_thread, queue="threads", prefetch=8, **_ONCE),
     broker.job(in_task, queue="tasks", **_ONCE),
     broker.job(in_process, queue="processes", pool="process", **_ONCE),
 ]
+CRASH = broker.job(crash, queue="processes", pool="process", **_ONCE)
 TIMED_JOBS = [broker.job(job, name=f"timed_{job.queue}", timeout=0.2) for job in JOBS]

@@ -23,7 +23,7 @@ from embedq.storage.postgres.election import find_host
 from embedq.support.database_url import hide_password
 from embedq.testing import Sandbox, temporary_databases
 from tests.app import test_preforking_servers as preforking
-from tests.app.harness import all_messages
+from tests.app.harness import LONG, all_messages
 from tests.app.web_server import run_server
 from tests.interop.adapters import ADAPTERS, QUEUE
 from tests.polling import wait_until
@@ -132,6 +132,8 @@ def test_pools_survive_a_change_of_host(url, other_machine, tmp_path, place):
         for call in [job.enqueue(str(tmp_path / "closed")) for job in shop.TIMED_JOBS]:
             with pytest.raises(JobFailed, match=r"(?i)timeout"):
                 call.result(TIMEOUT_S)
+        with pytest.raises(JobFailed, match="SIGKILL"):
+            shop.CRASH.enqueue().result(TIMEOUT_S)
         assert all(job.enqueue("").result(TIMEOUT_S) for job in shop.JOBS)
         assert worker.pid in {each.pid for each in shop.broker.workers()}
 
@@ -253,7 +255,7 @@ def test_sidecar_is_replaced_and_exits_with_its_last_client(url, other_machine, 
     assert find_host(url) is None
 
 
-@pytest.mark.parametrize("source", ["--db", "argument"])
+@pytest.mark.parametrize("source", ["--db", "argument"] if LONG else ["--db"])
 def test_dev_reloads(url, tmp_path, source):
     def write(version):
         (tmp_path / "shop.tmp").write_text(

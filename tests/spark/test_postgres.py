@@ -75,14 +75,40 @@ def test_pipeline_commands(spark, url, tmp_path, monkeypatch):
         orders.put_many([1, 2, 3])
         orders.get(0).ack()
         orders.get(0).reject("no")
-    written = pipeline("archive", "--to", "archive", "--include", "history")["written"]
-    assert written["history"]["rows"] == 2
     assert pipeline("replay", "orders", "--to", "again", "--dead")["put"] == 1
     if LONG:
+        written = pipeline("archive", "--to", "archive", "--include", "history")["written"]
+        assert written["history"]["rows"] == 2
         assert pipeline("report", "--to", "report")["deliveries"] == 2
         (cause,) = pipeline("triage")["causes"]
         assert pipeline("redrive", "orders", "--fingerprint", cause["fingerprint"])["redriven"]
-    assert_no_password(tmp_path)
+        assert_no_password(tmp_path)
+
+
+def test_checkpoints_continue_after_a_copy_in_either_direction(api, url, tmp_path):
+    def write_batch(broker, number):
+        writer = direct.writer_of(broker.queue("out").spark_options(sinkId="s", batchId=number))
+        writer.commit([writer.write(direct.bodies(b"%d" % number))])
+
+    places = [str(tmp_path / "first.db"), url, str(tmp_path / "last.db")]
+    queries = {
+        "messages": direct.Query(group="lake", startingOffsets="earliest"),
+        "history": direct.Query(include="history", startingOffsets="earliest"),
+        "dead": direct.Query(include="dead", startingOffsets="earliest"),
+    }
+    for number, place in enumerate(places):
+        if number:
+            done = CliRunner().invoke(program, ["copy", places[number - 1], place])
+            assert done.exit_code == 0, done.output
+        with Broker(place) as broker:
+            orders = broker.queue("orders", retain="1d")
+            seq = orders.put(number).seq
+            orders.get(0).reject("no")
+            for query in queries.values():
+                assert query.run(**orders.spark_options()) == [[seq]]
+            write_batch(broker, max(number - 1, 0))  # Spark repeats the last batch
+            write_batch(broker, number)
+            assert broker.queue("out").stats().length == number + 1
 
 
 def test_reader_waits_for_a_restart_of_postgresql(postgres, url):
