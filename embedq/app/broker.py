@@ -77,8 +77,8 @@ class Broker:
     EMBEDQ_DURABILITY and so on), then from [tool.embedq] in the nearest pyproject.toml.
 
     Args:
-        path: The database file, ":memory:" for a non-persistent broker, or "tcp://host:port" for a
-            host on another machine.
+        path: The database file, a "postgresql://" URL, ":memory:" for a non-persistent broker, or
+            "tcp://host:port" for a host on another machine.
         durability: "full" (the default) survives power loss. "normal" is faster and survives only
             process crashes.
         role: "auto" (the default) becomes the host if there is none, "host" fails if there is one,

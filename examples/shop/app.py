@@ -64,7 +64,9 @@ def place_order() -> ResponseReturnValue:
     if "@" not in email or not 1 <= quantity <= MAX_QUANTITY:
         abort(400, f"Enter an email address and a quantity from 1 to {MAX_QUANTITY}.")
     with Session.begin() as db:
-        product = db.get(Product, request.form["product"]) or abort(404, "Unknown product.")
+        product = db.get(Product, request.form["product"], with_for_update=True)
+        if product is None:
+            abort(404, "Unknown product.")
         order = Order(
             email=email, product=product, quantity=quantity, total=product.price * quantity
         )

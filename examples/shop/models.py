@@ -8,17 +8,23 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship,
 
 DATA = Path(os.environ.get("SHOP_DATA", "var")).absolute()
 
+#: To run on several machines, set this to a PostgreSQL database.
+URL = os.environ.get("SHOP_DATABASE_URL", f"sqlite:///{DATA / 'shop.db'}")
+IS_SQLITE = URL.startswith("sqlite")
+
 engine = create_engine(
-    f"sqlite:///{DATA / 'shop.db'}",
-    connect_args={"timeout": 20},  # seconds to wait for the write lock
+    URL,
+    connect_args={"timeout": 20} if IS_SQLITE else {},  # seconds to wait for the write lock
+    pool_pre_ping=True,
 )
 Session = sessionmaker(engine, expire_on_commit=False)
 
 
 @event.listens_for(engine, "begin")
 def begin(connection: Connection) -> None:
-    """Take the write lock at the start, so that a transaction can read and then write."""
-    connection.exec_driver_sql("BEGIN IMMEDIATE")
+    """Take SQLite's write lock at the start, so that a transaction can read and then write."""
+    if IS_SQLITE:
+        connection.exec_driver_sql("BEGIN IMMEDIATE")
 
 
 class Base(DeclarativeBase):
@@ -53,9 +59,10 @@ class Order(Base):
 def create_database() -> None:
     """Create the tables and the products, unless they exist."""
     DATA.mkdir(parents=True, exist_ok=True)
-    connection = engine.raw_connection()  # the journal mode cannot change in a transaction
-    connection.execute("PRAGMA journal_mode = WAL")
-    connection.close()
+    if IS_SQLITE:
+        connection = engine.raw_connection()  # the journal mode cannot change in a transaction
+        connection.execute("PRAGMA journal_mode = WAL")
+        connection.close()
     Base.metadata.create_all(engine)
     with Session.begin() as session:
         for name, price, stock in [("Mug", 12, 1000), ("Kettle", 45, 200), ("Grinder", 650, 5)]:

@@ -1,9 +1,10 @@
 """The shop's jobs. A job runs at least once, so each one is safe to repeat."""
 
+import os
 import time
 
 from flask import render_template
-from models import DATA, Order, Session, engine
+from models import DATA, Order, Product, Session, engine
 from sqlalchemy import func, select
 
 import embedq
@@ -11,7 +12,7 @@ import embedq
 REVIEW_ABOVE = 500  # euros
 MAIL_RETRY = embedq.RetryPolicy(max_attempts=8, base="10m", cap="6h", jitter="equal")
 
-broker = embedq.Broker(DATA / "queue.db", grace="20s")
+broker = embedq.Broker(os.environ.get("EMBEDQ_PATH") or DATA / "queue.db", grace="20s")
 outbox = broker.outbox(engine)
 
 
@@ -72,10 +73,10 @@ def ship(number: int) -> None:
 def decline(number: int) -> None:
     """Mark an order as declined and restock its product."""
     with Session.begin() as session:
-        order = session.get_one(Order, number)
+        order = session.get_one(Order, number, with_for_update=True)
         if order.status == "placed":  # a repeated step must not restock again
             order.status = "declined"
-            order.product.stock += order.quantity
+            order.product.stock = Product.stock + order.quantity
 
 
 def send_mail(message_id: str, to: str, text: str) -> None:
@@ -88,6 +89,6 @@ def send_mail(message_id: str, to: str, text: str) -> None:
 def save(name: str, text: str) -> str:
     """Create or replace a file in the data directory, and return its name."""
     path = DATA / name
-    path.parent.mkdir(exist_ok=True)
+    path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(text, encoding="utf-8")
     return name

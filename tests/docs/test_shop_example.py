@@ -8,7 +8,8 @@ import signal
 import sqlite3
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
+from tempfile import TemporaryDirectory
 
 import httpx
 import pytest
@@ -37,23 +38,25 @@ class Shop:
         self.url = ""
         self.accepted = []
         self.broker = None
+        self.variables = {"EMBEDQ_PATH": str(self.data / "queue.db")}
 
     def python(self, *arguments):
         command = [sys.executable, "-m", *arguments]
-        options = {"cwd": self.folder, "env": environment(self.folder), "text": True}
-        done = run(command, capture_output=True, **options)
+        env = environment(self.folder) | self.variables
+        done = run(command, capture_output=True, cwd=self.folder, env=env, text=True)
         assert done.returncode == 0, done.stderr
         return done.stdout
 
     def cli(self, *arguments):
-        return json.loads(self.python("embedq", "--db", "var/queue.db", *arguments, "--json"))
+        return json.loads(self.python("embedq", *arguments, "--json"))
 
     @contextmanager
     def serving(self):
         """Run gunicorn, and kill all of its processes with SIGKILL at the end of the block."""
-        with run_server(self.folder, ["gunicorn", "--bind", "127.0.0.1:PORT"]) as (master, port):
+        command = ["gunicorn", "--bind", "127.0.0.1:PORT"]
+        with run_server(self.folder, command, **self.variables) as (master, port):
             self.url = f"http://127.0.0.1:{port}"
-            self.broker = Broker(self.data / "queue.db", role="client")  # connects on first use
+            self.broker = Broker(self.variables["EMBEDQ_PATH"], role="client")  # connects on use
             try:
                 yield master
             finally:
@@ -110,18 +113,58 @@ class Shop:
 
 
 @pytest.fixture
-def shop(tmp_path, monkeypatch):
-    folder = tmp_path / "shop"
-    shutil.copytree(ROOT / "examples" / "shop", folder, ignore=shutil.ignore_patterns("var"))
-    # A test that runs at 03:00 must not see a tick of the schedule.
-    tasks = folder / "tasks.py"
-    tasks.write_text(tasks.read_text().replace('"0 3 * * *"', 'every="300d"'))
+def install(tmp_path, monkeypatch):
+    """A function that copies the example into a new folder."""
     monkeypatch.delenv("SHOP_DATA", raising=False)
+    monkeypatch.delenv("SHOP_DATABASE_URL", raising=False)
     monkeypatch.setenv("SHOP_SECRET_KEY", "secret-key")
     monkeypatch.setenv("SHOP_STAFF_PASSWORD", PASSWORD)
-    shop = Shop(folder)
+
+    def copy(name):
+        folder = tmp_path / name
+        shutil.copytree(ROOT / "examples" / "shop", folder, ignore=shutil.ignore_patterns("var"))
+        # A test that runs at 03:00 must not see a tick of the schedule.
+        tasks = folder / "tasks.py"
+        tasks.write_text(tasks.read_text().replace('"0 3 * * *"', 'every="300d"'))
+        return Shop(folder)
+
+    return copy
+
+
+@pytest.fixture
+def shop(install):
+    shop = install("shop")
     shop.python("flask", "init-db")
     return shop
+
+
+def test_shop_moves_to_two_machines(install, postgres, monkeypatch):
+    """Follow docs/postgresql.md. Processes with different runtime directories connect by TCP."""
+    url = postgres.create_database()
+    monkeypatch.setenv("SHOP_DATABASE_URL", url.replace("postgresql:", "postgresql+psycopg:"))
+    first, second = install("first"), install("second")
+    first.python("flask", "init-db")
+    with first.serving():
+        first.order("Grinder")
+        (waiting,) = wait_until(lambda: first.jobs(state="suspended"))
+    first.python("embedq", "copy", "var/queue.db", url)
+
+    with ExitStack() as stack, ExitStack() as first_machine:
+        for shop, machine in [(first, first_machine), (second, stack)]:
+            runtime = stack.enter_context(TemporaryDirectory(dir="/tmp"))
+            shop.variables = {"EMBEDQ_PATH": url, "XDG_RUNTIME_DIR": runtime}
+            machine.enter_context(shop.serving())
+            shop.order()
+        first_machine.close()  # kills the host
+        second.order()
+        second.cli("jobs", "signal", waiting.id, "approved", "true")
+
+        def shipped():
+            jobs = second.jobs(name="tasks.fulfil", state="succeeded")
+            return sorted(job.kwargs["order"] for job in jobs)
+
+        wait_until(lambda: shipped() == [1, 2, 3, 4])
+        assert second.broker.get_job(waiting.id).result(TIMEOUT_S) == "shipped"
 
 
 @pytest.mark.system
