@@ -1,6 +1,6 @@
 """Every query of `embedq.storage.read` gives the same result on SQLite and on PostgreSQL.
 
-Each function is called with combinations of the `Arguments` that have the names of its parameters.
+Each function is called with combinations of the values that `arguments_of` has for its parameters.
 """
 
 import importlib
@@ -28,6 +28,7 @@ from embedq import (
 from embedq.message import draft
 from embedq.policy import QueuePolicy
 from embedq.storage import read, schema, statements
+from embedq.storage.database import Connection
 from embedq.storage.ops import OpenSession
 from embedq.storage.ops.outbox import ReleaseOutboxKeys, SaveOutboxKeys, SaveOutboxReport
 from embedq.storage.postgres.connection import PostgresConnection
@@ -65,7 +66,7 @@ FUNCTIONS = {
     for name, function in inspect.getmembers(module, inspect.isfunction)
     if function.__module__ == module.__name__
     and not name.startswith("_")
-    and "Connection" in function.__annotations__.values()
+    and {"Connection", Connection} & set(function.__annotations__.values())
 }
 
 
@@ -115,6 +116,7 @@ def fill(sandbox):
         engine.put_many(queue, FOREIGN_CALLS)
         engine.put_drafts(queue, [draft(b"{}", ordering_key="k", priority=n) for n in (0, 0, 1)])
         engine.claim(engine.group(queue), 3)
+    engine.put(engine.queue("without groups"), b"")
     now = engine.now_ms()
     messages = [outbox.OutboxMessage(key, draft(b""), is_job=False) for key in "ka"]
     engine.store.commit(
@@ -123,7 +125,7 @@ def fill(sandbox):
             SaveOutboxKeys("a", now + 1, [outbox.OutboxMessage("b", draft(b""), False)], None),
             ReleaseOutboxKeys(["a"]),
             *(SaveOutboxReport(outbox.OutboxStatus(name, now)) for name in "aB"),
-            OpenSession(TEXT, now, b"token"),
+            OpenSession(TEXT, now, b"token", awaited=True),
         ]
     )
     return engine
