@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import cache
+from itertools import groupby
+from operator import itemgetter
 from typing import NamedTuple
 
 import msgspec
@@ -55,12 +57,26 @@ CLOSE_EARLIER = (
     "crashes=crashes+CAST(ended IS NULL AND :outcome=3 AS INTEGER), ended=coalesce(ended,:now) "
     "WHERE seq=:seq AND grp=:grp AND attempt<:attempt AND (ended IS NULL OR due IS NOT NULL)"
 )
-START_AGAIN = replace(
-    "delivery",
-    "seq,grp,attempt",
-    "seq,grp,attempt,epoch,counter,crashes,session,started",
-    omitted="ended,outcome,due,closed,error",
-)
+
+
+@cache
+def clear_due(size: int) -> str:
+    """Like `CLOSE_EARLIER`, for messages without an attempt. Parameters: group, then seqs."""
+    return (
+        f"UPDATE delivery SET due=NULL WHERE grp=? AND attempt=0 AND seq IN ({placeholders(size)})"
+    )
+
+
+@cache
+def start_again(rows: int) -> str:
+    """Open deliveries, replacing any with the same attempt number."""
+    return replace(
+        "delivery",
+        "seq,grp,attempt",
+        "seq,grp,attempt,epoch,counter,crashes,session,started",
+        f"VALUES {','.join(['(?,?,?,?,?,?,?,?)'] * rows)}",
+        omitted="ended,outcome,due,closed,error",
+    )
 
 
 class Start(Op):
@@ -126,12 +142,24 @@ class Start(Op):
             seqs = fresh[start : start + size]
             values = [*head, counter, self.session, self.started, *seqs]
             tx.execute(start_fresh(size), values)
-        counter, closing = self.counter + len(fresh), tx.closing_of(self.group)
-        for number, again in enumerate(self.again, counter):
-            seq, attempt, crashes, error, outcome = again
-            if attempt > 1:  # otherwise the message was only released
-                cause = error or outcome
-                record_failure(tx, self.group, seq, self.started, cause, (1, attempt - 1))
+        if self.again:
+            self._start_again(tx, self.counter + len(fresh))
+        if self.reads:
+            # Reading here loads the pages into the writer's cache, where the ack will need them.
+            seqs = [*fresh, *[again.seq for again in self.again]] if self.again else fresh
+            tx.receive(queries.select_messages(tx.connection, seqs), self._set_messages)
+
+    def _start_again(self, tx: Transaction, counter: int) -> None:
+        closing = tx.closing_of(self.group)
+        unattempted: list[int] = []
+        rows: list[object] = []
+        for number, (seq, attempt, crashes, error, outcome) in enumerate(self.again, counter):
+            rows += (seq, self.group, attempt, tx.epoch, number, crashes)
+            rows += (self.session, self.started)
+            if attempt == 1:  # for example, hundreds of prefetched messages that were released
+                unattempted.append(seq)
+                continue
+            record_failure(tx, self.group, seq, self.started, error or outcome, (1, attempt - 1))
             tx.execute(
                 CLOSE_EARLIER,
                 {
@@ -144,14 +172,10 @@ class Start(Op):
                     "outcome": outcome,
                 },
             )
-            tx.execute(
-                START_AGAIN,
-                (seq, self.group, attempt, tx.epoch, number, crashes, self.session, self.started),
-            )
-        if self.reads:
-            # Reading here loads the pages into the writer's cache, where the ack will need them.
-            seqs = [*fresh, *[again.seq for again in self.again]] if self.again else fresh
-            tx.receive(queries.select_messages(tx.connection, seqs), self._set_messages)
+        for size, part in sql.in_chunks(unattempted):
+            tx.execute(clear_due(size), (self.group, *part))
+        for start, size in sql.split_rows(len(self.again)):
+            tx.execute(start_again(size), rows[8 * start : 8 * (start + size)])
 
     def _set_messages(self, cursors: Iterable[Cursor]) -> None:
         self.messages = queries.fetch_messages(cursors)
@@ -265,6 +289,15 @@ class Fail(Op, msgspec.Struct):
         )
 
 
+@cache
+def release_in(size: int) -> str:
+    """Delete open deliveries. Parameters: group, attempt, then seqs."""
+    return (
+        "DELETE FROM delivery "
+        f"WHERE grp=? AND attempt=? AND ended IS NULL AND seq IN ({placeholders(size)})"
+    )
+
+
 class Release(Op, msgspec.Struct):
     """Delete open deliveries, given as (seq, attempt), so that they do not count as attempts.
 
@@ -275,8 +308,9 @@ class Release(Op, msgspec.Struct):
     deliveries: list[tuple[int, int]]
 
     def execute(self, tx: Transaction) -> None:
-        for seq, attempt in self.deliveries:
-            tx.execute(sql.RELEASE, (seq, self.group, attempt))
+        for attempt, same in groupby(self.deliveries, itemgetter(1)):
+            for size, part in sql.in_chunks([seq for seq, _ in same]):
+                tx.execute(release_in(size), (self.group, attempt, *part))
 
 
 IS_OPEN = "SELECT 1 FROM delivery WHERE seq=? AND grp=? AND attempt=? AND ended IS NULL"
