@@ -50,6 +50,10 @@ DETAIL_TABLES: Final = (
     "job_signal",
     "job_state",
 )
+#: Most jobs have no row in these tables, and each query is a round trip to PostgreSQL.
+_HAS_DETAILS: Final = "SELECT " + is_in(
+    ("job_child", "job_wait", "job_progress", "job_step", "job_failure", "job_signal"), ":seq"
+)
 _JOB_OWNERS: Final = ("job", "msg", "dead", "expired_job")
 #: A tick of a schedule that is later than this counts as missed.
 MISSED_AFTER_MS: Final = 60_000
@@ -303,12 +307,14 @@ def get_job(db: Connection, seq: int, now: int) -> JobRecord | None:
     for source in (FINISHED,) if stored else (PENDING, FAILED):
         row = db.execute(f"{source} AND m.seq=:seq", values).fetchone()
         if row is not None:
-            record = to_record(db, row)
-            record.steps = sorted(
-                steps(db, seq) + workflows.finished_waits(db, seq), key=lambda step: step[1]
-            )
-            record.failures = failures_of(db, seq)
-            record.signals = workflows.latest_signals(db, seq, LISTED_BYTES)
+            (has_details,) = db.execute(_HAS_DETAILS, {"seq": seq}).fetchone()
+            record = to_record(db, row, has_details=has_details)
+            if has_details:
+                record.steps = sorted(
+                    steps(db, seq) + workflows.finished_waits(db, seq), key=lambda step: step[1]
+                )
+                record.failures = failures_of(db, seq)
+                record.signals = workflows.latest_signals(db, seq, LISTED_BYTES)
             if record.state == "succeeded" and is_intact(*stored[1:]):
                 record.result = stored[2]
             return record
@@ -449,17 +455,18 @@ def signatures(db: Connection) -> dict[str, list[str]]:
     return {name: str(parameters).split() for name, parameters in rows}
 
 
-def to_record(db: Connection, row: tuple[Any, ...]) -> JobRecord:
-    """Convert a row of one of the job queries."""
-    record, errors = JobRecord(*row[:-1]), row[-1]
-    record.parent = workflows.parent_of(db, record.seq)
-    record.children = workflows.child_counts(db, record.seq)
+def to_record(db: Connection, row: tuple[Any, ...], *, has_details: bool = True) -> JobRecord:
+    """Convert a row of one of the job queries. See `_HAS_DETAILS`."""
+    record, errors, progress = JobRecord(*row[:-1]), row[-1], None
+    if has_details:
+        record.parent = workflows.parent_of(db, record.seq)
+        record.children = workflows.child_counts(db, record.seq)
+        progress = db.execute("SELECT report FROM job_progress WHERE seq=?", row[:1]).fetchone()
     if record.state == "suspended":
         record.wait = workflows.last_wait(db, record.seq)
         record.due = None if record.wait is None else record.wait.deadline
     elif record.state == "cancelled" and finished_worker(db, record.seq):
         record.ended = record.finished
-    progress = db.execute("SELECT report FROM job_progress WHERE seq=?", row[:1]).fetchone()
     with suppress(msgspec.DecodeError, UnicodeError):  # damaged details must not hide the job
         if errors is not None and record.state != "failed":
             record.errors = [ErrorInfo.decode(errors)]
