@@ -19,7 +19,7 @@ tempfile tomllib watchdog zmq zoneinfo
 concurrent.futures.process
 embedq.cli embedq.ipc.client embedq.ipc.host.server embedq.ipc.keys embedq.ipc.protocol
 embedq.jobs embedq.net embedq.spark embedq.web embedq.broker.admin embedq.broker.redactor
-embedq.storage.backup embedq.storage.verify
+embedq.storage.backup embedq.storage.postgres embedq.storage.verify psycopg
 embedq.workers.manager embedq.workers.options embedq.workers.runner embedq.workers.spec
 """.split()
 SCRIPT = """

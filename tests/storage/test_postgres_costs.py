@@ -1,0 +1,199 @@
+"""The costs of the PostgreSQL store, counted in round trips, rows and pages."""
+
+import socket
+import socketserver
+import struct
+import threading
+from collections import Counter
+from contextlib import closing, suppress
+
+import pytest
+
+from embedq import Broker, RetryPolicy
+from embedq.storage import ops
+from embedq.storage.postgres.connection import PostgresConnection
+from embedq.storage.postgres.schema import REQUEST_LOG_ROWS
+from embedq.storage.postgres.store import PostgresStore, open_postgres_store
+from tests.polling import wait_until
+from tests.processes import TIMEOUT_S
+
+
+class CountingProxy(socketserver.StreamRequestHandler):
+    """Forwards a connection, and counts the Sync and Query messages, which end a request."""
+
+    def handle(self):
+        with socket.socket(socket.AF_UNIX) as server, suppress(OSError):
+            server.connect(self.server.target)
+            responses = threading.Thread(target=self.respond, args=(server,))
+            responses.start()
+            header = self.rfile.read(4)  # the first message has no type
+            while header:
+                (size,) = struct.unpack("!i", header[-4:])
+                if header[:-4] in {b"S", b"Q"}:
+                    self.server.requests.append(header)
+                server.sendall(header + self.rfile.read(size - 4))
+                header = self.rfile.read(5)
+            server.shutdown(socket.SHUT_WR)
+            responses.join(TIMEOUT_S)
+
+    def respond(self, server):
+        with suppress(OSError):
+            while data := server.recv(1 << 16):
+                self.request.sendall(data)
+
+
+@pytest.fixture(scope="module")
+def counted(postgres):
+    """A broker, and a function that returns how many requests a call sends to PostgreSQL."""
+    path = postgres.folder / ".s.PGSQL.5499"
+    with socketserver.ThreadingUnixStreamServer(str(path), CountingProxy) as proxy:
+        proxy.target, proxy.requests = str(postgres.folder / ".s.PGSQL.5432"), []
+        proxy.daemon_threads = True
+        threading.Thread(target=proxy.serve_forever, args=(0.01,)).start()
+
+        def count(call):
+            counts = []
+            for _ in range(10):  # the heartbeat and maintenance add to some of the counts
+                before = len(proxy.requests)
+                call()
+                counts.append(len(proxy.requests) - before)
+            return min(counts)
+
+        try:
+            with Broker(postgres.new_schema().replace("port=5432", "port=5499")) as broker:
+                yield broker, count
+        finally:
+            proxy.shutdown()
+            path.unlink()
+
+
+def add(a, b):
+    return a + b
+
+
+def test_put_get_and_ack_take_one_round_trip_each(counted):
+    broker, count = counted
+    queue = broker.queue("plain")
+    assert count(lambda: queue.put(b"body")) == 1
+    assert count(lambda: queue.put_many([b"body"] * 3, priority=1)) == 1
+    deliveries = []
+    assert count(lambda: deliveries.append(queue.get())) == 1
+    assert count(lambda: deliveries.pop().ack()) == 1
+
+
+def test_round_trips_of_a_job_are_bounded(counted):
+    broker, count = counted
+    job = broker.job(add)
+    # Two commits, and up to three reads of the job. A read has three queries and a COMMIT.
+    assert count(lambda: job.enqueue(1, 2).result(TIMEOUT_S)) <= 2 + 3 * 4
+
+
+def test_released_jobs_start_and_end_in_one_round_trip(counted):
+    broker, count = counted
+    queue = broker.queue("released")
+    queue.put_many([b"body"] * 150)
+    queue.settle(queue.get_many(150), "release")
+    assert count(lambda: queue.settle(queue.get_many(150), "release")) == 2
+
+
+#: Rows with negative seqs, which only a statement that scans a table or an index can reach.
+FILLER = 5000
+FILL = (
+    "INSERT INTO msg(seq,queue,put_at,kind,crc,body) SELECT -n,1+n%2,0,0,0,'' FROM {0}",
+    (
+        "INSERT INTO delivery(seq,grp,attempt,epoch,counter,started,ended,due,closed) "
+        "SELECT -n,1+n%2,1,0,0,0,0,1e15,1 FROM {0}"
+    ),
+    (
+        "INSERT INTO job(seq,state,name,queue,enqueued,finished,expires,attempts,priority,crc,body,"
+        "result) SELECT -n,'succeeded','add','add',0,0,1e15,1,0,0,'','' FROM {0}"
+    ),
+    "INSERT INTO job_failure(seq,origin,attempt,failed,error) SELECT -n,-n,1,1e15,'' FROM {0}",
+    "INSERT INTO dedup(queue,key,seq,expires) SELECT 2,-n,-n,1e15 FROM {0}",
+)
+
+
+def rows_read(db):
+    """Return how many rows all sessions have read from each index and, in scans, each table."""
+    db.execute("SELECT pg_stat_force_next_flush()").fetchall()
+    rows = db.execute(
+        "SELECT indexrelname,idx_tup_read FROM pg_stat_user_indexes WHERE schemaname=:schema "
+        "UNION SELECT relname,seq_tup_read FROM pg_stat_user_tables WHERE schemaname=:schema",
+        {"schema": db.schema},
+    )
+    return Counter(dict(rows))
+
+
+@pytest.mark.parametrize("statistics", ["none", "empty", "emptied", "one row"])
+def test_plans_for_small_tables_read_few_rows_of_large_ones(postgres_url, monkeypatch, statistics):
+    monkeypatch.setattr(PostgresStore, "check_health", lambda _: None)  # it would run ANALYZE
+    open_postgres_store(postgres_url).close(clean=True)
+    broker, attempts = Broker(f"{postgres_url}&application_name=plans"), []
+
+    @broker.job(retry=RetryPolicy(2, base=0))
+    def fail_once():
+        attempts.append(None)
+        assert len(attempts) % 2 == 0
+
+    def work():
+        fail_once.enqueue().result(TIMEOUT_S)
+        queue = broker.queue("plain")
+        queue.put(b"body", dedup_key=str(len(attempts)))
+        queue.get().ack()
+        queue.put_many([b"body"] * 20)
+        queue.settle(queue.get_many(20), "release")
+        deliveries = queue.get_many(20)
+        queue.settle(deliveries[::2])
+        queue.settle(deliveries[1::2])
+
+    with closing(PostgresConnection(postgres_url)) as db:
+
+        def fill(rows):
+            for statement in FILL:
+                db.execute(statement.format(f"generate_series({rows}) n")).fetchall()
+
+        tables = [statement.split()[2].partition("(")[0] for statement in FILL]
+        for table in tables:
+            db.execute(f"ALTER TABLE {table} SET (autovacuum_enabled=off)").fetchall()
+        if statistics == "one row":
+            fill("1,1")
+        elif statistics == "emptied":  # the usual state of a queue: many pages, and no rows
+            fill(f"1,{FILLER}")
+            for table in tables:
+                db.execute(f"DELETE FROM {table}").fetchall()
+        if statistics != "none":
+            db.execute(f"VACUUM (ANALYZE,TRUNCATE off) {','.join(tables)}").fetchall()
+        before = rows_read(db)
+        with broker:
+            work()
+            fill(f"2,{FILLER}")
+            work()
+        # A session reports its counts when it ends.
+        others = "SELECT 1 FROM pg_stat_activity WHERE application_name='plans'"
+        wait_until(lambda: not db.execute(others).fetchall())
+        counts = rows_read(db) - before
+    assert counts["msg_pkey"] > 0
+    assert [each for each in counts.items() if each[1] > FILLER * 0.45] == []
+
+
+def test_requests_do_not_leave_a_row_version_each_for_an_open_transaction(postgres_url):
+    store = open_postgres_store(postgres_url, durability="normal")
+    session = ops.OpenSession("client", 0, b"token")
+    last = 2 * REQUEST_LOG_ROWS + 10
+    with closing(PostgresConnection(postgres_url)) as db:
+        try:
+            store.commit([session])
+            db.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
+            db.execute("SELECT pg_current_xact_id()").fetchall()
+            store.commit([ops.SavePutResults(session.id, {n: (n, 1)}) for n in range(last + 1)])
+        finally:
+            store.close(clean=False)
+        db.execute("COMMIT")
+        assert db.execute("SELECT pg_relation_size('session')").fetchone() == (8192,)
+        assert db.execute("SELECT count(*) FROM request_log").fetchone()[0] < REQUEST_LOG_ROWS
+    store = open_postgres_store(postgres_url, durability="normal")
+    try:
+        store.commit([session])
+    finally:
+        store.close(clean=True)
+    assert ops.decode_put_results(session.requests) == {last: (last, 1)}
