@@ -28,3 +28,10 @@ def test_case_prints_a_row(suite, case, tmp_path, capsys):
     options = [f"--only={case}", "--rounds=1", "--scale=0.01", f"--dir={tmp_path}"]
     assert runner.main([suite, *options]) == 0
     assert f"| {case}" in capsys.readouterr().out
+
+
+@pytest.mark.usefixtures("postgres")
+def test_postgres_case_prints_its_rows(tmp_path, capsys):
+    options = ["--only=1 ms", "--rounds=1", "--scale=0.01", f"--dir={tmp_path}"]
+    assert runner.main(["postgres", *options]) == 0
+    assert "| jobs, 32 threads, 1 ms" in capsys.readouterr().out

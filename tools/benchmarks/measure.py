@@ -76,3 +76,21 @@ def drain_rate(backlog: Callable[[], int], total: int) -> float:
     wait_until(is_empty)
     remaining, started = next((s for s in samples if 0 < s[0] < 0.9 * total), samples[0])
     return remaining / (samples[-1][1] - started)
+
+
+class Starts:
+    """Records when jobs start, which measures any library without queries to its database."""
+
+    def __init__(self) -> None:
+        self.times: list[float] = []
+
+    def add(self, a: int, b: int) -> int:
+        """Do the work of a job."""
+        self.times.append(perf_counter())
+        return a + b
+
+    def rate(self, total: int) -> float:
+        """Wait for `total` starts, and return the starts per second after the first tenth."""
+        wait_until(lambda: len(self.times) >= total)
+        first = (total - 1) // 10
+        return (total - 1 - first) / (self.times[total - 1] - self.times[first])

@@ -38,7 +38,7 @@ DEFAULT_SUITES = (
     "outbox",
     "web",
 )
-SUITES = (*DEFAULT_SUITES, "migration", "spark")
+SUITES = (*DEFAULT_SUITES, "migration", "postgres", "spark")
 BASELINE = " [baseline]"
 
 Samples = dict[str, list[float]]

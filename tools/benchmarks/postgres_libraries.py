@@ -1,0 +1,83 @@
+"""Other job queues on PostgreSQL. Each enqueues single jobs, and then runs a backlog.
+
+All use logged tables and synchronous commits. Only DBOS stores the results.
+"""
+
+import asyncio
+from importlib import import_module
+from time import perf_counter
+
+from benchmarks.measure import Run, Starts, rate
+from benchmarks.postgres_server import database
+
+
+def procrastinate(run: Run) -> dict[str, float]:
+    """Defer with the synchronous connector, and run a coroutine in the asynchronous worker."""
+    library, starts, count = import_module("procrastinate"), Starts(), run.count(400)
+
+    async def add(a: int, b: int) -> int:
+        return starts.add(a, b)
+
+    async def work() -> None:
+        async with app.open_async():
+            await app.run_worker_async(concurrency=8, wait=False)
+
+    with database() as url:
+        app = library.App(connector=library.PsycopgConnector(conninfo=url))
+        task = app.task(name="add")(add)
+        with app.replace_connector(library.SyncPsycopgConnector(conninfo=url)), app.open():
+            app.schema_manager.apply_schema()
+            enqueued = rate(lambda: task.defer(a=1, b=2), count)
+        asyncio.run(work())
+    return {"procrastinate enqueue": enqueued, "procrastinate jobs": starts.rate(2 * count)}
+
+
+def pgqueuer(run: Run) -> dict[str, float]:
+    """Use asyncpg and uvloop, as its command line does."""
+    library, starts = import_module("pgqueuer"), Starts()
+    count, total = run.count(500), run.count(11_000)
+
+    async def add(_job: object) -> None:
+        starts.add(1, 2)
+
+    async def measure(url: str) -> float:
+        connection = await import_module("asyncpg").connect(url)
+        queries = library.Queries(library.AsyncpgDriver(connection))
+        await queries.install()
+        for _ in ("warm-up", "timed"):
+            started = perf_counter()
+            for _ in range(count):
+                await queries.enqueue("add", b"[1,2]")
+        enqueued = count / (perf_counter() - started)
+        await queries.enqueue(["add"] * total, [b"[1,2]"] * total, [0] * total)
+        manager = library.QueueManager(queries)
+        manager.entrypoint("add")(add)
+        drain = import_module("pgqueuer.types").QueueExecutionMode.drain
+        await manager.run(batch_size=500, mode=drain)
+        await connection.close()
+        return enqueued
+
+    with database() as url:
+        enqueued = import_module("uvloop").run(measure(url))
+    return {"pgqueuer enqueue": enqueued, "pgqueuer jobs": starts.rate(total + 2 * count)}
+
+
+def dbos(run: Run) -> dict[str, float]:
+    """Enqueue workflows without steps. They wait until their queue is registered."""
+    library, starts, count = import_module("dbos").DBOS, Starts(), run.count(200)
+
+    def add(a: int, b: int) -> int:
+        return starts.add(a, b)
+
+    with database() as url:
+        address = url.replace("@/", "@localhost/")  # DBOS requires a name; `host=` overrides it
+        library(config={"name": "bench", "log_level": "ERROR", "system_database_url": address})
+        workflow = library.workflow()(add)
+        library.launch()
+        try:
+            enqueued = rate(lambda: library.enqueue_workflow("bench", workflow, 1, 2), count)
+            library.register_queue("bench", worker_concurrency=32, polling_interval_sec=0.01)
+            ran = starts.rate(2 * count)
+        finally:
+            library.destroy(workflow_completion_timeout_sec=10)
+    return {"DBOS enqueue": enqueued, "DBOS jobs": ran}
