@@ -19,7 +19,7 @@ _IN_USER_PART: Final = r"""(?xi)
     (postgres[\w+]*:/+[^:/?\[\s]*:)         # pathlib reduces the two slashes to one
     (?!\s|password@)                        # the end of a URL, or an example in a hint
     (?!\d+(?:[/?,;:.)'"`][^@\s]*)?(?!\S))   # a port
-    (?:.+?(?=@[^@\s]*(?!\S))|\S+)
+    (?:.+(?=@)|\S+)                         # a truncated URL has no @
 """
 _IN_QUERY: Final = r"(?i)([?&](?:\w*password|oauth_client_secret)=)(?:(?!&\w+=|'?(?!\S)).)+"
 #: The positions of `arg_start` and `arg_end` in /proc/self/stat, after the program's name.

@@ -132,6 +132,8 @@ class BrokerSource(Source):
     def writable(self) -> AbstractContextManager[Backend]:
         """Return the broker's backend, or open the database for one action."""
         holder = self._broker.holder
+        if is_postgres_url(self.path):
+            find_host(self.path)  # raises at once in an outage, whereas the broker would wait
         return self._open_temporarily() if holder.may_become_host else nullcontext(holder.backend)
 
     @contextmanager

@@ -1,0 +1,102 @@
+"""A PostgreSQL store that requires a password, for the tests of commands and the dashboard."""
+
+import tempfile
+from contextlib import ExitStack, contextmanager, suppress
+from types import SimpleNamespace
+from urllib.parse import quote
+
+import embedq
+from embedq.ipc.runtime_dir import find_host
+from embedq.support.database_url import hide_password
+from tests.polling import wait_until
+
+#: Starts and ends every password, so that a truncated or encoded one is also detected.
+SECRET = "sesame"
+PASSWORD = f"{SECRET}@/ &:'{SECRET}"
+ENCODED = quote(PASSWORD, safe="")
+#: Where the host runs.
+HOSTS = ("local", "remote", "none")
+
+
+def execute(url, statement):
+    import psycopg
+
+    with psycopg.connect(url, autocommit=True) as connection:
+        cursor = connection.execute(statement)
+        return cursor.fetchall() if cursor.description else None
+
+
+def protected_url(postgres, password=ENCODED, *, in_query=False):
+    """Return the URL of a new schema, for an ordinary role that must send its password."""
+    admin, rules = postgres.url("postgres"), postgres.folder / "data" / "pg_hba.conf"
+    if not execute(admin, "SELECT 1 FROM pg_roles WHERE rolname='shop'"):
+        literal = PASSWORD.replace("'", "''")
+        # SCRAM would take most of the time of these tests.
+        execute(admin, f"SET password_encryption=md5; CREATE ROLE shop LOGIN PASSWORD '{literal}'")
+        execute(admin, "GRANT CREATE ON DATABASE postgres TO shop")
+        rules.write_text(f"local all shop md5\n{rules.read_text()}")
+        execute(admin, "SELECT pg_reload_conf()")
+        wait_until(lambda: _refuses(admin.replace("test@", "shop:wrong@")))
+    url = postgres.new_schema()
+    if in_query:
+        return f"{url.replace('test@', 'shop@')}&password={password}"
+    return url.replace("test@", f"shop:{password}@")
+
+
+def _refuses(url):
+    import psycopg
+
+    with suppress(psycopg.OperationalError):
+        return not execute(url, "SELECT 1")
+    return True
+
+
+@contextmanager
+def outage(postgres):
+    """Stop the server for the duration of the block."""
+    postgres.crash()
+    try:
+        yield
+    finally:
+        postgres.start()
+
+
+@contextmanager
+def application(url, host, monkeypatch):
+    """Fill a store, and yield the ids of its contents while its host is in one of the `HOSTS`."""
+    with ExitStack() as stack:
+        broker = embedq.Broker(url)
+
+        @broker.schedule(every="300d", name="nightly", args=["all"])
+        @broker.job(name="mail", queue="jobs", retry=embedq.RetryPolicy(max_attempts=1))
+        def mail(address: str) -> str:
+            embedq.step("render", lambda: address)
+            if address == "nobody":
+                raise ValueError("unknown recipient")
+            return address
+
+        stack.enter_context(broker)
+        done, failed = mail.enqueue("ada"), mail.enqueue("nobody")
+        done.result(60)
+        with suppress(embedq.JobFailed):
+            failed.result(60)
+        orders = broker.queue("orders", retain="1d")
+        dead = [orders.put(f"bad {number}").id for number in range(3)]
+        for _ in dead:
+            orders.get(timeout=60).reject("card declined")
+        ids = SimpleNamespace(
+            done=done.id,
+            failed=failed.id,
+            delayed=[mail.using(delay="1d").enqueue("later").id for _ in range(2)],
+            dead=dead,
+            waiting=orders.put("first").id,
+        )
+        if host == "none":
+            stack.close()
+        elif host == "remote":  # a process that cannot find the Unix socket uses TCP
+            folder = stack.enter_context(tempfile.TemporaryDirectory(dir="/tmp"))
+            monkeypatch.setenv("XDG_RUNTIME_DIR", folder)
+        found = find_host(hide_password(url))
+        scheme = found and found.endpoint.partition(":")[0]
+        assert scheme == {"local": "ipc", "remote": "tcp", "none": None}[host]
+        yield ids
