@@ -10,7 +10,7 @@ import os
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final
 
@@ -145,8 +145,9 @@ class BrokerSource(Source):
 
     def reader(self) -> DatabaseReader:
         """Use the engine's connections in a host, and separate ones in a client."""
-        if is_postgres_url(self.path) and self._exists():  # also if the host is unreachable
-            return super().reader()
+        if is_postgres_url(self.path):
+            with suppress(InvalidOption):  # `backend` creates a missing schema
+                return super().reader()
         backend = self.backend()
         engine = None if backend is None else backend.local_engine
         return super().reader() if engine is None else engine.reader

@@ -205,7 +205,10 @@ def test_every_command_reports_an_unusable_url(postgres, embedq, run, problem):
     if problem == "no schema":
         query = f"SELECT 1 FROM pg_namespace WHERE nspname='{url.rpartition('=')[2]}'"
         assert execute(postgres.url("postgres"), query) == []
-        with pytest.raises(NoHost, match="no process is hosting"), connect_admin(url, host_timeout=0):
+        with (
+            pytest.raises(NoHost, match="no process is hosting"),
+            connect_admin(url, host_timeout=0),
+        ):
             pass
     elif problem != "no server":
         with pytest.raises((InvalidOption, NoHost)) as caught, connect_admin(url, host_timeout=0):

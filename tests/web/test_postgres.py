@@ -91,7 +91,7 @@ def visit_pages(client, ids):
     assert "card declined" in client.follow(group, "/dead/letter")
     assert ids.done in client.page("/jobs")
     assert client.all_rows("/jobs?search=recipient") == [ids.failed]
-    assert client.all_rows("/jobs?state=errors&period=hour") == [ids.failed]
+    assert client.all_rows("/jobs?state=errors&period=1h") == [ids.failed]
     assert "mail" in client.page("/jobs/stats")
     client.page("/jobs/stats", name="mail")
     assert "render" in client.page("/job", id=ids.done)
@@ -189,7 +189,9 @@ def test_collectors_label_their_stores_and_create_no_schema(postgres):
     assert 'embedq_up{broker="template1"} 0.0' in text
     for schema in (url.rpartition("=")[2] for url in urls[:2]):
         assert f'schema={schema}"}} 0.0' in text
-        assert execute(postgres.url("postgres"), f"SELECT to_regnamespace('{schema}')") == [(None,)]
+        assert execute(postgres.url("postgres"), f"SELECT to_regnamespace('{schema}')") == [
+            (None,)
+        ]
 
 
 def test_requests_share_their_connections(postgres, paused_gc):
