@@ -14,8 +14,6 @@ from tests.polling import wait_until
 SECRET = "sesame"
 PASSWORD = f"{SECRET}@/ &:'{SECRET}"
 ENCODED = quote(PASSWORD, safe="")
-#: Where the host runs.
-HOSTS = ("local", "remote", "none")
 
 
 def execute(url, statement):
@@ -63,7 +61,7 @@ def outage(postgres):
 
 @contextmanager
 def application(url, host, monkeypatch):
-    """Fill a store, and yield the ids of its contents while its host is in one of the `HOSTS`."""
+    """Fill a store, and yield the ids of its contents with a "local", "remote" or no host."""
     with ExitStack() as stack:
         broker = embedq.Broker(url)
 

@@ -22,7 +22,6 @@ from embedq.web.source import FileSource
 from tests.polling import wait_until
 from tests.postgres_tools import (
     ENCODED,
-    HOSTS,
     SECRET,
     application,
     execute,
@@ -128,18 +127,13 @@ def perform_actions(client, ids, letters):
 
 @pytest.mark.parametrize(
     ("host", "dashboard"),
-    [
-        *((host, standalone) for host in HOSTS),
-        ("remote", partial(embedded, opened=True)),
-        ("none", embedded),
-    ],
+    [("local", partial(embedded, opened=True)), ("remote", standalone), ("none", standalone)],
 )
 def test_every_route(postgres, monkeypatch, host, dashboard):
     url = protected_url(postgres, in_query=host == "remote")
     with application(url, host, monkeypatch) as ids, dashboard(url) as client:
         letters = visit_pages(client, ids)
-        is_healthy = host != "none" or dashboard is embedded  # which can become the host
-        assert client.get("/healthz").status_code == (200 if is_healthy else 503)
+        assert client.get("/healthz").status_code == (503 if host == "none" else 200)
         for metrics in (client.page("/metrics"), scrape(Broker(url))):
             assert f"embedq_up {int(host != 'none')}.0" in metrics
             assert 'embedq_dead_letters{queue="orders"} 3.0' in metrics
@@ -194,11 +188,13 @@ def test_collectors_label_their_stores_and_create_no_schema(postgres):
         ]
 
 
-def test_requests_share_their_connections(postgres, paused_gc):
+def test_an_unopened_broker_is_healthy_and_its_requests_share_a_connection(postgres, paused_gc):
     url = f"{protected_url(postgres)}&application_name=pages"
     query = "SELECT 1 FROM pg_stat_activity WHERE application_name='pages'"
     with embedded(url) as client:  # its first request creates the schema
-        for _ in range(5):
+        assert client.get("/healthz").status_code == 200
+        assert "does not exist" in client.post("/queue/pause", queue="orders").text
+        for _ in range(3):
             client.page("/jobs")
         wait_until(lambda: len(execute(postgres.url("postgres"), query)) == 1)
     del client
