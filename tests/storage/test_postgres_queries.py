@@ -248,7 +248,8 @@ def outcome(name, db, arguments):
     return sorted(map(repr, result)) if name in UNORDERED else result
 
 
-def test_queries_return_the_same_results(databases):
+def test_queries_return_the_same_results(databases, monkeypatch):
+    monkeypatch.setattr(read.job_scan, "_SCAN_S", float("inf"))  # no scan returns early
     engine, server, values = databases
     for name in sorted(FUNCTIONS.keys() - NOT_CALLED):
         function = FUNCTIONS[name]
