@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import dropwhile
 from typing import NamedTuple
 from zlib import crc32
 
-from embedq.broker.acks import DropLeasesTask, RejectTask, ReleaseTask
+from embedq.broker.acks import DropLeasesTask, RejectTask, ReleaseTask, ReleaseUnstartedTask
 from embedq.broker.core import CompositeTask, Core, emit_message_event
 from embedq.broker.crash_reports import crash_summary, host_crash_error, host_crash_summary
 from embedq.broker.dead_letters import record_dead_letter
@@ -28,6 +29,7 @@ from embedq.errors import GroupNotFound
 from embedq.lifecycle import Outcome, Reason
 from embedq.message import ErrorInfo
 from embedq.storage.ops import MoveToDead, Op, Redelivery, Start
+from embedq.storage.ops.prefetch import WithholdLastAttempts
 from embedq.storage.rows import Stored
 from embedq.storage.writer import Task
 
@@ -62,6 +64,7 @@ class ClaimTask(Task):
         "_refused",
         "_session",
         "_start",
+        "_withhold",
         "enqueued",
         "leases",
         "needs_refill",
@@ -70,6 +73,7 @@ class ClaimTask(Task):
     )
 
     _start: Start | None
+    _withhold: WithholdLastAttempts | None
 
     def __init__(
         self,
@@ -109,9 +113,9 @@ class ClaimTask(Task):
         self._order: list[int] = []
         self.leases = []  # `prepare` runs again after a failed commit
         self.should_retry = False
-        self._start = self.needs_refill = None
+        self._start = self._withhold = self.needs_refill = None
         self._index_was_empty = False
-        self._refused = self._prefetch is not None and not engine.prefetched.admit(group.queue)
+        self._refused = self._prefetch is not None and not self._may_prefetch()
         if group.queue.paused or self._refused:
             return ()
         now = engine.now_ms()
@@ -123,7 +127,7 @@ class ClaimTask(Task):
             limit = group.limit_for_suspects(limit)
             if not limit:
                 return ()
-        plain = index.take_plain(now) if limit == 1 else None
+        plain = index.take_plain(now) if limit == 1 and self._prefetch is None else None
         if plain is not None:
             return self._start_plain(plain, now)
         self.needs_refill = index.needs_refill(limit, now)
@@ -135,6 +139,11 @@ class ClaimTask(Task):
         self._index_was_empty = not index.has_ready
         return self._start_deliveries(fresh, others, now)
 
+    def _may_prefetch(self) -> bool:
+        group, engine = self._group, self._engine
+        limits = (group.lowest_max_attempts, group.queue.policy.max_crashes)
+        return (engine.store.is_local or 1 not in limits) and engine.prefetched.admit(group.queue)
+
     def _start_plain(self, seq: int, now: int) -> Sequence[Op]:
         """Fast path of `_start_deliveries` for one plain, fresh message."""
         group, engine = self._group, self._engine
@@ -143,7 +152,6 @@ class ClaimTask(Task):
         self._start = start = Start(group.id, now, self._session, counter, [seq], [])
         start.reads = not group.queue.has_large_bodies
         lease = Lease(group, seq, 1, counter, engine.monotonic() + self._lease_s, self._session)
-        lease.prefetched_by = self._prefetch
         lease.liveness_check = self._liveness_check
         self.leases = [lease]  # set first, so that an interrupted caller can release it
         group.leases[seq] = lease
@@ -184,7 +192,21 @@ class ClaimTask(Task):
         start.reads = not group.queue.has_large_bodies
         self._start = start
         self._register(start)
-        return (self._start, *[op for op, _ in self._dead_letters])
+        dead = [op for op, _ in self._dead_letters]
+        if self._prefetch is None or engine.store.is_local:
+            return (start, *dead)
+        # A host on another machine would count each prefetched delivery as a crash.
+        seqs, crashes = [lease.seq for lease in self.leases], group.queue.policy.max_crashes or 0
+        self._withhold = WithholdLastAttempts(group.id, seqs, group.lowest_max_attempts, crashes)
+        return (start, self._withhold, *dead)
+
+    def withheld(self) -> set[int]:
+        """Return the seqs to release: a message that must not be prefetched, and all after it."""
+        if self._withhold is None or not (found := self._withhold.withheld()):
+            return set()
+        self.should_retry = False
+        seqs = [lease.seq for lease in self.leases]
+        return set(dropwhile(lambda seq: seq not in found, seqs))
 
     def _drop_exhausted(
         self, others: list[tuple[int, Entry]], now: int
@@ -522,7 +544,7 @@ def check_messages(
     if messages is None:
         messages = engine.store.messages([lease.seq for lease in leases])
     by_seq = {message[0]: message for message in messages}
-    now = engine.now_ms()
+    now, withheld = engine.now_ms(), claim.withheld()
     good: list[Lease] = []
     bad: list[tuple[Lease, Stored | None]] = []
     for lease in leases:
@@ -541,7 +563,7 @@ def check_messages(
             valid = crc == message.crc and (expires is None or expires > now)
         except TypeError:  # corruption changed the type of a column
             valid = False
-        if not valid:
+        if not valid or lease.seq in withheld:
             bad.append((lease, message))
             continue
         good.append(lease)
@@ -558,15 +580,17 @@ def _is_corrupt(message: Stored) -> bool:
 
 
 def settle_undeliverable(engine: Core, bad: list[tuple[Lease, Stored | None]]) -> None:
-    """Settle the leases of deleted, corrupt or expired messages of one group in one commit."""
+    """Settle the leases of one group's deleted, corrupt, expired or withheld messages."""
     group = bad[0][0].group
-    deleted, corrupt, expired = [], [], []
+    deleted, corrupt, expired, withheld = [], [], [], []
     for lease, message in bad:
         if message is None:
             deleted.append(lease)
         elif _is_corrupt(message):
             emit_message_event(engine, "corrupt", group, lease.seq)
             corrupt.append(lease)
+        elif message.expires is None or message.expires > engine.now_ms():
+            withheld.append(lease)
         else:
             emit_message_event(engine, "expired", group, lease.seq)
             expired.append(lease)
@@ -575,6 +599,7 @@ def settle_undeliverable(engine: Core, bad: list[tuple[Lease, Stored | None]]) -
         DropLeasesTask(engine, group, deleted),
         RejectTask(engine, group, corrupt, Reason.CORRUPT, mismatch, "host"),
         RejectTask(engine, group, expired, Reason.EXPIRED, EXPIRED_DETAIL, "host"),
+        ReleaseUnstartedTask(engine, group, withheld),
     ]
     engine.writer.run(CompositeTask(tasks))
     group.expired_claims += len(expired)
