@@ -59,7 +59,11 @@ _ERRORS: Final[dict[str, tuple[type[StorageError], str]]] = {
     "55P03": (StoreBusy, "end the transaction that has locked one of embedq's tables"),
     "57014": (StoreBusy, "retry the call"),
     "40": (StoreBusy, "retry the call"),
-    "42501": (StoreFailed, "connect as the role that owns the schema, or grant it the privilege"),
+    "42501": (
+        StoreFailed,
+        "connect as the role that owns the schema; an administrator can create one with "
+        "CREATE SCHEMA name AUTHORIZATION role",
+    ),
     "42P01": (StoreFailed, "restore the schema, or check the URL"),
     "XX": (StoreFailed, "see the log of the PostgreSQL server"),
     "58": (StoreFailed, "see the log of the PostgreSQL server"),

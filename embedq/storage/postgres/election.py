@@ -90,7 +90,8 @@ def current_host(db: PostgresConnection) -> PublishedHost | None:
     if silent_s > SILENCE_S + 1 and not db.in_transaction:
         with suppress(ServerError):  # this role may lack the privilege
             db.execute("SELECT pg_terminate_backend(CAST(? AS INTEGER))", (backend,)).fetchone()
-    if not db.execute("SELECT to_regclass('host') IS NOT NULL").fetchone()[0]:
+    # A qualified name raises an error if this role cannot use the schema.
+    if not db.execute("SELECT to_regclass(?) IS NOT NULL", (f'"{db.schema}".host',)).fetchone()[0]:
         return PublishedHost(silent_s)
     return PublishedHost(silent_s, *db.execute(_PUBLISHED, (backend,)).fetchone() or ())
 
