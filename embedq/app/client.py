@@ -12,7 +12,7 @@ from embedq.app.host import Host
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError
 from embedq.limits import Limits
-from embedq.support.database_url import is_postgres_url
+from embedq.support.database_url import OUTAGE_REPORT_S, is_postgres_url
 
 if TYPE_CHECKING:
     from embedq.events import Events
@@ -65,6 +65,31 @@ class _EndpointCheck:
             )
 
 
+class _TakeoverErrors:
+    """Emits `not_hosted`, but only once a minute during an outage of PostgreSQL."""
+
+    def __init__(self, path: str, get_backend: Callable[[], RemoteEngine]) -> None:
+        self._path = path
+        self._get_backend = get_backend
+        self._interval_s = OUTAGE_REPORT_S if is_postgres_url(path) else 0.0
+        self._outage: object = None
+        self._reported_at = 0.0
+
+    def __call__(self, error: Exception) -> None:
+        backend, now = self._get_backend(), SystemClock.monotonic()
+        outage = backend.handshakes, type(error)
+        if outage != self._outage or now - self._reported_at >= self._interval_s:
+            self._outage, self._reported_at = outage, now
+            detail = str(error) if isinstance(error, EmbedqError) else repr(error)
+            backend.events.emit("not_hosted", path=self._path, detail=detail)
+
+
+def _own_address(failover: Failover) -> HostInfo | None:
+    """Return this process's working host, whose lookup in PostgreSQL can fail or be outdated."""
+    host = failover.host
+    return host.address if isinstance(host, Host) and is_postgres_url(host.path) else None
+
+
 class Client:
     """A connection to the host, with the same interface as `Host`.
 
@@ -108,10 +133,6 @@ class Client:
             backend.open(timeout)
             return cls(backend)
 
-        def report(error: Exception) -> None:
-            detail = str(error) if isinstance(error, EmbedqError) else repr(error)
-            backend.events.emit("not_hosted", path=path, detail=detail)
-
         def watch(started: HostHandle) -> HostHandle:
             if isinstance(started, Host):  # a sidecar exits when its store fails
                 started.backend.events.on("store_failed", lambda _: failover.host_failed(started))
@@ -126,9 +147,13 @@ class Client:
             return started
 
         client: Self | None = None
+        report = _TakeoverErrors(path, lambda: backend)
         failover = Failover(take_over, SystemClock().monotonic, report, host)
         check = _EndpointCheck(path, endpoint)
-        backend = create(find=check.find_host, on_missing=failover.trigger)
+        backend = create(
+            find=lambda: _own_address(failover) or check.find_host(),
+            on_missing=lambda: _own_address(failover) or failover.trigger(),
+        )
         if host is not None:
             watch(host)
         try:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from embedq.ipc.host.router import TcpConfig
     from embedq.ipc.host.server import Server
     from embedq.ipc.protocol import WorkerExit
+    from embedq.ipc.runtime_dir import HostInfo
     from embedq.storage.postgres.store import PostgresStore
     from embedq.storage.retained_memory import RetainedMemoryStore
 
@@ -132,6 +133,7 @@ class Host:
     #: While the start of the server is delayed: setting it ends the delay.
     _delay: threading.Event | None = None
     _closing = False
+    _is_served = False
 
     def __init__(self, settings: Settings, clock: Clock | None, limits: Limits) -> None:
         self._server: Server | None = None
@@ -196,6 +198,7 @@ class Host:
                 self._server = Server(self.backend, self._path)
             if self._server is not None:
                 self._server.start()
+                self._is_served = True
         except EmbedqError as error:
             # The socket is unusable, but this process can still use its own queues.
             self.backend.events.emit("not_served", path=self.path, detail=error.message)
@@ -203,6 +206,16 @@ class Host:
             # Python 3.12 and later refuse to start a thread while the process exits.
             if threading.main_thread().is_alive() or not isinstance(error, RuntimeError):
                 self.backend.abort("embedq-ipc-start", error)
+
+    @property
+    def address(self) -> HostInfo | None:
+        """The local address of this host while it serves clients."""
+        from embedq.ipc.runtime_dir import HostInfo  # noqa: PLC0415
+
+        store = self.backend.store
+        if self._server is None or not self._is_served or store.stopped is not None:
+            return None
+        return HostInfo(os.getpid(), store.epoch, self._server.endpoint)
 
     def wait_until_served(self) -> None:
         """Wait until the server has started or failed to start."""

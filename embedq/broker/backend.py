@@ -227,6 +227,9 @@ class Backend(Protocol):
     def cancel_wait(self, *waiters: Waiter) -> None:
         """Cancel waiters, so that their current and future claims return immediately."""
 
+    def set_stopping(self, *, stopping: bool) -> None:
+        """Set whether this process is shutting down, and so must not wait long for a server."""
+
     def record_crashes(self) -> None:
         """Enable the crash log for this process, if the backend supports one."""
 

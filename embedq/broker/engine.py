@@ -625,6 +625,9 @@ class Engine:
 
     # Startup, failure and shutdown
 
+    def set_stopping(self, *, stopping: bool) -> None:
+        """Do nothing, because only a client waits for a host."""
+
     def record_crashes(self) -> None:
         """Enable the crash log, from which the next host learns why this process died.
 

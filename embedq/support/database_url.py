@@ -12,6 +12,8 @@ from urllib.parse import unquote
 from embedq.errors import InvalidOption
 
 DEFAULT_SCHEMA: Final = "embedq"
+#: Seconds between the log records about one outage of the server.
+OUTAGE_REPORT_S: Final = 60.0
 _SECRET_PARAMETERS: Final = frozenset({"password", "sslpassword", "oauth_client_secret"})
 _SCHEMA_BYTES: Final = 63
 _SCHEME: Final = r"postgres(?:ql)?(?:\+\w+)?://"

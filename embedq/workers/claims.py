@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from embedq.broker.dispositions import RELEASED
 from embedq.broker.state import Lease, Waiter
 from embedq.errors import NoHost, StoreCorrupt, StoreFailed
+from embedq.support.database_url import OUTAGE_REPORT_S, is_postgres_url
 from embedq.workers.invocation import Settlements
 from embedq.workers.prefetch import PrefetchBuffer, split_releases
 from embedq.workers.runner import Runner
@@ -39,17 +39,17 @@ class Backoff:
         self._runner = runner
         self._delay = 0.0
         self._final_retries = _FINAL_RETRIES
-        self._no_host_reported_at = -math.inf
 
     def next_delay(self, error: Exception, *, closed: bool) -> float | None:
         """Report `error` and return the seconds to wait, or None if the consumer must stop."""
         limit = MAX_BACKOFF_S
         if _awaits_host(error):
             limit = _NO_HOST_BACKOFF_S
-            now = self._runner.backend.monotonic()
-            if now - self._no_host_reported_at >= MAX_BACKOFF_S:
-                self._no_host_reported_at = now
-                self._runner.report_error(error)
+            runner = self._runner
+            if (now := runner.backend.monotonic()) >= runner.report_no_host_at:
+                is_server = is_postgres_url(runner.backend.path)
+                runner.report_no_host_at = now + (OUTAGE_REPORT_S if is_server else MAX_BACKOFF_S)
+                runner.report_error(error)
         elif self._runner.report_error(error):
             return None
         if closed:

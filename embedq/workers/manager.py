@@ -73,6 +73,7 @@ class ConsumerManager:
         self._notifier = Notifier()
         self._metrics = MetricsReporter(backend)
         self._prefetcher = Prefetcher(backend)
+        backend.set_stopping(stopping=False)  # a start that failed has left it open
         self.monitor = TimeoutMonitor(self._notifier, backend.monotonic)
         self.pools: list[ThreadPool | TaskPool | ProcessPool] = []
         #: The started services, and whether embedq created each of them.
@@ -272,6 +273,7 @@ class ConsumerManager:
         could start.
         """
         self._halted = True
+        self._backend.set_stopping(stopping=True)
         for pool in self.pools:
             pool.halt()
 

@@ -64,6 +64,8 @@ class Runner:
         self.hooks = hooks or Hooks()
         self.attempt_log = AttemptLog(backend, spec)
         self.metrics = ConsumerMetrics(spec.queue, spec.group)
+        #: When any thread of the consumer may next report that there is no host.
+        self.report_no_host_at = float("-inf")
         self._rng = rng
         self._type = spec.body_type
         self._route = Route(

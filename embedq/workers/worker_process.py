@@ -551,6 +551,7 @@ class SerialExecutor:
         """Stop claiming; `serve` returns after the current handler. Thread-safe."""
         self.closed = True
         self._on_close()
+        self.backend.set_stopping(stopping=True)
         self.backend.cancel_wait(self._waiter)
 
 

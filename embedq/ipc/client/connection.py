@@ -60,6 +60,8 @@ _HANDSHAKE_TIMEOUT_S: Final = 2.0
 _RECONNECT_INTERVAL_S: Final = 0.05
 #: The same interval for PostgreSQL, where each attempt opens a database connection.
 _DISCOVERY_INTERVAL_S: Final = 0.2
+#: Seconds that a process which is stopping waits for a PostgreSQL server that is down.
+_STOPPING_TIMEOUT_S: Final = 3.0
 #: Seconds that a request waits for a failed host to exit if there is no `host_timeout`.
 _FAILED_HOST_TIMEOUT_S: Final = 5.0
 #: Seconds until the first `on_tick` call.
@@ -323,6 +325,9 @@ class Connection:
         url: str | None = None,
     ) -> None:
         self._url = url
+        #: Whether the process is shutting down.
+        self.is_stopping = False
+        self._is_server_down = False
         self._find = find
         self._hello = hello
         self._host_timeout = host_timeout
@@ -643,10 +648,13 @@ class Connection:
 
     def _find_host(self) -> HostInfo | None:
         try:
-            return self._find()
+            host = self._find()
         except (OSError, EmbedqError):
             _log.debug("host discovery failed", exc_info=True)
+            self._is_server_down = self._url is not None
             return None
+        self._is_server_down = False
+        return host
 
     def _no_host(self, suffix: str = "") -> NoHost:
         if self._url is not None:
@@ -662,7 +670,8 @@ class Connection:
         """Pause between attempts, and fail all requests once `host_timeout` has passed."""
         if self._closing:
             return
-        timeout = self._host_timeout
+        gives_up = self.is_stopping and self._is_server_down
+        timeout = _STOPPING_TIMEOUT_S if gives_up else self._host_timeout
         if timeout is not None and self._monotonic() - connected_at > timeout:
             is_waiting = len(self._requests) or self._requests.outbox
             if is_waiting:  # the explanation can take a query

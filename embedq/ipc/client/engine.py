@@ -948,6 +948,10 @@ class RemoteEngine:
         self.failure = failure
         self.events.emit("store_failed", path=self.path, code=failure.code, detail=str(failure))
 
+    def set_stopping(self, *, stopping: bool) -> None:
+        """Make calls fail soon while PostgreSQL is down. Safe in a signal handler."""
+        self._connection.is_stopping = stopping
+
     def record_crashes(self) -> None:
         """Do nothing, because the host detects client crashes."""
 

@@ -61,8 +61,7 @@ _ERRORS: Final[dict[str, tuple[type[StorageError], str]]] = {
     "40": (StoreBusy, "retry the call"),
     "42501": (
         StoreFailed,
-        "connect as the role that owns the schema; an administrator can create one with "
-        "CREATE SCHEMA name AUTHORIZATION role",
+        "connect as the schema's owner; to create one, use CREATE SCHEMA name AUTHORIZATION role",
     ),
     "42P01": (StoreFailed, "restore the schema, or check the URL"),
     "XX": (StoreFailed, "see the log of the PostgreSQL server"),
