@@ -80,6 +80,21 @@ class Server:
             self._process.wait(TIMEOUT_S)
             self._process = None
 
+    def copy_to_standby(self):
+        """Make a standby that receives no later commit."""
+        command = [self._programs / "pg_basebackup", "-d", self.url("postgres"), "-D", "standby"]
+        run([*command, "--no-sync", "--checkpoint=fast"], check=True, **self._options)
+
+    def promote_standby(self):
+        """Crash, and continue at the same address with the data of the standby."""
+        self.crash()
+        shutil.rmtree(self.folder / "data")
+        data = (self.folder / "standby").rename(self.folder / "data")
+        (data / "standby.signal").touch()
+        self.start()
+        command = [self._programs / "pg_ctl", "promote", "--silent", "-D", "data"]
+        run(command, check=True, **self._options)
+
     def url(self, database):
         return f"postgresql://test@/{database}?host={self.folder}&port=5432"
 
@@ -97,7 +112,7 @@ class Server:
         return self.url(name)
 
     @contextmanager
-    def pgbouncer(self, program):
+    def pgbouncer(self, program, **overrides):
         """Run PgBouncer in transaction mode, and yield a function that converts a URL for it."""
         settings = {
             "unix_socket_dir": self.folder,
@@ -105,6 +120,7 @@ class Server:
             "auth_type": "any",
             "pool_mode": "transaction",
             "server_round_robin": 1,
+            **overrides,
         }
         version = re.findall(r"\d+", run([program, "-V"], capture_output=True, text=True).stdout)
         if (int(version[0]), int(version[1])) >= (1, 21):

@@ -71,7 +71,7 @@ class Journal:
         return sorted((expected | {("any", "tick")}) - active)
 
     def pause(self, machines, start, end):
-        """Return the longest time without a put on one of `machines`, or without a job in a pool."""
+        """Return the longest time without a put on one of `machines` or a job in one pool."""
         times = defaultdict(list)
         for each in self.since(start):
             if each.machine in machines and each.event == "confirmed":

@@ -25,7 +25,7 @@ local all admin trust
 host replication admin 192.0.2.0/24 trust
 host shop shop 192.0.2.0/24 scram-sha-256
 """
-PASSWORD = "harness-password"  # noqa: S105
+PASSWORD = "harness-password"
 
 
 class Server:

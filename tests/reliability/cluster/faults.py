@@ -221,12 +221,12 @@ def _run(steps):
     outcomes, problems = [], []
     try:
         for step in steps:
-            print(time.strftime("%X"), step, file=sys.stderr, flush=True)
+            sys.stderr.write(f"{time.strftime('%X')} {step}\n")
             if step == REMOVE_EPOCH_CHECK:
                 cluster.query(_NO_CHECK)
                 continue
             outcomes.append(cluster.inject(step))
-            print(outcomes[-1], file=sys.stderr, flush=True)
+            sys.stderr.write(f"{outcomes[-1]}\n")
             if problems := checker.deposed_commits(cluster.query):
                 break
         else:
@@ -254,4 +254,4 @@ if __name__ == "__main__":
     if sys.argv[1:] == ["--create"]:
         with Broker():
             sys.exit()
-    print(json.dumps(_run(sys.argv[1:])))
+    json.dump(_run(sys.argv[1:]), sys.stdout)

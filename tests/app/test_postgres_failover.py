@@ -1,0 +1,223 @@
+"""Roles, changes of host, fork and the TCP endpoint of a PostgreSQL store."""
+
+import socket
+import threading
+from contextlib import ExitStack
+
+import pytest
+
+from embedq import Broker, RetryPolicy
+from embedq.errors import KeyRefused, StoreBusy, StoreInUse
+from embedq.ipc import published_host
+from embedq.storage.postgres.store import PostgresStore
+from tests.app.harness import spawn
+from tests.app.postgres_cluster import end_host_session, epoch_of, execute, on_another_machine
+from tests.ipc.tcp import free_port, make_keys
+from tests.polling import wait_until
+from tests.processes import TIMEOUT_S, line_of
+
+every_place = pytest.mark.parametrize("place", [str, on_another_machine], ids=["local", "remote"])
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as stack:
+        yield stack
+
+
+def bodies(broker):
+    return [each.body for each in broker.queue("q").peek(100)]
+
+
+def published(url):
+    return execute(url, "SELECT endpoint FROM host")[0][0]
+
+
+def test_roles(postgres_url, stack):
+    host = stack.enter_context(Broker(postgres_url, role="host"))
+    with pytest.raises(StoreInUse, match=socket.gethostname()):
+        Broker(postgres_url, role="host").start()
+    client = stack.enter_context(Broker(postgres_url, role="client"))
+    client.queue("q").put(b"1")
+    host.stop()
+    # The client has not taken over, or this role would be refused.
+    stack.enter_context(Broker(postgres_url, role="host"))
+    assert (bodies(client), epoch_of(postgres_url)) == ([b"1"], 2)
+
+
+@every_place
+def test_running_job_survives_a_clean_hand_over(postgres_url, stack, place, caplog):
+    host = stack.enter_context(Broker(postgres_url))
+    successor = Broker(place(postgres_url))
+    runs, finish = [], threading.Event()
+
+    @successor.job(retry=RetryPolicy(max_attempts=1))
+    def work():
+        runs.append(1)
+        return finish.wait(TIMEOUT_S)
+
+    stack.enter_context(successor)
+    handle = work.enqueue()
+    wait_until(lambda: runs)
+    host.stop()
+    successor.queue("q").put(b"1")
+    finish.set()
+    assert (handle.result(TIMEOUT_S), runs, epoch_of(postgres_url)) == (True, [1], 2)
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("committed", [False, True])
+@pytest.mark.parametrize("sender", ["host", "remote client"])
+def test_put_is_stored_once_if_the_connection_ends_in_its_commit(
+    postgres_url, stack, monkeypatch, sender, committed
+):
+    broker = stack.enter_context(Broker(postgres_url))
+    if sender != "host":
+        broker = stack.enter_context(Broker(on_another_machine(postgres_url), role="client"))
+    commit = PostgresStore._commit_group
+
+    def commit_and_disconnect(store, batch):
+        if store.epoch > 1 or not any("Put" in type(op).__name__ for op in batch):
+            return commit(store, batch)
+        if committed:
+            commit(store, batch)
+        socket_ = socket.socket(fileno=store.connection._socket)
+        socket_.shutdown(socket.SHUT_RDWR)
+        socket_.detach()
+        return store.connection.wait() if committed else commit(store, batch)
+
+    monkeypatch.setattr(PostgresStore, "_commit_group", commit_and_disconnect)
+    receipt = broker.queue("q").put(b"1")
+    assert [each.id for each in broker.queue("q").peek(5)] == [receipt.id]
+    assert (receipt.seq == 1, epoch_of(postgres_url)) == (committed, 2)
+
+
+def test_host_continues_if_its_process_cannot_look_it_up(postgres_url, stack, monkeypatch):
+    def refuse(_url):
+        raise StoreBusy("too many clients")
+
+    broker = stack.enter_context(Broker(postgres_url))
+    monkeypatch.setattr(published_host, "find_host", refuse)
+    end_host_session(postgres_url)
+    broker.queue("q").put(b"1")
+    assert (bodies(broker), epoch_of(postgres_url)) == ([b"1"], 2)
+
+
+FORK = """
+import os, sys
+from embedq import Broker
+
+broker = Broker(sys.argv[1])
+broker.start()
+if (child := os.fork()) == 0:
+    broker.queue("q").put(b"first child")
+    sys.exit()
+assert os.waitpid(child, 0)[1] == 0
+broker.queue("q").put(b"parent")
+if os.fork() == 0:
+    print("forked", flush=True)
+    sys.stdin.readline()
+    broker.queue("q").put(b"second child")
+    print("put", flush=True)
+    sys.exit()
+os.wait()
+"""
+
+
+@pytest.mark.parametrize("parent_is_host", [True, False])
+def test_forked_child_neither_ends_nor_keeps_the_lock(postgres_url, stack, parent_is_host):
+    if not parent_is_host:
+        stack.enter_context(Broker(postgres_url))
+    parent = spawn(stack, FORK, postgres_url)
+    assert line_of(parent) == "forked\n"
+    assert epoch_of(postgres_url) == 1
+    [(backend,)] = execute(postgres_url, "SELECT backend FROM host")
+    parent.kill()
+    if parent_is_host:
+        wait_until(lambda: not execute(postgres_url, f"SELECT FROM pg_locks WHERE pid={backend}"))
+        # If the child had kept the connection, only the idle timeout would have ended it.
+        assert f"[{backend}] FATAL" not in server_log(postgres_url)
+    parent.stdin.write("\n")
+    parent.stdin.flush()
+    assert line_of(parent) == "put\n"
+    with Broker(postgres_url) as broker:
+        assert bodies(broker) == [b"first child", b"parent", b"second child"]
+
+
+def server_log(url):
+    return execute(url, "SELECT pg_read_file(current_setting('data_directory')||'/../log')")[0][0]
+
+
+def test_default_endpoint_is_loopback_if_postgres_is_local(postgres_url):
+    with Broker(postgres_url):
+        assert published(postgres_url).startswith("tcp://127.0.0.1:")
+    assert published(postgres_url) == ""
+
+
+@pytest.mark.parametrize(
+    ("bound", "local_address", "expected"),
+    [
+        ("tcp://0.0.0.0:5555", "192.0.2.7", "tcp://192.0.2.7:5555"),
+        ("tcp://[::]:5555", "2001:db8::7", "tcp://[2001:db8::7]:5555"),
+        ("tcp://0.0.0.0:5555", "127.0.0.1", f"tcp://{socket.gethostname()}:5555"),
+        ("tcp://0.0.0.0:5555", None, f"tcp://{socket.gethostname()}:5555"),
+        ("tcp://192.0.2.8:5555", "192.0.2.7", "tcp://192.0.2.8:5555"),
+    ],
+)
+def test_wildcard_is_published_as_an_address(bound, local_address, expected):
+    assert published_host.published_endpoint(bound, local_address) == expected
+
+
+def test_fixed_port_is_published_once_it_is_free(postgres_url, stack, caplog):
+    occupant = stack.enter_context(socket.create_server(("127.0.0.1", free_port())))
+    endpoint = f"tcp://127.0.0.1:{occupant.getsockname()[1]}"
+    stack.enter_context(Broker(postgres_url, endpoint=endpoint)).queue("q").put(b"1")
+    assert f"cannot listen on {endpoint}" in caplog.text
+    assert published(postgres_url) == ""
+    occupant.close()
+    assert bodies(stack.enter_context(Broker(on_another_machine(postgres_url)))) == [b"1"]
+    assert published(postgres_url) == endpoint
+
+
+def test_keys_admit_clients_without_database_access(postgres_url, stack, tmp_path):
+    keys = make_keys(tmp_path / "keys", "allowed", "removed")
+    for file in keys.glob("*/removed*"):
+        file.unlink()
+    endpoint = f"tcp://127.0.0.1:{free_port()}"
+    stack.enter_context(Broker(postgres_url, endpoint=endpoint, keys=keys))
+    client = stack.enter_context(Broker(endpoint, keys=keys / "allowed.secret"))
+    client.queue("q").put(b"1")
+    end_host_session(postgres_url)
+    client.queue("q").put(b"2")
+    assert bodies(stack.enter_context(Broker(on_another_machine(postgres_url)))) == [b"1", b"2"]
+    with pytest.raises(KeyRefused):
+        Broker(endpoint, keys=keys / "removed.secret").start()
+
+
+CRASHING_CONSUMER = """
+import os, sys
+from embedq import Broker
+
+broker = Broker(sys.argv[1])
+
+@broker.queue("q").consumer(prefetch=50)
+def handle(body: bytes):
+    if body == b"crash":
+        os._exit(0)
+
+broker.run()
+"""
+
+
+@pytest.mark.parametrize("limit", ["queue", "message", "crashes"])
+def test_unstarted_message_is_not_dead_lettered_on_another_machine(postgres_url, stack, limit):
+    options = {"queue": {"retry": RetryPolicy(max_attempts=1)}, "crashes": {"max_crashes": 1}}
+    with Broker(postgres_url) as broker:
+        queue = broker.queue("q", **options.get(limit, {}))
+        queue.put_many([b"before"] * 22)
+        own = {"max_attempts": 1} if limit == "message" else {}
+        queue.put_many([b"crash", *[b"after"] * 10], **own)
+    assert spawn(stack, CRASHING_CONSUMER, postgres_url).wait(TIMEOUT_S) == 0
+    # The next host cannot tell which of the open deliveries have started.
+    query = "SELECT body FROM delivery JOIN msg USING (seq) WHERE ended IS NULL"
+    assert [body for (body,) in execute(postgres_url, query) if body != b"before"] == [b"crash"]
