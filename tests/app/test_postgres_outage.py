@@ -132,7 +132,8 @@ def test_ids_are_not_reused_after_an_asynchronous_standby_is_promoted(server):
         consumer, received = application(on_another_machine(url))
         stack.enter_context(consumer)
         server.copy_to_standby()
-        consumer.queue("lost").put(b"lost")
+        lost_queue = consumer.queue("lost")
+        lost_queue.put(b"lost")
         lost = host.queue("kept").put_many([b"lost"] * 10_000)  # beyond the reserved seqs
         host.queue("q").put(b"1")
         assert received.get(timeout=TIMEOUT_S) == b"1"
@@ -141,7 +142,7 @@ def test_ids_are_not_reused_after_an_asynchronous_standby_is_promoted(server):
         new = [host.queue(name).put(b"new") for name in ("created", "kept")]
         assert min(each.seq for each in new) > lost[-1].seq
         assert [each.id for each in consumer.queue("kept").peek(5)] == [kept.id, new[1].id]
-        consumer.queue("lost").put(b"again")
+        lost_queue.put(b"again")
         consumer.queue("q").put(b"2")
         assert received.get(timeout=TIMEOUT_S) == b"2"
         assert [each.body for each in host.queue("created").peek(5)] == [b"new"]
@@ -155,11 +156,12 @@ def test_queue_ids_are_not_reused_after_a_crash_with_normal_durability(server):
         [(pid,)] = execute(url, "SELECT pid FROM pg_stat_activity WHERE backend_type='walwriter'")
         os.kill(pid, signal.SIGSTOP)  # only a synchronous commit now writes the WAL
         try:
-            broker.queue("first").put(b"may be lost")
+            first = broker.queue("first")
+            first.put(b"may be lost")
         finally:
             os.kill(pid, signal.SIGKILL)
         with outage(server):
             pass
         broker.queue("second").put(b"second")
-        broker.queue("first").put(b"first")
+        first.put(b"first")
         assert [each.body for each in broker.queue("second").peek(5)] == [b"second"]
