@@ -26,7 +26,7 @@ from embedq.limits import LIMITS, Limits
 from embedq.storage import statements as sql
 from embedq.storage.connection import DECODE_ERRORS, Durability, translate_error
 from embedq.storage.database import Connection, ServerError
-from embedq.storage.ops import Op, PutPlain
+from embedq.storage.ops import DeclareGroup, DeclareQueue, Op, PutPlain, Transaction
 from embedq.storage.postgres import election, schema
 from embedq.storage.postgres.connection import PostgresConnection
 from embedq.storage.postgres.readers import BEGIN_SNAPSHOT, ConnectionPool
@@ -47,6 +47,7 @@ _HEARTBEAT_S: Final = 1.0
 #: numbers of seqs and dead letters, and of epochs, queues and groups, which they may have used.
 SKIPPED_SEQS: Final = 100_000_000
 _SKIPPED_OTHERS: Final = 1_000
+_SET_DURABILITY: Final = "SELECT set_config('synchronous_commit',?,TRUE)"
 TIMELINE: Final = """
 SELECT CAST(CAST('x'||substr(pg_walfile_name(pg_current_wal_lsn()),1,8) AS BIT(32)) AS BIGINT)
 """
@@ -108,6 +109,16 @@ def _skip_lost_ids(db: PostgresConnection) -> None:
     db.execute(sql.COMMIT)
 
 
+class _MakeDurable(Op):
+    """Set `synchronous_commit` for one transaction."""
+
+    def __init__(self, level: str) -> None:
+        self._level = level
+
+    def execute(self, tx: Transaction) -> None:
+        tx.execute(_SET_DURABILITY, (self._level,))
+
+
 class PostgresStore(SqlStore):
     """A store in PostgreSQL. Create it with `open_postgres_store`."""
 
@@ -150,8 +161,7 @@ class PostgresStore(SqlStore):
 
     def _set_meta(self, key: str, value: object) -> None:
         if key == "seq_reserved" and self._full_durability is not None:
-            query = "SELECT set_config('synchronous_commit',?,TRUE)"
-            self._execute(query, (self._full_durability,))
+            self._execute(_SET_DURABILITY, (self._full_durability,))
         super()._set_meta(key, value)
 
     def _load_crash_reports(self, last: int) -> None:
@@ -188,6 +198,9 @@ class PostgresStore(SqlStore):
 
     def commit(self, batch: Sequence[Op]) -> None:
         """Apply all operations in one transaction; see `Store.commit`."""
+        level = self._full_durability
+        if level is not None and any(isinstance(op, DeclareQueue | DeclareGroup) for op in batch):
+            batch = [_MakeDurable(level), *batch]  # clients keep these ids if the server crashes
         with self._mutex:
             if self._stopped is not None:
                 self.refused += 1
