@@ -127,7 +127,8 @@ def _server_order(options: dict[str, Any], first: tuple[str, str] | None) -> dic
     servers = sorted(
         zip(hosts, ports, strict=True), key=lambda at: at not in {first, (first[0], "")}
     )
-    return {"host": ",".join(at[0] for at in servers), "port": ",".join(at[1] for at in servers)}
+    lists = zip(("host", "port"), zip(*servers, strict=True), strict=True)
+    return {name: ",".join(values) for name, values in lists if name in options}
 
 
 def _select(connection: psycopg.Connection[Any], url: DatabaseUrl, expression: str) -> str:
