@@ -2,13 +2,14 @@
 
 import socket
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
-from embedq import Broker, RetryPolicy
+from embedq import Broker, Delivery, RetryPolicy
 from embedq.errors import KeyRefused, StoreBusy, StoreInUse
 from embedq.ipc import published_host
+from embedq.storage.postgres import connection, driver
 from embedq.storage.postgres.store import PostgresStore
 from tests.app.harness import spawn
 from tests.app.postgres_cluster import end_host_session, epoch_of, execute, on_another_machine
@@ -101,6 +102,30 @@ def test_host_continues_if_its_process_cannot_look_it_up(postgres_url, stack, mo
     end_host_session(postgres_url)
     broker.queue("q").put(b"1")
     assert (bodies(broker), epoch_of(postgres_url)) == ([b"1"], 2)
+
+
+def test_slow_statement_continues_while_its_server_responds(postgres_url, monkeypatch):
+    checks, is_current = [], driver.is_current
+    monkeypatch.setattr(connection, "_POLL_MS", 1)
+    monkeypatch.setattr(driver, "is_current", lambda *args: checks.append(1) or is_current(*args))
+    with closing(connection.PostgresConnection(postgres_url)) as db:
+        while not checks:
+            assert db.execute("SELECT 1 FROM pg_sleep(0.1)").fetchall() == [(1,)]
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ({"host": "a,b,c", "port": "1,2,3"}, {"host": "b,a,c", "port": "2,1,3"}),
+        ({"host": "b,b", "port": "1,2"}, {"host": "b,b", "port": "2,1"}),
+        ({"host": "a,b", "port": "2"}, {"host": "b,a", "port": "2,2"}),
+        ({"host": "a,b"}, {"host": "b,a"}),
+        ({"host": "a,b", "hostaddr": "192.0.2.1,192.0.2.2"}, {}),
+        ({}, {}),
+    ],
+)
+def test_latest_server_is_tried_first(given, expected):
+    assert driver._server_order(given, ("b", "2")) == expected
 
 
 FORK = """
@@ -221,3 +246,23 @@ def test_unstarted_message_is_not_dead_lettered_on_another_machine(postgres_url,
     # The next host cannot tell which of the open deliveries have started.
     query = "SELECT body FROM delivery JOIN msg USING (seq) WHERE ended IS NULL"
     assert [body for (body,) in execute(postgres_url, query) if body != b"before"] == [b"crash"]
+
+
+@pytest.mark.parametrize("asynchronous", [False, True])
+def test_last_attempts_keep_their_order_among_prefetched_messages(postgres_url, asynchronous):
+    broker, received = Broker(postgres_url), []
+    queue = broker.queue("q")
+    for first in range(0, 90, 30):
+        queue.put_many([str(n) for n in range(first, first + 28)])
+        queue.put_many([str(first + 28), str(first + 29)], max_attempts=1)
+
+    def receive(body: str, delivery: Delivery):
+        received.append((int(body), delivery.attempt))
+
+    async def areceive(body: str, delivery: Delivery):
+        receive(body, delivery)
+
+    queue.consumer(areceive if asynchronous else receive, prefetch=50, concurrency=1)
+    with broker:
+        broker.join(timeout=TIMEOUT_S)
+    assert received == [(n, 1) for n in range(90)]

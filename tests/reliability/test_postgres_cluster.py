@@ -36,7 +36,7 @@ def test_guarantees_hold_through_faults(faults, tmp_path, seed):
         first = seed * FAULTS_PER_SEED
         steps = list(islice(cycle(faults.FAULTS), first, first + FAULTS_PER_SEED))
         random.Random(seed).shuffle(steps)
-    report = faults.run_faults(tmp_path, steps)
+    report = faults.run_faults(tmp_path, [*steps, faults.USE_WILDCARD])
     assert report.problems == []
     assert [each.fault for each in report.outcomes] == steps
 

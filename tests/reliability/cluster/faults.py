@@ -53,13 +53,15 @@ class Cluster:
         for machine in self.machines:
             self.start(machine)
         self.wait_for_work(self.machines)
+        listening = [at for each in self.machines for at in each.listening_addresses()]
+        assert listening == [self.host().address], listening
 
     def query(self, statement):
         return self.database.primary.query(statement)
 
-    def start(self, machine):
+    def start(self, machine, **env):
         command = [sys.executable, APPLICATION]
-        self.processes[machine] = machine.start(command, EMBEDQ_PATH=self.database.url)
+        self.processes[machine] = machine.start(command, EMBEDQ_PATH=self.database.url, **env)
 
     def stop(self, machine, number):
         process = self.processes.pop(machine)
@@ -208,12 +210,27 @@ FAULTS = {
     "freeze-primary": (partial(promote, number=signal.SIGSTOP), "host", 1),
     "lose-lock": (lose_lock, "host", 1),
 }
+#: This step moves the host to a wildcard endpoint, which a test may bind only in a namespace.
+USE_WILDCARD = "use-wildcard"
 #: This step plants a bug, which the checks must detect.
 REMOVE_EPOCH_CHECK = "remove-epoch-check"
 _NO_CHECK = """
 CREATE OR REPLACE FUNCTION embedq.check_epoch(expected BIGINT) RETURNS void
 LANGUAGE plpgsql AS 'BEGIN END'
 """
+
+
+def _use_wildcard(cluster):
+    host = cluster.host()
+    others = cluster.others(host)
+    for machine in (*others, host):
+        cluster.stop(machine, signal.SIGTERM)
+    cluster.start(host, EMBEDQ_ENDPOINT="tcp://*:5555")
+    published = [(f"tcp://{host.address}:5555",)]
+    poll(lambda: cluster.query("SELECT endpoint FROM embedq.host") == published)
+    for machine in others:
+        cluster.start(machine)
+    cluster.wait_for_work(cluster.machines)
 
 
 def _run(steps):
@@ -224,6 +241,9 @@ def _run(steps):
             sys.stderr.write(f"{time.strftime('%X')} {step}\n")
             if step == REMOVE_EPOCH_CHECK:
                 cluster.query(_NO_CHECK)
+                continue
+            if step == USE_WILDCARD:
+                _use_wildcard(cluster)
                 continue
             outcomes.append(cluster.inject(step))
             sys.stderr.write(f"{outcomes[-1]}\n")

@@ -58,6 +58,11 @@ class Machine:
                 if pid != self._holder.pid and (process / "ns/net").readlink() == network:
                     os.kill(pid, number)
 
+    def listening_addresses(self):
+        """Return the address of each listening TCP socket."""
+        done = run([*self._enter, "ss", "-Hltn"], capture_output=True, text=True, check=True)
+        return [line.split()[3].rpartition(":")[0] for line in done.stdout.splitlines()]
+
     def disconnect(self, others):
         """Drop all packets between this machine and `others`."""
         self._set_neighbors(others, f"replace {{}} lladdr {_UNUSED_MAC} nud permanent")
