@@ -152,7 +152,7 @@ class Client:
         check = _EndpointCheck(path, endpoint)
         backend = create(
             find=lambda: _own_address(failover) or check.find_host(),
-            on_missing=lambda: _own_address(failover) or failover.trigger(),
+            on_missing=lambda: None if _own_address(failover) else failover.trigger(),
         )
         if host is not None:
             watch(host)
