@@ -15,7 +15,7 @@ import msgspec
 from embedq.clock import SystemClock, to_ms
 from embedq.storage import descendants
 from embedq.storage.database import Connection
-from embedq.storage.dialect import among, greatest, indexed_by, json_list, listed, lookup
+from embedq.storage.dialect import among, either, greatest, indexed_by, json_list, listed, lookup
 from embedq.storage.read import jobs as job_queries, journal
 from embedq.storage.read.workflows import ChildFailure
 from embedq.storage.rows import ATTEMPT_MASK, SUSPENDED
@@ -41,10 +41,12 @@ _AFFECTED_BETWEEN: Final = f"""
 SELECT seq FROM job_child WHERE seq>:after AND seq<=:upto AND state IS NULL
 UNION ALL SELECT seq FROM job_wait w WHERE seq>:after AND seq<=:upto AND {_AFFECTED_WAIT}
 """
+#: Without the operator, PostgreSQL could scan all children of the wait.
+_OF_WAIT: Final = either("wait=?", "+wait=?")
 _COPY_RESULTS: Final = f"""
 UPDATE job_child {indexed_by("job_child_seq")}
 SET (state,crc,result)=(SELECT state,crc,result FROM job WHERE seq=job_child.seq)
-WHERE {among("seq")} AND +wait=? AND state IS NULL
+WHERE {among("seq")} AND {_OF_WAIT} AND state IS NULL
 """
 _SUSPENDED_DELIVERIES: Final = f"""
 SELECT d.seq,d.grp,q.name,?,m.priority,d.attempt,d.crashes,m.okey,m.max_attempts FROM delivery d
@@ -160,7 +162,7 @@ class WorkflowTracker:
         data = msgspec.json.encode(msgspec.structs.replace(failure, first_seq=first_seq))
         return self._db.execute(
             f"UPDATE job_child {indexed_by('job_child_seq')} SET state=?,crc=?,result=? "
-            "WHERE seq=? AND +wait=? AND state IS NULL",
+            f"WHERE seq=? AND {_OF_WAIT} AND state IS NULL",
             (failure.state, crc32(data), data, seq, wait),
         ).rowcount
 

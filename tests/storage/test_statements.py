@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from embedq.lifecycle import FINAL, Outcome
-from embedq.storage import ops, schema, statements as sql
+from embedq.storage import ops, schema, statements as sql, workflow_tracker
 from embedq.storage.dialect import for_sqlite
 from embedq.storage.rows import DeadRow, DeliveryRow, Row, Stored
 
@@ -204,3 +204,8 @@ def test_no_statement_uses_numbered_placeholders():
     # Python 3.12.0 to 3.12.3 mistake them for named placeholders and emit a DeprecationWarning.
     sources = [file.read_text() for file in Path(sql.__file__).parent.rglob("*.py")]
     assert re.findall(r"\?\d.*", "\n".join([*sources, *STATEMENTS.values()])) == []
+
+
+def test_result_of_a_shared_child_is_copied_by_an_exact_search(database):
+    """A search by seq alone would read the rows of all parents once for each parent."""
+    assert "(seq=? AND wait=?)" in str(plan(database, workflow_tracker._COPY_RESULTS))
