@@ -92,6 +92,13 @@ def _parse_path(value: object, label: str) -> str:
         return hide_password(text, label)
     if not text or "\0" in os.fsdecode(text):
         raise invalid_value(label, value, "a path", f"for example, {_path_example(label)}")
+    if re.match(_MISTYPED_URL, os.fsdecode(text)) and not os.path.lexists(text):
+        raise InvalidOption(  # the value is omitted, because it can contain a password
+            f"{label} resembles a PostgreSQL connection string, but is not a postgresql:// URL",
+            hint="pass postgresql://user@host/database as a str, without quotes or spaces around "
+            "it; for a file of that name, start the path with ./",
+            argument=label,
+        )
     path = expand_home(os.fsdecode(text), label)
     if _URL.match(path) and not is_address(path):
         hint = f"use a file, such as {_path_example(label)}, or postgresql://host/database"
@@ -205,6 +212,8 @@ _BOOLEANS: Final = {"1": True, "true": True, "yes": True, "on": True} | {
     "off": False,
 }
 _SHELL_PREFIX: Final = re.compile(r"~[^/]*/|~$|\$(\w+|\{\w+\})(/|$)")
+#: A URL in quotes, as a Path or for JDBC, or libpq's keywords. None is intended as a file name.
+_MISTYPED_URL: Final = r"""[\s"']*((jdbc:)?postgres[\w+]*:/|(\w+=\S+ +)+\w+=)"""
 _URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
 _PARSERS: Final[Mapping[str, Callable[[object, str], object]]] = {
     "path": _parse_path,

@@ -342,6 +342,7 @@ class Connection:
         self._on_failure = on_failure
         self._errors = 0
         self._epoch = 0
+        self._store_key = b""
         self._lock = reentry.new_guard()
         self._requests = RequestTable()
         #: The socket, while the connection thread is blocked and it may be borrowed.
@@ -625,6 +626,9 @@ class Connection:
             hint="confirmed messages are safe; restart the broker",
         )
         failure.__cause__ = error
+        self._fail_permanently(failure)
+
+    def _fail_permanently(self, failure: StoreFailed) -> None:
         with self._lock:
             if self._closing:
                 return
@@ -691,6 +695,8 @@ class Connection:
                     self._handle_refusal(frame)
                     return False
                 elif isinstance(frame, protocol.Welcome):
+                    if self._is_replaced(frame):
+                        return False
                     welcome = frame
                     if welcome.features is None:
                         dealer.send(protocol.encode([PROBE]))
@@ -701,6 +707,15 @@ class Connection:
                     self._dispatch(response)
                 return True
         return False
+
+    def _is_replaced(self, welcome: protocol.Welcome) -> bool:
+        """Fail the client if its URL now leads to a store in which its ids have other meanings."""
+        self._store_key = self._store_key or welcome.key
+        if self._url is None or welcome.key == self._store_key:
+            return False
+        message = f"{self._url} was recreated or replaced while this process was using it"
+        self._fail_permanently(StoreFailed(message, hint="restart this process"))
+        return True
 
     def _handshake_frames(self, dealer: DealerSocket) -> Iterator[list[protocol.AnyResponse]]:
         """Yield the frames of each read until the handshake times out or the connection ends."""

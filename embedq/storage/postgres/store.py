@@ -26,7 +26,16 @@ from embedq.limits import LIMITS, Limits
 from embedq.storage import statements as sql
 from embedq.storage.connection import DECODE_ERRORS, Durability, translate_error
 from embedq.storage.database import Connection, ServerError
-from embedq.storage.ops import DeclareGroup, DeclareQueue, Op, PutPlain, Transaction
+from embedq.storage.ops import (
+    AddDeadLetters,
+    DeclareGroup,
+    DeclareQueue,
+    Expire,
+    MoveToDead,
+    Op,
+    PutPlain,
+    Transaction,
+)
 from embedq.storage.postgres import election, schema
 from embedq.storage.postgres.connection import PostgresConnection
 from embedq.storage.postgres.readers import BEGIN_SNAPSHOT, ConnectionPool
@@ -48,6 +57,8 @@ _HEARTBEAT_S: Final = 1.0
 SKIPPED_SEQS: Final = 100_000_000
 _SKIPPED_OTHERS: Final = 1_000
 _SET_DURABILITY: Final = "SELECT set_config('synchronous_commit',?,TRUE)"
+#: These are always synced. Clients keep their ids, which a crash must not make available again.
+_ISSUE_IDS: Final = (DeclareQueue, DeclareGroup, MoveToDead, Expire, AddDeadLetters)
 TIMELINE: Final = """
 SELECT CAST(CAST('x'||substr(pg_walfile_name(pg_current_wal_lsn()),1,8) AS BIT(32)) AS BIGINT)
 """
@@ -199,8 +210,8 @@ class PostgresStore(SqlStore):
     def commit(self, batch: Sequence[Op]) -> None:
         """Apply all operations in one transaction; see `Store.commit`."""
         level = self._full_durability
-        if level is not None and any(isinstance(op, DeclareQueue | DeclareGroup) for op in batch):
-            batch = [_MakeDurable(level), *batch]  # clients keep these ids if the server crashes
+        if level is not None and any(isinstance(op, _ISSUE_IDS) for op in batch):
+            batch = [_MakeDurable(level), *batch]
         with self._mutex:
             if self._stopped is not None:
                 self.refused += 1
