@@ -112,7 +112,10 @@ def _hint_to_stop(role: str) -> Iterator[None]:
     try:
         yield
     except StoreInUse as error:
-        error.hint = f"stop all processes that use the {role}, then repeat the command"
+        error.hint = (
+            f"stop all processes that use the {role}, including dashboards, which keep a sidecar "
+            "running; then repeat the command"
+        )
         raise
 
 

@@ -68,7 +68,7 @@ def why_no_host(url: str) -> NoHost:
         return NoHost(
             f"{subject} listens on {host.endpoint}, which other machines cannot reach",
             hint="give that process a URL with the network address of PostgreSQL, or "
-            "endpoint='tcp://*:5555'",
+            "endpoint='tcp://ADDRESS:0' with the address of its own machine",
         )
     return NoHost(
         f"{subject} is running, but cannot be reached at {host.endpoint}",

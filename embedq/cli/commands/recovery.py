@@ -27,7 +27,7 @@ _MAX_RANGES: Final = 10
 #: What to use instead of each command for a PostgreSQL store.
 _POSTGRES_HINTS: Final = {
     "check": "run `{amcheck}` as a superuser, and `embedq doctor`",
-    "backup": "run `{dump}`; to restore the copy, run `{restore}`",
+    "backup": "run `{dump}`; to restore the copy, rename or drop the schema and run `{restore}`",
     "salvage": "find the damage with `{amcheck}`; to restore a backup, stop the application, "
     "rename or drop the schema, and run `{restore}`",
 }

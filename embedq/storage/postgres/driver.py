@@ -41,14 +41,15 @@ _DEFAULTS: Final = {
     "tcp_user_timeout": str(SILENCE_S * 1000),
     "target_session_attrs": "read-write",
 }
-#: libpq reports no error code for a failed connection.
-_PERMANENT_FAILURES: Final = (
-    "authentication failed",
-    "does not exist",
-    "no password supplied",
-    "pg_hba.conf",
-    "permission denied for database",
-)
+_LOGIN_HINT: Final = "check the role, and its password in the URL, PGPASSWORD or ~/.pgpass"
+#: The hint by a part of the message, because libpq reports no error code for a failed connection.
+_PERMANENT_FAILURES: Final = {
+    "authentication failed": _LOGIN_HINT,
+    "no password supplied": _LOGIN_HINT,
+    "does not exist": "correct the URL, or create what is missing with createdb or createuser",
+    "pg_hba.conf": "allow this role and address in the server's pg_hba.conf",
+    "permission denied for database": "use GRANT CONNECT ON DATABASE name TO role",
+}
 #: A server that refuses a connection for one of these reasons is running.
 _REFUSALS: Final = (*_PERMANENT_FAILURES, "too many", "slots are reserved")
 NO_RESPONSE: Final = "the server does not respond, or has been replaced"
@@ -112,9 +113,10 @@ def _connect(url: DatabaseUrl) -> psycopg.Connection[Any]:
         return connection
     # Raised here, because psycopg's exception refers to the connection and its password.
     message = f"cannot connect to {url.public}: {reason}"
-    if is_temporary and not any(each in reason for each in _PERMANENT_FAILURES):
+    hint = next((hint for text, hint in _PERMANENT_FAILURES.items() if text in reason), None)
+    if is_temporary and hint is None:
         raise StoreBusy(message, hint="check that PostgreSQL is running at this address")
-    hint = "correct the URL; the database and the role must exist"
+    hint = hint or "correct the URL; it accepts libpq's parameters and schema="
     raise InvalidOption(message, hint=hint, argument="path")
 
 
