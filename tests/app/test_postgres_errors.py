@@ -23,11 +23,6 @@ from tests.ipc.tcp import free_port
 every_role = pytest.mark.parametrize("role", ["auto", "host", "client"])
 
 
-@pytest.fixture(autouse=True)
-def _short_waits(monkeypatch):
-    monkeypatch.setattr(roles, "CONNECT_TIMEOUT_S", 2.0)
-
-
 def error_of(kind, url, **options):
     with pytest.raises(kind) as caught, Broker(url, **options):
         pass
@@ -127,8 +122,9 @@ def test_session_pooler(postgres, postgres_url, pgbouncer, monkeypatch):
 @pytest.mark.parametrize(
     ("address", "remedy"), [("127.0.0.1", "network address"), ("localhost", "allow connections")]
 )
-def test_unreachable_host(postgres_url, address, remedy):
+def test_unreachable_host(postgres_url, monkeypatch, address, remedy):
     with Broker(postgres_url):
+        monkeypatch.setattr(roles, "CONNECT_TIMEOUT_S", 0.1)
         endpoint = f"tcp://{address}:{free_port()}"
         execute(postgres_url, f"UPDATE host SET endpoint='{endpoint}'")
         error = error_of(NoHost, on_another_machine(postgres_url))
@@ -136,7 +132,8 @@ def test_unreachable_host(postgres_url, address, remedy):
     assert remedy in error.hint
 
 
-def test_client_without_a_host(postgres_url):
+def test_client_without_a_host(postgres_url, monkeypatch):
+    monkeypatch.setattr(roles, "CONNECT_TIMEOUT_S", 0.1)
     assert "role='auto'" in error_of(NoHost, postgres_url, role="client").hint
 
 

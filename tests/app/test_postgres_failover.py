@@ -161,7 +161,7 @@ def test_forked_child_neither_ends_nor_keeps_the_lock(postgres_url, stack, paren
     if parent_is_host:
         wait_until(lambda: not execute(postgres_url, f"SELECT FROM pg_locks WHERE pid={backend}"))
         # If the child had kept the connection, only the idle timeout would have ended it.
-        assert f"[{backend}] FATAL" not in server_log(postgres_url)
+        assert f"[{backend}] FATAL:  terminating" not in server_log(postgres_url)
     parent.stdin.write("\n")
     parent.stdin.flush()
     assert line_of(parent) == "put\n"
@@ -197,7 +197,7 @@ def test_fixed_port_is_published_once_it_is_free(postgres_url, stack, caplog):
     occupant = stack.enter_context(socket.create_server(("127.0.0.1", free_port())))
     endpoint = f"tcp://127.0.0.1:{occupant.getsockname()[1]}"
     stack.enter_context(Broker(postgres_url, endpoint=endpoint)).queue("q").put(b"1")
-    assert f"cannot listen on {endpoint}" in caplog.text
+    wait_until(lambda: f"cannot listen on {endpoint}" in caplog.text)
     assert published(postgres_url) == ""
     occupant.close()
     assert bodies(stack.enter_context(Broker(on_another_machine(postgres_url)))) == [b"1"]

@@ -92,8 +92,10 @@ APPLICATION = """
 import sys
 from embedq import Broker
 from embedq.app import client
+from embedq.ipc.client import connection
 
 client._POSTGRES_HOST_TIMEOUT_S = None
+connection._STOPPING_TIMEOUT_S = 0.0
 broker = Broker(sys.argv[1], grace="1h")
 broker.on("not_hosted", lambda _: print("down", flush=True))
 
