@@ -117,14 +117,14 @@ def backlog(run: Run) -> dict[str, float]:
 
 
 def open_transaction(run: Run) -> dict[str, float]:
-    """Another session's snapshot keeps the dead rows of 10,000 commits and 50,000 messages."""
+    """Another session's snapshot keeps the dead rows of 5,000 commits and 50,000 messages."""
     with database() as url, closing(connect(url)) as db:
         broker = Broker(url)
         queue = broker.queue("earlier")
         db.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
         db.execute("SELECT pg_current_xact_id()")
-        for _ in range(run.count(10_000)):
-            queue.put_many([b""] * 5)
+        for _ in range(run.count(5000)):
+            queue.put_many([b""] * 10)
         while messages := queue.get_many(_BATCH):
             queue.settle(messages)
         return workload("open transaction", run, broker)
@@ -148,7 +148,7 @@ def steady_load(run: Run) -> dict[str, float]:
         queue = broker.queue("bench")
         for third in ("first", "second", "last"):
             sizes = []
-            for _ in range(run.count(80)):
+            for _ in range(run.count(60)):
                 started = perf_counter()
                 queue.put_many([BODY] * 100)
                 queue.settle(queue.get_many(100))
