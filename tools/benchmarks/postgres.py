@@ -36,7 +36,7 @@ def connect(url: str) -> Any:  # noqa: ANN401
 
 
 def workload(
-    label: str, run: Run, broker: Broker, *, threads: int = 1, batches: int = 10
+    label: str, run: Run, broker: Broker, *, threads: int = 1, batches: int = 15
 ) -> dict[str, float]:
     """Enqueue single jobs while no worker runs, add batches of them, and then run them all."""
     starts, count = Starts(), run.count(1000 if threads == 1 else 100)
@@ -112,7 +112,7 @@ def backlog(run: Run) -> dict[str, float]:
         job = broker.job(starts.add, name="add", concurrency=8)
         enqueued = rate(partial(job.enqueue, 1, 2), run.count(1000))
         with broker:
-            ran = starts.rate(run.count(12_000))
+            ran = starts.rate(run.count(17_000))
     return {"enqueue, backlog of 1M": enqueued, "jobs, backlog of 1M": ran}
 
 

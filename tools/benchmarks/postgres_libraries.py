@@ -35,7 +35,7 @@ def procrastinate(run: Run) -> dict[str, float]:
 def pgqueuer(run: Run) -> dict[str, float]:
     """Use asyncpg and uvloop, as its command line does."""
     library, starts = import_module("pgqueuer"), Starts()
-    count, total = run.count(500), run.count(11_000)
+    count, total = run.count(500), run.count(16_000)
 
     async def add(_job: object) -> None:
         starts.add(1, 2)
