@@ -99,7 +99,7 @@ def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="dev.py bench", description=__doc__)
     parser.add_argument("suites", nargs="*", default=DEFAULT_SUITES, help=", ".join(SUITES))
     parser.add_argument("--only", default="", metavar="REGEX", help="select cases by name")
-    parser.add_argument("--rounds", type=int, default=3, help="repetitions (default: 3)")
+    parser.add_argument("--rounds", type=int, help="repetitions (default: 3; for postgres, 2)")
     parser.add_argument("--scale", type=float, default=1.0, help="factor for all sizes")
     parser.add_argument("--dir", type=Path, default=Path.cwd(), help="folder on the disk to test")
     parser.add_argument("--baseline", type=Path, help="another checkout to compare with")
@@ -107,6 +107,7 @@ def main(argv: Sequence[str]) -> int:
     options = parser.parse_args(argv)
     if unknown := set(options.suites) - set(SUITES):
         parser.error(f"unknown suite {min(unknown)!r}; choose from {', '.join(SUITES)}")
+    options.rounds = options.rounds or (2 if options.suites == ["postgres"] else 3)
     if options.child:
         case = import_module(f"benchmarks.{options.suites[0]}").CASES[options.child]
         result = case(Run(Path.cwd(), options.scale))
