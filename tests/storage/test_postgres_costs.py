@@ -105,8 +105,8 @@ FILL = (
         "SELECT -n,1+n%2,1,0,0,0,0,1e15,1 FROM {0}"
     ),
     (
-        "INSERT INTO job(seq,state,name,queue,enqueued,finished,expires,attempts,priority,crc,body,"
-        "result) SELECT -n,'succeeded','add','add',0,0,1e15,1,0,0,'','' FROM {0}"
+        "INSERT INTO job(seq,state,name,queue,enqueued,finished,expires,attempts,priority,crc,"
+        "body,result) SELECT -n,'succeeded','add','add',0,0,1e15,1,0,0,'','' FROM {0}"
     ),
     "INSERT INTO job_failure(seq,origin,attempt,failed,error) SELECT -n,-n,1,1e15,'' FROM {0}",
     "INSERT INTO dedup(queue,key,seq,expires) SELECT 2,-n,-n,1e15 FROM {0}",
