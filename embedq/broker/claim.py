@@ -579,6 +579,11 @@ def _is_corrupt(message: Stored) -> bool:
         return True
 
 
+def _is_unexpired(message: Stored, now: int) -> bool:
+    expires: object = message.expires  # corruption can change its type
+    return expires is None or (isinstance(expires, int) and expires > now)
+
+
 def settle_undeliverable(engine: Core, bad: list[tuple[Lease, Stored | None]]) -> None:
     """Settle the leases of one group's deleted, corrupt, expired or withheld messages."""
     group = bad[0][0].group
@@ -589,7 +594,7 @@ def settle_undeliverable(engine: Core, bad: list[tuple[Lease, Stored | None]]) -
         elif _is_corrupt(message):
             emit_message_event(engine, "corrupt", group, lease.seq)
             corrupt.append(lease)
-        elif message.expires is None or message.expires > engine.now_ms():
+        elif _is_unexpired(message, engine.now_ms()):
             withheld.append(lease)
         else:
             emit_message_event(engine, "expired", group, lease.seq)

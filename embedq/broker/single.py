@@ -53,7 +53,7 @@ class ClaimOneTask(ClaimTask):
 
     def __init__(self, engine: Core, group: GroupState) -> None:
         self.size = 64
-        self.gate = self.error = self.done = self._start = None
+        self.gate = self.error = self.done = self._start = self._withhold = None
         self.leases = []
         self._engine = engine
         self._group = group
