@@ -37,6 +37,8 @@ def for_postgres(statement: str) -> str:
 NOT_INDEXED: Final = either("NOT INDEXED", "")
 #: Ends a subquery whose columns must be evaluated only once.
 UNFLATTENED: Final = either("LIMIT -1", "OFFSET 0")
+#: Follows ORDER BY for the rows of one job. PostgreSQL could otherwise scan the primary key.
+SORTED_ID: Final = either("id", "+id")
 
 
 def indexed_by(index: str) -> str:

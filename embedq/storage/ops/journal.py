@@ -7,7 +7,7 @@ from zlib import crc32
 import msgspec
 
 from embedq.storage import descendants
-from embedq.storage.dialect import among_selected, replace
+from embedq.storage.dialect import SORTED_ID, among_selected, replace
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.read import journal
 from embedq.storage.read.journal import Cause, StepError
@@ -59,7 +59,10 @@ class RequestCleanup(Op, msgspec.Struct):
     def execute(self, tx: Transaction) -> None:
         if journal.get_state(tx.connection, self.seq).cleanup is None:
             set_state(tx.connection, self.seq, "cleanup", "requested")
-            query = "SELECT id FROM job_wait WHERE seq=? AND state='open' ORDER BY id DESC LIMIT 1"
+            query = (
+                "SELECT id FROM job_wait WHERE seq=? AND state='open' "
+                f"ORDER BY {SORTED_ID} DESC LIMIT 1"
+            )
             for (wait,) in tx.execute(query, (self.seq,)).fetchall():
                 tx.workflows.interrupt(wait, self.seq)
 

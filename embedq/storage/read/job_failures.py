@@ -10,7 +10,7 @@ import msgspec
 
 from embedq.message import ErrorInfo
 from embedq.storage.database import Connection
-from embedq.storage.dialect import as_blob
+from embedq.storage.dialect import SORTED_ID, as_blob
 
 #: How long a failed attempt is kept: one week.
 FAILURE_TTL_MS: Final = 7 * 24 * 3600 * 1000
@@ -31,7 +31,7 @@ def failures_of(db: Connection, seq: int) -> list[FailureRecord]:
     """Return the stored failures of a job, oldest first."""
     rows = db.execute(
         f"SELECT origin,attempt,started,failed,{as_blob('error')} FROM job_failure "
-        "WHERE seq=? ORDER BY id",
+        f"WHERE seq=? ORDER BY {SORTED_ID}",
         (seq,),
     )
     return [

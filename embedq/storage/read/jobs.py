@@ -20,6 +20,7 @@ from embedq.storage.database import Connection
 from embedq.storage.dialect import (
     JOB_NAME,
     NOT_INDEXED,
+    SORTED_ID,
     among,
     among_selected,
     exists,
@@ -497,7 +498,7 @@ def is_intact(crc: object, result: object) -> bool:
 
 def steps(db: Connection, seq: int) -> list[tuple[str, int]]:
     """Return the name and finish time of each stored step of a job, oldest first."""
-    query = "SELECT name,finished FROM job_step WHERE seq=? ORDER BY id"
+    query = f"SELECT name,finished FROM job_step WHERE seq=? ORDER BY {SORTED_ID}"
     return db.execute(query, (seq,)).fetchall()
 
 

@@ -10,6 +10,7 @@ import msgspec
 
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage.database import Connection
+from embedq.storage.dialect import SORTED_ID
 from embedq.storage.read import jobs, journal
 from embedq.storage.read.jobs import JOB_GROUP, JobRecord
 from embedq.storage.read.journal import CleanupState
@@ -112,7 +113,7 @@ def load(db: Connection, seq: int, now: int) -> TimelineRecord:
         state.cleanup,
         state.continuations,
         _last_worker(db, seq),
-        db.execute(f"{query} ORDER BY id", (seq,)).fetchall(),
+        db.execute(f"{query} ORDER BY {SORTED_ID}", (seq,)).fetchall(),
     )
 
 

@@ -12,7 +12,7 @@ import msgspec
 from embedq.errors import InvalidPayload
 from embedq.message import ErrorInfo
 from embedq.storage.database import Connection
-from embedq.storage.dialect import among, indexed_by, joined_blobs, json_list, lookup
+from embedq.storage.dialect import SORTED_ID, among, indexed_by, joined_blobs, json_list, lookup
 from embedq.storage.rows import SUSPENDED
 
 WaitKind = Literal["gather", "signal", "sleep"]
@@ -122,7 +122,7 @@ def last_unsuccessful_wait(db: Connection, seq: int, state: WaitState) -> WaitRe
     """Return a job's last wait that timed out, or that is done but has an unsuccessful child."""
     query = (
         f"SELECT {WAIT_COLUMNS} FROM job_wait WHERE seq=? AND state=? "
-        "AND (state='timeout' OR succeeded<total) ORDER BY id DESC LIMIT 1"
+        f"AND (state='timeout' OR succeeded<total) ORDER BY {SORTED_ID} DESC LIMIT 1"
     )
     row = db.execute(query, (seq, state)).fetchone()
     return None if row is None else WaitRecord(*row)
@@ -131,7 +131,7 @@ def last_unsuccessful_wait(db: Connection, seq: int, state: WaitState) -> WaitRe
 def finished_waits(db: Connection, seq: int) -> list[tuple[str, int]]:
     """Return the name and finish time of each wait of a job that has ended."""
     query = "SELECT name,finished FROM job_wait WHERE seq=? AND state IN ('done','timeout')"
-    return db.execute(f"{query} ORDER BY id", (seq,)).fetchall()
+    return db.execute(f"{query} ORDER BY {SORTED_ID}", (seq,)).fetchall()
 
 
 def child_counts(db: Connection, seq: int) -> tuple[int, int, int] | None:
