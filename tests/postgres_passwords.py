@@ -9,7 +9,7 @@ from tests.polling import wait_until
 SECRET = "hunter2"
 PASSWORD = f"{SECRET}@/ :"
 ENCODED = f"{SECRET}%40%2F%20%3A"
-_RULE = "local all shop scram-sha-256\n"
+_RULE = "local all billing scram-sha-256\n"
 
 
 def protected_url(postgres):
@@ -18,7 +18,7 @@ def protected_url(postgres):
 
     def is_refused():
         try:
-            psycopg.connect(postgres.url("postgres"), user="shop").close()
+            psycopg.connect(postgres.url("postgres"), user="billing").close()
         except psycopg.OperationalError:
             return True
         return False
@@ -27,11 +27,11 @@ def protected_url(postgres):
     if not (text := rules.read_text()).startswith(_RULE):
         rules.write_text(_RULE + text)
         with psycopg.connect(postgres.url("postgres"), autocommit=True) as db:
-            db.execute(f"CREATE ROLE shop LOGIN PASSWORD '{PASSWORD}'")
-            db.execute("GRANT CREATE ON DATABASE postgres TO shop")
+            db.execute(f"CREATE ROLE billing LOGIN PASSWORD '{PASSWORD}'")
+            db.execute("GRANT CREATE ON DATABASE postgres TO billing")
             db.execute("SELECT pg_reload_conf()")
         wait_until(is_refused)
-    return postgres.new_schema().replace("//test@", f"//shop:{ENCODED}@")
+    return postgres.new_schema().replace("//test@", f"//billing:{ENCODED}@")
 
 
 def command_lines(pid):

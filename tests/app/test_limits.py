@@ -131,7 +131,8 @@ def test_every_field_is_read_from_the_limits_of_a_broker():
     assert {case[0] for case in IGNORED} == {*FIXED, *RAISE_ONLY}
     # A field that is also read from the defaults needs a test of its behaviour in this module.
     tested = {case[0] for case in REFUSALS + IGNORED + DEFAULTS} | {"error_bytes", "attempts_kept"}
-    commands = {"disk_watermark_bytes", "signal_bytes", "wal_limit_bytes"}  # they have no broker
+    # Commands have no broker.
+    commands = {"busy_timeout_s", "disk_watermark_bytes", "signal_bytes", "wal_limit_bytes"}
     assert fields & set(re.findall(r"\bLIMITS\.(\w+)", source)) <= tested | commands
 
 

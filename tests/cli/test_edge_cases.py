@@ -43,6 +43,7 @@ ARGUMENTS = {
     "keys allow": (["ada", "0" * 64], ["ada", "12"]),
     "keys list": (["--keys", "."], ["--keys", "none", "x"]),
     "users remove": (["users", "anna"], ["users", "nobody"]),
+    "copy": (["q.db", "moved.db"], ["none.db", "moved.db"]),
     "config": ([], ["--what"]),
 }
 

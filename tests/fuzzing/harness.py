@@ -158,7 +158,8 @@ class Round:
         drafts = [Draft(b"waits-%d" % number) for number in range(WAITING)]
         self._waiting = [each.id for each in await engine.aput_drafts(queue, drafts)]
         ids = [each.encode() for each in self._waiting]
-        network.puts = RecordingBatcher(engine, asyncio.get_running_loop(), network._ready_groups)
+        loop = asyncio.get_running_loop()
+        network.puts = RecordingBatcher(engine, loop, network.names, network._ready_groups)
         site = RecordingSite(network, self._dialect)
         await site.open()
         clients = [self._connect(site, number, ids) for number in range(len(self._inputs))]

@@ -45,7 +45,7 @@ def _refuse_postgres(command: str, path: str, dump: str = "embedq.dump") -> None
         restore=join(["pg_restore", "--single-transaction", server, dump]),
     )
     raise InvalidOption(
-        f"`embedq {command}` needs a database file, but {url.public} is a PostgreSQL store",
+        f"{command} needs a database file, but {url.public} is a PostgreSQL store",
         hint=hint,
         argument="path",
     )
