@@ -24,7 +24,7 @@ def protected_url(postgres):
         return False
 
     rules = postgres.folder / "data" / "pg_hba.conf"
-    if not (text := rules.read_text()).startswith(_RULE):
+    if _RULE not in (text := rules.read_text()):
         rules.write_text(_RULE + text)
         with psycopg.connect(postgres.url("postgres"), autocommit=True) as db:
             db.execute(f"CREATE ROLE billing LOGIN PASSWORD '{PASSWORD}'")

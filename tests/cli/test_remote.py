@@ -1,5 +1,7 @@
 """The read-only commands print the same over TCP as from the file."""
 
+import re
+
 import pytest
 
 from embedq import Broker
@@ -14,6 +16,8 @@ def without_times(value):
             for k, v in value.items()
             if k not in {"at", "oldest_s", "overdue_s"}
         }
+    if isinstance(value, str):
+        return re.sub(r" \(in [\dhms ]+\)", "", value)
     return list(map(without_times, value)) if isinstance(value, list) else value
 
 
