@@ -30,7 +30,7 @@ def error_of(kind, url, **options):
     return caught.value
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def role_url(postgres):
     """The URL of a role without privileges, whose password is `s3cret`."""
     url = postgres.url("postgres")
