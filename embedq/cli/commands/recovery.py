@@ -27,9 +27,10 @@ _MAX_RANGES: Final = 10
 #: What to use instead of each command for a PostgreSQL store.
 _POSTGRES_HINTS: Final = {
     "check": "run `{amcheck}` as a superuser, and `embedq doctor`",
-    "backup": "run `{dump}`; to restore the copy, rename or drop the schema and run `{restore}`",
+    "backup": "run `{dump}`; to restore the copy, stop the application, rename the schema, "
+    "and run `{restore}`",
     "salvage": "find the damage with `{amcheck}`; to restore a backup, stop the application, "
-    "rename or drop the schema, and run `{restore}`",
+    "rename the schema, and run `{restore}`",
 }
 
 
