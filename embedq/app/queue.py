@@ -334,12 +334,14 @@ class Queue(Generic[T]):
         backend, state = self._holder.open_queue(self.name)
         check_count(most, backend.limits)
         handle = self._group(backend, state, group)
+        began = backend.monotonic()
         try:
             leases = backend.wait_claim(handle, most, seconds)
         except GroupNotFound as error:
             self._holder.forget_queue(self.name)
             if "lost" in error.details:  # in a failover of PostgreSQL, so declare it again
-                return self.get_many(most, timeout, group=group, auto_ack=auto_ack)
+                left = seconds and max(0.0, began + seconds - backend.monotonic())
+                return self.get_many(most, left, group=group, auto_ack=auto_ack)
             raise
         if auto_ack:
             backend.settle([(lease, ACK) for lease in leases])
@@ -372,12 +374,14 @@ class Queue(Generic[T]):
         backend, state = await self._astate()
         check_count(most, backend.limits)
         handle = await self._agroup(backend, state, group)
+        began = backend.monotonic()
         try:
             leases = await backend.await_claim(handle, most, seconds)
         except GroupNotFound as error:
             self._holder.forget_queue(self.name)
             if "lost" in error.details:
-                return await self.aget_many(most, timeout, group=group, auto_ack=auto_ack)
+                left = seconds and max(0.0, began + seconds - backend.monotonic())
+                return await self.aget_many(most, left, group=group, auto_ack=auto_ack)
             raise
         if auto_ack:
             await backend.asettle([(lease, ACK) for lease in leases])

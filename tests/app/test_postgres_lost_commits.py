@@ -1,5 +1,6 @@
 """Consumers and ids after the promotion of an asynchronous standby, or the restore of a dump."""
 
+import asyncio
 import importlib
 import os
 import signal
@@ -12,6 +13,7 @@ import pytest
 
 from embedq import Broker
 from embedq.errors import GroupNotFound
+from embedq.ipc.client.engine import RemoteEngine
 from embedq.support.database_url import parse_url
 from tests.app.postgres_cluster import execute, on_another_machine
 from tests.polling import wait_until
@@ -95,6 +97,33 @@ def test_consumers_continue_if_the_standby_lacks_their_queue_or_group(server, st
     wait_until(lambda: pid not in pool.pids)
     assert application.in_new_process.enqueue(3).result(TIMEOUT_S) == 3
     assert host.backend.admin.info("starting").policy.retain_ms is None
+
+
+@pytest.mark.parametrize("claim", ["wait_claim", "await_claim"])
+def test_lost_group_does_not_restart_the_timeout_of_get(server, stack, monkeypatch, claim):
+    broker = stack.enter_context(Broker(server.new_schema()))
+    broker.queue("kept").put(b"old")
+    server.copy_to_standby()
+    queue, timeouts, original = broker.queue("lost"), [], getattr(RemoteEngine, claim)
+    assert not queue.get_many(1)
+
+    def record(engine, group, most, timeout):
+        timeouts.append(timeout)
+        return original(engine, group, most, timeout)
+
+    def get():
+        return queue.get(600) if claim == "wait_claim" else asyncio.run(queue.aget(600))
+
+    monkeypatch.setattr(RemoteEngine, claim, record)
+    getter = ThreadPoolExecutor()
+    stack.callback(getter.shutdown, wait=False)
+    received = getter.submit(get)
+    wait_until(lambda: timeouts)
+    server.promote_standby()
+    wait_until(lambda: len(timeouts) > 1)
+    queue.put(b"new")
+    assert received.result(TIMEOUT_S).body == b"new"
+    assert timeouts[1] < timeouts[0] == 600
 
 
 def test_consumers_of_deleted_queues_stay_stopped_after_a_promotion(server, stack):
