@@ -17,6 +17,7 @@ from embedq.support.fork import release_on_fork
 LockT = TypeVar("LockT", bound="threading.Lock | threading.RLock")
 
 _POLL_S: Final = 0.0005
+_MAX_POLLS: Final = 100
 
 
 class _SignalSafeLock:
@@ -59,9 +60,12 @@ def wait_until_free(lock: threading.Lock) -> None:
     """Poll a lock that several threads take for each message. Call this before acquiring it.
 
     A thread that blocks on a lock receives it while another has the GIL. That one then blocks
-    too, and the threads continue to switch at each acquisition (a lock convoy).
+    too, and the threads continue to switch at each acquisition (a lock convoy). Polling is not
+    fair, so it ends after a while, and the caller then waits in the lock's queue.
     """
-    while lock.locked():
+    polls = _MAX_POLLS
+    while lock.locked() and polls:
+        polls -= 1
         time.sleep(_POLL_S)
 
 

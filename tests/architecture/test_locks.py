@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from embedq.support.locks import new_lock, wait_until_free
+
 PACKAGE = Path(__file__).parents[2] / "embedq"
 TAKEN = re.compile(r"with .*\bwriter\.lock\b.*:")
 GUARDED = re.compile(r"with (\S+\bwriter|writer)\.entry, \1\.lock:")
@@ -36,3 +38,10 @@ def test_every_mutex_is_one_that_a_forked_child_releases() -> None:
         for each in PLAIN.finditer(path.read_text("utf-8"))
     ]
     assert found == [], "use new_lock() or new_rlock() from embedq.support.locks"
+
+
+def test_polling_a_busy_lock_ends_so_that_the_caller_can_queue() -> None:
+    lock = new_lock()
+    with lock:
+        wait_until_free(lock)
+        assert lock.locked()
