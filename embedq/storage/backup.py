@@ -295,13 +295,16 @@ def _check_target(path: Path, source: str, *, overwrite: bool) -> None:
     if source and path.samefile(source):
         raise _invalid_path(path, "it is the database itself", "choose another name")
     if not overwrite:
-        raise _invalid_path(path, "it exists", "choose another name, or enable overwrite")
+        raise _invalid_path(
+            path, "it exists", "choose another name, or pass --overwrite or overwrite=True"
+        )
     for suffix in ("-wal", "-journal"):
         sibling = path.with_name(path.name + suffix)
         if sibling.exists():
             # SQLite would replay that log into the new file and corrupt it.
             reason = f"{sibling.name} exists, so the file is a database that may be in use"
-            raise _invalid_path(path, reason, "choose another name")
+            hint = "close the programs that use it, or choose another name"
+            raise _invalid_path(path, reason, hint)
 
 
 def _invalid_path(path: Path, reason: str, hint: str) -> InvalidOption:

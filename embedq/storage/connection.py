@@ -22,9 +22,11 @@ from embedq.errors import (
     StoreFull,
     UnsupportedPlatform,
 )
+from embedq.platform.files import RELEASE_S
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.storage.database import ServerError
 from embedq.storage.disk import descriptors
+from embedq.storage.disk.release import retry_until_released
 from embedq.storage.inherited import INHERITED
 from embedq.support.fork import immortalise
 
@@ -79,6 +81,7 @@ def open_writer(
     except sqlite3.DatabaseError as error:
         raise _opening_error(error, path) from error
     try:
+        _wait_for_wal_index(connection)
         if inspect is not None:
             inspect(connection)
         _configure(connection, path, durability, page_size)
@@ -89,6 +92,19 @@ def open_writer(
         connection.close()
         raise
     return connection
+
+
+def _wait_for_wal_index(connection: sqlite3.Connection) -> None:
+    """Wait until SQLite can truncate the -shm file, which a killed process may still have mapped.
+
+    The caller's first statement reports any error.
+    """
+    if RELEASE_S:
+        with suppress(*ERRORS):
+            retry_until_released(
+                lambda: connection.execute("PRAGMA schema_version").fetchall(),
+                lambda error: getattr(error, "sqlite_errorname", "") == "SQLITE_IOERR_TRUNCATE",
+            )
 
 
 def _configure(
@@ -150,6 +166,7 @@ def open_reader(path: str, *, busy_timeout_s: float = 1.0) -> sqlite3.Connection
     )
     connection.text_factory = _text
     try:
+        _wait_for_wal_index(connection)
         connection.execute("PRAGMA query_only=1")
         connection.execute("PRAGMA mmap_size=0")
         connection.execute("PRAGMA trusted_schema=0")

@@ -114,7 +114,7 @@ def test_acquiring_twice_is_refused_and_keeps_the_lock(db_files, lock):
     assert try_lock_in_subprocess(db_files.path)["code"] == "store_in_use"
 
 
-@needs("renaming of open databases")
+@needs("renaming of open files")
 def test_replacing_the_database_does_not_drop_the_lock(db_files, lock):
     lock.acquire()
     db_files.path.rename(db_files.path.with_name("old.db"))

@@ -5,18 +5,21 @@ waiting job `repeat(TEXT, 2**41)`.
 """
 
 import gzip
+import mmap
 import os
 import shutil
 import sqlite3
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from embedq import Broker
 from embedq.app.database_copy import copy_database
 from embedq.errors import InvalidOption, NetworkFilesystem, StoreFailed
-from embedq.storage.disk import crashlog
+from embedq.storage.connection import open_reader
+from embedq.storage.disk import crashlog, files, release
 from embedq.storage.disk.files import prepare
 from embedq.storage.inspect import check
 from embedq.storage.read.readonly import ReadOnlyStore
@@ -86,9 +89,9 @@ def test_all_files_are_private_and_work_under_an_unusual_path(tmp_path, from_lin
         broker.backup(folder / "online #%.db")
         ReadOnlyStore(path).backup(folder / "offline #%.db")
         assert check(path).sound
-        files = {each.name: mode(each) for each in folder.iterdir() if each.is_file()}
-    assert {f"{path.name}{each}" for each in ("-wal", "-shm", ".lock", ".ballast")} < set(files)
-    assert files == dict.fromkeys(files, 0o600)
+        modes = {each.name: mode(each) for each in folder.iterdir() if each.is_file()}
+    assert {f"{path.name}{each}" for each in ("-wal", "-shm", ".lock", ".ballast")} < set(modes)
+    assert modes == dict.fromkeys(modes, 0o600)
     salvage(path, folder / "salvaged #%.db")
     copy(folder / "salvaged #%.db", folder / "copied #%.db")
     assert {mode(each) for each in folder.glob("*.db")} == {0o600}
@@ -185,3 +188,63 @@ def test_a_network_drive_is_refused_before_anything_is_created(tmp_path, monkeyp
     with pytest.raises(NetworkFilesystem), Broker(path) as broker:
         broker.queue("q").put(1)
     assert list(tmp_path.iterdir()) == []
+
+
+@windows_only
+def test_salvage_reads_a_file_that_another_program_has_open(tmp_path, from_linux):
+    with closing(sqlite3.connect(from_linux)) as other:
+        other.execute("SELECT count(*) FROM msg").fetchall()
+        salvage(from_linux, tmp_path / "salvaged.db")
+    assert bodies(tmp_path / "salvaged.db") == BODIES
+
+
+def count_messages(path):
+    with closing(open_reader(str(path))) as connection:
+        return connection.execute("SELECT count(*) FROM msg").fetchone()[0]
+
+
+@windows_only
+@pytest.mark.parametrize(("read", "expected"), [(bodies, BODIES), (count_messages, 4)])
+def test_opening_waits_for_a_killed_process_to_unmap_the_wal_index(
+    from_linux, monkeypatch, read, expected
+):
+    index = Path(f"{from_linux}-shm")
+    index.write_bytes(bytes(32768))
+    with index.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapping:
+        monkeypatch.setattr(release, "time", SimpleNamespace(sleep=lambda _: mapping.close()))
+        assert read(from_linux) == expected
+
+
+@windows_only
+@pytest.mark.parametrize("is_temporary", [True, False])
+def test_opening_waits_for_a_pending_deletion(from_linux, monkeypatch, is_temporary):
+    wal, access_of = Path(f"{from_linux}-wal"), files.access_of
+
+    def deny(path, found):
+        if path.name == wal.name:
+            raise PermissionError(13, "Access is denied")
+        return access_of(path, found)
+
+    wal.touch()
+    monkeypatch.setattr(files, "access_of", deny)
+    delete = SimpleNamespace(sleep=lambda _: is_temporary and wal.unlink())
+    monkeypatch.setattr(release, "time", delete)
+    if is_temporary:
+        assert not prepare(from_linux).created
+    else:
+        with pytest.raises(StoreFailed):
+            prepare(from_linux)
+
+
+@windows_only
+def test_a_path_is_refused_if_the_files_beside_it_would_exceed_max_path(tmp_path, monkeypatch):
+    longest = tmp_path.resolve() / "q".ljust(205 - len(str(tmp_path.resolve())), "x")
+    monkeypatch.setattr("embedq.platform.windows.files._has_long_paths", lambda: False)
+    with Broker(longest, durability="normal") as host:
+        host.queue("q").put(1)
+    before = set(tmp_path.iterdir())
+    for path in (f"{longest}x", f"{longest}x/{'y' * 99}/q.db"):
+        for use in (Broker, prepare):
+            with pytest.raises(InvalidOption, match=r"206 characters.*LongPathsEnabled"):
+                use(path)
+    assert set(tmp_path.iterdir()) == before

@@ -143,7 +143,7 @@ def test_invalid_query_does_not_stop_the_store(store: SqliteStore) -> None:
     assert put(store) > 0
 
 
-@needs("renaming of open databases")
+@needs("renaming of open files")
 def test_tally_errors_are_translated(store: SqliteStore, path: Path) -> None:
     count = store.begin_tally()
     store._readers.drop_idle()

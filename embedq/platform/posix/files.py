@@ -26,6 +26,8 @@ NO_FOLLOW: Final[int] = os.O_NOFOLLOW
 NO_BLOCK: Final[int] = os.O_NONBLOCK
 #: The command that lists the hard links of a file.
 LIST_LINKS: Final[str] = "find -samefile"
+#: Seconds for which a process that is exiting or deleting a file can keep others from using it.
+RELEASE_S: Final[float] = 0.0
 
 _MOUNTINFO: Final = Path("/proc/self/mountinfo")
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
@@ -43,6 +45,11 @@ def open_descriptor(path: str | os.PathLike[str], flags: int, mode: int = 0o777)
 
 def name_problem(_path: str, /) -> str | None:
     """Return why the system cannot store a file under this path, if it reserves some names."""
+    return None
+
+
+def length_problem(_path: str, _suffix_length: int, /) -> str | None:
+    """Return the remedy if a path with a suffix exceeds a limit that is configurable."""
     return None
 
 

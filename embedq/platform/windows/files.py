@@ -9,6 +9,7 @@ import os
 import re
 import stat
 import sys
+import winreg
 from contextlib import suppress
 from ctypes import byref
 from ctypes.wintypes import DWORD
@@ -29,6 +30,7 @@ NO_FOLLOW: Final[int] = 1 << 30
 #: Named pipes are not part of a file system.
 NO_BLOCK: Final[int] = 0
 LIST_LINKS: Final[str] = "fsutil hardlink list"
+RELEASE_S: Final[float] = 1.0
 
 _READ, _WRITE = 0x80000000, 0x40000000
 _ACCESS: Final = {os.O_RDONLY: _READ, os.O_WRONLY: _WRITE, os.O_RDWR: _READ | _WRITE}
@@ -41,6 +43,9 @@ _ACCESS_DENIED, _SHARING_VIOLATION, _END_OF_FILE = 5, 32, 38
 _IN_USE: Final = (_SHARING_VIOLATION, 33, 1224)
 _REMOTE_DRIVE: Final = 4
 _NAME_LENGTH: Final = 261
+#: MAX_PATH without the terminating NUL.
+_PATH_LENGTH: Final = 259
+_FILE_SYSTEM_KEY: Final = r"SYSTEM\CurrentControlSet\Control\FileSystem"
 
 #: These names refer to devices in every folder, and with any extension.
 _DEVICE: Final = r"(?i)(CON|PRN|AUX|NUL|CONIN\$|CONOUT\$|(?:COM|LPT)[1-9¹²³]) *(?:\.|$)"
@@ -100,6 +105,23 @@ def name_problem(path: str, /) -> str | None:
         if name != ".." and name.endswith((".", " ")):
             return f"Windows does not allow the name {name!r} to end with a dot or a space"
     return None
+
+
+def length_problem(path: str, suffix_length: int, /) -> str | None:
+    limit = _PATH_LENGTH - suffix_length
+    length = len(os.path.abspath(path).encode("utf-16-le")) // 2  # noqa: PTH100
+    if length <= limit or path.startswith("\\\\?\\") or _has_long_paths():
+        return None
+    return (
+        f"choose an absolute path of at most {limit} characters, or set LongPathsEnabled to 1 "
+        rf"in the registry key HKEY_LOCAL_MACHINE\{_FILE_SYSTEM_KEY}"
+    )
+
+
+def _has_long_paths() -> bool:
+    with suppress(OSError), winreg.OpenKey(winreg.HKEY_LOCAL_MACHINE, _FILE_SYSTEM_KEY) as key:
+        return bool(winreg.QueryValueEx(key, "LongPathsEnabled")[0])
+    return False
 
 
 def network_drive(path: str, /) -> Mount | None:

@@ -12,6 +12,7 @@ import stat
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -27,6 +28,7 @@ from embedq.errors import (
 )
 from embedq.platform.files import (
     is_in_use,
+    length_problem,
     name_problem,
     network_drive,
     open_descriptor,
@@ -42,6 +44,7 @@ from embedq.platform.permissions import (
     restrict_command,
 )
 from embedq.platform.types import Mount
+from embedq.storage.disk.release import retry_until_released
 
 PRIVATE_MODE: Final = 0o600
 IN_USE_HINT: Final = (
@@ -54,6 +57,8 @@ _CRASH_LOG: Final = ".fatal"
 _WAL_SUFFIXES: Final = ("-wal", "-shm")
 AUXILIARY_SUFFIXES: Final = ("-journal", *_WAL_SUFFIXES, _LOCK, _BALLAST, _CRASH_LOG)
 _LONGEST_SUFFIX: Final = max(map(len, AUXILIARY_SUFFIXES))
+#: The length of ".ipc/<session>.results.removed", which is the longest path beside a database.
+_LONGEST_RUNTIME_SUFFIX: Final = 53
 _NAME_MAX: Final = 255
 # SQLite rejects longer paths with only "unable to open database file". The limit includes the
 # journal suffix (in 3.40.1, a path of 504 bytes opens and one of 505 does not).
@@ -133,12 +138,17 @@ def prepare(
         _check_folder(real.parent, folder)
         found, created = _find_or_create(real)
         for suffix in AUXILIARY_SUFFIXES:
-            sibling = _sibling(real, suffix)
-            with suppress(FileNotFoundError):  # a host that is closing has just removed it
-                _check_file(sibling, _stat(sibling, follow=False))
+            # Windows denies access to a file whose deletion is pending.
+            check = partial(_check_auxiliary_file, _sibling(real, suffix))
+            retry_until_released(check, lambda error: isinstance(error, PermissionError))
     except OSError as error:
         raise translate_os_error(real, "prepare the file", error) from error
     return DatabaseFiles(real, found.st_dev, found.st_ino, created, filesystem)
+
+
+def _check_auxiliary_file(path: Path) -> None:
+    with suppress(FileNotFoundError):  # a host that is closing has just removed it
+        _check_file(path, _stat(path, follow=False))
 
 
 def check_name(path: str | os.PathLike[str], role: str, argument: str) -> None:
@@ -148,6 +158,8 @@ def check_name(path: str | os.PathLike[str], role: str, argument: str) -> None:
         raise InvalidOption(
             f"{role} {text!r}: {problem}", hint="choose another name", argument=argument
         )
+    if remedy := length_problem(text, _LONGEST_RUNTIME_SUFFIX):
+        raise InvalidOption(f"{role} {text!r}: it is too long", hint=remedy, argument=argument)
 
 
 def check_drive(path: str | os.PathLike[str]) -> None:
