@@ -20,6 +20,7 @@ from embedq.clock import parse_duration
 from embedq.errors import InsecureListener, InvalidOption
 from embedq.ipc.address import check_key_location, is_address, is_endpoint, is_key_variable
 from embedq.limits import Limits
+from embedq.platform.shell import syntax_problem
 from embedq.policy import Duration
 from embedq.storage.disk.files import check_name
 from embedq.support.database_url import hide_password, is_postgres_url, without_credentials
@@ -119,6 +120,12 @@ def _path_example(label: str) -> str:
 
 def expand_home(path: str, label: str) -> str:
     """Expand a leading `~` or `$HOME`. Raises InvalidOption for an unknown user or variable."""
+    if remedy := syntax_problem(path):
+        raise InvalidOption(
+            f"{label} {path!r} begins with shell syntax; expected a plain path",
+            hint=f"{remedy}; to use the name literally, start it with ./",
+            argument=label,
+        )
     portable = path.replace(os.sep, "/")
     if not _SHELL_PREFIX.match(portable):
         return path

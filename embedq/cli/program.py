@@ -25,6 +25,7 @@ from embedq.cli.output import (
     print_exception,
 )
 from embedq.errors import EmbedqError
+from embedq.platform.shell import syntax_problem
 
 _WIDTH: Final = 100
 
@@ -100,7 +101,11 @@ class Program(LazyGroup):
                 arguments, prog_name, complete_var, standalone_mode=False, **extra
             )
 
-        sys.exit(_run_command(run, as_json=wants_json(arguments)))
+        as_json = wants_json(arguments)
+        code = _run_command(run, as_json=as_json)
+        if code in {Exit.NOT_FOUND, Exit.USAGE} and not as_json:
+            _report_shell_syntax(arguments)
+        sys.exit(code)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
         """List the commands in groups, without importing them.
@@ -118,6 +123,14 @@ class Program(LazyGroup):
         """Write the exit codes."""
         with formatter.section("Exit codes"):
             formatter.write_dl([(str(code.value), text) for code, text in MEANINGS.items()])
+
+
+def _report_shell_syntax(arguments: Sequence[str]) -> None:
+    """Name the likely cause of an error on Windows. An argument is not shown: it can be secret."""
+    for number, argument in enumerate(arguments, 1):
+        if remedy := syntax_problem(argument):
+            click.echo(f"hint: in argument {number}, {remedy}", err=True)
+            return
 
 
 def _run_command(run: Callable[[], object], *, as_json: bool) -> int:

@@ -46,7 +46,7 @@ class UserPath(click.Path):
 def parse_time(text: str, name: str) -> datetime:
     """Parse an ISO 8601 date or time, or a Unix timestamp. The default time zone is local."""
     value = _normalized(text)
-    with suppress(ValueError, OverflowError):
+    with suppress(ValueError, OverflowError, OSError):  # Windows has no local time before 1970
         if _TIMESTAMP.fullmatch(value):
             return datetime.fromtimestamp(float(value), UTC)
         if _COMPACT_DATE.fullmatch(value) or not _NUMBER.fullmatch(value):

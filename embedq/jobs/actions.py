@@ -15,6 +15,7 @@ from embedq.broker.dead_letters import DeadLetterFilter
 from embedq.broker.jobs.suspension import check_signal
 from embedq.errors import InvalidOption, InvalidPayload, JobError, UnknownMessage, short_repr
 from embedq.jobs.handle import existing, job_seq
+from embedq.platform.shell import quote
 from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, PAGE_MAX
 
 
@@ -83,7 +84,7 @@ def signal(backend: Backend, job_id: str, name: str, text: bytes) -> None:
             f"the value of a signal must be JSON: {error}",
             hint=(
                 """write true, 42 or {"by": "ann"}, and put a string in double quotes; """
-                """in a shell, write '"yes"'"""
+                "in a shell, write " + quote('"yes"')
             ),
         ) from None
     check_signal(name, value, backend.limits)

@@ -23,7 +23,7 @@ _HINTS: Final = {
     errno.ENOENT: "create the socket's directory first, or choose another path",
     errno.EACCES: "choose another port above 1023, or a directory that this user can write to",
     errno.EADDRNOTAVAIL: "use 127.0.0.1 or another address of this machine",
-    errno.EAFNOSUPPORT: "use a TCP address such as 127.0.0.1",
+    errno.EAFNOSUPPORT: "use an IPv4 address such as 127.0.0.1",
     errno.EMFILE: "close some connections or files, or start this listener before clients connect",
     socket.EAI_AGAIN: "DNS lookup failed; use an IP address of this machine",
     socket.EAI_NONAME: "check the host name, or use an IP address of this machine",

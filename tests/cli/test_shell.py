@@ -9,11 +9,14 @@ from pathlib import Path
 
 import pytest
 
+from embedq import Broker
 from embedq.cli.line_input import Input
+from embedq.errors import InvalidOption
 from embedq.platform.shell import is_terminal, quote
 from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
 from tests import processes
 from tests.cli.harness import EMBEDQ
+from tests.platforms import windows_only
 
 TEXT = "grün € 漢字"
 
@@ -64,6 +67,30 @@ def test_quoted_words_reach_a_program_unchanged():
     program = [sys.executable, "-S", "-c", "import sys; print(ascii(sys.argv[1:]))"]
     done = processes.run(quote(*program, *words), shell=True, capture_output=True, text=True)
     assert done.stdout.strip() == ascii(words), done.stderr
+
+
+def test_the_hint_for_a_string_argument_is_quoted_for_the_shell(embedq):
+    hint = embedq.error("jobs", "enqueue", "greet", "ann", "--queue", "q")[1]["hint"]
+    assert quote('"ann"') in hint
+
+
+@windows_only
+@pytest.mark.essential
+@pytest.mark.parametrize(
+    ("path", "remedy"),
+    [("'q.db'", "double quotes"), (r"%TEMP%\q.db", "replace %TEMP%"), (r"$env:TEMP\q", "replace")],
+)
+def test_a_path_with_shell_syntax_is_refused(path, remedy):
+    with pytest.raises(InvalidOption, match=remedy):
+        Broker(path)
+
+
+@windows_only
+@pytest.mark.essential
+def test_an_error_mentions_single_quotes_that_the_shell_has_kept(embedq):
+    assert "single quotes" in embedq("pause", "'my", "queue'").stderr
+    assert "single quotes" not in embedq("pause", "my", "queue").stderr
+    assert embedq("put", "q", "'body'").stderr == ""
 
 
 def test_the_null_device_is_not_a_terminal():

@@ -39,6 +39,7 @@ from embedq.limits import LIMITS
 from embedq.message import UniqueKey
 from embedq.names import check_key, check_queue_name
 from embedq.payload import JSON
+from embedq.platform.shell import quote
 
 if TYPE_CHECKING:
     from embedq.broker.backend import Backend
@@ -123,7 +124,8 @@ def _parse_arguments(name: str, arguments: Sequence[str]) -> Call:
         except (ValueError, RecursionError) as error:
             raise InvalidPayload(
                 f"argument {short_repr(argument)} is not a JSON value or PARAMETER=JSON: {error}",
-                hint="""put a string in double quotes, such as '"ann"' or 'user="ann"'""",
+                hint="put a string in double quotes, such as "
+                + " or ".join(map(quote, ['"ann"', 'user="ann"'])),
             ) from None
         if keyword is None:
             call.args.append(msgspec.Raw(text))

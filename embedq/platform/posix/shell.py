@@ -15,6 +15,11 @@ def quote(*words: str) -> str:
     return shlex.join(words)
 
 
+def syntax_problem(_word: str, /) -> str | None:
+    """Return a remedy if a word begins with syntax that only the shells of Windows leave in it."""
+    return None
+
+
 def is_terminal(stream: IO[Any] | None) -> bool:
     """Return whether a standard stream, which is None if it is closed, is a terminal."""
     return stream is not None and stream.isatty()

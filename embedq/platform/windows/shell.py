@@ -35,6 +35,14 @@ def _quote_word(word: str) -> str:
     return f'"{word}"'
 
 
+def syntax_problem(word: str, /) -> str | None:
+    if word.startswith("'"):
+        return "use double quotes, because cmd.exe does not remove single quotes"
+    if variable := re.match(r"%\w+%|\$env:\w+", word):
+        return f"replace {variable[0]} with its value, because embedq does not expand it"
+    return None
+
+
 def is_terminal(stream: IO[Any] | None) -> bool:
     """`isatty` is true for every character device, including NUL."""
     if stream is None or not stream.isatty():
