@@ -129,7 +129,7 @@ class WorkerBackend(RemoteEngine):
 
 def main(config: WorkerConfig, channels: WorkerChannels) -> None:
     """Run a worker process until it is stopped."""
-    leave_interrupts_to_parent()
+    leave_interrupts_to_parent(WorkerStatus(as_doubles(channels.cells)).has_timed_out)
     faulthandler.enable(descriptor_of(channels.crash_log), all_threads=False)  # as in CrashLog
     CURRENT_WORKER.has_channels.set()
     Worker(config, channels).run()

@@ -86,6 +86,10 @@ class WorkerStatus:
     def deadline(self, deadline: float) -> None:
         self.cells[_DEADLINE] = deadline
 
+    def has_timed_out(self) -> bool:
+        """Return whether the running handler has passed its deadline."""
+        return 0 < self.deadline <= SystemClock.monotonic()
+
     @property
     def timeout(self) -> tuple[float, float]:
         """The running handler's timeout, and its retry delay if it is killed, in seconds."""

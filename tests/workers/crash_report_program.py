@@ -40,6 +40,8 @@ def crash_now() -> None:
         ctypes.pythonapi.Py_FatalError(b"planted")
     elif HOW == "exit":
         os._exit(7)
+    elif HOW == "SIGKILL":
+        os.kill(os.getpid(), signal.SIGKILL)
     elif HOW == "unhandled":
         os.kill(os.getpid(), signal.SIGUSR1)
         threading.Event().wait(60)

@@ -76,7 +76,9 @@ CRASHES = [
     posix("SIGBUS", "thread", "SIGBUS", -7, "SIGBUS", "crashed: Bus error"),
     ("thread", "SIGILL", ABORTED if WINDOWS else -4, "SIGILL", "crashed: Illegal instruction"),
     ("async", "null pointer", SEGFAULT, "SIGSEGV", f"crashed: {SEGFAULT_TEXT}"),
-    posix("rlimits", "async", "stack overflow", -11, "SIGSEGV", "crashed: Segmentation fault"),
+    posix(
+        "resource limits", "async", "stack overflow", -11, "SIGSEGV", "crashed: Segmentation fault"
+    ),
 ]
 
 
@@ -102,7 +104,7 @@ def test_crash_records_the_signal_and_traceback(tmp_path, kind, how, code, name,
             "stack overflow",
             -11,
             marks=[
-                needs("rlimits"),
+                needs("resource limits"),
                 pytest.mark.skipif(
                     sys.version_info >= (3, 14),
                     reason="only on Python before 3.14, which lets a thread overflow its stack",

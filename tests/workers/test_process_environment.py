@@ -102,7 +102,7 @@ if __name__ == "__main__":
     assert records(tmp_path) == [["handled"], ["True"]]
 
 
-@needs("a working directory that can be deleted")
+@needs("deletion of a working directory")
 def test_worker_is_replaced_after_the_working_directory_is_deleted(tmp_path, monkeypatch):
     source = '@broker.queue("jobs").consumer(pool="process")\ndef work(): note(os.getcwd())'
     scratch = tmp_path / "scratch"

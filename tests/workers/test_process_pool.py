@@ -224,7 +224,7 @@ def test_worker_events_reach_the_application_once(
     assert sum("attempt 1: ValueError: no 1" in each.getMessage() for each in caplog.records) == 1
     assert app.records() == [["heard", str(os.getpid())]] * 2
     out, err = capfd.readouterr()
-    assert "the handler prints 1\nthe handler prints 2\n" in out
+    assert f"the handler prints 1{os.linesep}the handler prints 2{os.linesep}" in out
     assert "ValueError" not in err
 
 

@@ -151,6 +151,37 @@ broker.on_worker_stop(lambda: note(os.getpid()))
         assert not app.events("worker_died")
 
 
+def test_drain_lets_a_wait_in_multiprocessing_finish(tmp_path):
+    source = """
+import multiprocessing.connection
+
+@broker.queue("jobs").consumer(pool="process")
+def work():
+    stop, (reader, writer) = signal.getsignal(signal.SIGTERM), multiprocessing.Pipe()
+    signal.signal(signal.SIGTERM, lambda *args: (stop(*args), note("signalled")))
+
+    def terminate():
+        from embedq.platform import signals
+        from embedq.platform.windows import signals as implementation
+        real = implementation.signal_main_thread
+        implementation.signal_main_thread = lambda *a, **k: (real(*a, **k), writer.send("end"))
+        main = threading.main_thread().ident
+        while sys._current_frames()[main].f_code.co_name != "_exhaustive_wait":
+            time.sleep(0.01)
+        signals.send_signal([os.getpid()], signal.SIGTERM)
+
+    threading.Thread(target=terminate).start()
+    try:
+        note(multiprocessing.connection.wait([reader])[0].recv())
+    except InterruptedError:
+        note("interrupted")
+"""
+    with App(tmp_path, source) as app:
+        app.put("jobs", 1)
+        until(lambda: len(app.records()) == 2)
+        assert sorted(app.records()) == [["end"], ["signalled"]]
+
+
 def test_exited_process_with_an_open_handle_is_gone():
     with subprocess.Popen([sys.executable, "-S", "-c", "raise SystemExit(-1)"]) as child:
         child.wait()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from functools import partial
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 
@@ -11,6 +12,7 @@ import msgspec
 import pytest
 
 from embedq.errors import InvalidOption
+from embedq.platform.pipes import send_frame
 from embedq.workers.worker_status import (
     BACKLOG,
     Notification,
@@ -18,6 +20,7 @@ from embedq.workers.worker_status import (
     PipeReader,
     WorkerEvents,
 )
+from tests.platforms import WINDOWS
 
 PipeEnds = tuple[Connection, Connection]
 
@@ -32,7 +35,8 @@ def pipe() -> Iterator[PipeEnds]:
 
 def read(end: Connection) -> Notification:
     assert end.poll(20)
-    return msgspec.msgpack.decode(end.recv_bytes(), type=Notification)
+    data = end.recv_bytes()  # Windows keeps the length that precedes a message
+    return msgspec.msgpack.decode(data[4:] if WINDOWS else data, type=Notification)
 
 
 def test_an_event_is_passed_on_with_its_fields(pipe: PipeEnds) -> None:
@@ -105,11 +109,12 @@ def test_full_backlog_drops_only_events(pipe: PipeEnds) -> None:
 
 def test_reader_does_not_wait_for_the_rest_of_a_message(pipe: PipeEnds) -> None:
     reader, writer = pipe
-    writer.send_bytes(msgspec.msgpack.encode(Notification("ready")))
-    frame = os.read(reader.fileno(), 100)
+    send_frame(writer, msgspec.msgpack.encode(Notification("ready")))
+    frame = reader.recv_bytes() if WINDOWS else os.read(reader.fileno(), 100)
+    write = writer.send_bytes if WINDOWS else partial(os.write, writer.fileno())
     pipe_reader = PipeReader(reader)
     for byte in frame[:-1]:
-        os.write(writer.fileno(), bytes([byte]))
+        write(bytes([byte]))
         assert pipe_reader.notifications() == []
-    os.write(writer.fileno(), frame[-1:] + frame)
+    write(frame[-1:] + frame)
     assert pipe_reader.notifications() == [Notification("ready")] * 2

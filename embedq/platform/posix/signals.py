@@ -66,8 +66,11 @@ def block_interrupts_in_workers() -> None:
     block({signal.SIGINT})
 
 
-def leave_interrupts_to_parent() -> None:
-    """Ignore Ctrl-C in this child process and its own children, and accept `send_signal`."""
+def leave_interrupts_to_parent(_is_urgent: Callable[[], bool] = lambda: True, /) -> None:
+    """Ignore Ctrl-C in this child process and its own children, and accept `send_signal`.
+
+    On Windows, the handler of SIGTERM runs during a sleep only if `is_urgent()` is true.
+    """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
 

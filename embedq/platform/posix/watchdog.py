@@ -20,7 +20,7 @@ from embedq.platform.standard_descriptors import reserve_standard_descriptors
 assert sys.platform != "win32"  # noqa: S101
 
 #: Seconds between the death of the application and SIGKILL.
-KILL_DELAY_S: Final = 5.0
+_KILL_DELAY_S: Final = 5.0
 
 #: Each input line lists all current children. embedq is imported only if any are left at the end.
 _PROGRAM: Final = """\
@@ -75,7 +75,7 @@ def _spawn() -> subprocess.Popen[bytes]:
     reserve_standard_descriptors()
     paths = [str(Path(__file__).parents[3]), *filter(os.path.isabs, map(str, sys.path))]
     return subprocess.Popen(  # noqa: S603
-        [python_executable(), "-S", "-P", "-c", _PROGRAM, str(KILL_DELAY_S), *paths],
+        [python_executable(), "-S", "-P", "-c", _PROGRAM, str(_KILL_DELAY_S), *paths],
         bufsize=0,
         stdin=subprocess.PIPE,
         stdout=subprocess.DEVNULL,

@@ -19,8 +19,8 @@ from embedq.platform.windows import api
 
 assert sys.platform == "win32"  # noqa: S101
 
-#: CREATE_NO_WINDOW and CREATE_NEW_PROCESS_GROUP. The process gets a hidden console of its own.
-DETACHED: Final[Mapping[str, Any]] = {"creationflags": 0x08000000 | 0x200}
+#: CREATE_NEW_PROCESS_GROUP disables Ctrl-C. With a console of its own, the output would be lost.
+DETACHED: Final[Mapping[str, Any]] = {"creationflags": 0x200}
 
 _SYNCHRONIZE, _QUERY = 0x100000, 0x1000
 _SNAPSHOT_PROCESSES: Final = 2

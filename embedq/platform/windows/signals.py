@@ -8,7 +8,6 @@ A handler interrupts Python code and `time.sleep`, but not a wait for a lock or 
 from __future__ import annotations
 
 import _thread
-import ctypes
 import os
 import signal
 import sys
@@ -50,12 +49,13 @@ def _terminate(pid: int, number: int) -> None:
         api.TerminateProcess(process, (1 << 32) - number)
 
 
-def signal_main_thread(number: signal.Signals) -> None:
+def signal_main_thread(number: signal.Signals, *, wake: bool = True) -> None:
     if signal.getsignal(number) is signal.SIG_DFL:
         _terminate(os.getpid(), number)
     _thread.interrupt_main(number)
-    if signal.getsignal(signal.SIGINT) is _ignore:
-        signal.raise_signal(signal.SIGINT)  # the only signal that ends `time.sleep`
+    if wake and signal.getsignal(signal.SIGINT) is _ignore:
+        # Only this signal ends `time.sleep`, but a wait in `multiprocessing` then raises an error.
+        signal.raise_signal(signal.SIGINT)
 
 
 def _ignore(*_: object) -> None:
@@ -82,17 +82,18 @@ def block_interrupts_in_workers() -> None:
     """Do nothing, because the only such setting would also affect the application."""
 
 
-def leave_interrupts_to_parent() -> None:
+def leave_interrupts_to_parent(is_urgent: Callable[[], bool] = lambda: True, /) -> None:
     api.SetConsoleCtrlHandler(None, True)
     signal.signal(signal.SIGINT, _ignore)
     names = [_event_name(os.getpid(), number) for number in _ACCEPTED]
     events = (HANDLE * len(names))(*(api.CreateEvent(None, False, False, each) for each in names))
-    threading.Thread(target=_receive, args=(events,), name="embedq-signals", daemon=True).start()
 
+    def receive() -> None:
+        while True:
+            number = _ACCEPTED[api.WaitForObjects(len(events), events, False, api.INFINITE)]
+            signal_main_thread(number, wake=number == CANCEL or is_urgent())
 
-def _receive(events: ctypes.Array[HANDLE]) -> None:
-    while True:
-        signal_main_thread(_ACCEPTED[api.WaitForObjects(len(events), events, False, api.INFINITE)])
+    threading.Thread(target=receive, name="embedq-signals", daemon=True).start()
 
 
 @contextmanager

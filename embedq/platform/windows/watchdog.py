@@ -14,8 +14,6 @@ from embedq.platform.windows import api
 
 assert sys.platform == "win32"  # noqa: S101
 
-KILL_DELAY_S: Final = 0.0
-
 _EXTENDED_LIMITS: Final = 9
 _KILL_ON_CLOSE, _BREAKAWAY_OK = 0x2000, 0x800
 #: PROCESS_SET_QUOTA and PROCESS_TERMINATE.
