@@ -52,9 +52,9 @@ def pipeline(*, crash: bool):
 
 
 @broker.job(name="keyed", retry=RETRY, concurrency=8, concurrency_per_key=PER_KEY)
-def keyed():
+def keyed(*, overlap: bool = False):
     started = time.monotonic()
-    if "--faults" in sys.argv:  # The calls must overlap however late their threads start.
+    if overlap:  # The calls must overlap however late their threads start.
         with suppress(threading.BrokenBarrierError):
             too_many.wait()
     time.sleep(0.05)

@@ -86,6 +86,9 @@ def run(folder, location, rounds, *arguments):
             cluster.kill(client.host_pid, host=number % 3 != 1)
         for name in ("square", "keyed", "pipeline"):
             wait_until(lambda name=name: client.admin.queue_stats(name).length == 0)
+        # Calls that a kill interrupted are retried one at a time, so they cannot exceed a limit.
+        enqueue("keyed", [{"overlap": "--faults" in arguments}] * 12)
+        wait_until(lambda: client.admin.queue_stats("keyed").length == 0)
         count = len(ticks())
         wait_until(lambda: len(ticks()) > count)
         records = {name: [*map(client.admin.job_get, each)] for name, each in seqs.items()}

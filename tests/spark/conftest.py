@@ -26,9 +26,11 @@ if TYPE_CHECKING:
 HERE = Path(__file__).parent
 
 #: Options for a short-lived JVM, which spends most of its time loading and compiling classes.
+#: The first one reduces the code cache to 48 MB, which the shared session fills, so the second
+#: restores the default size.
 QUICK_JAVA = (
-    "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:MetaspaceSize=256m "
-    "-XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote"
+    "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m -XX:+UseSerialGC "
+    "-XX:MetaspaceSize=256m -XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote"
 )
 #: Spark's libraries for Hive and cluster managers, and the dependencies of those and of MLlib.
 UNUSED_JARS = re.compile(

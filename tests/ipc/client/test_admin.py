@@ -7,7 +7,7 @@ import sqlite3
 import subprocess
 import sys
 import threading
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -192,23 +192,23 @@ def test_endpoint_of_another_service_raises_no_host(tmp_path: Path) -> None:
         endpoint = f"tcp://127.0.0.1:{other.getsockname()[1]}"
 
         def serve_banner() -> None:
-            try:
-                while True:
-                    connection, _ = other.accept()
-                    with connection:
-                        connection.sendall(b"SSH-2.0-something\r\n" * 20)
-            except OSError:
-                return  # closed
+            while not done.is_set():
+                with suppress(OSError), other.accept()[0] as connection:
+                    connection.sendall(b"SSH-2.0-something\r\n" * 20)
 
+        done = threading.Event()
+        other.settimeout(0.05)
         thread = threading.Thread(target=serve_banner)
         thread.start()
-        with (
-            pytest.raises(NoHost, match="`endpoint`"),
-            connect_admin(endpoint, folder / "ada.secret", host_timeout=0.3),
-        ):
-            pass
-        other.shutdown(socket.SHUT_RDWR)
-    thread.join(20)
+        try:
+            with (
+                pytest.raises(NoHost, match="`endpoint`"),
+                connect_admin(endpoint, folder / "ada.secret", host_timeout=0.3),
+            ):
+                pass
+        finally:
+            done.set()
+            thread.join(20)
     assert not thread.is_alive()
 
 

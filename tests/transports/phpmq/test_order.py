@@ -95,9 +95,10 @@ def test_publish_is_ordered_after_an_earlier_requeue(queue, connect, ttls):
 
 
 @pytest.mark.parametrize("how", ["close", "reset"])
-def test_publish_after_a_requeue_survives_a_disconnect(queue, connect, how):
+def test_publish_after_a_requeue_survives_a_disconnect(broker, queue, connect, how):
     queue.put(b"a")
-    client = connect()
+    listener = broker.listen(URL, transport=PHPMQ)
+    client = PhpmqClient(listener.address)
     client.consume(b"Q", 1)
     first = client.receive()
     client.socket.sendall(
@@ -109,7 +110,11 @@ def test_publish_after_a_requeue_survives_a_disconnect(queue, connect, how):
         client.socket.close()
     client.close()
     wait_until(lambda: queue.stats().put == 101)
-    assert [each.body for each in queue.get_many(2)] == [b"a", b"b"]
+    # Until the listener sees the disconnect, it can deliver "a" to the first client again.
+    wait_until(lambda: listener.stats.connections == 0)
+    other = connect()
+    other.consume(b"Q", 2)
+    assert receive_bodies(other, 2) == [b"a", b"b"]
 
 
 def test_requests_after_a_waiting_window_survive_a_disconnect(queue, connect, slow_settlements):

@@ -133,10 +133,11 @@ def test_tiny_chunks_have_no_memory_overhead():
     try:
         for _ in range(count // 100):
             assert wire.feed(b"2\r\nab\r\n" * 100) == []
-        now, _peak = tracemalloc.get_traced_memory()
+        snapshot = tracemalloc.take_snapshot()
     finally:
         tracemalloc.stop()
-    assert now < 4 * 2 * count
+    own = snapshot.filter_traces([tracemalloc.Filter(True, "*zbus*")])  # not other threads
+    assert 2 * count <= sum(each.size for each in own.traces) < 4 * 2 * count
     assert only(b"0\r\n\r\n", wire).body == b"ab" * count
 
 
