@@ -2,9 +2,13 @@
 
 Each test function gets the same time budget. A function that exceeds it runs as many of its
 parameter sets as fit, evenly spread, and possibly none. `durations.txt` has the measurements.
+
+Of the default tests, Windows runs its own, and the first case of each other function that fits in
+a budget under Wine.
 """
 
 import os
+import sys
 import time
 from collections import Counter, defaultdict
 from pathlib import Path
@@ -12,9 +16,12 @@ from pathlib import Path
 import pytest
 
 DURATIONS = Path("tests", "durations.txt")
+WINDOWS_DURATIONS = Path("tests", "durations-windows.txt")
+WINDOWS = sys.platform == "win32"
 HEADER = "# Seconds per case. Update with: python3 tools/dev.py test --all --record-durations\n"
 #: Seconds per test function.
 BUDGETS = {"default": 0.5, "fast": 0.2}
+WINDOWS_BUDGET = 0.2
 #: Until it is measured, a test with one of these marks counts as exceeding every budget.
 LONG_MARKS = ("slow", "reliability", "spark")
 #: The options with which the user selects tests, which replace the default selection.
@@ -23,7 +30,7 @@ SELECTING_OPTIONS = ("keyword", "markexpr", "lf")
 
 def pytest_addoption(parser):
     parser.addoption("--tier", choices=(*BUDGETS, "remaining", "all"), default="all")
-    parser.addoption("--record-durations", action="store_true", help=f"update {DURATIONS}")
+    parser.addoption("--record-durations", action="store_true", help="update the durations")
 
 
 def pytest_configure(config):
@@ -36,8 +43,8 @@ def function_of(nodeid):
     return nodeid.partition("[")[0]
 
 
-def read_durations(root):
-    lines = (root / DURATIONS).read_text().splitlines()
+def read_durations(file):
+    lines = file.read_text().splitlines()
     rows = (line.split(" ") for line in lines if not line.startswith("#"))
     return {name: float(seconds) for name, seconds in rows}
 
@@ -59,22 +66,37 @@ def select(items, durations, budget):
     return selected
 
 
-def fast_tier(items, durations):
+def fast_tier(items, root):
+    durations = read_durations(root / DURATIONS)
     return select([each for each in items if not is_long(each)], durations, BUDGETS["fast"])
 
 
-def default_tier(items, durations):
+def default_tier(items, root):
     portable = [each for each in items if not each.get_closest_marker("system")]
     essential, counts = set(), Counter()
     for each in portable:
-        if mark := each.get_closest_marker("essential"):
+        mark = each.get_closest_marker("essential")
+        if mark and (not WINDOWS or mark.kwargs.get("windows", True)):
             name = function_of(each.nodeid)
             counts[name] += 1
             if counts[name] <= mark.kwargs.get("cases", len(portable)):
                 essential.add(each)
     # Whichever Spark test runs first has to start a JVM, so their durations say little.
     others = [each for each in portable if not each.get_closest_marker("spark")]
-    return essential | select(others, durations, BUDGETS["default"])
+    selected = select(others, read_durations(root / DURATIONS), BUDGETS["default"])
+    if WINDOWS:
+        selected = windows_subset([each for each in others if each in selected], root)
+    return essential | selected
+
+
+def windows_subset(items, root):
+    first = {function_of(each.nodeid): each for each in reversed(items)}
+    selected = select(first.values(), read_durations(root / WINDOWS_DURATIONS), WINDOWS_BUDGET)
+    return selected | {
+        each
+        for each in items
+        if any(mark.kwargs.get("reason") == "only on Windows" for mark in each.iter_markers())
+    }
 
 
 class Selection:
@@ -95,7 +117,7 @@ class Selection:
         if self.tier == "all":
             return
         tier = fast_tier if self.tier == "fast" else default_tier
-        selected = tier(items, read_durations(self.root))
+        selected = tier(items, self.root)
         if self.tier == "remaining":
             selected = set(items) - selected
         left_out = [each for each in items if each not in selected]
@@ -163,22 +185,23 @@ class Recorder:
         if hasattr(self.config, "workerinput"):
             return
         root = self.config.rootpath
-        durations = read_durations(root)
+        file = root / (WINDOWS_DURATIONS if WINDOWS else DURATIONS)
+        durations = read_durations(file)
         for name, cases in self.seconds.items():
             if costs := [cost for case, cost in cases.items() if case not in self.incomplete]:
                 durations[name] = sum(costs) / len(costs)
                 if sum(costs) <= min(BUDGETS.values()) and name not in self.long:
                     del durations[name]
-        write_durations(root, durations)
+        write_durations(root, file, durations)
 
 
-def write_durations(root, durations):
+def write_durations(root, file, durations):
     lines = [
         f"{name} {float(f'{seconds:.2g}'):g}\n"
         for name, seconds in sorted(durations.items())
         if exists(root, name)
     ]
-    (root / DURATIONS).write_text(HEADER + "".join(lines), newline="\n")
+    file.write_text(HEADER + "".join(lines), newline="\n")
 
 
 def exists(root, name):

@@ -6,6 +6,7 @@ import pytest
 
 from embedq import Broker
 from embedq.errors import InvalidOption, StoreFailed
+from tests.platforms import needs
 
 URL = "postgresql://shop:secret@db/shop"
 
@@ -33,7 +34,7 @@ def test_mistyped_url_does_not_become_a_file(path):
     [
         "postgres.db",
         "postgres/q.db",
-        "postgres_jobs:/q.db",
+        pytest.param("postgres_jobs:/q.db", marks=needs("colons in file names")),
         "day=1/q.db",
         "year=2026 month=1/q.db",
         "host=web1 user=ada.db",

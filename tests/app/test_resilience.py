@@ -75,7 +75,7 @@ def test_failover_reports_a_thread_that_cannot_start(monkeypatch):
 
 
 @pytest.mark.slow
-@needs("removable working directories")
+@needs("deletion of a working directory")
 def test_sidecar_restarts_after_the_working_directory_is_removed(remove_cwd, monkeypatch):
     monkeypatch.syspath_prepend("")
     with Broker("../q.db", sidecar=True) as broker:
@@ -87,7 +87,7 @@ def test_sidecar_restarts_after_the_working_directory_is_removed(remove_cwd, mon
         assert orders.stats().length == 2
 
 
-@needs("removable working directories")
+@needs("deletion of a working directory")
 def test_failover_finds_relative_keys_after_the_working_directory_is_removed(path, monkeypatch):
     scratch = path.parent / "a" / "b"
     scratch.mkdir(parents=True)
@@ -102,7 +102,7 @@ def test_failover_finds_relative_keys_after_the_working_directory_is_removed(pat
         assert client.queue("orders").spark_options()["path"] == str(path)
 
 
-@needs("removable working directories")
+@needs("deletion of a working directory")
 def test_relative_path_is_refused_without_a_working_directory(remove_cwd):
     remove_cwd()
     with pytest.raises(InvalidOption) as raised:

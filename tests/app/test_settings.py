@@ -84,7 +84,7 @@ def test_missing_project_or_working_directory_gives_defaults(
 ) -> None:
     (tmp_path / "pyproject.toml").mkdir()
     assert resolve({"path": "x"}, {}, tmp_path).sources["grace"] == "default"
-    require("removable working directories")
+    require("deletion of a working directory")
     gone = tmp_path / "gone"
     gone.mkdir()
     monkeypatch.chdir(gone)
@@ -106,7 +106,15 @@ def test_unknown_users_and_urls_are_refused(path: str) -> None:
     assert caught.value.details["argument"] == "path"
 
 
-@pytest.mark.parametrize("path", ["~shop.db", "shop~/x.db", "a/~/x.db", "time: 12:30/x.db"])
+@pytest.mark.parametrize(
+    "path",
+    [
+        "~shop.db",
+        "shop~/x.db",
+        "a/~/x.db",
+        pytest.param("time: 12:30/x.db", marks=needs("colons in file names")),
+    ],
+)
 def test_unusual_file_names_are_accepted(path: str) -> None:
     assert check_arguments({"path": path}) == {"path": path}
 

@@ -262,7 +262,7 @@ def test_explicit_system_clock_is_accepted(path: Path) -> None:
 
 
 @pytest.mark.slow
-@needs("removal of open files")
+@needs("deletion of open files")
 def test_run_raises_when_the_sidecar_store_fails(path: Path) -> None:
     broker = Broker(path, sidecar=True)
     orders = broker.queue("orders")

@@ -55,7 +55,7 @@ def dependencies(source):
     return found
 
 
-@pytest.mark.essential
+@pytest.mark.essential(windows=False)
 def test_other_packages_do_not_depend_on_the_operating_system():
     found = {
         path.relative_to(ROOT).as_posix(): names

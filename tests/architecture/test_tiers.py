@@ -53,7 +53,8 @@ def run(tmp_path):
     (tmp_path / FILE).parent.mkdir(parents=True)
     (tmp_path / FILE).write_text(TESTS)
     (tmp_path / "pytest.ini").write_text("[pytest]\ntestpaths = tests\n")
-    (tmp_path / "tiers.py").write_text((ROOT / "tests" / "tiers.py").read_text())
+    plugin = (ROOT / "tests" / "tiers.py").read_text()
+    (tmp_path / "tiers.py").write_text(f"{plugin}\nWINDOWS = False\n")
     lines = [f"{FILE}::test_{name} {seconds}\n" for name, seconds in SECONDS.items()]
     (tmp_path / tiers.DURATIONS).write_text("".join(lines))
 
@@ -79,6 +80,23 @@ def test_default_and_remaining_run_every_test_once(run):
     assert run("--tier=remaining")[0] == ALL - DEFAULT
 
 
+def test_windows_narrows_the_default_tests_by_its_own_durations(run, tmp_path):
+    plugin = tmp_path / "tiers.py"
+    plugin.write_text(f"{plugin.read_text()}\nWINDOWS = True\n")
+    seconds = {
+        "own": 60,
+        "unmeasured": 1,
+        "essential": 60,
+        "seeds": 0.01,
+        "measured_as_expensive": 0.001,
+    }
+    lines = [f"{FILE}::test_{name} {each}\n" for name, each in seconds.items()]
+    (tmp_path / tiers.WINDOWS_DURATIONS).write_text("".join(lines))
+    own = '@pytest.mark.skipif(False, reason="only on Windows")\ndef test_own(): ...\n'
+    (tmp_path / FILE).write_text(TESTS + own)
+    assert run("--tier=default")[0] == {"essential[0]", "seeds[0]", "own"}
+
+
 def test_fast_tier_has_a_smaller_budget(run):
     assert run("--tier=fast")[0] == {"unmeasured", "system"}
 
@@ -92,7 +110,7 @@ def test_recording_replaces_the_durations(run, tmp_path):
     run("--record-durations", "-k", "not essential")
     durations = {
         name.removeprefix(f"{FILE}::test_"): seconds
-        for name, seconds in tiers.read_durations(tmp_path).items()
+        for name, seconds in tiers.read_durations(tmp_path / tiers.DURATIONS).items()
     }
     assert durations["essential"] == 60
     assert durations.get("measured_as_expensive") != 60

@@ -431,7 +431,7 @@ class FloorsTooHigh(ReadyIndex):
 
 @pytest.mark.parametrize("mutant", [IgnoresSkipped, EvictsKeyed, FloorsTooHigh])
 @pytest.mark.slow
-@pytest.mark.essential
+@pytest.mark.essential(windows=False)
 def test_machine_detects_a_mutant(mutant: type[ReadyIndex]) -> None:
     faulty = type("Spoilt", (ReadyMachine,), {"index_type": mutant})
     # Hypothesis draws on the constants of all imported modules, so the search length varies.

@@ -80,7 +80,7 @@ def machine(
 
 
 @pytest.mark.parametrize("rules", [StoresAgree, JobStoresAgree])
-@pytest.mark.essential(cases=1)
+@pytest.mark.essential(cases=1, windows=False)
 def test_store_matches_the_oracle(storage, rules: type[StoresAgree]) -> None:
     with ExitStack() as example:
 
@@ -106,7 +106,7 @@ def test_store_matches_the_oracle(storage, rules: type[StoresAgree]) -> None:
         "queues.delete_jobs_of_queue",
     ],
 )
-@pytest.mark.essential
+@pytest.mark.essential(windows=False)
 def test_machine_detects_a_disabled_job_operation(path, monkeypatch, target) -> None:
     if target:
         monkeypatch.setattr(f"embedq.storage.ops.{target}", lambda *_, **__: None)
@@ -211,7 +211,7 @@ MUTANTS: dict[str, Callable[[], OracleStore]] = {
 
 
 @pytest.mark.parametrize("mutant", MUTANTS)
-@pytest.mark.essential
+@pytest.mark.essential(windows=False)
 def test_state_machine_detects_a_mutant(mutant: str) -> None:
     compared = machine(OracleStores, lambda: OracleStores(MUTANTS[mutant]))
     search = settings(

@@ -69,7 +69,7 @@ def exhausted_host(end: str) -> Iterator[subprocess.Popen[str]]:
 
 @pytest.mark.parametrize("end", ["resumes", "stops"])
 @pytest.mark.slow
-@needs("a descriptor limit")
+@needs("resource limits")
 def test_descriptor_exhaustion_is_logged_once_per_listener(end):
     with exhausted_host(end) as process, ExitStack() as clients:
         urls = line_of(process).split()

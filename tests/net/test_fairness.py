@@ -124,7 +124,7 @@ def test_read_size_shrinks_for_small_requests():
 
 
 @pytest.mark.skipif(
-    not hasattr(socket, "TCP_QUICKACK"), reason="TCP_QUICKACK is only available on Linux"
+    not hasattr(socket, "TCP_QUICKACK"), reason="only on systems with TCP_QUICKACK"
 )
 def test_tcp_ack_is_sent_immediately_if_no_reply_follows():
     silent, answering, putting = Reader(), Reader(b"yes"), Reader(b"yes", later=True)

@@ -58,7 +58,7 @@ def test_engine_and_model_agree_with_gaps(storage):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("machine", [EngineMachine, WaitingMachine, LargeIndexMachine])
-@pytest.mark.essential(cases=1)
+@pytest.mark.essential(cases=1, windows=False)
 def test_engine_and_model_agree(storage, machine):
     run_state_machine_as_test(lambda: machine(storage), settings=storage.runs(RUNS))
 
@@ -277,7 +277,7 @@ SEARCH = settings(
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.essential
+@pytest.mark.essential(windows=False)
 def test_machine_detects_planted_fault(monkeypatch, fault):
     where, name, wrong = FAULTS[fault]
     monkeypatch.setattr(where, name, wrong)
@@ -294,7 +294,7 @@ def test_scenario_passes_without_its_fault(fault):
 
 
 @pytest.mark.parametrize("event", ["put", "claim", "ack"])
-@pytest.mark.essential
+@pytest.mark.essential(windows=False)
 def test_machine_detects_a_transition_missing_from_the_table(monkeypatch, event):
     rows = [row for row in lifecycle.TRANSITIONS if row.event != event]
     monkeypatch.setattr(lifecycle, "TRANSITIONS", rows)

@@ -221,14 +221,14 @@ def assert_store_stops(host: Host) -> None:
     host.engine.close()
 
 
-@needs("removal of open files")
+@needs("deletion of open files")
 def test_deleted_database_stops_the_store(host):
     host.put()
     host.path.unlink()
     assert_store_stops(host)
 
 
-@needs("removal of open files")
+@needs("deletion of open files")
 def test_moved_database_stops_the_store_and_stays_intact(host, tmp_path):
     host.put(5)
     moved = tmp_path / "elsewhere"
@@ -241,7 +241,7 @@ def test_moved_database_stops_the_store_and_stays_intact(host, tmp_path):
     assert host.settle_everything() == 5
 
 
-@needs("removal of open files")
+@needs("deletion of open files")
 def test_replaced_database_stops_the_store(host, tmp_path):
     host.put()
     other = tmp_path / "other.db"
@@ -250,7 +250,7 @@ def test_replaced_database_stops_the_store(host, tmp_path):
     assert_store_stops(host)
 
 
-@needs("removal of open files")
+@needs("deletion of open files")
 def test_deleted_lock_file_stops_the_store(host):
     host.put()
     host.path.with_name("q.db.lock").unlink()
@@ -260,7 +260,7 @@ def test_deleted_lock_file_stops_the_store(host):
 
 
 @pytest.mark.parametrize("suffix", ["-wal", "-shm"])
-@needs("removal of open files")
+@needs("deletion of open files")
 def test_deleted_wal_stops_the_store(host, suffix):
     host.put()
     host.path.with_name(f"q.db{suffix}").unlink()

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.reliability, pytest.mark.slow]
 
 
 @pytest.mark.usefixtures("short_gaps")
-@pytest.mark.essential
+@pytest.mark.essential(windows=False)
 def test_engine_and_model_agree(storage):
     run_state_machine_as_test(lambda: JobMachine(storage), settings=storage.runs(RUNS))
 
@@ -74,7 +74,7 @@ def test_scenario_passes_without_a_fault(storage):
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.essential
+@pytest.mark.essential(windows=False)
 def test_machine_detects_planted_fault(monkeypatch, fault):
     monkeypatch.setattr(*FAULTS[fault])
     with pytest.raises((AssertionError, AttributeError)):  # a missing job is None

@@ -13,14 +13,14 @@ from tests.workflows.model.scenarios import Mismatch, build, check
 SEEDS = sorted({*range(3_000 if LONG else 50), *(fault.seed for fault in FAULTS.values())})
 
 
-@pytest.mark.essential
+@pytest.mark.essential(windows=False)
 @pytest.mark.usefixtures("sandbox_storage")
 @storages.parametrize("seed", SEEDS)
 def test_embedq_and_interpreter_agree(seed):
     check(build(seed))
 
 
-@pytest.mark.essential
+@pytest.mark.essential(windows=False)
 @pytest.mark.parametrize("name", FAULTS)
 def test_model_detects_planted_fault(monkeypatch, name):
     fault = FAULTS[name]
