@@ -36,11 +36,11 @@ def connect(url: str) -> Any:  # noqa: ANN401
 
 
 def workload(
-    label: str, run: Run, broker: Broker, *, threads: int = 1, batches: int = 15
+    label: str, run: Run, broker: Broker, *, threads: int = 1, batches: int = 15, workers: int = 8
 ) -> dict[str, float]:
     """Enqueue single jobs while no worker runs, add batches of them, and then run them all."""
     starts, count = Starts(), run.count(1000 if threads == 1 else 100)
-    job = broker.job(starts.add, name="add", concurrency=max(8, threads))
+    job = broker.job(starts.add, name="add", concurrency=max(workers, threads))
     enqueued = rate(partial(job.enqueue, 1, 2), count, threads)
     for _ in range(batches):
         last = broker.jobs.enqueue_many([job.call(1, 2)] * run.count(_BATCH))[-1]
@@ -73,10 +73,10 @@ def remote_host(url: str) -> Iterator[None]:
         yield
 
 
-def client(run: Run) -> dict[str, float]:
+def client(label: str, workers: int, run: Run) -> dict[str, float]:
     """The producer and the workers are in a TCP client."""
     with database() as url, remote_host(url):
-        return workload("TCP client", run, Broker(url, role="client"), batches=1)
+        return workload(label, run, Broker(url, role="client"), batches=3, workers=workers)
 
 
 def threads(label: str, delay_s: float, run: Run) -> dict[str, float]:
@@ -162,8 +162,10 @@ CASES: dict[str, Case] = {
     "host": host,
     "pgqueuer": partial(libraries.pgqueuer, "pgqueuer", 500),
     "pgqueuer with defaults": partial(libraries.pgqueuer, "pgqueuer with defaults", 10),
-    "TCP client": client,
-    "procrastinate": libraries.procrastinate,
+    "TCP client": partial(client, "TCP client", 8),
+    "procrastinate": partial(libraries.procrastinate, "procrastinate", 8),
+    "TCP client, 32 workers": partial(client, "TCP client, 32 workers", 32),
+    "procrastinate, 32 workers": partial(libraries.procrastinate, "procrastinate, 32 workers", 32),
     "DBOS": libraries.dbos,
     "32 threads": partial(threads, "32 threads", 0),
     "32 threads, 1 ms": partial(threads, "32 threads, 1 ms", 0.001),
@@ -187,5 +189,6 @@ RATIOS = [
         )
         for kind in ("enqueue", "jobs")
     ],
+    ("jobs, TCP client, 32 workers", "procrastinate, 32 workers jobs"),
     ("MB of tables, last third", "MB of tables, second third"),
 ]

@@ -11,7 +11,7 @@ from benchmarks.measure import Run, Starts, rate
 from benchmarks.postgres_server import database
 
 
-def procrastinate(run: Run) -> dict[str, float]:
+def procrastinate(label: str, concurrency: int, run: Run) -> dict[str, float]:
     """Defer with the synchronous connector, and run a coroutine in the asynchronous worker."""
     library, starts, count = import_module("procrastinate"), Starts(), run.count(400)
 
@@ -20,7 +20,7 @@ def procrastinate(run: Run) -> dict[str, float]:
 
     async def work() -> None:
         async with app.open_async():
-            await app.run_worker_async(concurrency=8, wait=False)
+            await app.run_worker_async(concurrency=concurrency, wait=False)
 
     with database() as url:
         app = library.App(connector=library.PsycopgConnector(conninfo=url))
@@ -29,13 +29,13 @@ def procrastinate(run: Run) -> dict[str, float]:
             app.schema_manager.apply_schema()
             enqueued = rate(lambda: task.defer(a=1, b=2), count)
         asyncio.run(work())
-    return {"procrastinate enqueue": enqueued, "procrastinate jobs": starts.rate(2 * count)}
+    return {f"{label} enqueue": enqueued, f"{label} jobs": starts.rate(2 * count)}
 
 
 def pgqueuer(label: str, batch_size: int, run: Run) -> dict[str, float]:
     """Use asyncpg and uvloop, as its command line does."""
     library, starts = import_module("pgqueuer"), Starts()
-    count, total = run.count(500), run.count(16_000)
+    count, total = run.count(1000), run.count(15_000)
 
     async def add(_job: object) -> None:
         starts.add(1, 2)
