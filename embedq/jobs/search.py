@@ -10,13 +10,15 @@ import math
 import re
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple, Protocol
 
 import msgspec
 from msgspec.structs import replace
 
+from embedq.broker.backend import Backend
+from embedq.broker.features import Feature
 from embedq.broker.redaction import HIDDEN
 from embedq.broker.redactor import UNAVAILABLE, Redactor
 from embedq.clock import SystemClock, parse_duration
@@ -147,6 +149,23 @@ def find_job(source: JobSource, seq: int) -> JobRecord | None:
     if record is None:
         with suppress(UnsupportedOption):
             return next(iter(source.job_scan(JobFilter(seq=seq), None, 1).records), None)
+    return record
+
+
+def observe_job(
+    source: JobSource, seq: int, connect: Callable[[], AbstractContextManager[Backend | None]]
+) -> JobRecord | None:
+    """Like `find_job`, for a reader of the database, where a prefetched job appears as running.
+
+    The host from `connect` has the real state. Without a response, the stored one is returned.
+    """
+    record = find_job(source, seq)
+    if record is not None and record.state == "running":
+        with suppress(Exception), connect() as host:
+            if host is not None and host.supports(Feature.PREFETCH):
+                observed = host.admin.job_get(seq)
+                if observed is not None and observed.state != "running":
+                    return observed
     return record
 
 

@@ -15,6 +15,7 @@ import pytest
 import embedq
 import embedq.web
 from embedq import Broker, RetryPolicy
+from embedq.app.status_reader import open_reader
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.dispositions import AckWithResult
 from embedq.broker.jobs import blockers
@@ -296,6 +297,32 @@ async def ahold(wait):
 def declare(broker, pool):
     options = {"pool": "process"} if pool == "process" else {}
     return broker.job(ahold if pool == "async" else hold, name="hold", concurrency=1, **options)
+
+
+@pytest.mark.parametrize("tool", ["command", "dashboard"])
+def test_prefetched_job_is_shown_as_waiting(location, monkeypatch, tool):
+    for name in ("PREFETCH_S", "HOLD_S"):
+        monkeypatch.setattr(f"embedq.workers.prefetch.{name}", 1e6)
+    broker, held, finish = Broker(location, durability="normal"), [], threading.Event()
+
+    @broker.job(name="hold", concurrency=1)
+    def hold_if_next_is_prefetched(following):
+        if not held and stored.job_get(seqs[following]).state == "running":
+            held.append(handles[following])
+            finish.wait(TIMEOUT_S)
+
+    handles = broker.jobs.enqueue_many(map(hold_if_next_is_prefetched.call, range(1, 2000)))
+    stored = open_reader(str(location))
+    seqs = [stored.ids.decode(each.id) for each in handles]
+    with broker, ExitStack() as stack:
+        stack.callback(finish.set)
+        broker.wait_until_served()
+        (waiting,) = wait_until(lambda: held)
+        if tool == "command":
+            text = Command(location).ok("jobs", "show", waiting.id)
+        else:
+            text = Client(embedq.web.app(broker, token=TOKEN)).page("/job", id=waiting.id)
+    assert "are busy" in text
 
 
 @pytest.mark.slow

@@ -44,7 +44,7 @@ from embedq.errors import UnsupportedOption
 from embedq.jobs.explanation import as_text, explain
 from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.parameters import format_arguments
-from embedq.jobs.search import JobSearch, as_listed, find_job
+from embedq.jobs.search import JobSearch, as_listed, observe_job
 from embedq.jobs.status import ChildCounts, JobStatus, SignalStatus, job_status
 from embedq.jobs.timeline import Entry, Timeline, TimelineBuilder, failure_workers
 from embedq.storage.read import jobs as job_queries
@@ -161,7 +161,7 @@ def show(common: GlobalOptions, job_id: str) -> None:
     seq = job_seq(view.ids, job_id, view.outbox_job)
     redactor, stored = (
         database.output_redactor(common, view),
-        existing(find_job(view, seq), job_id),
+        existing(observe_job(view, seq, partial(database.observed_host, view)), job_id),
     )
     record, signatures, history = redactor.job(stored), _signatures(view), _history(view, stored)
     timeline = TimelineBuilder(stored, redactor, view.ids, signatures, view.now_ms()).build(

@@ -41,8 +41,7 @@ def job_link(context: Context, seq: int) -> JobLink:
 
 def find_job(context: Context, job_id: str) -> JobRecord | None:
     """Return the job with this id, or None."""
-    reader = context.reader
-    return search.find_job(reader, _seq(context, job_id))
+    return search.observe_job(context.reader, _seq(context, job_id), partial(_host, context))
 
 
 def _seq(context: Context, job_id: str) -> int:
