@@ -8,7 +8,7 @@ from typing import NamedTuple
 from zlib import crc32
 
 from embedq.broker.acks import DropLeasesTask, RejectTask, ReleaseTask, ReleaseUnstartedTask
-from embedq.broker.core import CompositeTask, Core, emit_message_event
+from embedq.broker.core import CompositeTask, Core, ExclusiveCompositeTask, emit_message_event
 from embedq.broker.crash_reports import crash_summary, host_crash_error, host_crash_summary
 from embedq.broker.dead_letters import record_dead_letter
 from embedq.broker.encoding import checksum
@@ -487,14 +487,21 @@ def abandon_wait(engine: Core, waiters: Waiters, waiter: Waiter) -> None:
         held, waiter.handoff = waiter.handed_leases(), ()
     if held:
         _stop_renewal(held)
-        # Release in the background: the caller may be a coroutine or handling an interrupt.
-        engine.pending_releases.send(ReleaseTask(engine, held[0].group, held))
+        release_in_background(engine, ReleaseTask(engine, held[0].group, held))
 
 
 def abandon_claim(engine: Core, group: GroupState, claim: ClaimTask) -> None:
     """Release the messages of a claim whose caller was interrupted."""
     claim.waiter = None  # the claim may not have been committed yet
-    engine.pending_releases.send(ReleaseAbandonedTask(engine, group, claim))
+    release_in_background(engine, ReleaseAbandonedTask(engine, group, claim))
+
+
+def release_in_background(engine: Core, release: Task) -> None:
+    """Submit a release for a coroutine or an interrupted caller, which cannot wait for it.
+
+    It is exclusive, so that no later claim skips its messages (guarantee P9).
+    """
+    engine.pending_releases.send(ExclusiveCompositeTask([release]))
 
 
 def _stop_renewal(leases: Sequence[Lease]) -> None:

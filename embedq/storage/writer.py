@@ -118,6 +118,8 @@ class Writer:
         #: acquirer regains the GIL, so callers would otherwise queue on the lock and commit one by
         #: one.
         self._inline_callers: dict[int, None] = {}
+        #: The exclusive tasks from `send` that are not committed yet.
+        self._barriers: set[Task] = set()
         self._recent_batch_size = 0  # moving estimate
         self._commit_s = 0.0  # moving average of the commit duration
         #: The queue length that ends `_linger`, so that the writer does not wake for each task.
@@ -170,7 +172,7 @@ class Writer:
         detect_fork()
         if self._refusal is not None:
             raise self._refusal
-        if self._contended or self._inline_callers or self.lock.locked():
+        if self._contended or self._inline_callers or self._barriers or self.lock.locked():
             self.check_caller()
             gate = threading.Lock()
             gate.acquire()
@@ -200,7 +202,9 @@ class Writer:
         Return False without committing if the writer is contended or the batch is too large.
         This is for internal threads, which receive no asynchronous exceptions.
         """
-        if self._contended or self._inline_callers or self.lock.locked() or self._tasks.qsize():
+        if self._contended or self._inline_callers or self.lock.locked():
+            return False
+        if self._barriers or self._tasks.qsize():
             return False
         if len(batch) > self._max_tasks or sum([task.size for task in batch]) > self._max_bytes:
             return False
@@ -223,12 +227,21 @@ class Writer:
         return self._reentry_guard
 
     def send(self, task: Task, done: Callable[[], object] | None = None) -> None:
-        """Queue a task without waiting. The writer thread calls `done` when it has finished."""
+        """Queue a task without waiting. The writer thread calls `done` when it has finished.
+
+        An exclusive task is applied before any task that is submitted after this call.
+        """
         detect_fork()
         if self._refusal is not None:
             raise self._refusal
         task.done = done
-        self._hand_over(task)
+        try:
+            if task.exclusive:
+                self._barriers.add(task)
+            self._hand_over(task)
+        except BaseException:
+            self._barriers.discard(task)
+            raise
 
     def _hand_over(self, task: Task) -> None:
         self._tasks.put(task)
@@ -277,6 +290,7 @@ class Writer:
                     self._contended = len(batch) > 1
                     if not self._contended:
                         self._inline_callers.clear()  # entries of interrupted callers
+                    self._barriers.difference_update(batch)
                     finished, batch = batch, []
                     self._notify(finished)
                     self._store.after_commit()

@@ -6,7 +6,6 @@ import errno
 import os
 import socket
 import threading
-from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -36,6 +35,7 @@ from embedq.ipc.client.connection import (
     result_of,
 )
 from embedq.ipc.client.handles import HeldLeases, RemoteGroup, RemoteLease, RemoteQueue
+from embedq.ipc.client.releases import PendingReleases
 from embedq.ipc.keys import ClientKeys
 from embedq.ipc.progress.table import DONE, FAILED, STARTED, Progress, ProgressTable
 from embedq.ipc.protocol import (
@@ -45,7 +45,6 @@ from embedq.ipc.protocol import (
     SettleAndClaim,
     WorkerExit,
     disposition_to_wire,
-    error_from_wire,
 )
 from embedq.ipc.rows import rows_to_wire
 from embedq.ipc.rpc import (
@@ -133,67 +132,6 @@ class RemoteEvents(Events):
 
 class _HostNotice(Notice):
     """An event that the host has already logged."""
-
-
-class PendingReleases:
-    """Releases leases whose callers were interrupted, cancelled or timed out. Thread-safe."""
-
-    def __init__(self, connection: Connection, held_leases: HeldLeases) -> None:
-        self._connection = connection
-        self._held_leases = held_leases
-        self._failed: deque[list[protocol.WireDisposition]] = deque()
-
-    def abandon(self, submitted: Sequence[PendingRequest], pairs: SettlePairs) -> None:
-        """Cancel a request and release any leases in its response, without counting an attempt.
-
-        `submitted` is empty if the caller was interrupted before the request was created. `pairs`
-        are the deliveries that the request settles.
-        """
-
-        def release(completed: PendingRequest) -> None:
-            if self._connection.closed or not isinstance(
-                completed.response, protocol.SettleAndClaimResult
-            ):
-                return  # nothing was claimed, or closing the session releases it
-            self._held_leases.drop(lease for lease, _ in pairs)
-            group = cast("protocol.SettleAndClaim", completed.frame).group
-            self.release(group, completed.response.leases)
-
-        for pending in submitted:
-            if self._connection.replace_callback(pending, release):
-                self._connection.cancel(pending.n)
-
-    def release(self, group: int, leases: Sequence[protocol.WireLease]) -> None:
-        """Release leases that no caller will receive, without counting an attempt."""
-        if leases and not self._connection.closed:
-            self._held_leases.drop_counters(lease.counter for lease in leases)
-            code = protocol.RELEASE_CODE
-            self._send(
-                [
-                    protocol.WireDisposition(group, lease.message.seq, lease.counter, code)
-                    for lease in leases
-                ]
-            )
-
-    def _send(self, dispositions: list[protocol.WireDisposition]) -> None:
-        self._connection.send(
-            lambda n, seen: SettleAndClaim(n, dispositions, seen=seen), self._on_response
-        )
-
-    def _on_response(self, pending: PendingRequest) -> None:
-        response = pending.response
-        if isinstance(response, protocol.ErrorResponse) and error_from_wire(response).retryable:
-            self._failed.append(cast("protocol.SettleAndClaim", pending.frame).endings)
-
-    @property
-    def has_failed(self) -> bool:
-        """Whether any release is waiting to be retried."""
-        return bool(self._failed)
-
-    def retry(self) -> None:
-        """Resend the releases that failed with a retryable error."""
-        for _ in range(len(self._failed)):
-            self._send(self._failed.popleft())
 
 
 class Fetch:
@@ -720,8 +658,11 @@ class RemoteEngine:
         liveness check, if any, passes. With `ahead`, they do not count as started until `started`
         is called. With `prefetch`, the host may recall them until then.
         """
-        pairs, excess = self._split(pairs)
+        abandoned = self._releases.abandoned_claims(group.id)
+        pairs, excess = ([], list(pairs)) if abandoned else self._split(pairs)
         stale = self.settle(excess) if excess else []
+        for claim in abandoned:
+            self._releases.wait(claim)
         if waiter is not None and waiter.cancelled:
             limit = 0
         build = self._build_claim(
@@ -766,8 +707,11 @@ class RemoteEngine:
         prefetch: bool = False,
     ) -> ClaimResult:
         """Async variant of `settle_and_claim`. Cancellation releases any claimed messages."""
-        pairs, excess = self._split(pairs)
+        abandoned = self._releases.abandoned_claims(group.id)
+        pairs, excess = ([], list(pairs)) if abandoned else self._split(pairs)
         stale = await self.asettle(excess) if excess else []
+        for claim in abandoned:
+            await self._releases.await_release(claim)
         for_listener = session == self.listener_session
         build = self._build_claim(
             group,

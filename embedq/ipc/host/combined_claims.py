@@ -13,7 +13,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from embedq.broker.claim import ClaimRequest, abandon_claim, check_messages, deliverable_leases
+from embedq.broker.claim import (
+    ClaimRequest,
+    abandon_claim,
+    check_messages,
+    deliverable_leases,
+    release_in_background,
+)
 from embedq.broker.dispositions import UNSTARTED
 from embedq.broker.engine import Engine
 from embedq.broker.settle import Settlement
@@ -176,5 +182,7 @@ class ClaimCombiner:
                 continue
             if undelivered:
                 with suppress(EmbedqError):
-                    engine.pending_releases.send(Settlement(engine, [(undelivered[0], UNSTARTED)]))
+                    release_in_background(
+                        engine, Settlement(engine, [(undelivered[0], UNSTARTED)])
+                    )
             self._claim_alone(session, request, stale)

@@ -19,8 +19,9 @@ from embedq.clock import SystemClock
 from embedq.errors import LimitExceeded, StaleLease, StoreClosed
 from embedq.events import Notice
 from embedq.ipc import protocol
-from embedq.ipc.client.engine import PendingReleases, RemoteEngine, RemoteEvents
+from embedq.ipc.client.engine import RemoteEngine, RemoteEvents
 from embedq.ipc.client.handles import HeldLeases, RemoteGroup, RemoteQueue
+from embedq.ipc.client.releases import PendingReleases
 from embedq.ipc.protocol import SettleAndClaim
 from embedq.message import Draft, draft
 from embedq.policy import QueuePolicy
