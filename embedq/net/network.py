@@ -24,6 +24,7 @@ from embedq.net.stream import MAX_READ_BYTES
 from embedq.net.timers import Timers
 from embedq.platform.sockets import MAX_LOOP_SOCKETS, SELECTOR_LOOP
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
+from embedq.storage.disk import descriptors
 
 _log = logging.getLogger("embedq.net")
 #: Minimum interval between accept warnings for one listener.
@@ -116,7 +117,7 @@ class Network:
         if self._failure is not None:
             raise ListenFailed(
                 f"cannot start the listener event loop for {backend.path}: {self._failure}",
-                hint="raise the open file limit (`ulimit -n`) and restart the process",
+                hint=f"{descriptors.HINT}, and restart the process",
             ) from self._failure
         self._unsubscribe = backend.events.on(
             "queue_deleted", lambda event: self.post(lambda: self.names.forget_queue(event.queue))

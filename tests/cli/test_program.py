@@ -5,6 +5,7 @@ import json
 import re
 import shlex
 import subprocess
+import sys
 
 import click
 import pytest
@@ -22,6 +23,8 @@ from embedq.cli.program import (
 )
 from embedq.clock import VirtualClock
 from embedq.errors import StoreFull
+from embedq.platform.shell import quote
+from tests import processes
 from tests.platforms import needs
 
 
@@ -70,6 +73,14 @@ def test_the_examples_of_the_help_run(embedq, tmp_path):
         words = shlex.split(command)
         assert words[0] == "embedq"
         embedq.ok(*words[1:], stdin=data)
+
+
+@pytest.mark.essential
+def test_the_examples_of_the_help_are_quoted_for_the_shell_of_each_system():
+    words = " ".join(example.rpartition(" | ")[2] for example in EXAMPLES)
+    echo = quote(sys.executable, "-S", "-c", "import sys; print(ascii(sys.argv[1:]))")
+    done = processes.run(f"{echo} {words}", shell=True, capture_output=True, text=True)
+    assert done.stdout.strip() == ascii(shlex.split(words)), done.stderr
 
 
 def test_the_help_lists_every_command_in_one_section_that_starts_with_jobs(embedq):

@@ -93,7 +93,7 @@ def enqueue(
 
     \b
     Examples:
-      embedq jobs enqueue shop.send '"ann@example.org"' copies=2 --queue mail
+      embedq jobs enqueue shop.send "\\"ann@example.org\\"" copies=2 --queue mail
       printf 'id\\n17\\n' | embedq jobs enqueue shop.ship --queue ship --csv - --type id=int
     """  # noqa: D301
     check_key(name, "job name")

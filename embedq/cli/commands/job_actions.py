@@ -106,10 +106,10 @@ def cancel(
 @global_options
 @pass_global_options
 def signal(common: GlobalOptions, job_id: str, name: str, value: str) -> None:
-    """Send the signal NAME to a job. It is kept if the job is not waiting for it yet.
+    r"""Send the signal NAME to a job. It is kept if the job is not waiting for it yet.
 
-    VALUE is a JSON value, such as true or '{"by": "ann"}', or "-" to read it from standard input.
-    The default is null.
+    VALUE is a JSON value, such as true or "{\"by\": \"ann\"}", or "-" to read it from standard
+    input. The default is null.
     """
     if name.startswith("--") or value.startswith("--"):
         raise click.NoSuchOption(name if name.startswith("--") else value)

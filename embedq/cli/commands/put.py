@@ -105,7 +105,7 @@ def put(
 
     \b
     Examples:
-      embedq put orders '{"id": 17}' --content-type json
+      embedq put orders "{\\"id\\": 17}" --content-type json
       embedq put orders "call back" --delay 5m --header from=web
       printf 'one\\ntwo\\n' | embedq put orders - --lines
       printf 'id;item\\n18;teapot\\n' | embedq put orders - --csv --type id=int
