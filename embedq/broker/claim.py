@@ -8,7 +8,7 @@ from typing import NamedTuple
 from zlib import crc32
 
 from embedq.broker.acks import DropLeasesTask, RejectTask, ReleaseTask, ReleaseUnstartedTask
-from embedq.broker.core import CompositeTask, Core, ExclusiveCompositeTask, emit_message_event
+from embedq.broker.core import BarrierTask, CompositeTask, Core, emit_message_event
 from embedq.broker.crash_reports import crash_summary, host_crash_error, host_crash_summary
 from embedq.broker.dead_letters import record_dead_letter
 from embedq.broker.encoding import checksum
@@ -497,11 +497,8 @@ def abandon_claim(engine: Core, group: GroupState, claim: ClaimTask) -> None:
 
 
 def release_in_background(engine: Core, release: Task) -> None:
-    """Submit a release for a coroutine or an interrupted caller, which cannot wait for it.
-
-    It is exclusive, so that no later claim skips its messages (guarantee P9).
-    """
-    engine.pending_releases.send(ExclusiveCompositeTask([release]))
+    """Submit a release for a coroutine or an interrupted caller, which cannot wait for it."""
+    engine.pending_releases.send(BarrierTask([release]))
 
 
 def _stop_renewal(leases: Sequence[Lease]) -> None:

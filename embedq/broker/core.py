@@ -213,6 +213,14 @@ class ExclusiveCompositeTask(CompositeTask):
     exclusive = True
 
 
+class BarrierTask(CompositeTask):
+    """Wraps releases that run in the background, so that no later claim skips their messages."""
+
+    __slots__ = ()
+
+    is_barrier = True
+
+
 class RemoveSettledTask(Task):
     """Commit an operation that deletes fully settled messages, and update the queue's counts."""
 

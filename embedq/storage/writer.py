@@ -17,6 +17,7 @@ import queue
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, suppress
+from itertools import pairwise
 from typing import ClassVar, Protocol, TypeVar
 
 from embedq.clock import Clock, SystemClock
@@ -39,6 +40,8 @@ class Task:
 
     #: Whether the task needs its own commit, after all earlier tasks have been applied.
     exclusive: ClassVar[bool] = False
+    #: Whether the task is applied before later tasks are prepared, unless they are barriers too.
+    is_barrier: ClassVar[bool] = False
 
     def __init__(self, size: int = 0) -> None:
         self.size = size
@@ -67,12 +70,12 @@ class RecoveryListener(Protocol):
 
 
 def split_batch(batch: list[Task]) -> list[list[Task]]:
-    """Split a batch so that each task with `exclusive` set gets its own commit."""
-    if len(batch) == 1 or not any(task.exclusive for task in batch):
+    """Split a batch into the commits that `exclusive` and `is_barrier` require."""
+    if len(batch) == 1 or not any(task.exclusive or task.is_barrier for task in batch):
         return [batch]
-    found: list[list[Task]] = []
-    for task in batch:
-        if not found or task.exclusive or found[-1][-1].exclusive:
+    found: list[list[Task]] = [[batch[0]]]
+    for previous, task in pairwise(batch):
+        if task.exclusive or previous.exclusive or (previous.is_barrier and not task.is_barrier):
             found.append([])
         found[-1].append(task)
     return found
@@ -118,7 +121,7 @@ class Writer:
         #: acquirer regains the GIL, so callers would otherwise queue on the lock and commit one by
         #: one.
         self._inline_callers: dict[int, None] = {}
-        #: The exclusive tasks from `send` that are not committed yet.
+        #: The queued barriers, which an inline commit must not overtake.
         self._barriers: set[Task] = set()
         self._recent_batch_size = 0  # moving estimate
         self._commit_s = 0.0  # moving average of the commit duration
@@ -227,16 +230,13 @@ class Writer:
         return self._reentry_guard
 
     def send(self, task: Task, done: Callable[[], object] | None = None) -> None:
-        """Queue a task without waiting. The writer thread calls `done` when it has finished.
-
-        An exclusive task is applied before any task that is submitted after this call.
-        """
+        """Queue a task without waiting. The writer thread calls `done` when it has finished."""
         detect_fork()
         if self._refusal is not None:
             raise self._refusal
         task.done = done
         try:
-            if task.exclusive:
+            if task.is_barrier:
                 self._barriers.add(task)
             self._hand_over(task)
         except BaseException:

@@ -658,10 +658,9 @@ class RemoteEngine:
         liveness check, if any, passes. With `ahead`, they do not count as started until `started`
         is called. With `prefetch`, the host may recall them until then.
         """
-        abandoned = self._releases.abandoned_claims(group.id)
-        pairs, excess = ([], list(pairs)) if abandoned else self._split(pairs)
+        pairs, excess = self._split(pairs)
         stale = self.settle(excess) if excess else []
-        for claim in abandoned:
+        for claim in self._releases.abandoned_claims(group.id):
             self._releases.wait(claim)
         if waiter is not None and waiter.cancelled:
             limit = 0
@@ -707,10 +706,9 @@ class RemoteEngine:
         prefetch: bool = False,
     ) -> ClaimResult:
         """Async variant of `settle_and_claim`. Cancellation releases any claimed messages."""
-        abandoned = self._releases.abandoned_claims(group.id)
-        pairs, excess = ([], list(pairs)) if abandoned else self._split(pairs)
+        pairs, excess = self._split(pairs)
         stale = await self.asettle(excess) if excess else []
-        for claim in abandoned:
+        for claim in self._releases.abandoned_claims(group.id):
             await self._releases.await_release(claim)
         for_listener = session == self.listener_session
         build = self._build_claim(

@@ -101,6 +101,7 @@ class PendingReleases:
 
     def wait(self, claim: PendingRequest) -> None:
         """Block until an abandoned claim holds no leases, or their release has failed."""
+        self._connection.check_caller()
         done = Wakeup()
         self._call_when_finished(claim, done.set)
         done.wait(_WAIT_S)

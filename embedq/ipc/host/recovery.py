@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from embedq.broker.aio import settle_crashed
-from embedq.broker.core import ExclusiveOpsTask
+from embedq.broker.core import BarrierTask, ExclusiveOpsTask
 from embedq.broker.crash_reports import crash_summary, describe_crash
 from embedq.broker.dispositions import ACK, RELEASED, UNSTARTED, Disposition, Nack, Released
 from embedq.broker.engine import Engine
@@ -17,6 +17,7 @@ from embedq.broker.failure_log import log_kill
 from embedq.broker.idempotence import RequestLog
 from embedq.broker.lease_recovery import PresentedLease, ReissueTask, left_open
 from embedq.broker.leases import RecoveredLease, RecoveredLeases
+from embedq.broker.settle import Settlement
 from embedq.broker.state import Lease
 from embedq.errors import EmbedqError, StoreFailed
 from embedq.ipc import protocol, runtime_dir
@@ -301,7 +302,8 @@ class SessionCleanup:
         known = dict(session.outcomes([lease for lease in held if lease.prefetched_by]))
         session.settling.update(counters)
         try:
-            await self._engine.asettle([(lease, known.get(lease, RELEASED)) for lease in held])
+            if pairs := [(lease, known.get(lease, RELEASED)) for lease in held]:
+                await self._engine.arun(BarrierTask([Settlement(self._engine, pairs)]))
         finally:
             session.remove_leases(counters)
 

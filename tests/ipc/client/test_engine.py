@@ -16,7 +16,7 @@ import pytest
 from embedq.broker.dispositions import ACK, RELEASED, AckWithResult
 from embedq.broker.state import Waiter
 from embedq.clock import SystemClock
-from embedq.errors import LimitExceeded, StaleLease, StoreClosed
+from embedq.errors import LimitExceeded, StaleLease, StoreClosed, UsageError
 from embedq.events import Notice
 from embedq.ipc import protocol
 from embedq.ipc.client.engine import RemoteEngine, RemoteEvents
@@ -369,6 +369,13 @@ def test_release_is_retried_after_a_retryable_error(scripted: ScriptedHosts) -> 
     assert release.endings == RELEASES
     host.send(protocol.SettleAndClaimResult(release.n, [], []))
     assert not releases.has_failed
+
+
+def test_signal_handler_does_not_wait_for_a_release_that_it_blocks(scripted) -> None:
+    _, releases = abandon_claim(scripted)
+    (claim,) = releases.abandoned_claims(2)
+    with scripted.connections[0]._lock, pytest.raises(UsageError):
+        releases.wait(claim)
 
 
 def test_release_is_not_retried_after_a_permanent_error(scripted: ScriptedHosts) -> None:
