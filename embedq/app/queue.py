@@ -296,7 +296,8 @@ class Queue(Generic[T]):
         Args:
             timeout: How long to wait. None waits indefinitely; 0 does not wait.
             group: The consumer group. It is created if it does not exist.
-            auto_ack: Acknowledge the message before returning it.
+            auto_ack: Acknowledge the message before returning it. In `aget`, a cancellation
+                waits up to 5 seconds for that ack, and takes effect after the return.
 
         Returns:
             A `Delivery`. Settle it explicitly, or use it as a context manager, which acks on
@@ -383,8 +384,10 @@ class Queue(Generic[T]):
                 left = seconds and max(0.0, began + seconds - backend.monotonic())
                 return await self.aget_many(most, left, group=group, auto_ack=auto_ack)
             raise
-        if auto_ack:
-            await backend.asettle([(lease, ACK) for lease in leases])
+        if auto_ack and leases:
+            from embedq.support.cancellation import defer_cancellation  # noqa: PLC0415  # asyncio
+
+            await defer_cancellation(backend.asettle([(lease, ACK) for lease in leases]))
         return self._deliveries(backend, leases, auto_ack=auto_ack)
 
     def settle(

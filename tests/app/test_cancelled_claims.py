@@ -1,14 +1,19 @@
-"""A cancelled or interrupted claim does not change the delivery order (P9)."""
+"""A cancelled or interrupted claim loses no message and keeps the delivery order (P9)."""
 
 import asyncio
 import itertools
+import sys
 from contextlib import ExitStack, suppress
+from subprocess import PIPE, Popen
 
 import pytest
 
 from embedq import Broker
 from embedq.broker import claim
+from embedq.broker.engine import Engine
+from embedq.ipc.client.connection import Connection
 from embedq.ipc.client.engine import RemoteEngine
+from embedq.support import cancellation
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
@@ -82,3 +87,103 @@ def test_interruption_after_the_commit_of_a_claim(queue, monkeypatch):
         with pytest.raises(KeyboardInterrupt):
             queue.get_many(2)
         assert [each.body for each in queue.get_many(2)] == [number, number + 1]
+
+
+def test_releases_of_concurrent_claims_share_a_commit(engine):
+    queue = engine.queue("q")
+    group = engine.group(queue)
+    assert not engine.claim(group)  # loads the ready index
+    seqs = engine.put_many(queue, [b""] * COUNT)
+
+    async def main():
+        with engine.writer.lock:  # all tasks are queued before the first commit
+            tasks = [asyncio.create_task(engine.await_claim(group, 1, 0)) for _ in seqs]
+            await asyncio.sleep(0)
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+
+    before = engine.writer.groups
+    asyncio.run(main())
+    assert [lease.seq for lease in engine.claim(group, COUNT)] == list(seqs)
+    assert engine.writer.groups - before == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("repetition", range(4))
+def test_claim_that_a_killed_host_has_committed(location, monkeypatch, repetition):
+    program = (
+        "import sys, embedq; broker = embedq.Broker(sys.argv[1]); broker.start(); "
+        "broker.wait_until_served(); print(flush=True); input()"
+    )
+    complete = Connection._complete
+
+    def lose_response(connection, n, response):
+        if getattr(response, "leases", None) and host.poll() is None:
+            host.kill()
+            host.wait()
+        else:
+            complete(connection, n, response)
+
+    monkeypatch.setattr(Connection, "_complete", lose_response)
+    with Popen([sys.executable, "-c", program, location], stdin=PIPE, stdout=PIPE) as host:
+        host.stdout.readline()
+        with Broker(location) as broker:
+            queue = broker.queue("q")
+            queue.put_many([1, 2, 3])
+            assert [queue.get(TIMEOUT_S).body for _ in range(3)] == [1, 2, 3]
+        assert host.returncode
+
+
+@pytest.fixture
+def on_ack(monkeypatch):
+    """A list of functions that are called when an async settlement begins."""
+    callbacks = []
+    for backend in (Engine, RemoteEngine):
+
+        async def asettle(self, pairs, original=backend.asettle):
+            while callbacks:
+                callbacks.pop()()
+                for _ in range(3):
+                    await asyncio.sleep(0)
+            return await original(self, pairs)
+
+        monkeypatch.setattr(backend, "asettle", asettle)
+    return callbacks
+
+
+def test_timeout_during_an_auto_ack_returns_the_message(queue, on_ack):
+    async def main():
+        async with asyncio.timeout(None) as timeout:
+            on_ack.append(lambda: timeout.reschedule(0))
+            delivery = await queue.aget(auto_ack=True)
+        await asyncio.sleep(0)  # the timeout's cancellation must not outlive its block
+        return timeout.expired(), delivery.body
+
+    queue.put(1)
+    assert asyncio.run(main()) == (True, 1)
+    assert queue.stats().length == 0
+
+
+def test_cancellation_during_an_auto_ack_takes_effect_after_it(queue, on_ack):
+    received = []
+
+    async def main():
+        on_ack.append(asyncio.current_task().cancel)
+        for _ in range(2):
+            received.append((await queue.aget(auto_ack=True)).body)  # noqa: PERF401
+
+    queue.put_many([1, 2])
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(main())
+    assert (received, queue.get(0).body) == ([1], 2)
+
+
+def test_cancellation_interrupts_an_ack_that_does_not_finish(monkeypatch):
+    async def main():
+        async with asyncio.timeout(0):
+            await cancellation.defer_cancellation(asyncio.Event().wait())
+
+    monkeypatch.setattr(cancellation, "_MAX_DELAY_S", 0)
+    with pytest.raises(TimeoutError):
+        asyncio.run(main())
