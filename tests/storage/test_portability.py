@@ -77,6 +77,12 @@ def test_the_same_bytes_are_stored_as_on_linux(from_linux, path):
     assert rows(path) == rows(from_linux)
 
 
+def test_the_wal_of_a_new_database_is_private_in_a_readable_folder(tmp_path):
+    (tmp_path / "shared").mkdir()
+    with Broker(tmp_path / "shared" / "q.db", durability="normal"):
+        assert [mode(each) for each in tmp_path.glob("shared/q.db-*")] == [0o600, 0o600]
+
+
 @pytest.mark.essential
 def test_all_files_are_private_and_work_under_an_unusual_path(tmp_path, from_linux):
     folder = tmp_path / "my data #1 %41 & größe 日本"

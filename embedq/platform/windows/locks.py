@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from embedq.platform.files import NO_FOLLOW, open_descriptor
-from embedq.platform.permissions import restrict
+from embedq.platform.permissions import access_of, restrict
 from embedq.platform.windows import api
 
 assert sys.platform == "win32"  # noqa: S101
@@ -132,7 +132,8 @@ class DatabaseGuard:
         """Restrict the files again, in case a reader has replaced them since `claim`."""
         self._created.clear()
         for each in self._wal_files:
-            restrict(each)
+            if access_of(each, each.stat()).others:
+                restrict(each)
 
     def allow_wal_removal(self) -> None:
         """Do nothing, because SQLite's own locks protect the WAL."""
