@@ -131,13 +131,13 @@ def redact_setting(settings: Settings) -> Redact | None:
 
 @contextmanager
 def path_errors(path: str | None, name: str = "--db") -> Iterator[None]:
-    """Reword errors about the database path in terms of the command-line option `name`."""
+    """Reword the path errors that suggest Python code, in terms of the option `name`."""
     if path is not None and is_postgres_url(path):
         hide_password(path, name)  # validates the URL
     try:
         yield
     except InvalidOption as error:
-        if error.details.get("argument") != "path":
+        if error.details.get("argument") != "path" or "Broker(" not in (error.hint or ""):
             raise
         if path is not None:
             shown = without_credentials(path) if "://" in path else path

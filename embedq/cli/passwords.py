@@ -17,10 +17,15 @@ _IN_USER_PART: Final = r"""(?xi)
     (?:.+(?=@)|\S+)                         # a truncated URL has no @
 """
 _IN_QUERY: Final = r"(?i)([?&](?:\w*password|oauth_client_secret)=)(?:(?!&\w+=|'?(?!\S)).)+"
+#: libpq's other syntax, as in "host=db password='a b'".
+_KEYWORD: Final = r"(?<![\w?&-])(?:host|hostaddr|dbname|user)="
+_IN_KEYWORDS: Final = r"(?<![\w?&])(\w*password=)(?:'(?:\\.|[^'])*'?|\S+)"
 
 
 def mask_passwords(text: str) -> str:
-    """Replace each password of a PostgreSQL URL in `text` with an asterisk."""
+    """Replace each password of a PostgreSQL URL or connection string with an asterisk."""
+    if "password=" in text and re.search(_KEYWORD, text):
+        text = re.sub(_IN_KEYWORDS, r"\1*", text)
     if "postgres" not in text.lower():
         return text
     return re.sub(_IN_USER_PART, r"\1*", re.sub(_IN_QUERY, r"\1*", text))

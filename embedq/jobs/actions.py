@@ -84,7 +84,7 @@ def signal(backend: Backend, job_id: str, name: str, text: bytes) -> None:
             f"the value of a signal must be JSON: {error}",
             hint=(
                 """write true, 42 or {"by": "ann"}, and put a string in double quotes; """
-                "in a shell, write " + quote('"yes"')
+                "in a shell, write " + " or ".join(map(quote, ['"yes"', '{"by": "ann"}']))
             ),
         ) from None
     check_signal(name, value, backend.limits)

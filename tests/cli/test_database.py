@@ -8,10 +8,10 @@ from embedq.broker.host import open_engine
 from embedq.cli import database
 from embedq.cli.options import GlobalOptions
 from embedq.clock import VirtualClock
-from embedq.errors import StoreInUse
+from embedq.errors import InvalidOption, StoreInUse
 from embedq.storage.disk.lockfile import owner_of
 from tests.cli.harness import mode_of
-from tests.platforms import needs
+from tests.platforms import needs, windows_only
 
 
 @pytest.fixture
@@ -111,3 +111,40 @@ def test_wait_for_one_lock_holder_is_bounded(embedq, monkeypatch):
     engine = database.open_backend(GlobalOptions(str(embedq.db)), create=True, clock=clock)
     with pytest.raises(StoreInUse, match="in use"), engine:
         pass
+
+
+@pytest.mark.parametrize(
+    ("path", "reason"),
+    [
+        ("host=db user=shop password=s3cret", "connection string"),
+        ("$UNSET_FOLDER/q.db", "cannot expand"),
+        ("tcp://", "TCP address"),
+        pytest.param("old\tasks.db", "raw string", marks=windows_only),
+        pytest.param('"q.db"', "remove the quotes", marks=windows_only),
+        pytest.param("aux.db", "device", marks=windows_only),
+    ],
+)
+def test_an_invalid_path_keeps_its_reason(monkeypatch, path, reason):
+    monkeypatch.setenv("EMBEDQ_PATH", path)
+    for given in (path, None):
+        with pytest.raises(InvalidOption, match=reason) as caught:
+            database.load_settings(GlobalOptions(db=given))
+        assert "s3cret" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["host=db password=s3cret", "password='a s3cret' dbname=shop", "user=a password=s3cret"],
+)
+def test_no_error_quotes_the_password_of_a_connection_string(embedq, text):
+    embedq.ok("put", "q", "body")
+    for arguments in (
+        [text],
+        ["queues", text],
+        ["stats", "--db", text],
+        ["copy", text, "other.db"],
+        ["salvage", text, "other.db"],
+    ):
+        result = embedq(*arguments)
+        assert result.exit_code
+        assert "s3cret" not in result.output

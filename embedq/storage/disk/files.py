@@ -155,9 +155,12 @@ def check_name(path: str | os.PathLike[str], role: str, argument: str) -> None:
     """Raise InvalidOption if the system cannot store a file there. `role` describes the file."""
     text = os.fspath(path)
     if problem := name_problem(text):
-        raise InvalidOption(
-            f"{role} {text!r}: {problem}", hint="choose another name", argument=argument
-        )
+        hint = "choose another name"
+        if not text.isprintable():
+            hint = "in Python, write the path with forward slashes or as a raw string"
+        elif text != text.strip(' "'):
+            hint = 'remove the quotes and spaces around it; in cmd.exe, write set "NAME=value"'
+        raise InvalidOption(f"{role} {text!r}: {problem}", hint=hint, argument=argument)
     if remedy := length_problem(text, _LONGEST_RUNTIME_SUFFIX):
         raise InvalidOption(f"{role} {text!r}: it is too long", hint=remedy, argument=argument)
 
