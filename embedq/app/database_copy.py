@@ -143,7 +143,7 @@ def _progress_tables(path: str) -> dict[bytes, Path]:
     if any(map(is_alive, tables.values())):
         raise StoreInUse(
             f"database {path} is in use by a client that is waiting for a host",
-            hint="stop all processes that use it, then repeat the command",
+            hint="stop all processes that use it, including dashboards, then repeat the command",
         )
     return tables
 

@@ -55,7 +55,7 @@ def test_missing_database(postgres, role):
 
 def test_role_without_create_needs_a_schema_of_its_own(postgres, role_url):
     url = f"{role_url}&schema=granted"
-    assert "CREATE SCHEMA" in error_of(StoreFailed, url).hint
+    assert "CREATE SCHEMA granted AUTHORIZATION limited" in error_of(StoreFailed, url).hint
     execute(postgres.url("postgres"), "CREATE SCHEMA granted AUTHORIZATION limited")
     with Broker(url) as broker:
         broker.queue("q").put(b"x")

@@ -24,13 +24,16 @@ if TYPE_CHECKING:
 
 _COLOURS: Final = {"damage": "red", "warning": "yellow", "note": "cyan"}
 _MAX_RANGES: Final = 10
+_AMCHECK: Final = "`{amcheck}`, after changing the URL's role to a superuser"
+_RESTORE: Final = (
+    "stop the application, rename the schema, and run `{restore}`; the role needs the CREATE "
+    "privilege on the database for that"
+)
 #: What to use instead of each command for a PostgreSQL store.
 _POSTGRES_HINTS: Final = {
-    "check": "run `{amcheck}` as a superuser, and `embedq doctor`",
-    "backup": "run `{dump}`; to restore the copy, stop the application, rename the schema, "
-    "and run `{restore}`",
-    "salvage": "find the damage with `{amcheck}`; to restore a backup, stop the application, "
-    "rename the schema, and run `{restore}`",
+    "check": f"run {_AMCHECK}, and `embedq doctor`",
+    "backup": f"run `{{dump}}`; to restore the copy, {_RESTORE}",
+    "salvage": f"find the damage with {_AMCHECK}; to restore a backup, {_RESTORE}",
 }
 
 

@@ -19,7 +19,7 @@ from embedq.errors import (
 from embedq.platform.shell import quote
 from embedq.platform.sockets import READABLE, new_poller
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
-from embedq.support.database_url import DatabaseUrl
+from embedq.support.database_url import DatabaseUrl, parse_url
 from embedq.support.extras import install_hint
 
 if TYPE_CHECKING:
@@ -42,12 +42,13 @@ _DEFAULTS: Final = {
     "tcp_user_timeout": str(SILENCE_S * 1000),
     "target_session_attrs": "read-write",
 }
-_LOGIN_HINT: Final = "check the role, and its password in the URL, PGPASSWORD or ~/.pgpass"
+_LOGIN_HINT: Final = "check the role, and its password in the URL, PGPASSWORD or the pgpass file"
 #: The hint by a part of the message, because libpq reports no error code for a failed connection.
 _PERMANENT_FAILURES: Final = {
     "authentication failed": _LOGIN_HINT,
     "no password supplied": _LOGIN_HINT,
     "does not exist": "correct the URL, or create what is missing with createdb or createuser",
+    "does not support SSL": "enable ssl on the server, or change sslmode in the URL",
     "pg_hba.conf": "allow this role and address in the server's pg_hba.conf",
     "permission denied for database": "use GRANT CONNECT ON DATABASE name TO role",
 }
@@ -63,7 +64,10 @@ _ERRORS: Final[dict[str, tuple[type[StorageError], str]]] = {
     "40": (StoreBusy, "retry the call"),
     "42501": (
         StoreFailed,
-        "connect as the schema's owner; to create one, use CREATE SCHEMA name AUTHORIZATION role",
+        (
+            "connect as the schema's owner; if it is missing, have the database's owner run "
+            "CREATE SCHEMA {schema} AUTHORIZATION {role}"
+        ),
     ),
     "42P01": (StoreFailed, "restore the schema, or check the URL"),
     "XX": (StoreFailed, "see the log of the PostgreSQL server"),
@@ -216,4 +220,6 @@ def translate(url: str, code: str, text: str) -> StorageError:
     """Return the error for a statement that the server has refused."""
     kind, hint = _ERRORS.get(code) or _ERRORS.get(code[:2]) or (StorageError, "")
     message = f"{url}: PostgreSQL refused the operation: {text} (SQLSTATE {code})"
+    user, at, _ = url.removeprefix("postgresql://").partition("/")[0].partition("@")
+    hint = hint.format(schema=parse_url(url).schema, role=user if at else "ROLE")
     return kind(message, hint=hint or "report this as an embedq bug")

@@ -120,7 +120,7 @@ def _identify(db: PostgresConnection) -> tuple[dict[str, Any], int]:
     if not schema.version_of(db):
         raise InvalidOption(
             f"the schema {db.schema!r} of {db.url} does not exist or is empty",
-            hint="check the URL, or put a message to create the schema",
+            hint="check the URL; a copy or the first put creates the schema",
             argument="path",
         )
     rows = db.execute("SELECT key,value,data,document FROM meta")
