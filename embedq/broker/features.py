@@ -42,6 +42,7 @@ class Feature(Enum):
     SPARK_QUERIES = "start offsets and query ids of Spark streams"
     STEP_HISTORY = "recording the history of steps"
     SUCCESSORS = "claiming several messages of an ordering key"
+    TURNS = "first(), several open waits and the order of outcomes"
     UNIQUE_UNTIL_START = "unique keys that are released when a job starts"
     WORKFLOWS = "gather(), wait_for(), sleep() and signals"
 

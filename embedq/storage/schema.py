@@ -401,7 +401,7 @@ CREATE TABLE job_signature (
 ) WITHOUT ROWID;
 """
 
-#: The additions of release 0.4.0. A file of version 3 or 4 gains all additions that it lacks.
+#: The additions of release 0.4.0.
 _VERSION_4 = """
 -- The number of steps and waits that the run had reached before this wait.
 ALTER TABLE job_wait ADD COLUMN position INTEGER;
@@ -439,6 +439,24 @@ CREATE TABLE job_state (
   cleanup       TEXT,                      -- requested, raised, continuation or finished
   cause         BLOB                       -- JSON: what failed the latest attempt
 );
+"""
+
+#: The additions of release 0.5.0. A file of version 4 or 5 gains all additions that it lacks.
+_VERSION_5 = """
+-- The order in which an async job received its outcomes; see embedq.jobs.turns.
+ALTER TABLE job_step ADD COLUMN turn INTEGER;
+ALTER TABLE job_step_error ADD COLUMN turn INTEGER;
+ALTER TABLE job_wait ADD COLUMN turn INTEGER;
+-- Orders the concurrent waits of a job that end in the same millisecond.
+ALTER TABLE job_wait ADD COLUMN end_order INTEGER;
+-- 1: the job no longer awaits it.
+ALTER TABLE job_wait ADD COLUMN abandoned INTEGER NOT NULL DEFAULT 0;
+-- JSON: the signals of `first`, which is a gather that ends with one signal or child.
+ALTER TABLE job_wait ADD COLUMN signals TEXT;
+-- JSON: that signal or child.
+ALTER TABLE job_wait ADD COLUMN winner TEXT;
+-- JSON: the attempt numbers that the job's code has read before its waits.
+ALTER TABLE job_state ADD COLUMN attempts BLOB;
 """
 
 
@@ -516,11 +534,18 @@ class _Version3(_Additions):
 Migration = Script | Callable[["sqlite_utils.Database"], None]
 
 _THIRD = _Version3(_JOBS + _VERSION_3)
-_LATEST = _Additions(_JOBS + _VERSION_3 + _VERSION_4)
+_FOURTH = _Additions(_JOBS + _VERSION_3 + _VERSION_4)
+_LATEST = _Additions(_JOBS + _VERSION_3 + _VERSION_4 + _VERSION_5)
 _ADDITIONS = tuple(map(Addition.parse, _LATEST.statements()))
 
 #: Entry n migrates from version n to n + 1. Never edit a released migration.
-MIGRATIONS: tuple[Migration, ...] = (Script(_VERSION_1), Script(_VERSION_2), _THIRD, _LATEST)
+MIGRATIONS: tuple[Migration, ...] = (
+    Script(_VERSION_1),
+    Script(_VERSION_2),
+    _THIRD,
+    _FOURTH,
+    _LATEST,
+)
 
 #: The current format version.
 VERSION = len(MIGRATIONS)

@@ -25,7 +25,7 @@ from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.job_failures import move_failures, record_failure
 from embedq.storage.ops.jobs import record_redrive
 from embedq.storage.ops.messages import DEDUP_FIND, DEDUP_SET, delete_messages, delete_settled
-from embedq.storage.ops.workflows import redrive_workflow
+from embedq.storage.ops.reopening import redrive_workflow
 from embedq.storage.read import jobs as job_queries, queries
 from embedq.storage.rows import REDRIVEN_FROM, DeadRow, DeliveryRow, Row, Stored
 

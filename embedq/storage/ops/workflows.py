@@ -12,8 +12,7 @@ import msgspec
 
 from embedq.errors import UsageError
 from embedq.storage import statements as sql
-from embedq.storage.database import Connection
-from embedq.storage.dialect import EMPTY_BLOB, ENUMERATED, lookup, replace
+from embedq.storage.dialect import EMPTY_BLOB, ENUMERATED, replace
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.deliveries import postpone
 from embedq.storage.ops.messages import PutRows
@@ -24,9 +23,9 @@ from embedq.storage.read import (
     workflows as workflow_queries,
 )
 from embedq.storage.read.workflows import StoredWaitKind
-from embedq.storage.rows import SUSPENDED, DeadRow
+from embedq.storage.rows import SUSPENDED
 
-_NO_OUTCOME = f"state=NULL,crc=0,result={EMPTY_BLOB}"
+NO_OUTCOME = f"state=NULL,crc=0,result={EMPTY_BLOB}"
 _ADD_CHILDREN = replace(
     "job_child",
     "wait,position",
@@ -173,7 +172,7 @@ class LinkChildren(Op, msgspec.Struct):
                 raise self._deadlock("unique_key or dedup_key")
             tx.execute(
                 "INSERT INTO job_child(wait,position,seq,owned) VALUES (?,?,?,FALSE) "
-                f"ON CONFLICT(wait,position) DO UPDATE SET {_NO_OUTCOME},"
+                f"ON CONFLICT(wait,position) DO UPDATE SET {NO_OUTCOME},"
                 "owned=job_child.owned AND job_child.seq=excluded.seq,seq=excluded.seq",
                 (wait, position, child),
             )
@@ -255,36 +254,3 @@ class ForgetCancellations(Op, msgspec.Struct):
             tx.execute(
                 f"DELETE FROM job_cancellation WHERE seq IN ({sql.placeholders(size)})", part
             )
-
-
-def redrive_workflow(db: Connection, letter: DeadRow, seq: int) -> None:
-    """Update the parents and the journal of a dead letter that is now the message `seq`."""
-    for wait, parent, state, position in db.execute(
-        "SELECT w.id,w.seq,w.state,c.position FROM job_child c "
-        f"{lookup('job_wait w', 'w.id=c.wait')} WHERE c.seq=? AND c.state='failed'",
-        (letter.seq,),
-    ).fetchall():
-        # A parent that has continued past the failure must see it again when it is resumed.
-        if state in {"open", "repeat"} or reopening.reopens(db, parent, wait):
-            db.execute(
-                f"UPDATE job_child SET {_NO_OUTCOME} WHERE wait=? AND position=?",
-                (wait, position),
-            )
-            db.execute("UPDATE job_wait SET failed=failed-1 WHERE id=?", (wait,))
-    db.execute("UPDATE job_child SET seq=? WHERE seq=?", (seq, letter.seq))
-    if not journal.has_entries(db, seq):
-        return
-    waits, steps = reopening.plan(db, seq, letter)
-    for each in waits:
-        if each.kind == "gather":
-            db.execute("UPDATE job_wait SET state='repeat',deadline=NULL WHERE id=?", (each.id,))
-        else:
-            db.execute("DELETE FROM job_wait WHERE id=?", (each.id,))
-    for step in steps:
-        db.execute(
-            "UPDATE job_step_error SET state='discarded' WHERE seq=? AND name=? AND number=?",
-            (seq, *step),
-        )
-    db.execute("UPDATE job_state SET cause=NULL WHERE seq=?", (seq,))
-    # A job that was stopped for the changing names of a gather can continue with another name.
-    db.execute("UPDATE job_wait SET position=NULL WHERE seq=? AND kind='gather'", (seq,))

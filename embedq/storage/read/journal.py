@@ -165,7 +165,7 @@ def _waits(db: Connection, seq: int) -> tuple[list[WaitRecord], dict[int, list[b
         "LEFT JOIN job_signal s ON s.seq=:seq AND s.name=w.name ORDER BY w.id",
         {"seq": seq, "value": _VALUE_BYTES},
     ).fetchall():
-        wait = WaitRecord(*columns)
+        wait = workflows.wait_record(columns)
         if wait.kind == "signal" and wait.state == "done":
             if remaining > 0 and isinstance(value, bytes) and crc32(value) == crc:
                 wait.value = value

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Sequence
 from itertools import accumulate
-from typing import Final, Literal
+from typing import Any, Final, Literal
 from zlib import crc32
 
 import msgspec
@@ -24,7 +25,7 @@ StoredWaitKind = Literal[WaitKind, "backoff"]
 
 WAIT_COLUMNS: Final = (
     "id,name,CASE kind WHEN 'backoff' THEN 'sleep' ELSE kind END,state,started,deadline,finished,"
-    "total,succeeded,failed,digest,position"
+    "total,succeeded,failed,digest,position,kind='backoff',signals,winner,turn,abandoned"
 )
 #: The children and result bytes of one `ChildPage`.
 _PAGE_CHILDREN: Final = 20_000
@@ -37,8 +38,15 @@ _CHILD_RANGE: Final = (
 )
 
 
+class Winner(msgspec.Struct, frozen=True):
+    """What has ended a `first`: the name of a signal, or the index of a call."""
+
+    key: str | int
+    failed: bool = False
+
+
 class WaitRecord(msgspec.Struct):
-    """A call of `gather`, `wait_for` or `sleep`. `value` is the signal that ended the wait."""
+    """A call of `gather`, `wait_for`, `sleep` or `first`. `value` is the signal that ended it."""
 
     id: int
     name: str
@@ -53,8 +61,27 @@ class WaitRecord(msgspec.Struct):
     digest: str = ""
     position: int | None = None
     value: bytes | None = None
-    #: Whether a sleep precedes the retry of a step. Only `last_wait` sets it.
+    #: Whether a sleep precedes the retry of a step.
     is_backoff: bool = False
+    #: Not None for `first`. Its kind is "gather", which earlier releases can decode.
+    signals: list[str] | None = None
+    winner: Winner | None = None
+    turn: int | None = None
+    abandoned: bool = False
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the wait has timed out, or lacks the result of a child that it needs."""
+        if self.winner is not None:
+            return self.winner.failed
+        return self.state == "timeout" or self.succeeded < self.total
+
+    @property
+    def signal(self) -> str | None:
+        """The name of the signal that has ended the wait, or None."""
+        if self.winner is not None and isinstance(self.winner.key, str):
+            return self.winner.key
+        return self.name if (self.kind, self.state) == ("signal", "done") else None
 
 
 class SignalRecord(msgspec.Struct, frozen=True):
@@ -85,27 +112,40 @@ class ChildPage(msgspec.Struct, frozen=True):
     failed: dict[int, int]
 
 
+def wait_record(row: Sequence[Any]) -> WaitRecord:
+    """Convert a row of `WAIT_COLUMNS`."""
+    *columns, is_backoff, signals, winner, turn, abandoned = row
+    wait = WaitRecord(*columns)
+    wait.is_backoff, wait.turn, wait.abandoned = bool(is_backoff), turn, bool(abandoned)
+    if signals is not None:
+        wait.signals = msgspec.json.decode(signals)
+        wait.winner = msgspec.json.decode(winner, type=Winner) if winner else None
+    return wait
+
+
 def get_wait(db: Connection, seq: int, name: str) -> WaitRecord | None:
     """Return a wait with its signal, or None if the job has not reached it."""
     query = f"SELECT {WAIT_COLUMNS} FROM job_wait WHERE seq=? AND name=?"
     row = db.execute(query, (seq, name)).fetchone()
     if row is None:
         return None
-    wait = WaitRecord(*row)
-    if wait.kind == "signal" and wait.state == "done":
-        wait.value = get_signal(db, seq, name)
+    wait = wait_record(row)
+    if wait.signal is not None:
+        wait.value = get_signal(db, seq, wait.signal)
     return wait
+
+
+def open_waits(db: Connection, seq: int) -> list[WaitRecord]:
+    """Return the waits that a job awaits, oldest first."""
+    query = f"SELECT {WAIT_COLUMNS} FROM job_wait WHERE seq=? AND state='open' AND abandoned=0"
+    return list(map(wait_record, db.execute(f"{query} ORDER BY {SORTED_ID}", (seq,)).fetchall()))
 
 
 def last_wait(db: Connection, seq: int) -> WaitRecord | None:
     """Return the wait that a job reached last. A redrive can reopen an earlier one."""
-    query = f"SELECT {WAIT_COLUMNS},kind FROM job_wait WHERE seq=? AND name<>''"
+    query = f"SELECT {WAIT_COLUMNS} FROM job_wait WHERE seq=? AND name<>''"
     row = db.execute(f"{query} ORDER BY state='open' DESC,id DESC LIMIT 1", (seq,)).fetchone()
-    if row is None:
-        return None
-    wait = WaitRecord(*row[:-1])
-    wait.is_backoff = row[-1] == "backoff"
-    return wait
+    return None if row is None else wait_record(row)
 
 
 def has_step_after(db: Connection, wait: int) -> bool:
@@ -125,7 +165,7 @@ def last_unsuccessful_wait(db: Connection, seq: int, state: WaitState) -> WaitRe
         f"AND (state='timeout' OR succeeded<total) ORDER BY {SORTED_ID} DESC LIMIT 1"
     )
     row = db.execute(query, (seq, state)).fetchone()
-    return None if row is None else WaitRecord(*row)
+    return None if row is None else wait_record(row)
 
 
 def finished_waits(db: Connection, seq: int) -> list[tuple[str, int]]:
