@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 from msgspec.structs import replace
 
@@ -221,12 +221,15 @@ class StepCall:
             self._is_in_history = waits.has_history
         self._started = backend.monotonic()
 
+    def _refuse(self, reason: str) -> NoReturn:
+        self._waits.refuse(UsageError(f"cannot replay the error of step {self._name!r}: {reason}"))
+
     def _replayed(self, stored: StepError) -> BaseException | _Cancelled:
         if stored.state == "interrupted":
             self._waits.journal.save_caught_errors()
             return self._waits.cancelled()
         try:
-            error, missing = decode_error(stored.error)
+            error = decode_error(stored.error, self._refuse)
         except (ValueError, LookupError, TypeError):
             self._waits.refuse(
                 InvalidPayload(
@@ -238,16 +241,10 @@ class StepCall:
             )
         if not isinstance(error, Exception):
             return _Cancelled(stored)
-        note, is_exact = f"step {self._name!r} raised this error in an earlier run", not missing
-        if missing:
-            note += f" as {missing}, which is not defined; keep that name as an alias of its class"
-            _log.warning(
-                "job %s gets a %s, because %s", self._delivery.id, type(error).__name__, note
-            )
         with suppress(Exception):  # its class may forbid new attributes
-            error.add_note(note)
+            error.add_note(f"step {self._name!r} raised this error in an earlier run")
         kind: Any = stored.state
-        self._waits.journal.note_failure(error, kind, self._name, stored.number, is_exact=is_exact)
+        self._waits.journal.note_failure(error, kind, self._name, stored.number, is_exact=True)
         return self._waits.permanent(error) if kind == "final" else error
 
     def _call(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:

@@ -15,7 +15,7 @@ from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
 from itertools import islice
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, NoReturn, TypeVar, cast
 from uuid import UUID
 
 import msgspec
@@ -56,12 +56,16 @@ def encode_error(error: BaseException) -> bytes:
     return msgspec.json.encode(_Encoder().error(error, 0))
 
 
-def decode_error(data: bytes) -> tuple[BaseException, str | None]:
-    """Return a stored exception, and the name of its class if only a base class was found."""
+def decode_error(data: bytes, refuse: Callable[[str], NoReturn]) -> BaseException:
+    """Return a stored exception. Damaged data raises ValueError, LookupError or TypeError.
+
+    `refuse` is called with the reason, now or when the job reads a part that was not stored.
+    """
     stored = msgspec.json.decode(data)
-    error, (module, name) = _error(stored), stored["class"][0]
-    is_exact = isinstance(error, tuple(_classes(BaseException, module, name)))
-    return error, None if is_exact else f"{module}.{name}"
+    module, name = stored["class"][0]
+    if not _classes(BaseException, module, name) and module in sys.modules and "<" not in name:
+        refuse(f"its class {module}.{name} is not defined; keep that name as an alias of the class")
+    return _error(stored)  # type: ignore[no-any-return]
 
 
 class _Encoder:

@@ -67,9 +67,7 @@ def raised(function, *args):
 
 
 def again(error):
-    rebuilt, missing = decode_error(encode_error(error))
-    assert missing is None
-    return rebuilt
+    return decode_error(encode_error(error), pytest.fail)
 
 
 ERRORS = {
@@ -186,14 +184,15 @@ def test_missing_class_becomes_its_base_and_no_unknown_package_is_imported(tmp_p
     (tmp_path / "not_imported.py").write_text("class KeywordError(Exception): pass")
     monkeypatch.syspath_prepend(tmp_path)
     error = type("KeywordError", (KeyError,), {"__module__": "elsewhere"})("text")
-    rebuilt, missing = decode_error(encode_error(error).replace(b"elsewhere", b"not_imported"))
-    assert (type(rebuilt), missing) == (KeyError, "not_imported.KeywordError")
+    rebuilt = decode_error(encode_error(error).replace(b"elsewhere", b"not_imported"), pytest.fail)
+    assert type(rebuilt) is KeyError
     assert "not_imported" not in sys.modules
 
 
 def test_stored_name_of_a_function_is_not_called():
     data = encode_error(ValueError("1")).replace(b'"builtins","ValueError"', b'"sys","exit"')
-    assert type(decode_error(data)[0]) is Exception
+    with pytest.raises(pytest.fail.Exception, match="alias"):
+        decode_error(data, pytest.fail)
 
 
 def test_size_is_bounded():
