@@ -37,7 +37,7 @@ API: Final = """
     embedq.app.worker_info:WorkerInfo embedq.app.worker_info:RunningJob
     embedq:Job embedq:JobCall embedq:JobHandle embedq:JobStatus embedq.jobs.registry:Jobs
     embedq.jobs.status:ScheduleStatus embedq:step embedq:current_job
-    embedq:gather embedq:wait_for embedq:sleep embedq:continue_as
+    embedq:gather embedq:wait_for embedq:sleep embedq:first embedq:continue_as
     embedq.jobs.context:JobContext embedq:Outbox embedq:OutboxStatus
     embedq.testing:Sandbox embedq.web:app embedq.web:wsgi_app
 """.split()
@@ -47,7 +47,8 @@ _INTERNAL: Final = """
     add_consumer bind_spark close_at_exit count dispositions index open_node override put_options
     stored_max_attempts forked_in_child Job.encode Job.limit_key_of Jobs.add Jobs.add_schedule
     Jobs.child_drafts Jobs.compute_keys Jobs.declared Jobs.put Job.result_codec
-    Job.overridden_options JobContext.is_suspending JobContext.waits Broker.loop
+    Job.overridden_options JobContext.is_suspending JobContext.waits JobContext.scheduler
+    JobContext.is_main_task Broker.loop
 """.split()
 
 

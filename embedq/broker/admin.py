@@ -69,7 +69,7 @@ from embedq.errors import InvalidOption
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import EndStep, MarkJobQueue, SaveJobSignatures, SaveProgress, SaveStep
 from embedq.storage.ops.jobs import SaveLateStep
-from embedq.storage.ops.journal import SaveCause
+from embedq.storage.ops.journal import SaveCause, SaveObservations, SaveStepErrors
 from embedq.storage.ops.redaction import AddRedactionRules, ClearRedactionRules
 from embedq.storage.read import (
     browse,
@@ -554,16 +554,35 @@ class Admin:
         return self._engine.reader.read(job_queries.first_seq, seq)
 
     @requires(Feature.JOURNAL)
-    def job_journal(self, seq: int) -> journal.StoredJournal:
+    def job_journal(self, seq: int, *, with_order: bool = False) -> journal.StoredJournal:
         """Return the stored outcomes of a job's steps and waits."""
-        return self._engine.reader.read(journal.load, seq, self._engine.now_ms())
+        now = self._engine.now_ms()
+        return self._engine.reader.read(journal.load, seq, now, with_order=with_order)
+
+    @requires(Feature.TURNS)
+    def job_step_error(self, seq: int, name: str, number: int) -> bytes:
+        """Return the exception of a step, which the journal has omitted."""
+        return self._engine.reader.read(journal.step_error, seq, name, number)
+
+    @requires(Feature.TURNS)
+    def job_save_observations(
+        self,
+        queue: str,
+        seq: int,
+        token: int,
+        turns: list[journal.Turn],
+        attempts: dict[str, int] | None,
+    ) -> None:
+        """Store the order of outcomes, and the attempts that a job has read. Raises StaleLease."""
+        op = SaveObservations(seq, turns, attempts)
+        job_tasks.commit_fenced(self._engine, queue, seq, token, op)
 
     @requires(Feature.JOURNAL)
     def job_save_step_errors(
         self, queue: str, seq: int, token: int, errors: list[journal.StepError]
     ) -> None:
         """Store errors of steps. Raises StaleLease."""
-        job_tasks.save_step_errors(self._engine, queue, seq, token, errors)
+        job_tasks.commit_fenced(self._engine, queue, seq, token, SaveStepErrors(seq, errors))
 
     @requires(Feature.JOURNAL)
     def job_save_cause(self, queue: str, seq: int, token: int, cause: journal.Cause) -> None:
@@ -590,20 +609,33 @@ class Admin:
         return self._engine.store.query(lambda db: job_queries.step_result(db, seq, name))
 
     @requires(Feature.JOBS)
-    def job_save_step(
-        self, queue: str, seq: int, token: int, name: str, result: bytes, run_ms: int | None = None
+    def job_save_step(  # noqa: PLR0917
+        self,
+        queue: str,
+        seq: int,
+        token: int,
+        name: str,
+        result: bytes,
+        run_ms: int | None = None,
+        turn: int | None = None,
     ) -> None:
         """Store a step's result. Raises StaleLease unless `token` is the job's current lease."""
-        op = SaveStep(seq, name, self._engine.now_ms(), result, run_ms)
+        op = SaveStep(seq, name, self._engine.now_ms(), result, run_ms, turn)
         job_tasks.commit_fenced(self._engine, queue, seq, token, op)
 
     @requires(Feature.LATE_STEPS)
     def job_save_late_step(
-        self, seq: int, attempt: int, name: str, result: bytes, continuations: int = 0
+        self,
+        seq: int,
+        attempt: int,
+        name: str,
+        result: bytes,
+        continuations: int = 0,
+        turn: int | None = None,
     ) -> None:
         """Store the result of a failed attempt's step, unless another attempt has started."""
         op = SaveLateStep(
-            SaveStep(seq, name, self._engine.now_ms(), result), attempt, continuations
+            SaveStep(seq, name, self._engine.now_ms(), result, turn=turn), attempt, continuations
         )
         self._engine.writer.run(StoreOnlyTask(op))
 
@@ -641,6 +673,24 @@ class Admin:
     ) -> None:
         """Store a wait with its children and end the job's lease. Raises StaleLease."""
         suspension.suspend(self._engine, queue, seq, token, request, children)
+
+    @requires(Feature.TURNS)
+    def job_open_waits(
+        self,
+        queue: str,
+        seq: int,
+        token: int,
+        waits: list[suspension.Opening],
+        abandoned: list[str],
+        suspends: bool,  # noqa: FBT001
+    ) -> None:
+        """Like `job_suspend`, for several waits. Unless it `suspends`, the job keeps running."""
+        suspension.open_waits(self._engine, queue, seq, token, waits, abandoned, suspends=suspends)
+
+    @requires(Feature.TURNS)
+    def job_ended_waits(self, seq: int, nested: list[str]) -> suspension.EndedWaits:
+        """Return the ended waits of a running job that await their turn, or are in `nested`."""
+        return self._engine.reader.read(suspension.ended_waits, seq, nested)
 
     @requires(Feature.WORKFLOWS)
     def job_child_results(self, wait: int, start: int) -> workflows.ChildPage:

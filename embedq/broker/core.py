@@ -14,6 +14,7 @@ from embedq.broker.prefetched import Prefetched
 from embedq.broker.recalls import Recalls
 from embedq.broker.redaction import Redact
 from embedq.broker.state import GroupState, Lease, QueueState
+from embedq.clock import Clock
 from embedq.errors import InvalidOption, short_repr
 from embedq.events import Events
 from embedq.ids import MessageIds
@@ -98,6 +99,7 @@ class Core(Protocol):
     process_registry: ProcessRegistry
     metrics_registry: MetricsRegistry
     pending_releases: PendingReleases
+    clock: Clock
     monotonic: Callable[[], float]
     opened_at: float
     #: Number of messages that one refill reads from the store.

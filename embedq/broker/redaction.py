@@ -7,8 +7,6 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Final
 
-import msgspec
-
 from embedq.errors import InvalidOption, short_repr
 from embedq.limits import LIMITS, Limits
 from embedq.message import ErrorInfo
@@ -84,19 +82,3 @@ def encode_error(
         return encoded
     limit = limits.error_bytes
     return ErrorInfo.capped(error.type, error.message, error.traceback, limit=limit).encode()
-
-
-def redact_json(data: bytes, redact: Redact | None) -> bytes:
-    """Redact the strings in the stored error of a step, except for the names of its classes."""
-    if redact is None:
-        return data
-    hide = safe_redactor(redact)
-
-    def walk(value: object) -> object:
-        if isinstance(value, dict):
-            return {key: each if key == "class" else walk(each) for key, each in value.items()}
-        if isinstance(value, list):
-            return list(map(walk, value))
-        return hide(value) if isinstance(value, str) else value
-
-    return msgspec.json.encode(walk(msgspec.json.decode(data)))

@@ -25,6 +25,7 @@ class JobRouter:
     ) -> None:
         self.uses_loop = any(map(_runs_on_loop, members))
         self._signature = spec.signature
+        self._redactor = spec.redactor
         self._jobs = jobs
         self._routes: dict[AnyJob, Route] = {}
 
@@ -48,7 +49,9 @@ class JobRouter:
 
     def _make_route(self, job: AnyJob) -> Route:
         is_async = self._signature.is_async or _runs_on_loop(job)
-        call = make_handler(self._jobs, is_async=True) if is_async else self._signature.call
+        call = self._signature.call
+        if is_async:
+            call = make_handler(self._jobs, self._redactor, is_async=True)
         retry = job.retry or RetryPolicy()
         return Route(call, is_async, job.timeout, retry, strict_timeout=True, job=job.name)
 
@@ -69,8 +72,9 @@ def consumer_spec(
         for job in members:
             reference_to(job.function, queue, JOB_GROUP, job.name)
     policy = members[0].retry
-    spec = make_spec(
-        make_handler(jobs, is_async=all(job.is_async for job in members)),
+    is_async = all(job.is_async for job in members)
+    spec: ConsumerSpec = make_spec(
+        make_handler(jobs, lambda body: spec.redactor(body), is_async=is_async),  # noqa: PLW0108
         queue=queue,
         group=JOB_GROUP,
         name=queue if any(job.name == queue for job in members) else f"{queue} jobs",

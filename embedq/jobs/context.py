@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, cast
 
-from embedq.broker.async_variant import async_variant
 from embedq.broker.delivery import CancelToken, Delivery
 from embedq.broker.encoding import truncate_text
 from embedq.broker.features import Feature
@@ -29,8 +29,13 @@ from embedq.storage.rows import REDRIVEN_FROM
 if TYPE_CHECKING:
     from asyncio import Task
 
+    from embedq.jobs.task_scheduler import TaskScheduler
+    from embedq.jobs.unscheduled import Unscheduled
+
 P = ParamSpec("P")
 R = TypeVar("R")
+#: Returns a function that hides the secret arguments of a call in a text.
+Redactor = Callable[[bytes], Callable[[str], str]]
 _LEASE_CHECK_S: Final = 0.1
 
 
@@ -65,10 +70,16 @@ class _LeaseCancelToken(CancelToken):
 class JobContext:
     """The running attempt of a job. Outside a job, it has no id and stores nothing."""
 
-    __slots__ = ("_delivery", "_id", "_used", "job", "task", "used_waits")
+    __slots__ = ("_delivery", "_id", "_redactor", "_used", "job", "task", "used_waits")
 
-    def __init__(self, delivery: Delivery[Any] | None, job: object = None) -> None:
+    def __init__(
+        self,
+        delivery: Delivery[Any] | None,
+        job: object = None,
+        redactor: Redactor = lambda _: str,
+    ) -> None:
         self._delivery = delivery
+        self._redactor = redactor
         self._id: str | None = None
         self._used: set[str] = set()
         # These attributes are not a public API.
@@ -79,11 +90,29 @@ class JobContext:
     @property
     def waits(self) -> Waits:
         """The state of the steps and waits in this run. It is not a public API."""
-        assert self._delivery is not None  # noqa: S101  # `CURRENT_JOB` has only running jobs
+        delivery = self._delivery
+        assert delivery is not None  # noqa: S101  # `CURRENT_JOB` has only running jobs
         if self.used_waits is None:
-            waits = Waits(self._delivery, self._used)
+            waits = Waits(
+                delivery,
+                self._used,
+                lambda text: self._redactor(delivery.lease.message.body)(text),  # noqa: PLW0108
+                is_async=self.task is not None or getattr(self.job, "is_async", False),
+            )
             self.used_waits = self.used_waits or waits  # type: ignore[redundant-expr]  # threads
         return self.used_waits
+
+    def is_main_task(self) -> bool:
+        """Return whether the caller is the task of an async job. It is not a public API."""
+        import asyncio  # noqa: PLC0415  # lazy import
+
+        return asyncio.current_task() is self.task
+
+    def scheduler(self) -> TaskScheduler | Unscheduled:
+        """Return the scheduler for the running event loop. It is not a public API."""
+        from embedq.jobs.async_steps import scheduler_for  # noqa: PLC0415  # it imports asyncio
+
+        return scheduler_for(self.waits, self.task)
 
     @property
     def is_suspending(self) -> bool:
@@ -103,8 +132,8 @@ class JobContext:
 
     @property
     def attempt(self) -> int:
-        """The attempt number, starting at 1."""
-        return 1 if self._delivery is None else self._delivery.attempt
+        """The attempt number, starting at 1. Replayed code gets the number that it got before."""
+        return 1 if self._delivery is None else self.waits.attempt
 
     @property
     def cancelled(self) -> CancelToken:
@@ -136,7 +165,14 @@ class JobContext:
                 self._delivery.cancelled.note_interruption()
                 raise
 
-    aprogress = async_variant(progress)
+    async def aprogress(self, done: float, total: float | None = None, message: str = "") -> None:
+        """Async variant of `progress`."""
+        import asyncio  # noqa: PLC0415  # lazy import
+
+        report = partial(self.progress, done, total, message)
+        if self._delivery is None:
+            return report()
+        return await asyncio.shield(self.scheduler().call(report))
 
     def step(self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Like `embedq.step`, but also usable from threads that the job starts."""
@@ -175,12 +211,14 @@ async def _astep(
     _check_function(name, function)
     if context._delivery is not None:  # noqa: SLF001
         waits = context.waits
-        if policy is not None:
-            async with waits.overlaps.awaiting(name):  # its backoff is a wait
-                return await StepCall(waits, name, function, policy).arun(args, kwargs)
-        if (value := replay_step(waits, name, function)) is not MISSING:
-            return value
-        return await StepCall(waits, name, function, None).arun(args, kwargs)
+        if policy is None and context.is_main_task():
+            value = replay_step(waits, name, function)
+            if value is not MISSING:
+                return value
+        from embedq.jobs.async_steps import AsyncStepCall  # noqa: PLC0415  # it imports asyncio
+
+        call = AsyncStepCall(waits, context.scheduler(), name, function, policy)
+        return await call.arun(args, kwargs)
     with _outside_a_job(context, name):
         value = function(*args, **kwargs)
         return _as_stored(name, function, await value if inspect.isawaitable(value) else value)
@@ -324,8 +362,9 @@ def step(name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwar
         The stored result, decoded by the function's return annotation.
 
     Raises:
-        Reject: The result cannot be encoded as JSON or exceeds 1 MiB. This fails the job without a
-            retry. Outside a job, the error is `InvalidPayload`.
+        InvalidPayload: Outside a job, the result cannot be encoded as JSON or exceeds 1 MiB. In a
+            job, such a result makes the job a dead letter, whatever it catches.
+        JobCancelled: The job was cancelled with cleanup before this run.
         StaleLease: This attempt was cancelled or has timed out.
         UsageError: The job has already used this name.
     """

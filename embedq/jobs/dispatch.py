@@ -10,8 +10,9 @@ from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import AckWithResult
 from embedq.decisions import DeliveryOutcome, Reject, Retry
 from embedq.errors import InvalidPayload, StaleLease, UnknownJob, short_repr
+from embedq.jobs import run_end
 from embedq.jobs.codec import Call, parse_call
-from embedq.jobs.context import CURRENT_JOB, JobContext
+from embedq.jobs.context import CURRENT_JOB, JobContext, Redactor
 from embedq.jobs.job import AnyJob
 from embedq.jobs.naming import is_same_function
 from embedq.workers.outcomes import PermanentFailure
@@ -20,14 +21,16 @@ from embedq.workers.outcomes import PermanentFailure
 UNKNOWN_JOB_DELAY_S: Final = 60.0
 
 
-def make_handler(jobs: Mapping[str, AnyJob], *, is_async: bool) -> Callable[..., object]:
+def make_handler(
+    jobs: Mapping[str, AnyJob], redactor: Redactor, *, is_async: bool
+) -> Callable[..., object]:
     """Return a `def` or `async def` handler that can run all `jobs`."""
 
     def run(body: bytes, delivery: Delivery[bytes], spark: object = None) -> object:
-        return _run(jobs, body, delivery, spark)
+        return _run(jobs, redactor, body, delivery, spark)
 
     async def arun(body: bytes, delivery: Delivery[bytes]) -> object:
-        return await _arun(jobs, body, delivery)
+        return await _arun(jobs, redactor, body, delivery)
 
     handler: Callable[..., object] = arun if is_async else run
     # With a fixed name, each new consumer of the queue replaces the previous one, and a worker
@@ -37,14 +40,18 @@ def make_handler(jobs: Mapping[str, AnyJob], *, is_async: bool) -> Callable[...,
 
 
 def _run(
-    jobs: Mapping[str, AnyJob], body: bytes, delivery: Delivery[bytes], spark: object = None
+    jobs: Mapping[str, AnyJob],
+    redactor: Redactor,
+    body: bytes,
+    delivery: Delivery[bytes],
+    spark: object = None,
 ) -> object:
     job, function, args, kwargs = _decode(jobs, body)
     if job.takes_spark:
         job.bind_spark(spark, args, kwargs)
     backend = delivery.backend
     started_ms, started = backend.now_ms(), backend.monotonic()
-    context, value = JobContext(delivery, job), None
+    context, value = JobContext(delivery, job, redactor), None
     token = CURRENT_JOB.set(context)
     try:
         value = function(*args, **kwargs)
@@ -55,40 +62,41 @@ def _run(
     except BaseException as error:
         if (waits := context.used_waits) is None:
             raise
-        if not waits.is_ending(error):
+        if not run_end.is_ending(waits, error):
             if isinstance(error, Exception):
-                waits.fail(error)
+                run_end.fail(waits, error)
             raise
     finally:
         CURRENT_JOB.reset(token)
-    if (waits := context.used_waits) is not None and waits.ends_delivery:
-        waits.end_delivery()
+    if (waits := context.used_waits) is not None and run_end.ends_delivery(waits):
+        run_end.end_delivery(waits)
         return None
     return _disposition(job, delivery, value, started_ms, backend.monotonic() - started)
 
 
-async def _arun(jobs: Mapping[str, AnyJob], body: bytes, delivery: Delivery[bytes]) -> object:
+async def _arun(
+    jobs: Mapping[str, AnyJob], redactor: Redactor, body: bytes, delivery: Delivery[bytes]
+) -> object:
     import asyncio  # noqa: PLC0415  # lazy import
 
     job, function, args, kwargs = _decode(jobs, body)
     if not job.is_async:
-        return await asyncio.to_thread(_run, jobs, body, delivery)
+        return await asyncio.to_thread(_run, jobs, redactor, body, delivery)
     backend = delivery.backend
     started_ms, started = backend.now_ms(), backend.monotonic()
-    context, value = JobContext(delivery, job), None
+    context, value = JobContext(delivery, job, redactor), None
     CURRENT_JOB.set(context)  # the task has its own context
-    context.task = asyncio.current_task()
     try:
-        value = await function(*args, **kwargs)
+        value = await _as_main_task(context, function(*args, **kwargs))
     except BaseException as error:
         if (waits := context.used_waits) is None:
             raise
-        if not waits.is_ending(error):
+        if not run_end.is_ending(waits, error):
             if isinstance(error, Exception):
-                await asyncio.to_thread(waits.fail, error)
+                await asyncio.to_thread(run_end.fail, waits, error)
             raise
-    if (waits := context.used_waits) is not None and waits.ends_delivery:
-        await asyncio.to_thread(waits.end_delivery)
+    if (waits := context.used_waits) is not None and run_end.ends_delivery(waits):
+        await asyncio.to_thread(run_end.end_delivery, waits)
         return None
     return _disposition(job, delivery, value, started_ms, backend.monotonic() - started)
 
@@ -97,7 +105,17 @@ async def _as_main_task(context: JobContext, call: Awaitable[object]) -> object:
     import asyncio  # noqa: PLC0415  # lazy import
 
     context.task = asyncio.current_task()
-    return await call
+    try:
+        value = await call
+    except GeneratorExit:  # the event loop has closed
+        raise
+    except BaseException as error:
+        if context.used_waits is not None and context.used_waits.scheduler is not None:
+            await context.used_waits.scheduler.finish(error)
+        raise
+    if context.used_waits is not None and context.used_waits.scheduler is not None:
+        await context.used_waits.scheduler.finish(None)
+    return value
 
 
 def _decode(

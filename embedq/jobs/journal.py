@@ -5,31 +5,35 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any, Final, Literal, NamedTuple
-
-from msgspec.structs import replace
 
 from embedq.broker.delivery import Delivery
 from embedq.broker.features import Feature
-from embedq.broker.redaction import redact_json
 from embedq.clock import SystemClock, to_ms
 from embedq.decisions import Retry
 from embedq.jobs.attempt import write_fenced
 from embedq.jobs.concurrency import RunningStep, error_identity
 from embedq.jobs.stored_errors import encode_error
+from embedq.jobs.turns import Turns
 from embedq.storage.read.journal import Cause, StepError, StoredJournal
+from embedq.storage.read.workflows import WaitRecord
+from embedq.support.locks import new_lock
 
 _log = logging.getLogger("embedq.jobs")
 
 #: A warning is logged when a journal reaches this number of entries.
 LONG_JOURNAL: Final = 1_000
+#: The errors and their bytes in one commit.
+_BATCH_ERRORS: Final = 100
+_BATCH_BYTES: Final = 4 << 20
 
 
 class Failure(NamedTuple):
     """An unsuccessful outcome that a run has met.
 
     `kind` is that of the wait, the state of a step's error, or "returned" for an error that a
-    gather has returned. `actions` and `waits` are the journal's counters at that time.
+    gather has returned. `actions`, `waits` and `sections` are the journal's counters at that time.
     """
 
     error: BaseException
@@ -38,20 +42,22 @@ class Failure(NamedTuple):
     number: int
     actions: int
     waits: int
-    #: For a replayed error: whether its class was found. It is None for any other.
-    is_exact: bool | None
+    sections: int
+    is_replayed: bool
 
 
 class Journal:
     """The stored outcomes of a job, which one request loads for the whole run."""
 
-    def __init__(self, delivery: Delivery[Any], started: float) -> None:
+    def __init__(self, delivery: Delivery[Any], started: float, *, is_async: bool) -> None:
         self._started = started
         self._delivery = delivery
         backend = delivery.backend
         self.is_supported = backend.supports(Feature.JOURNAL)
+        self.has_turns = backend.supports(Feature.TURNS)
         if self.is_supported:
-            stored = backend.admin.job_journal(delivery.seq)
+            with_order = is_async and self.has_turns
+            stored = backend.admin.job_journal(delivery.seq, with_order=with_order)
         else:
             names = backend.admin.job_steps(delivery.seq)
             stored = StoredJournal(backend.now_ms(), steps=names, results=[b""] * len(names))
@@ -61,19 +67,37 @@ class Journal:
         self.results = dict(zip(stored.steps, stored.results, strict=True))
         self.sleeps = set(stored.sleeps)
         self.waits = {wait.name: wait for wait in stored.waits}
-        #: The waits and the backoffs of steps that raise the job's cancellation.
-        self.interrupted = {each.name for each in stored.errors if each.state == "interrupted"}
+        #: The waits of an async job that had no outcome when the run started.
+        self.other_waits = {wait.name: wait for wait in stored.order.other_waits}
+        #: The waits that raise the job's cancellation.
+        self.interrupted = {n for n, w in self.other_waits.items() if w.state == "interrupted"}
         self.interrupted.update(filter(None, [stored.interrupted]))
+        #: The waits that resume the job when they end, or have done so.
+        self.awaited = {w.name for w in stored.order.other_waits if w.state == "open"}
+        self.awaited.update(wait.name for wait in stored.order.ended)
+        self.awaited -= {
+            w.name for w in (*stored.order.ended, *stored.order.other_waits) if w.abandoned
+        }
+        self.turns = Turns(stored.order)
+        #: Whether several tasks of the job have used steps or waits, so that outcomes take turns.
+        self.is_concurrent = bool(stored.order.turns) or any(
+            wait.turn is not None for wait in stored.order.other_waits
+        )
+        #: Each wait and each step with a retry policy starts a section of the job's code.
+        self.sections = [""]
+        self._attempts, self._saved_attempts = dict(self.state.attempts), self.state.attempts
+        self._saving = new_lock()
         self.child_results = stored.child_results
         #: The stored errors that the run has not reached yet, by step.
         self.errors: dict[str, deque[StepError]] = {}
         self._last_numbers: dict[str, int] = {}
-        #: The steps with a discarded error, after which the job can take another branch.
-        self.reopened: set[str] = set()
+        #: The steps with a discarded error, after which the job can take another branch, and
+        #: how often each one has failed an attempt since the last redrive.
+        self.reopened: dict[str, int] = {}
         for error in stored.errors:
             replayed = self.errors.setdefault(error.name, deque())
             if error.state == "discarded":
-                self.reopened.add(error.name)
+                self.reopened[error.name] = error.attempts
             else:
                 replayed.append(error)
             self._last_numbers[error.name] = error.number
@@ -89,7 +113,10 @@ class Journal:
         #: How many of them precede the job's cancellation. None means all so far.
         self._before_cancellation = 0 if self.state.cleanup in {None, "requested"} else None
         # Only one unsaved exception is kept, because each refers to the variables of its frames.
-        self._last_unsaved: Failure | None = None
+        # Concurrent tasks can raise any of theirs, so all of those are kept.
+        self._unsaved_failures: list[Failure] = []
+        #: The first step that the job has run while it handled an error, by that of the error.
+        self._compensations: dict[tuple[str, int], str] = {}
 
     def now_ms(self) -> int:
         """Return the host's time, which decides when a wait ends."""
@@ -120,6 +147,42 @@ class Journal:
                 LONG_JOURNAL,
             )
 
+    def note_end(self, wait: WaitRecord) -> None:
+        """Add a wait that has ended during the run."""
+        if wait.state == "interrupted":
+            self.interrupted.add(wait.name)
+        else:
+            self.waits[wait.name] = wait
+
+    def has_ended(self, name: str) -> bool:
+        """Return whether a wait has an outcome."""
+        return name in self.sleeps or name in self.waits or name in self.interrupted
+
+    # What the job has observed
+
+    def attempt(self) -> int:
+        """Return the attempt that the current section has seen before a wait, or the real one."""
+        return self._attempts.setdefault(self.sections[-1], self._delivery.attempt)
+
+    @property
+    def has_unsaved_attempts(self) -> bool:
+        """Whether the job has read its attempt in a section for which none is stored."""
+        return self._attempts != self._saved_attempts
+
+    def save_observations(self, *, with_attempts: bool = False) -> None:
+        """Store the new turns. No step or child may start before that."""
+        with_attempts = with_attempts and self.has_unsaved_attempts
+        if not self.has_turns or not (with_attempts or self.turns.unsaved):
+            return
+        with self._saving:
+            turns = self.turns.unsaved[:]
+            attempts = dict(self._attempts) if with_attempts else None
+            if turns or with_attempts:
+                save = self._delivery.backend.admin.job_save_observations
+                write_fenced(self._delivery, save, turns, attempts)
+            self._saved_attempts = self._saved_attempts if attempts is None else attempts
+            del self.turns.unsaved[: len(turns)]
+
     # Errors
 
     def note_failure(
@@ -129,23 +192,47 @@ class Journal:
         name: str,
         number: int = 0,
         *,
-        is_exact: bool | None = None,
+        is_replayed: bool = False,
     ) -> None:
         """Record that a step or wait raises or returns `error`, which is stored."""
-        counts = (self.action_count, self.wait_count)
-        self.failures.append(Failure(error, kind, name, number, *counts, is_exact))
+        self.failures.append(Failure(error, kind, name, number, *self._counts(), is_replayed))
+
+    def _counts(self) -> tuple[int, int, int]:
+        return self.action_count, self.wait_count, len(self.sections)
 
     def note_step_error(
-        self, error: BaseException, name: str, number: int, step: RunningStep
+        self, error: BaseException, number: int, step: RunningStep, turn: int | None
     ) -> None:
         """Record an error that is stored if the job reaches a wait."""
         if self.is_supported:
             elapsed_ms = to_ms(SystemClock.monotonic() - self._started)
             data, now = encode_error(error), self._delivery.backend.now_ms()
-            stored = StepError(name, number, "caught", data, 1, now, elapsed_ms)
+            name, attempts = step.name, self.reopened.get(step.name, 0) + 1
+            stored = StepError(name, number, "caught", data, attempts, now, elapsed_ms, turn)
             self.unsaved.append((stored, step.outer))
-            counts = (self.action_count, self.wait_count)
-            self._last_unsaved = Failure(error, "caught", name, number, *counts, None)
+            if not self.is_concurrent:
+                self._unsaved_failures.clear()
+            failure = Failure(error, "caught", name, number, *self._counts(), is_replayed=False)
+            self._unsaved_failures.append(failure)
+
+    def note_compensation(self, name: str, handled: BaseException) -> None:
+        """Record that the job starts the step `name` while it handles an exception."""
+        for each in self._among(self._unsaved_failures, handled, context=True):
+            self._compensations.setdefault((each.name, each.number), name)
+
+    def compensated(self, error: BaseException) -> tuple[str, str] | None:
+        """Return a step that the retry after `error` repeats, and the step that has undone it."""
+        for each in self._among(self._unsaved_failures, error, context=True):
+            if (
+                other := self._compensations.get((each.name, each.number), each.name)
+            ) != each.name:
+                return each.name, other
+        return None
+
+    @staticmethod
+    def _among(failures: list[Failure], error: BaseException, *, context: bool) -> list[Failure]:
+        related = set(map(error_identity, related_errors(error, context=context)))
+        return [each for each in failures if error_identity(each.error) in related]
 
     def note_cancellation(self) -> None:
         """Record that a wait raises the job's cancellation, which makes earlier outcomes final."""
@@ -159,33 +246,40 @@ class Journal:
 
     def save_caught_errors(self) -> None:
         """Store the errors of the steps since the last wait."""
-        unsaved, self.unsaved = self.unsaved, []
-        last, self._last_unsaved = self._last_unsaved, None
-        if unsaved:
+        if not self.unsaved:
+            self._unsaved_failures.clear()
+            return
+        with self._saving:
+            unsaved, failures = self.unsaved[:], self._unsaved_failures[:]
             self.save_errors([error for error, _ in unsaved])
-            self.note_entries(len(unsaved))
-            self.failures += [last] if last else []
+            for entry in unsaved:  # a task may have added another one in the meantime
+                with suppress(ValueError):
+                    self.unsaved.remove(entry)
+            del self._unsaved_failures[: len(failures)]
+        self.note_entries(len(unsaved))
+        self.failures += failures
 
     def save_errors(self, errors: list[StepError]) -> None:
         """Store errors of steps, in commits of a size that every host accepts."""
-        backend = self._delivery.backend
-        if backend.local_engine is None:  # the host applies its own redaction
-            errors = [replace(e, error=redact_json(e.error, backend.redact)) for e in errors]
-        for start in range(0, len(errors), 100):
-            part = errors[start : start + 100]
-            write_fenced(self._delivery, backend.admin.job_save_step_errors, part)
+        save, part, size = self._delivery.backend.admin.job_save_step_errors, [], 0
+        for count, each in enumerate(errors, 1):
+            part.append(each)
+            size += len(each.error)
+            if size >= _BATCH_BYTES or len(part) == _BATCH_ERRORS or count == len(errors):
+                write_fenced(self._delivery, save, part)
+                part, size = [], 0
 
     def causes(self, error: BaseException) -> list[Failure]:
         """Return the outcomes that have made the run end with `error`."""
-        explicit = {error_identity(each) for each in related_errors(error)}
-        if found := [each for each in self.failures if error_identity(each.error) in explicit]:
+        if found := self._among(self.failures, error, context=False):
             return found
-        # The job's own exception follows from an outcome only if it has done nothing else since.
-        handling = {error_identity(each) for each in related_errors(error, context=True)}
+        # The job's own exception follows from an outcome only if it has done nothing else since,
+        # or if it asks for the retry of a step.
+        handling = set(map(error_identity, related_errors(error, context=True)))
         return [
             each
             for each in self.failures
-            if each.actions == self.action_count
+            if (each.actions == self.action_count or self.is_retried(each, error))
             and each.kind != "signal"
             and (each.kind == "returned" or error_identity(each.error) in handling)
         ]
@@ -195,11 +289,11 @@ class Journal:
 
         `used` has the names of the steps and waits that this run has reached.
         """
-        if failure.is_exact is None:
+        if not failure.is_replayed:
             return False
         has_acted = self.state.cleanup or not used.issuperset((*self.results, *self.waits))
         is_before_its_wait = failure.kind == "caught" and failure.waits == self.wait_count
-        return bool(has_acted) and (is_before_its_wait or not failure.is_exact)
+        return bool(has_acted) and is_before_its_wait
 
     def has_later_effects(self, used: set[str]) -> bool:
         """Return whether the job has stored a step or gather that is not in `used` yet."""
@@ -214,15 +308,23 @@ class Journal:
         has_only_slept = failure.actions == self.action_count
         return failure.kind == "caught" and (has_only_slept or isinstance(error, Retry))
 
-    def save_cause(self, failures: list[Failure], error: BaseException) -> None:
-        """Tell the host what a retry or a redrive must reopen, even if that is nothing."""
+    def save_cause(self, failures: list[Failure], error: BaseException) -> int:
+        """Tell the host what a retry or a redrive must reopen, even if that is nothing.
+
+        Returns how many attempts have failed by a step that the retry repeats.
+        """
         final = {id(each) for each in self.failures[: self._before_cancellation]}
         failures = [each for each in failures if id(each) not in final]
         steps = [(each.name, each.number) for each in failures if each.number]
-        retried = [(each.name, each.number) for each in failures if self.is_retried(each, error)]
+        retried = [each for each in failures if self.is_retried(each, error)]
         waits = list({each.name: None for each in failures if not each.number})
-        cause = Cause(self._delivery.attempt, waits, steps, retried)
+        if retried:  # the retry continues from the section of the first of these steps
+            kept = self.sections[: min(each.sections for each in retried) - 1]
+            self._attempts = {key: self._attempts[key] for key in kept if key in self._attempts}
+            self.save_observations(with_attempts=True)
+        cause = Cause(self._delivery.attempt, waits, steps, [(e.name, e.number) for e in retried])
         write_fenced(self._delivery, self._delivery.backend.admin.job_save_cause, cause)
+        return max((self.reopened.get(each.name, 0) + 1 for each in retried), default=0)
 
 
 def related_errors(error: BaseException, *, context: bool = False) -> Iterator[BaseException]:

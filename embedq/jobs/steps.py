@@ -5,49 +5,55 @@ from __future__ import annotations
 import inspect
 import logging
 import random
+import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from contextvars import copy_context
-from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 from msgspec.structs import replace
 
 from embedq.broker.features import Feature
+from embedq.broker.redaction import safe_redactor
 from embedq.clock import to_ms
 from embedq.decisions import Reject, Retry
 from embedq.errors import EmbedqError, InvalidPayload, StaleLease, UsageError
 from embedq.jobs.attempt import check_running, check_timeout, check_uninterrupted, write_fenced
-from embedq.jobs.concurrency import RunningStep, afinish_steps, call_in_thread, finish_steps
+from embedq.jobs.concurrency import RunningStep, finish_steps
 from embedq.jobs.stored_errors import decode_error, encode_error
 from embedq.jobs.values import step_codec
 from embedq.jobs.waits import JobSuspended, Waits, reserve_name
 from embedq.policy import RetryPolicy
-from embedq.storage.read.journal import StepError
-from embedq.workers.outcomes import PermanentFailure, check_delay
-
-if TYPE_CHECKING:
-    from asyncio import Task
+from embedq.storage.read.journal import StepError, StepErrorState
+from embedq.support.humanize import truncate
+from embedq.support.printable import escape_controls
+from embedq.workers.outcomes import PermanentFailure, check_delay, describe_error
 
 _log = logging.getLogger("embedq.jobs")
 
 MISSING: Final = object()
 _RNG: Final = random.SystemRandom()
-#: How much longer than in the earlier run a replayed step waits for its cancellation.
-_CANCELLATION_MARGIN_S: Final = 5.0
+_LOGGED_CHARS: Final = 200
 
 
-class _Cancelled(NamedTuple):
-    """A call that the job has cancelled in an earlier run."""
+class StoredError(NamedTuple):
+    """The error of a call in an earlier run. It is None for the job's cancellation."""
 
-    stored: StepError
+    entry: StepError
+    error: BaseException | None
+
+    @property
+    def is_cancelled_call(self) -> bool:
+        """Whether the job has cancelled the task of the step."""
+        return self.error is not None and not isinstance(self.error, Exception)
 
 
 def replay_step(waits: Waits, name: str, function: Callable[..., object]) -> object:
     """Return the result of a step if that needs no request, or `MISSING`. This is a fast path."""
     journal = waits.loaded
     if journal is None or waits.ending is not None or waits.running or type(name) is not str:
+        return MISSING
+    if journal.is_concurrent:
         return MISSING
     data, delivery = journal.results.get(name), waits.delivery
     if not data or name in waits.used or name in journal.errors:
@@ -89,7 +95,7 @@ class StepCall:
         self._retrying: StepError | None = None
         #: When the next attempt is due, if a backoff precedes it.
         self._due: int | None = None
-        self._is_in_history = self._is_replayed = False
+        self._is_in_history = False
         #: The monotonic time at which the latest call of the function began.
         self._started = 0.0
 
@@ -99,13 +105,7 @@ class StepCall:
             with self._running:
                 self._reserve()
                 try:
-                    while isinstance(value := self._begin(), _Cancelled):
-                        pass  # an earlier version of the job was async
-                    while value is MISSING:
-                        if self._due is not None:
-                            self._waits.back_off(self._running, self._due)
-                            self._start()
-                        value = self._call(args, kwargs)
+                    value = self._outcome(args, kwargs)
                 except BaseException as error:
                     self._abort(threading.current_thread())
                     self._end_history(error)
@@ -113,123 +113,101 @@ class StepCall:
         except JobSuspended:
             finish_steps(self._waits.running)
             raise
+        self._end_section()
         return value
 
-    async def arun(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
-        """Async variant of `run`."""
-        import asyncio  # noqa: PLC0415  # lazy import
-
-        task = asyncio.current_task()
-        try:
-            with self._running:
-                self._reserve()
-                try:
-                    while isinstance(value := await call_in_thread(self._begin), _Cancelled):
-                        await self._await_cancellation(value.stored)
-                    while value is MISSING:
-                        if self._due is not None:
-                            await self._waits.aback_off(self._running, self._due)
-                            await call_in_thread(self._start)
-                        value = await self._acall(args, kwargs, task)
-                except BaseException as error:
-                    if isinstance(error, asyncio.CancelledError):
-                        self._note_cancellation(error)
-                    self._abort(task)
-                    if self._is_history_failure(error):
-                        await asyncio.to_thread(self._end_history, error)
-                    raise
-        except JobSuspended:
-            await afinish_steps(self._waits.running)
-            raise
+    def _outcome(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
+        while isinstance(value := self._find(), StoredError):
+            if not value.is_cancelled_call:  # otherwise an earlier version of the job was async
+                raise self._replayed(value)
+        is_interrupted = value is MISSING and self._starts_cleanup()
+        while value is MISSING:
+            if self._due is not None and not is_interrupted:
+                self._waits.back_off(self._running, self._due)
+                is_interrupted = self._end_backoff()
+            if is_interrupted:
+                self._store_error(self._interruption())
+                raise self._cancellation()
+            self._start()
+            value = self._call(args, kwargs)
         return value
 
-    def _note_cancellation(self, error: BaseException) -> None:
-        """Record that the job has cancelled the step, as `asyncio.timeout` does."""
-        waits, journal = self._waits, self._waits.loaded
-        if journal and not (self._is_replayed or waits.ending or self._delivery.cancelled):
-            journal.discard_nested_errors(self._running)
-            journal.note_step_error(error, self._name, self._error_number(), self._running)
-
-    async def _await_cancellation(self, stored: StepError) -> None:
-        """Let the job cancel the step again. An exception would not end its `asyncio.timeout`.
-
-        It returns if the job does not, and has done nothing that the step could contradict.
-        """
-        import asyncio  # noqa: PLC0415  # lazy import
-
-        journal, seconds = self._waits.journal, stored.due / 1000 + _CANCELLATION_MARGIN_S
+    def _call(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
+        """Call the function and store its result. Return `MISSING` if the step is retried."""
         try:
-            await asyncio.sleep(seconds)
-        except asyncio.CancelledError as error:
-            journal.note_failure(error, "caught", self._name, stored.number)
+            value = self._function(*args, **kwargs)
+        except Exception as error:
+            if (entry := self._judge(error)) is not None:
+                self._store_error(entry, error)
+                if self._record(entry, error):
+                    return MISSING
             raise
-        if journal.has_later_effects(self._waits.used):
-            refusal = UsageError(
-                f"the job cancelled step {self._name!r} in an earlier run and continued with "
-                f"other steps, but has not done so again within {seconds:.0f} s",
-                hint="restore the earlier timeout around the step, then redrive the job",
-            )
-            raise self._waits.permanent(refusal)
-        await call_in_thread(partial(journal.save_errors, [replace(stored, state="discarded")]))
-        self._is_replayed = False
-
-    def _error_number(self) -> int:
-        earlier = self._retrying
-        return self._waits.journal.next_number(self._name) if earlier is None else earlier.number
+        check_result(self._name, value)
+        check_uninterrupted(self._delivery)
+        return self._save(value)
 
     def _reserve(self) -> None:
         if not self._running.outer:  # a suspension waits for the outer step
             self._waits.check_active()
         reserve_name(self._waits.used, self._name)
 
-    def _begin(self) -> object:
-        """Return or raise the stored outcome, or record the start and return `MISSING`."""
-        waits, delivery, name = self._waits, self._delivery, self._name
+    def _abort(self, caller: object) -> None:
+        """End a step that raises. An outer step in the thread or task `caller` may catch it."""
+        self._waits.used.discard(self._name)
+        self._end_section()
+        if self._delivery.cancelled:
+            self._delivery.cancelled.note_interruption(caller)
+
+    def _end_section(self) -> None:
+        if self._policy is not None and not self._running.outer and self._waits.loaded:
+            self._waits.loaded.sections.append(self._name)
+
+    # Replay
+
+    def _find(self) -> object:
+        """Return the stored result, a `StoredError` or `MISSING`."""
+        delivery, name = self._delivery, self._name
         check_running(delivery)
         if self._policy is not None:
             delivery.backend.require(Feature.JOURNAL)
-        journal, admin = waits.journal, delivery.backend.admin
+        journal, admin = self._waits.journal, delivery.backend.admin
         journal.action_count += 1
         journal.wait_count += self._policy is not None or name in journal.reopened
+        if (handled := sys.exception()) is not None:
+            journal.note_compensation(name, handled)
         stored = errors.popleft() if (errors := journal.errors.get(name)) else None
         if stored is not None and stored.state != "retrying":
-            self._is_replayed = True
-            if isinstance(error := self._replayed(stored), _Cancelled):
-                return error
-            raise error
+            return StoredError(stored, self._decode_error(stored))
         if name in journal.results:
-            data = journal.results[name] or admin.job_step_result(delivery.seq, name)
-            return step_codec(self._function).decode(data, self._what)
+            try:
+                data = journal.results[name] or admin.job_step_result(delivery.seq, name)
+            except InvalidPayload as error:
+                self._waits.refuse(error)
+            return self._decode(data)
         self._retrying = stored
         if stored is not None and stored.due > journal.now_ms():
             self._due = stored.due
-        else:
-            self._start()
         return MISSING
 
-    def _start(self) -> None:
-        """Record the start of a call of the function."""
-        waits, delivery = self._waits, self._delivery
-        if self._due is not None:  # the backoff has passed without a suspension
-            check_running(delivery)
-            if waits.journal.is_cleanup_requested():
-                waits.suspend_until(self._running, self._due)
-            waits.journal.skip_to(self._due)
-        backend = delivery.backend
-        if waits.has_history is not False and backend.supports(Feature.STEP_HISTORY):
-            waits.has_history = write_fenced(delivery, backend.admin.job_start_step, self._name)
-            self._is_in_history = waits.has_history
-        self._started = backend.monotonic()
-
-    def _refuse(self, reason: str) -> NoReturn:
-        self._waits.refuse(UsageError(f"cannot replay the error of step {self._name!r}: {reason}"))
-
-    def _replayed(self, stored: StepError) -> BaseException | _Cancelled:
-        if stored.state == "interrupted":
-            self._waits.journal.save_caught_errors()
-            return self._waits.cancelled()
+    def _decode(self, data: bytes) -> object:
         try:
-            error = decode_error(stored.error, self._refuse)
+            return step_codec(self._function).decode(data, self._what)
+        except InvalidPayload as error:
+            error.hint = (
+                "make the return annotation of the step's function accept the stored result, for "
+                "example with a default for a new field; then redrive the job"
+            )
+            self._waits.refuse(error)
+
+    def _decode_error(self, stored: StepError) -> BaseException | None:
+        if stored.state == "interrupted":
+            return None
+        data = stored.error
+        if stored.is_omitted:
+            admin = self._delivery.backend.admin
+            data = admin.job_step_error(self._delivery.seq, stored.name, stored.number)
+        try:
+            return decode_error(data, self._refuse_error)
         except (ValueError, LookupError, TypeError):
             self._waits.refuse(
                 InvalidPayload(
@@ -239,79 +217,131 @@ class StepCall:
                     "or other unfinished jobs repeat the step too",
                 )
             )
-        if not isinstance(error, Exception):
-            return _Cancelled(stored)
+
+    def _refuse_error(self, reason: str) -> NoReturn:
+        message = f"the error of step {self._name!r} cannot be replayed, because {reason}"
+        hint = (
+            f"correct the code and redrive the job; to run the step again, reopen {self._name!r}"
+        )
+        self._waits.refuse(UsageError(message, hint=hint))
+
+    def _replayed(self, found: StoredError) -> BaseException:
+        """Return the exception that a stored error raises."""
+        (entry, error), journal = found, self._waits.journal
+        if error is None:
+            return self._cancellation()
         with suppress(Exception):  # its class may forbid new attributes
             error.add_note(f"step {self._name!r} raised this error in an earlier run")
-        kind: Any = stored.state
-        self._waits.journal.note_failure(error, kind, self._name, stored.number, is_exact=True)
+        kind: Any = entry.state
+        journal.note_failure(error, kind, self._name, entry.number, is_replayed=True)
+        assert isinstance(error, Exception)  # noqa: S101
         return self._waits.permanent(error) if kind == "final" else error
 
-    def _call(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
-        """Call the function and store its result. Return `MISSING` if the step is retried."""
-        try:
-            value = self._function(*args, **kwargs)
-        except Exception as error:
-            if self._fail(error):
-                return MISSING
-            raise
-        check_result(self._name, value)
-        check_uninterrupted(self._delivery)
-        return self._save(value)
+    # Cancellation with cleanup
 
-    async def _acall(
-        self, args: tuple[object, ...], kwargs: dict[str, object], task: Task[Any] | None
-    ) -> object:
-        import asyncio  # noqa: PLC0415  # lazy import
+    def _starts_cleanup(self) -> bool:
+        """Return whether the step raises a cancellation that was requested before this run."""
+        waits, journal = self._waits, self._waits.journal
+        is_requested = journal.state.cleanup == "requested" and waits.cancellation is None
+        return is_requested and journal.has_turns and not self._running.outer
 
-        try:
-            value = self._function(*args, **kwargs)
-            if inspect.isawaitable(value):  # A plain function has already done its work.
-                value = await value
-        except Exception as error:
-            if self._policy is None:
-                self._fail(error)
-            elif await asyncio.to_thread(self._fail, error):
-                return MISSING
-            raise
-        check_result(self._name, value)
-        check_uninterrupted(self._delivery, task)
-        return await self._asave(value)
-
-    def _fail(self, error: Exception) -> bool:
-        """Record an error of the function, and return whether the step is retried."""
-        waits, journal, name = self._waits, self._waits.journal, self._name
-        if isinstance(error, PermanentFailure) or waits.is_cancellation(error):
-            return False  # these end the job, and say nothing about the step
-        journal.discard_nested_errors(self._running)
-        earlier, number = self._retrying, self._error_number()
-        if self._policy is None:
-            journal.note_step_error(error, name, number, self._running)
+    def _end_backoff(self) -> bool:
+        """Continue in the same run after a backoff. Return whether a cancellation prevents it."""
+        journal, due = self._waits.journal, self._due or 0
+        check_running(self._delivery)
+        if not journal.is_cleanup_requested():
+            journal.skip_to(due)
             return False
-        if self._delivery.cancelled or not self._delivery.lease.is_held:
-            # A shutdown or timeout may have caused the error.
-            waits.suspend_until(self._running, journal.now_ms())
-        self._end_history(error)
-        now = journal.now_ms()
+        if not journal.has_turns:
+            self._waits.suspend_until(self._running, due)
+        return True
+
+    def _interruption(self) -> StepError:
+        now = self._waits.journal.now_ms()
+        if self._retrying is not None:
+            return replace(self._retrying, state="interrupted", turn=None)
+        return StepError(self._name, self._error_number(), "interrupted", b"", 0, now)
+
+    def _cancellation(self) -> BaseException:
+        self._waits.journal.save_caught_errors()
+        return self._waits.cancelled()
+
+    # A call of the function
+
+    def _start(self) -> None:
+        """Record the start of a call of the function."""
+        waits, delivery = self._waits, self._delivery
+        backend = delivery.backend
+        waits.journal.save_observations()
+        if waits.has_history is not False:
+            waits.has_history = backend.supports(Feature.STEP_HISTORY) and write_fenced(
+                delivery, backend.admin.job_start_step, self._name
+            )
+            self._is_in_history = waits.has_history
+        self._started = backend.monotonic()
+
+    def _error_number(self) -> int:
+        earlier = self._retrying
+        return self._waits.journal.next_number(self._name) if earlier is None else earlier.number
+
+    def _judge(self, error: Exception) -> StepError | None:
+        """Return the entry for an error of the function, or None if it needs none."""
+        waits, journal, delivery = self._waits, self._waits.journal, self._delivery
+        if isinstance(error, PermanentFailure):
+            return None  # it ends the job, and says nothing about the step
+        journal.discard_nested_errors(self._running)
+        if waits.is_cancellation(error):  # the compensation must not run the step again
+            return self._interruption() if journal.has_turns else None
+        earlier, number, now = self._retrying, self._error_number(), journal.now_ms()
+        if self._policy is None:
+            return StepError(self._name, number, "caught", b"")
+        # A shutdown or timeout may have caused the error. A suspension would repeat an outer step.
+        if self._running.outer:
+            check_running(delivery)
+        elif delivery.cancelled or not delivery.lease.is_held:
+            waits.suspend_until(self._running, now)
         attempts, since = (
             (1, now) if earlier is None else (earlier.attempts + 1, earlier.first_failed)
         )
         delay = self._delay(self._policy, error, attempts, (now - since) / 1000)
-        state: Any = "final" if delay is None else "retrying"
-        due = now + to_ms(delay or 0)
-        stored = StepError(name, number, state, encode_error(error), attempts, since, due)
-        journal.save_errors([stored])
-        journal.note_entries(earlier is None)
-        _log.warning(  # without the message, which can contain the job's secret arguments
-            "step %r of job %s failed attempt %d with %s; %s",
-            *(name, self._delivery.id, attempts, type(error).__qualname__),
-            "giving up" if delay is None else f"retrying in {delay:.1f} s",
+        state: StepErrorState = "final" if delay is None else "retrying"
+        return StepError(self._name, number, state, b"", attempts, since, now + to_ms(delay or 0))
+
+    def _store_error(self, entry: StepError, error: Exception | None = None) -> None:
+        """Store an entry that must survive a failure of the attempt."""
+        if entry.state == "caught":
+            return
+        journal = self._waits.journal
+        if error is not None and entry.state != "interrupted":
+            self._end_history(error)
+            entry = replace(entry, error=encode_error(error))
+        journal.save_errors([entry])
+        journal.note_entries(self._retrying is None)
+        if error is not None and entry.state != "interrupted":
+            self._retrying = entry
+            self._log_failure(entry, error)
+
+    def _log_failure(self, entry: StepError, error: Exception) -> None:
+        waits, seconds = self._waits, (entry.due - self._waits.journal.now_ms()) / 1000
+        hide = safe_redactor(self._delivery.backend.redact)
+        message = hide(waits.redact(describe_error(error).message))
+        _log.warning(
+            "step %r of job %s failed attempt %d with %s; %s%s",
+            *(self._name, waits.job_id, entry.attempts, type(error).__qualname__),
+            "giving up" if entry.state == "final" else f"retrying in {max(0, seconds):.1f} s",
+            message and f": {escape_controls(truncate(message, _LOGGED_CHARS))}",
         )
-        if delay is not None:
-            self._retrying, self._due = stored, due
-            return True
-        journal.note_failure(waits.permanent(error), "final", name, number)
-        return False
+
+    def _record(self, entry: StepError, error: Exception) -> bool:
+        """Record that the job receives an error, or return True if the step is retried."""
+        waits, journal = self._waits, self._waits.journal
+        if entry.state == "caught":
+            journal.note_step_error(error, entry.number, self._running, entry.turn)
+        elif entry.state == "final":
+            journal.note_failure(waits.permanent(error), "final", self._name, entry.number)
+        elif entry.state == "retrying":
+            self._due = entry.due
+        return entry.state == "retrying"
 
     def _delay(
         self, policy: RetryPolicy, error: Exception, attempts: int, age_s: float
@@ -327,17 +357,14 @@ class StepCall:
             return policy.delay(attempts, _RNG)
         return check_delay(error.delay, "Retry(delay)", self._delivery.backend.limits)
 
-    def _abort(self, caller: object) -> None:
-        """End a step that raises. An outer step in the thread or task `caller` may catch it."""
-        self._waits.used.discard(self._name)
-        if self._delivery.cancelled:
-            self._delivery.cancelled.note_interruption(caller)
-
     def _is_history_failure(self, error: BaseException) -> bool:
         """Return whether the history should show the step as failed instead of interrupted."""
         if not self._is_in_history or self._delivery.cancelled:
             return False
-        return not isinstance(error, GeneratorExit | JobSuspended)
+        if isinstance(self._waits.ending, PermanentFailure):  # its result cannot be stored
+            return True
+        is_suspended = self._waits.ending is not None and not isinstance(error, Exception)
+        return not (is_suspended or isinstance(error, GeneratorExit))
 
     def _end_history(self, error: BaseException) -> None:
         if self._is_history_failure(error):
@@ -346,34 +373,23 @@ class StepCall:
                 admin = self._delivery.backend.admin
                 write_fenced(self._delivery, admin.job_fail_step, self._name)
 
-    async def _asave(self, value: object) -> object:
-        """Call `_save` in a thread, and let it finish even if the task is cancelled."""
-        import asyncio  # noqa: PLC0415  # lazy import
-
-        loop = asyncio.get_running_loop()
-        saved = loop.run_in_executor(None, copy_context().run, self._save, value)
-        try:
-            return await asyncio.shield(saved)
-        except asyncio.CancelledError:
-            with suppress(Exception):
-                await asyncio.shield(saved)
-            raise
-
-    def _save(self, value: object) -> object:
-        codec, name, journal = step_codec(self._function), self._name, self._waits.journal
+    def _save(self, value: object, turn: int | None = None) -> object:
+        codec, journal = step_codec(self._function), self._waits.journal
         try:
             data = codec.encode_result(value, self._what)
         except InvalidPayload as error:
             # A retry would repeat the step and fail in the same way.
-            raise PermanentFailure(
-                f"step {name!r} ran, but its result cannot be stored"
-            ) from error
-        self._store(data)
+            refusal = PermanentFailure(f"step {self._name!r} ran, but its result cannot be stored")
+            refusal.__cause__ = error
+            self._waits.refuse(refusal)
+        self._store(data, turn)
+        if turn is not None:  # the job can cancel the call before its turn, and repeat it
+            journal.results[self._name] = data
         journal.discard_nested_errors(self._running)
         journal.note_entries()
-        return codec.decode(data, self._what)  # every attempt must see the same value
+        return self._decode(data)  # every attempt must see the same value
 
-    def _store(self, result: bytes) -> None:
+    def _store(self, result: bytes, turn: int | None) -> None:
         """Store the result. Raises StaleLease if the attempt has ended or timed out.
 
         After a failure or timeout, the result is still stored unless another attempt has started.
@@ -382,13 +398,13 @@ class StepCall:
         is_timed = backend.supports(Feature.JOB_INSPECTION)
         run_ms = to_ms(backend.monotonic() - self._started) if is_timed else None
         try:
-            write_fenced(delivery, backend.admin.job_save_step, self._name, result, run_ms)
+            write_fenced(delivery, backend.admin.job_save_step, self._name, result, run_ms, turn)
         except StaleLease:
             has_failed = self._waits.has_failed or delivery.cancelled.reason == "timeout"
             if has_failed and backend.supports(Feature.LATE_STEPS):
                 continuations = self._waits.journal.state.continuations
                 backend.admin.job_save_late_step(
-                    delivery.seq, delivery.attempt, self._name, result, continuations
+                    delivery.seq, delivery.attempt, self._name, result, continuations, turn
                 )
             raise
         check_timeout(delivery)

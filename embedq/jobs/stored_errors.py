@@ -64,7 +64,9 @@ def decode_error(data: bytes, refuse: Callable[[str], NoReturn]) -> BaseExceptio
     stored = msgspec.json.decode(data)
     module, name = stored["class"][0]
     if not _classes(BaseException, module, name) and module in sys.modules and "<" not in name:
-        refuse(f"its class {module}.{name} is not defined; keep that name as an alias of the class")
+        refuse(
+            f"its class {module}.{name} is not defined; keep that name as an alias of the class"
+        )
     return _error(stored)  # type: ignore[no-any-return]
 
 

@@ -1,44 +1,43 @@
-"""Steps that suspend a job: `gather`, `wait_for`, `sleep` and `continue_as`."""
+"""Steps that suspend a job: `gather`, `wait_for`, `sleep`, `first` and `continue_as`."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
 from functools import partial
 from itertools import islice
-from typing import Any, Literal, NoReturn, TypeVar, cast, overload
-
-import msgspec
+from typing import Any, Final, Generic, Literal, NamedTuple, NoReturn, TypeVar, cast, overload
 
 from embedq.broker.features import Feature
-from embedq.broker.jobs.suspension import Children, WaitRequest, check_child_count
+from embedq.broker.jobs.suspension import Children, WaitRequest
 from embedq.clock import parse_duration, to_ms
-from embedq.errors import (
-    InvalidOption,
-    InvalidPayload,
-    JobError,
-    JobFailed,
-    LimitExceeded,
-    UsageError,
-    short_repr,
-)
-from embedq.jobs.call import JobCall, Producer
+from embedq.errors import InvalidOption, InvalidPayload, JobError, UsageError, short_repr
+from embedq.jobs.call import JobCall
 from embedq.jobs.call_digest import calls_differ, digest_calls
-from embedq.jobs.concurrency import afinish_steps, call_in_thread, finish_steps
+from embedq.jobs.children import checked_calls, child_results, stored_children
+from embedq.jobs.concurrency import finish_steps
 from embedq.jobs.context import CURRENT_JOB, current_job
 from embedq.jobs.continuation import continuation
-from embedq.jobs.failures import job_error, redrive_command
-from embedq.jobs.handle import JobHandle
 from embedq.jobs.values import ValueCodec, type_codec
 from embedq.jobs.waits import JobSuspended, Waits
 from embedq.limits import LIMITS
 from embedq.names import check_key
 from embedq.policy import Duration
-from embedq.storage.read.workflows import ChildFailure, ChildPage, WaitRecord
+from embedq.storage.read.workflows import WaitRecord
 
 R = TypeVar("R")
 T = TypeVar("T")
+
+_SIGNALS_MAX: Final = 1_000
+
+
+class _Wait(NamedTuple, Generic[T]):
+    """A wait, and the function that returns or raises its outcome. See `Waits.enter`."""
+
+    request: WaitRequest
+    outcome: Callable[[WaitRecord], T]
+    children: Callable[[], Children] = Children
+    differs: Callable[[str], bool] = bool
 
 
 @overload
@@ -82,40 +81,123 @@ def gather(
         JobCancelled: A child was cancelled, or this job was cancelled with cleanup.
         TimeoutError: Some children had not ended after `timeout`.
         LimitExceeded: The calls exceed `gather_children` or `batch_bytes`.
-        UsageError: No job is running, the job has already used this name, or the calls differ
-            from those of an earlier run.
+        UsageError: No job is running, the job has already used this name.
     """
     waits = _current_waits("gather")
-    found = _checked_calls(waits, calls)
-    return _run(waits, partial(_gather, waits, name, found, timeout, return_exceptions))
+    return _enter(waits, _gather(waits, name, calls, timeout, return_exceptions))
 
 
 def _gather(
     waits: Waits,
     name: str,
-    calls: list[JobCall[Any]],
+    calls: Iterable[JobCall[Any]],
     timeout: Duration | None,
     return_exceptions: bool,  # noqa: FBT001
-) -> list[Any]:
+) -> _Wait[list[Any]]:
+    found = checked_calls(waits, calls, "gather")
+
+    def outcome(wait: WaitRecord) -> list[Any]:
+        if wait.state == "timeout":
+            message = f"gather {name!r} timed out before its {wait.total} children had ended"
+            raise waits.failure(wait, TimeoutError(message))
+        positions = range(len(found))
+        return child_results(waits, wait, found, positions, return_exceptions=return_exceptions)
+
+    return _with_calls(waits, name, found, timeout, outcome)
+
+
+def _with_calls(
+    waits: Waits,
+    name: str,
+    calls: list[JobCall[Any]],
+    timeout: Duration | None,
+    outcome: Callable[[WaitRecord], T],
+    signals: list[str] | None = None,
+) -> _Wait[T]:
     bodies = [call.body for call in calls]
-    request = WaitRequest(name, "gather", _timeout_ms(timeout), len(calls), digest_calls(bodies))
+    digest = digest_calls(bodies)
+    request = WaitRequest(
+        name, "gather", _timeout_ms(timeout), len(calls), digest, signals=signals
+    )
     jobs = {call.job.name: call.job for call in calls}
-    differs = partial(calls_differ, current=request.digest, bodies=bodies, jobs=jobs)
-    wait = waits.enter(request, lambda: _children(waits, name, calls), differs)
-    if wait.state == "timeout":
-        message = f"gather {name!r} timed out before its {wait.total} children had ended"
-        raise _failure(waits, wait, TimeoutError(message))
-    try:
-        return _results(waits, wait, calls, return_exceptions=return_exceptions)
-    except (JobError, InvalidPayload) as error:
-        _failure(waits, wait, error)
-        raise
+    differs = partial(calls_differ, current=digest, bodies=bodies, jobs=jobs)
+    return _Wait(request, outcome, partial(stored_children, waits, name, calls), differs)
 
 
-def _failure(waits: Waits, wait: WaitRecord, error: Exception) -> Exception:
-    """Record that `error` is the outcome of a wait, and return it."""
-    waits.journal.note_failure(error, "gather" if wait.kind == "gather" else "signal", wait.name)
-    return waits.permanent(error)
+def first(
+    name: str,
+    *,
+    signals: Iterable[str] = (),
+    calls: Iterable[JobCall[Any]] = (),
+    timeout: Duration | None = None,
+) -> tuple[str | int, Any]:
+    """Suspend the running job until one of some signals has arrived or one child has ended.
+
+    The other children continue, and the other signals remain available to later waits.
+
+    Args:
+        name: Identifies the step within the job.
+        signals: The names of signals that the job has not received yet.
+        calls: The results of `Job.call`. Every run of the job must pass the same calls.
+        timeout: How long to wait. None waits indefinitely.
+
+    Returns:
+        The name and the JSON value of the signal, or the index and the result of the call.
+
+    Raises:
+        JobFailed: The first child to end has failed, expired or was removed.
+        JobCancelled: That child was cancelled, or this job was cancelled with cleanup.
+        TimeoutError: Nothing had happened after `timeout`.
+        UnsupportedOption: The host runs an older version of embedq.
+        UsageError: No job is running, or the job has already used this name or received one of
+            the signals.
+    """
+    waits = _current_waits("first")
+    return _enter(waits, _first(waits, name, signals, calls, timeout))
+
+
+def _first(
+    waits: Waits,
+    name: str,
+    signals: Iterable[str],
+    calls: Iterable[JobCall[Any]],
+    timeout: Duration | None,
+) -> _Wait[tuple[str | int, Any]]:
+    waits.delivery.backend.require(Feature.TURNS)
+    names, found = _checked_signals(signals), checked_calls(waits, calls, "first")
+    if not (names or found):
+        raise InvalidOption(
+            f"first {name!r} expects at least one signal or call, got none",
+            hint='pass signals=["stop"] or calls=[job.call()]; to wait for a time, use sleep',
+            argument="signals",
+        )
+
+    def outcome(wait: WaitRecord) -> tuple[str | int, Any]:
+        if wait.winner is None:
+            message = f"first {name!r} timed out before a signal had arrived or a child had ended"
+            raise waits.failure(wait, TimeoutError(message))
+        if isinstance(key := wait.winner.key, str):
+            return key, _signal_value(waits, wait, type_codec(Any))
+        return key, child_results(waits, wait, found, range(key, key + 1))[0]
+
+    return _with_calls(waits, name, found, timeout, outcome, names)
+
+
+def _checked_signals(signals: object) -> list[str]:
+    if isinstance(signals, str | bytes) or not isinstance(signals, Iterable):
+        raise InvalidOption(
+            f"signals must be a list of names, got {short_repr(signals)}",
+            hint='write signals=["stop"]',
+            argument="signals",
+        )
+    names = [check_key(each, "signal name") for each in islice(signals, _SIGNALS_MAX + 1)]
+    if len(names) > _SIGNALS_MAX:
+        raise InvalidOption(
+            f"first accepts at most {_SIGNALS_MAX} signals",
+            hint="send the events as the values of fewer signals",
+            argument="signals",
+        )
+    return names
 
 
 @overload
@@ -141,20 +223,28 @@ def wait_for(name: str, type: object = Any, *, timeout: Duration | None = None) 
         UsageError: No job is running, or the job has already used this name.
     """
     waits = _current_waits("wait_for")
-    request = WaitRequest(name, "signal", _timeout_ms(timeout))
-    return _run(waits, partial(_wait_for, waits, request, type_codec(type)))
+    return _enter(waits, _wait_for(waits, name, type, timeout))
 
 
-def _wait_for(waits: Waits, request: WaitRequest, codec: ValueCodec) -> object:
-    name, wait = request.name, waits.enter(request)
-    if wait.state == "timeout":
-        error = TimeoutError(f"signal {name!r} did not arrive before the timeout")
-        raise _failure(waits, wait, error)
+def _wait_for(waits: Waits, name: str, kind: object, timeout: Duration | None) -> _Wait[object]:
+    def outcome(wait: WaitRecord) -> object:
+        if wait.state == "timeout":
+            error = TimeoutError(f"signal {name!r} did not arrive before the timeout")
+            raise waits.failure(wait, error)
+        return _signal_value(waits, wait, codec)
+
+    request, codec = WaitRequest(name, "signal", _timeout_ms(timeout)), type_codec(kind)
+    return _Wait(request, outcome)
+
+
+def _signal_value(waits: Waits, wait: WaitRecord, codec: ValueCodec) -> object:
     try:
-        return codec.decode(wait.value or b"", f"signal {name!r}")
+        return codec.decode(wait.value or b"", f"signal {wait.signal!r}")
     except InvalidPayload as error:
         error.hint = "send a valid signal to the failed job, then redrive it"
-        _failure(waits, wait, error)
+        if wait.value is None:  # it is damaged
+            waits.refuse(error)
+        waits.failure(wait, error)
         raise
 
 
@@ -174,7 +264,7 @@ def sleep(name: str, duration: Duration | None = None, *, until: datetime | None
     waits = None if context is None else context.used_waits
     if waits is None or not waits.replay_sleep(name):
         waits = _current_waits("sleep")
-        _run(waits, partial(waits.enter, _sleep_request(waits, name, duration, until)))
+        _enter(waits, _Wait(_sleep_request(waits, name, duration, until), bool))
 
 
 def _sleep_request(
@@ -263,9 +353,18 @@ async def agather(
 ) -> list[Any]:
     """Async variant of `gather`."""
     waits = _current_waits("gather")
-    found = _checked_calls(waits, calls)  # a generator of the application needs its own thread
-    wait = partial(_gather, waits, name, found, timeout, return_exceptions)
-    return await _arun(waits, wait, name, is_gather=True)
+    return await _aenter(_gather(waits, name, calls, timeout, return_exceptions))
+
+
+async def afirst(
+    name: str,
+    *,
+    signals: Iterable[str] = (),
+    calls: Iterable[JobCall[Any]] = (),
+    timeout: Duration | None = None,
+) -> tuple[str | int, Any]:
+    """Async variant of `first`."""
+    return await _aenter(_first(_current_waits("first"), name, signals, calls, timeout))
 
 
 @overload
@@ -274,10 +373,7 @@ async def await_for(name: str, type: type[T], *, timeout: Duration | None = None
 async def await_for(name: str, type: object = ..., *, timeout: Duration | None = None) -> Any: ...  # noqa: ANN401
 async def await_for(name: str, type: object = Any, *, timeout: Duration | None = None) -> Any:
     """Async variant of `wait_for`."""
-    waits = _current_waits("wait_for")
-    request = WaitRequest(name, "signal", _timeout_ms(timeout))
-    with _timed_from_now(waits, request):
-        return await _arun(waits, partial(_wait_for, waits, request, type_codec(type)), name)
+    return await _aenter(_wait_for(_current_waits("wait_for"), name, type, timeout))
 
 
 async def asleep(
@@ -285,27 +381,27 @@ async def asleep(
 ) -> None:
     """Async variant of `sleep`."""
     waits = _current_waits("sleep")
-    if _race_error(name) or not waits.replay_sleep(name):
-        request = _sleep_request(waits, name, duration, until)
-        with _timed_from_now(waits, request):
-            await _arun(waits, partial(waits.enter, request), name)
+    if not (current_job().is_main_task() and waits.replay_sleep(name)):
+        await _aenter(_Wait(_sleep_request(waits, name, duration, until), bool))
 
 
 async def acontinue_as(call: JobCall[Any]) -> NoReturn:
     """Async variant of `continue_as`."""
-    waits = _current_waits("continue_as")
-    await _arun(waits, partial(_continue_as, waits, call), "continue_as")
+    waits, scheduler = _current_waits("continue_as"), current_job().scheduler()
+    async with scheduler.operation():
+        await scheduler.call(partial(_continue_as, waits, call))
 
 
-@contextmanager
-def _timed_from_now(waits: Waits, request: WaitRequest) -> Iterator[None]:
-    """Have the time of a wait start even if another task's wait suspends the job."""
-    waits.begun[check_key(request.name, "step name")] = request
-    try:
-        yield
-    finally:
-        if waits.ending is None:
-            waits.begun.pop(request.name, None)
+def _enter(waits: Waits, wait: _Wait[T]) -> T:
+    return _run(
+        waits, lambda: wait.outcome(waits.enter(wait.request, wait.children, wait.differs))
+    )
+
+
+async def _aenter(wait: _Wait[T]) -> T:
+    scheduler = current_job().scheduler()
+    async with scheduler.operation():
+        return await scheduler.enter(wait.request, wait.children, wait.differs, wait.outcome)
 
 
 def _run(waits: Waits, wait: Callable[[], T]) -> T:
@@ -315,32 +411,6 @@ def _run(waits: Waits, wait: Callable[[], T]) -> T:
     except JobSuspended:
         finish_steps(waits.running)
         raise
-
-
-async def _arun(waits: Waits, wait: Callable[[], T], name: str, *, is_gather: bool = False) -> T:
-    """Async variant of `_run`."""
-    try:
-        if error := _race_error(name, is_gather=is_gather):
-            waits.refuse(error)
-        async with waits.overlaps.awaiting(name):
-            return await call_in_thread(wait)
-    except JobSuspended:
-        await afinish_steps(waits.running)
-        raise
-
-
-def _race_error(name: str, *, is_gather: bool = False) -> UsageError | None:
-    from embedq.jobs.races import racing_function  # noqa: PLC0415  # it imports asyncio
-
-    if function := racing_function(current_job().task, is_gather=is_gather):
-        return UsageError(
-            f"{function} cannot tell whether the wait {name!r} ends before another task, because "
-            "a suspended job has only one open wait",
-            hint='to limit a wait, pass timeout=, as in await_for("approved", timeout="1d"), and '
-            "catch TimeoutError; if only the first of several events matters, send them as values "
-            "of one signal, which discards the later ones; to wait for all, use asyncio.gather",
-        )
-    return None
 
 
 def _current_waits(function: str) -> Waits:
@@ -372,97 +442,3 @@ def _duration_ms(duration: Duration, argument: str) -> int:
             argument=argument,
         )
     return to_ms(seconds)
-
-
-def _checked_calls(waits: Waits, calls: object) -> list[JobCall[Any]]:
-    limits = waits.delivery.backend.limits
-    found: list[Any] = [calls]
-    if isinstance(calls, Iterable):
-        found = list(islice(calls, limits.gather_children + 1))
-    if not isinstance(calls, Iterable) or set(map(type, found)) - {JobCall}:
-        wrong = next((each for each in found if type(each) is not JobCall), calls)
-        if isinstance(wrong, JobHandle):
-            mistake = InvalidOption(
-                "gather expects job calls, got the handle of a job that is already enqueued",
-                hint="replace job.enqueue(...) with job.call(...)",
-                argument="calls",
-            )
-            raise waits.permanent(mistake)  # each retry would enqueue the jobs again
-        raise InvalidOption(
-            f"gather expects an iterable of job calls, got {short_repr(wrong)}",
-            hint='write gather("name", [load.call(day) for day in days])',
-            argument="calls",
-        )
-    if any(call.job.transaction for call in found):
-        raise InvalidOption(
-            "gather stores its calls together with the parent's state, not in a transaction",
-            hint="remove transaction= from using()",
-            argument="calls",
-        )
-    try:
-        check_child_count(len(found), limits)
-    except LimitExceeded as error:
-        waits.permanent(error)
-        raise
-    return found
-
-
-def _children(waits: Waits, name: str, calls: list[JobCall[Any]]) -> Children:
-    """Return the calls in the form in which the host stores them."""
-    backend = waits.delivery.backend
-    indexes: dict[tuple[int, int], int] = {}
-    by_queue: dict[tuple[Producer, str], list[JobCall[Any]]] = {}
-    for call in {(id(call.job), id(call.options)): call for call in calls}.values():
-        by_queue.setdefault((call.job.producer, call.job.queue), []).append(call)
-    children = Children(bodies=[call.body for call in calls])
-    for (producer, queue), examples in by_queue.items():
-        drafts = producer.child_drafts(backend, queue, [call.options for call in examples])
-        for call, draft in zip(examples, drafts, strict=True):
-            indexes[id(call.job), id(call.options)] = len(children.templates)
-            children.templates.append((queue, draft))
-    children.template_of.extend([indexes[id(call.job), id(call.options)] for call in calls])
-    limit = backend.limits.batch_bytes
-    if sum(map(len, children.bodies)) > limit or len(msgspec.msgpack.encode(children)) > limit:
-        error = LimitExceeded(
-            f"the calls of gather {name!r} exceed batch_bytes={limit}",
-            hint="pass references instead of large arguments, or use several gathers",
-            limit="batch_bytes",
-        )
-        raise waits.permanent(error)
-    return children
-
-
-def _results(
-    waits: Waits, wait: WaitRecord, calls: list[JobCall[Any]], *, return_exceptions: bool
-) -> list[Any]:
-    backend = waits.delivery.backend
-    decoders: dict[int, tuple[ValueCodec, str]] = {}
-    for job in {id(call.job): call.job for call in calls}.values():
-        what = f"the result of job {job.name!r} in gather {wait.name!r}"
-        decoders[id(job)] = (job.result_codec, what)
-    values: list[Any] = []
-    while (start := len(values)) < len(calls):
-        loaded = None if start else waits.journal.child_results.get(wait.id)
-        page = ChildPage(loaded, {}) if loaded else backend.admin.job_child_results(wait.id, start)
-        for index, data in enumerate(page.results):
-            job = calls[start + index].job
-            if index not in page.failed:
-                codec, what = decoders[id(job)]
-                values.append(codec.decode(data, what))
-                continue
-            failure = msgspec.json.decode(data, type=ChildFailure)
-            id_ = backend.ids.encode(failure.first_seq or page.failed[index])
-            error = job_error(
-                job.name, id_, failure.state, failure.reason, failure.error, backend.path
-            )
-            if isinstance(error, JobFailed):
-                error.hint = (
-                    f"{wait.failed} of {wait.total} calls of gather {wait.name!r} did not "
-                    "succeed; if the parent has failed too, fix the cause, then repeat them with "
-                    f"{redrive_command(waits.delivery.id, backend.path)}"
-                )
-            if not return_exceptions:
-                raise error
-            waits.journal.note_failure(error, "returned", wait.name)
-            values.append(error)
-    return values

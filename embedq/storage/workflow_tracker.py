@@ -18,7 +18,7 @@ from embedq.storage import descendants
 from embedq.storage.database import Connection
 from embedq.storage.dialect import among, either, greatest, json_list, listed, lookup
 from embedq.storage.read import jobs as job_queries, journal
-from embedq.storage.read.workflows import ChildFailure
+from embedq.storage.read.workflows import ChildFailure, WaitRecord, Winner
 from embedq.storage.rows import ATTEMPT_MASK, SUSPENDED
 
 #: The deadlines that one commit handles.
@@ -56,6 +56,21 @@ UPDATE job_child SET (state,crc,result)=(SELECT state,crc,result FROM job WHERE 
 {_AT_POSITIONS}
 """
 _STORE_FAILURE: Final = f"UPDATE job_child SET state=?,crc=?,result=? {_AT_POSITIONS}"
+_FIRST_CHILD: Final = (
+    "SELECT position,state FROM job_child WHERE wait=? AND state IS NOT NULL "
+    "ORDER BY state<>'succeeded',position LIMIT 1"
+)
+_FINISH: Final = """
+UPDATE job_wait SET state=?,finished=?,winner=?,end_order=CASE WHEN turn=0 THEN
+  (SELECT coalesce(max(end_order),0)+1 FROM job_wait WHERE seq=?) END
+WHERE id=?
+"""
+_INTERRUPT_BACKOFFS: Final = """
+UPDATE job_step_error AS e SET state='interrupted' WHERE seq=? AND state='retrying'
+AND NOT EXISTS (SELECT 1 FROM job_step s WHERE s.seq=e.seq AND s.name=e.name)
+AND EXISTS (SELECT 1 FROM job_wait w WHERE id=?
+  AND (w.name=e.name OR (w.turn IS NULL AND e.turn IS NULL AND started<due)))
+"""
 _SUSPENDED_DELIVERIES: Final = f"""
 SELECT d.seq,d.grp,q.name,?,m.priority,d.attempt,d.crashes,m.okey,m.max_attempts FROM delivery d
 {lookup("msg m", "m.seq=d.seq")} {lookup("queue q", "q.id=m.queue")} WHERE d.seq=? AND +d.due=?
@@ -199,40 +214,64 @@ class WorkflowTracker:
 
     # Waits
 
-    def finish_if_complete(self, wait: int) -> None:
-        """Finish a gather if all its children have ended."""
-        query = "SELECT seq FROM job_wait WHERE id=? AND state='open' AND succeeded+failed>=total"
-        for (seq,) in self._db.execute(query, (wait,)).fetchall():
-            self.finish(wait, seq, "done")
+    def finish_if_complete(self, wait: int) -> bool:
+        """Finish a gather if all its children have ended, or a `first` if one has."""
+        row = self._db.execute(
+            "SELECT seq,signals FROM job_wait WHERE id=? AND state='open' "
+            "AND succeeded+failed>=CASE WHEN signals IS NULL THEN total ELSE 1 END",
+            (wait,),
+        ).fetchone()
+        if row is None:
+            return False
+        seq, signals = row
+        winner = None
+        if signals is not None:
+            position, state = self._db.execute(_FIRST_CHILD, (wait,)).fetchone()
+            winner = Winner(position, failed=state != "succeeded")
+        self.finish(wait, seq, "done", winner)
+        return True
 
-    def finish(self, wait: int, seq: int, state: str) -> None:
-        """End an open wait of the job `seq`, and resume the job."""
-        self._db.execute(
-            "UPDATE job_wait SET state=?,finished=? WHERE id=?", (state, self.now_ms(), wait)
-        )
-        query = "DELETE FROM job_wait WHERE id=? AND kind='backoff'"
-        self.resume(seq, restart=not self._db.execute(query, (wait,)).rowcount)
+    def receive(self, wait: WaitRecord, seq: int, signal: str) -> None:
+        """End an open wait with a stored signal."""
+        self.finish(wait.id, seq, "done", None if wait.signals is None else Winner(signal))
 
-    def interrupt(self, wait: int, seq: int) -> None:
-        """End an open wait with the cancellation of a job that can compensate.
+    def finish(self, wait: int, seq: int, state: str, winner: Winner | None = None) -> None:
+        """End an open wait of the job `seq`, and resume the job if it awaits that."""
+        execute = self._db.execute
+        execute(_FINISH, (state, self.now_ms(), winner and winner.encode(), seq, wait))
+        query = "SELECT kind,abandoned FROM job_wait WHERE id=?"
+        kind, is_abandoned = execute(query, (wait,)).fetchone()
+        if kind == "backoff":
+            execute("DELETE FROM job_wait WHERE id=?", (wait,))
+        if not is_abandoned:
+            self.resume(seq, restart=kind != "backoff")
 
-        The backoffs that were in progress when the wait began end in the same way.
+    def interrupt(self, waits: list[int], seq: int) -> None:
+        """End open waits with the cancellation of a job that can compensate.
+
+        A job without turns opens one wait, so the backoffs beside it end in the same way.
         """
-        self._db.execute(
-            "UPDATE job_step_error AS e SET state='interrupted' WHERE seq=? AND state='retrying' "
-            "AND NOT EXISTS (SELECT 1 FROM job_step s WHERE s.seq=e.seq AND s.name=e.name) "
-            "AND EXISTS (SELECT 1 FROM job_wait w WHERE id=? AND (w.name=e.name OR started<due))",
-            (seq, wait),
-        )
-        set_state(self._db, seq, "cleanup", "raised")
-        self.finish(wait, seq, "interrupted")
-        self.cancel_descendants(seq, cleanup=True)
+        for wait in waits:
+            self._db.execute(_INTERRUPT_BACKOFFS, (seq, wait))
+            self.finish(wait, seq, "interrupted")
+        self.start_cleanup(seq)
+
+    def start_cleanup(self, seq: int) -> None:
+        """Record that a job raises its requested cancellation, and cancel its descendants."""
+        if journal.get_state(self._db, seq).cleanup == "requested":
+            set_state(self._db, seq, "cleanup", "raised")
+            self.cancel_descendants(seq, cleanup=True)
+
+    def is_suspended(self, seq: int) -> bool:
+        """Return whether a job is suspended."""
+        query = "SELECT 1 FROM delivery WHERE seq=? AND +due=?"
+        return self._db.execute(query, (seq, SUSPENDED)).fetchone() is not None
 
     def expire(self) -> None:
         """End the next waits whose deadline has passed, and update `next_due`."""
         for wait, seq, kind in self._db.execute(
             "SELECT id,seq,kind FROM job_wait WHERE state='open' AND deadline<=? "
-            "ORDER BY deadline LIMIT ?",
+            "ORDER BY deadline,id LIMIT ?",
             (self.now_ms(), _EXPIRY_BATCH),
         ).fetchall():
             self.finish(wait, seq, "done" if kind == "sleep" else "timeout")

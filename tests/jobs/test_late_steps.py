@@ -13,6 +13,7 @@ import pytest
 from embedq import Broker, RetryPolicy, StaleLease, astep, current_job, step
 from embedq.broker.jobs.suspension import WaitRequest
 from embedq.jobs.context import JobContext
+from embedq.jobs.run_end import end_delivery
 from tests.jobs.deploy import declare_in_worker, deploy, folder
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
@@ -190,7 +191,7 @@ def suspend(queue):
     delivery = queue.get(TIMEOUT_S)
     with suppress(BaseException):
         (waits := JobContext(delivery).waits).enter(WaitRequest("go", "signal", None))
-    waits.end_delivery()
+    end_delivery(waits)
 
 
 #: What happens between the timeout and the end of the step, and whether the step is stored.

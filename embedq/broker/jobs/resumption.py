@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from embedq.broker.core import Core, StoreOnlyTask
+from embedq.broker.jobs.run_now import run_now
 from embedq.broker.purge import PurgeTask
 from embedq.broker.ready import Entry
 from embedq.broker.state import QueueState
@@ -48,8 +49,10 @@ def run_due_batch(engine: Core) -> bool:
         if queue is None:
             engine.writer.run(StoreOnlyTask(ForgetCancellations(seqs)))
         else:
+            task = _CancelChildrenTask(engine, queue, seqs)
             with engine.prefetched.recalled(queue, seqs):
-                engine.writer.run(_CancelChildrenTask(engine, queue, seqs))
+                engine.writer.run(task)
+            run_now(engine, task.compensating)
     engine.writer.run(StoreOnlyTask(ExpireWaits()))
     return True
 
@@ -71,23 +74,28 @@ def can_compensate(engine: Core, queue: QueueState, seq: int) -> bool:
 
 
 class _CancelChildrenTask(PurgeTask):
-    """Cancel jobs, whether they are waiting, running or suspended, or request their cleanup."""
+    """Cancel jobs, whether they are waiting, running or suspended, or request their cleanup.
 
-    __slots__ = ("_listed",)
+    Another thread may have handled some of them since they were listed.
+    """
+
+    __slots__ = ("_listed", "compensating")
 
     def __init__(self, engine: Core, queue: QueueState, seqs: list[int]) -> None:
         super().__init__(engine, queue, seqs)
         self._listed = seqs
+        self.compensating: list[int] = []
 
     def prepare(self) -> Sequence[Op]:
         engine, now = self._engine, self._engine.now_ms()
-        pending = engine.reader.read(job_queries.pending_attempts, self._listed)
-        with_cleanup = engine.reader.read(workflow_queries.cancelled_with_cleanup, self._listed)
+        cleanup = engine.reader.read(workflow_queries.pending_cancellations, self._listed)
+        pending = engine.reader.read(job_queries.pending_attempts, list(cleanup))
         ops: list[Op] = [ForgetCancellations(self._listed)]
-        self._seqs = []
+        self._seqs, self.compensating = [], []
         for seq, started, attempts in pending:
-            if seq in with_cleanup and can_compensate(engine, self._queue, seq):
+            if cleanup[seq] and can_compensate(engine, self._queue, seq):
                 ops.append(RequestCleanup(seq))
+                self.compensating.append(seq)
             else:
                 ops.append(SaveCancellation(seq, now, started, attempts))
                 self._seqs.append(seq)

@@ -1,4 +1,4 @@
-"""The host's side of `gather`, `wait_for`, `sleep`, `continue_as` and `JobHandle.signal`."""
+"""The host's side of `gather`, `wait_for`, `sleep`, `first`, `continue_as` and signals."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from zlib import crc32
 
 import msgspec
+from msgspec.structs import replace
 
 from embedq.broker.core import CompositeTask, Core, StoreOnlyTask
 from embedq.broker.dead_letters import RedriveTask
@@ -18,21 +19,26 @@ from embedq.errors import InvalidOption, LimitExceeded, UnsupportedOption
 from embedq.limits import Limits
 from embedq.message import Draft
 from embedq.names import check_key
-from embedq.storage.ops import CheckWait, LinkChildren, Op, OpenWait, SaveSignal, Suspend
+from embedq.storage.database import Connection
+from embedq.storage.ops import CheckWaits, LinkChildren, Op, OpenWait, SaveSignal, Suspend
 from embedq.storage.ops.journal import Continue
-from embedq.storage.ops.workflows import StartDeadlines
+from embedq.storage.ops.workflows import AbandonWaits
 from embedq.storage.read import journal, repetition, workflows as workflow_queries
 from embedq.storage.read.jobs import JOB_GROUP
 from embedq.storage.read.workflows import StoredWaitKind, WaitRecord
 from embedq.storage.rows import Row
 from embedq.storage.writer import Task
 
+_Rows = list[tuple[QueueState, Row]]
+
 
 class WaitRequest(msgspec.Struct, frozen=True):
     """A wait that a job has reached. `total` and `digest` describe the calls of a gather.
 
     The time `until` replaces `timeout_ms`. A worker of release 0.3.0 sends no `position`.
-    `concurrent` has the name, kind and timeout of the waits that other tasks have begun.
+    `concurrent` has the name, kind and timeout of the waits of other tasks, between this release
+    and 0.4.0. A gather with `signals` is a `first`. `turn` is 0 if its outcome takes a turn.
+    With `is_interrupted`, the wait raises the cancellation that other tasks have received.
     """
 
     name: str
@@ -43,6 +49,9 @@ class WaitRequest(msgspec.Struct, frozen=True):
     until: int | None = None
     position: int | None = None
     concurrent: list[tuple[str, StoredWaitKind, int]] = []
+    signals: list[str] | None = None
+    turn: int | None = None
+    is_interrupted: bool = False
 
 
 class Children(msgspec.Struct, frozen=True):
@@ -54,6 +63,20 @@ class Children(msgspec.Struct, frozen=True):
     templates: list[tuple[str, Draft]] = []
     template_of: list[int] = []
     bodies: list[bytes] = []
+
+
+class Opening(msgspec.Struct, frozen=True):
+    """A wait to open. `children` is None if an earlier request has stored them."""
+
+    request: WaitRequest
+    children: Children | None = None
+
+
+class EndedWaits(msgspec.Struct, frozen=True):
+    """The waits that a job has not received yet, in order, and whether to start its cleanup."""
+
+    waits: list[WaitRecord]
+    is_cleanup_requested: bool
 
 
 def check_child_count(count: int, limits: Limits) -> None:
@@ -97,14 +120,13 @@ def enter_wait(
     if wait is None and (lease is None or lease.attempt == 1):
         is_cancelled = read(journal.get_state, seq).cleanup == "requested"
         if is_cancelled:
-            request = msgspec.structs.replace(request, total=0)
-        if (
-            is_cancelled
-            or (request.kind == "gather" and not request.total)
-            or (request.kind == "signal" and read(workflow_queries.get_signal, seq, request.name))
-        ):
+            request = replace(request, total=0)
+        signals = [request.name] if request.kind == "signal" else request.signals or []
+        has_signal = bool(signals and read(workflow_queries.earliest_signal, seq, signals))
+        is_empty = request.kind == "gather" and request.signals is None
+        if is_cancelled or (not request.total and (is_empty or has_signal)):
             opened = _open_op(engine, seq, request, [state])
-            commit_fenced(engine, queue, seq, token, opened, CheckWait(opened))
+            commit_fenced(engine, queue, seq, token, opened, CheckWaits([opened]))
             wait = read(workflow_queries.get_wait, seq, request.name)
     if wait is not None and wait.state == "interrupted" and request.position is None:
         raise UnsupportedOption(
@@ -118,11 +140,37 @@ def suspend(
     engine: Core, queue: str, seq: int, token: int, request: WaitRequest, children: Children
 ) -> None:
     """Implement `Admin.job_suspend`."""
+    others = [Opening(WaitRequest(*each)) for each in request.concurrent]
+    open_waits(engine, queue, seq, token, [Opening(request, children), *others], [], suspends=True)
+
+
+def open_waits(
+    engine: Core,
+    queue: str,
+    seq: int,
+    token: int,
+    waits: list[Opening],
+    abandoned: list[str],
+    *,
+    suspends: bool,
+) -> None:
+    """Implement `Admin.job_open_waits`."""
+    if not waits:
+        raise InvalidOption("expected at least one wait")
     group = get_group(get_queue(engine, queue), JOB_GROUP)
-    task = _SuspendTask(engine, group, seq, token, request, _rows(engine, request, children))
+    rows = [(each.request, _rows(engine, each.request, each.children)) for each in waits]
+    task = _OpenWaitsTask(engine, group, seq, token, rows, abandoned, suspends=suspends)
     engine.writer.run(task)
     if task.lease is None:
         raise stale_attempt(engine, seq)
+
+
+def ended_waits(db: Connection, seq: int, nested: list[str]) -> EndedWaits:
+    """Implement `Admin.job_ended_waits`."""
+    found = [wait for name in nested if (wait := workflow_queries.get_wait(db, seq, name))]
+    waits = workflow_queries.ended_in_order(db, seq)
+    waits += [replace(wait, value=None) for wait in found if wait.state != "open"]
+    return EndedWaits(waits, journal.get_state(db, seq).cleanup == "requested")
 
 
 def continue_as(
@@ -144,13 +192,17 @@ def _open_op(engine: Core, seq: int, request: WaitRequest, queues: list[QueueSta
     if request.until is not None:
         deadline = request.until
     name, total, ids = request.name, request.total, [queue.id for queue in queues]
+    signals = None if request.signals is None else msgspec.json.encode(request.signals).decode()
     return OpenWait(
-        seq, name, request.kind, now, deadline, total, request.digest, ids, request.position
+        *(seq, name, request.kind, now, deadline, total, request.digest, ids, request.position),
+        *(signals, request.turn, request.is_interrupted),
     )
 
 
-def _rows(engine: Core, request: WaitRequest, children: Children) -> list[tuple[QueueState, Row]]:
+def _rows(engine: Core, request: WaitRequest, children: Children | None) -> _Rows:
     """Return the queue and the storage row of each child."""
+    if children is None:
+        return []
     check_child_count(request.total, engine.limits)
     if not request.total == len(children.bodies) == len(children.template_of):
         raise InvalidOption(f"expected {request.total} calls, each with a body and a template")
@@ -225,14 +277,14 @@ class _ContinueTask(_EndRunTask):
         return (suspension, Continue(self._seq, suspension.attempt, self._body, self._headers))
 
 
-class _SuspendTask(_EndRunTask):
-    """Store a wait and its children and end the job's lease, in one commit.
+class _OpenWaitsTask(_EndRunTask):
+    """Store waits and their children and, if it `suspends` the job, end its lease, in one commit.
 
     Children are stored even in a full queue: waiting for space would occupy the worker that has to
     make space.
     """
 
-    __slots__ = ("_puts", "_request", "_rows")
+    __slots__ = ("_abandoned", "_puts", "_suspends", "_waits")
 
     def __init__(
         self,
@@ -240,35 +292,42 @@ class _SuspendTask(_EndRunTask):
         group: GroupState,
         seq: int,
         token: int,
-        request: WaitRequest,
-        rows: list[tuple[QueueState, Row]],
+        waits: list[tuple[WaitRequest, _Rows]],
+        abandoned: list[str],
+        *,
+        suspends: bool,
     ) -> None:
-        super().__init__(engine, group, seq, token, 64 * len(rows))
-        self._request = request
-        self._rows = rows
-        self._puts = CompositeTask(())
+        super().__init__(engine, group, seq, token, sum(64 * len(rows) for _, rows in waits))
+        self._waits = waits
+        self._abandoned = abandoned
+        self._suspends = suspends
+        self._puts: list[Task] = []
 
     def prepare(self) -> Sequence[Op]:
-        self._puts = CompositeTask(())
+        self._puts = []
         return super().prepare()
 
     def _ops(self, suspension: Suspend) -> Sequence[Op]:
-        engine, seq, request = self._engine, self._seq, self._request
-        wait = None
-        if self._rows:
-            wait = engine.reader.read(workflow_queries.get_wait, seq, request.name)
-            if engine.reader.read(journal.get_state, seq).cleanup == "requested":
-                request = msgspec.structs.replace(request, total=0)  # `CheckWait` interrupts it
-        queues = {self._group.queue, *[queue for queue, _ in self._rows]}
-        opened = _open_op(engine, seq, request, list(queues))
-        ops: list[Op] = [StartDeadlines(seq, opened.now, request.concurrent), opened, suspension]
-        if request.total and (wait is None or wait.state in {"repeat", "cancelled"}):
-            ops += self._child_ops(opened, wait)
-        return [*ops, CheckWait(opened)]
+        engine, seq, read = self._engine, self._seq, self._engine.reader.read
+        has_children = any(rows for _, rows in self._waits)
+        is_cancelled = has_children and read(journal.get_state, seq).cleanup == "requested"
+        opened: list[OpenWait] = []
+        children: list[Op] = []
+        for request, rows in self._waits:
+            queues = {self._group.queue, *[queue for queue, _ in rows]}
+            opened.append(op := _open_op(engine, seq, request, list(queues)))
+            if is_cancelled or request.is_interrupted:
+                op.total = 0  # `CheckWaits` interrupts it
+            elif rows:
+                wait = read(workflow_queries.get_wait, seq, request.name)
+                if wait is None or wait.state in {"repeat", "cancelled"}:
+                    children += self._child_ops(op, rows, wait)
+        ops: list[Op] = [AbandonWaits(seq, self._abandoned), *opened]
+        return [*ops, *[suspension] * self._suspends, *children, CheckWaits(opened)]
 
-    def _child_ops(self, opened: OpenWait, repeated: WaitRecord | None) -> list[Op]:
+    def _child_ops(self, opened: OpenWait, rows: _Rows, repeated: WaitRecord | None) -> list[Op]:
         engine, link = self._engine, LinkChildren(opened, [])
-        positions: Sequence[int] = range(len(self._rows))
+        positions: Sequence[int] = range(len(rows))
         tasks: list[Task] = []
         if repeated is not None:
             positions, link.existing, letters = engine.reader.read(repetition.plan, repeated)
@@ -279,17 +338,18 @@ class _SuspendTask(_EndRunTask):
             ]
         by_queue: dict[QueueState, list[int]] = {}
         for position in positions:
-            by_queue.setdefault(self._rows[position][0], []).append(position)
+            by_queue.setdefault(rows[position][0], []).append(position)
         for queue, each in by_queue.items():
-            put = RowsPut(engine, queue, [self._rows[n][1] for n in each], opened.now)
+            put = RowsPut(engine, queue, [rows[n][1] for n in each], opened.now)
             tasks.append(put)
             link.puts.append((put.op, each))
-        self._puts = CompositeTask(tasks)
-        return [*self._puts.prepare(), link]
+        self._puts += tasks
+        return [*CompositeTask(tasks).prepare(), link]
 
     def apply(self) -> None:
-        super().apply()
-        self._puts.apply()
+        if self._suspends:
+            super().apply()
+        CompositeTask(self._puts).apply()
 
     def undo(self) -> None:
-        self._puts.undo()
+        CompositeTask(self._puts).undo()

@@ -4,24 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from msgspec.structs import replace
-
 from embedq.broker.core import Core, StoreOnlyTask
 from embedq.broker.jobs.resumption import can_compensate, run_due
+from embedq.broker.jobs.run_now import run_now
 from embedq.broker.purge import PurgeTask
-from embedq.broker.redaction import redact_json
 from embedq.broker.registry import get_group, get_queue
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import StaleLease
 from embedq.storage.ops import Op, SaveCancellation, StartStep
-from embedq.storage.ops.journal import FinishCleanup, RequestCleanup, SaveStepErrors
+from embedq.storage.ops.journal import FinishCleanup, RequestCleanup
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.jobs import (
     FINAL_STATES,
     JOB_GROUP,
     JobRecord,
 )
-from embedq.storage.read.journal import StepError
 
 
 def get_job(engine: Core, seq: int) -> JobRecord | None:
@@ -48,6 +45,8 @@ def cancel_job(
     queue = get_queue(engine, record.queue)
     with engine.prefetched.recalled(queue, [record.seq]):
         engine.writer.run(CancelJobTask(engine, queue, record.seq, force=force, cleanup=cleanup))
+    if cleanup:
+        run_now(engine, [record.seq])  # it compensates without waiting for its retry
     run_due(engine)  # cancels its descendants
     return get_job(engine, seq)
 
@@ -56,14 +55,6 @@ def finish_cleanup(engine: Core, queue: str, seq: int, token: int) -> None:
     """Implement `Admin.job_finish_cleanup`."""
     commit_fenced(engine, queue, seq, token, FinishCleanup(seq))
     cancel_job(engine, seq, force=True)
-
-
-def save_step_errors(
-    engine: Core, queue: str, seq: int, token: int, errors: list[StepError]
-) -> None:
-    """Implement `Admin.job_save_step_errors`."""
-    errors = [replace(each, error=redact_json(each.error, engine.redact)) for each in errors]
-    commit_fenced(engine, queue, seq, token, SaveStepErrors(seq, errors))
 
 
 def commit_fenced(engine: Core, queue: str, seq: int, token: int, *ops: Op) -> None:

@@ -64,7 +64,7 @@ from embedq.storage.ops.sessions import (
 from embedq.storage.ops.staging import PUT_OPS, PruneSinks, Publish, Published, Stage, Unstage
 from embedq.storage.ops.step_runs import EndStep, StartStep
 from embedq.storage.ops.workflows import (
-    CheckWait,
+    CheckWaits,
     ExpireWaits,
     ForgetCancellations,
     LinkChildren,
@@ -83,7 +83,7 @@ __all__ = [
     "AddRedactionRules",
     "AdvanceOffset",
     "Cancel",
-    "CheckWait",
+    "CheckWaits",
     "ClearRedactionRules",
     "CloseSession",
     "DeclareGroup",

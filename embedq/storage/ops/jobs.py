@@ -145,12 +145,14 @@ class SaveStep(Op, msgspec.Struct):
     finished: int
     result: bytes
     duration: int | None = None
+    turn: int | None = None
 
     def execute(self, tx: Transaction) -> None:
+        result = (crc32(self.result), self.result)
         tx.execute(
-            "INSERT INTO job_step(seq,name,finished,crc,result,duration) "
-            "VALUES (?,?,?,?,?,?) ON CONFLICT DO NOTHING",
-            (self.seq, self.name, self.finished, crc32(self.result), self.result, self.duration),
+            "INSERT INTO job_step(seq,name,finished,crc,result,duration,turn) "
+            "VALUES (?,?,?,?,?,?,?) ON CONFLICT DO NOTHING",
+            (self.seq, self.name, self.finished, *result, self.duration, self.turn),
         )
         EndStep(self.seq, self.name, self.finished, failed=False).execute(tx)
 

@@ -7,32 +7,54 @@ from zlib import crc32
 import msgspec
 
 from embedq.storage import descendants
-from embedq.storage.dialect import SORTED_ID, among_selected, replace
+from embedq.storage.dialect import among_selected, replace
 from embedq.storage.ops.base import Op, Transaction
-from embedq.storage.read import journal
-from embedq.storage.read.journal import Cause, StepError
+from embedq.storage.read import journal, workflows
+from embedq.storage.read.journal import Cause, StepError, Turn
 from embedq.storage.workflow_tracker import set_state
 
 _SAVE_STEP_ERROR = replace(
     "job_step_error",
     "seq,name,number",
-    "seq,name,number,state,result,attempts,first_failed,due,crc",
+    "seq,name,number,state,result,attempts,first_failed,due,turn,crc",
     omitted="id",
 )
 
 
 class SaveStepErrors(Op, msgspec.Struct):
-    """Store errors of steps, replacing those with the same name and number."""
+    """Store errors of steps, replacing those with the same name and number.
+
+    An interrupted step starts the cleanup of its job.
+    """
 
     seq: int
     errors: list[StepError]
 
     def execute(self, tx: Transaction) -> None:
         for each in self.errors:
-            tx.execute(
-                _SAVE_STEP_ERROR,
-                (self.seq, *msgspec.structs.astuple(each), crc32(each.error)),
-            )
+            retries = (each.attempts, each.first_failed, each.due)
+            values = (each.name, each.number, each.state, each.error, *retries, each.turn)
+            tx.execute(_SAVE_STEP_ERROR, (self.seq, *values, crc32(each.error)))
+            if each.state == "interrupted":
+                tx.workflows.start_cleanup(self.seq)
+
+
+class SaveObservations(Op, msgspec.Struct):
+    """Store the turns of entries and, unless they are None, the attempts that a job has read."""
+
+    seq: int
+    turns: list[Turn]
+    attempts: dict[str, int] | None
+
+    def execute(self, tx: Transaction) -> None:
+        for turn, name, number in self.turns:
+            update, values = "SET turn=? WHERE seq=? AND name=?", (turn, self.seq, name)
+            if number:
+                tx.execute(f"UPDATE job_step_error {update} AND number=?", (*values, number))
+            elif not tx.execute(f"UPDATE job_step {update}", values).rowcount:
+                tx.execute(f"UPDATE job_wait {update}", values)
+        if self.attempts is not None:
+            set_state(tx.connection, self.seq, "attempts", msgspec.json.encode(self.attempts))
 
 
 class SaveCause(Op, msgspec.Struct):
@@ -52,19 +74,19 @@ class SaveCause(Op, msgspec.Struct):
 
 
 class RequestCleanup(Op, msgspec.Struct):
-    """Have the current or next wait of a job raise its cancellation, unless one already has."""
+    """Have a job raise its cancellation, unless it already has.
+
+    The open waits of a suspended job raise it. Any other job may no longer await its open waits.
+    """
 
     seq: int
 
     def execute(self, tx: Transaction) -> None:
         if journal.get_state(tx.connection, self.seq).cleanup is None:
             set_state(tx.connection, self.seq, "cleanup", "requested")
-            query = (
-                "SELECT id FROM job_wait WHERE seq=? AND state='open' "
-                f"ORDER BY {SORTED_ID} DESC LIMIT 1"
-            )
-            for (wait,) in tx.execute(query, (self.seq,)).fetchall():
-                tx.workflows.interrupt(wait, self.seq)
+            waits = workflows.open_waits(tx.connection, self.seq)
+            if waits and tx.workflows.is_suspended(self.seq):
+                tx.workflows.interrupt([wait.id for wait in waits], self.seq)
 
 
 class FinishCleanup(Op, msgspec.Struct):
@@ -98,6 +120,8 @@ class Continue(Op, msgspec.Struct):
             self._replace_call(tx)
             self._delete_journal(tx)
             set_state(db, seq, "continuations", state.continuations + 1)
+            if state.attempts:
+                set_state(db, seq, "attempts", None)
         tx.workflows.resume(seq, restart=True)
 
     def _replace_call(self, tx: Transaction) -> None:
@@ -114,9 +138,13 @@ class Continue(Op, msgspec.Struct):
     def _delete_journal(self, tx: Transaction) -> None:
         tx.workflows.flush()
         children = descendants.unfinished(tx.connection, self.seq)
-        read = "SELECT name FROM job_wait WHERE seq=:seq AND kind='signal'"
+        query = f"SELECT {workflows.WAIT_COLUMNS} FROM job_wait WHERE seq=? AND kind<>'sleep'"
+        for wait in map(workflows.wait_record, tx.execute(query, (self.seq,)).fetchall()):
+            if wait.signal is not None and wait.turn != 0:  # the job has read it
+                tx.execute(
+                    "DELETE FROM job_signal WHERE seq=? AND name=?", (self.seq, wait.signal)
+                )
         for rows in (
-            f"job_signal WHERE seq=:seq AND name IN ({read})",
             f"job_child WHERE {among_selected('wait', 'SELECT id FROM job_wait WHERE seq=:seq')}",
             "job_wait WHERE seq=:seq",
             "job_step WHERE seq=:seq",

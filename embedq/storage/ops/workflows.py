@@ -6,6 +6,7 @@ Resuming a job too early is harmless: it runs up to its open wait and is suspend
 
 from __future__ import annotations
 
+from operator import itemgetter
 from zlib import crc32
 
 import msgspec
@@ -22,7 +23,7 @@ from embedq.storage.read import (
     reopening,
     workflows as workflow_queries,
 )
-from embedq.storage.read.workflows import StoredWaitKind
+from embedq.storage.read.workflows import StoredWaitKind, WaitRecord
 from embedq.storage.rows import SUSPENDED
 
 NO_OUTCOME = f"state=NULL,crc=0,result={EMPTY_BLOB}"
@@ -39,7 +40,7 @@ _SAVE_SIGNAL = replace("job_signal", "seq,name", "seq,name,sent,crc,result", omi
 class OpenWait(Op, msgspec.Struct):
     """Store a wait of the job `seq`, or reopen one that must be repeated. Result: `id`.
 
-    An existing deadline is kept. `queues` contain the job and its children.
+    An existing deadline is kept. `queues` contain the job and its children. `signals` is JSON.
     """
 
     seq: int
@@ -51,6 +52,9 @@ class OpenWait(Op, msgspec.Struct):
     digest: str
     queues: list[int]
     position: int | None = None
+    signals: str | None = None
+    turn: int | None = None
+    is_interrupted: bool = False
     id: int = 0
 
     def execute(self, tx: Transaction) -> None:
@@ -67,55 +71,62 @@ class OpenWait(Op, msgspec.Struct):
             )
         tx.execute(
             "INSERT INTO job_wait"
-            "(seq,name,kind,state,started,deadline,total,digest,position,steps) "
-            "VALUES (:seq,:name,:kind,'open',:now,:deadline,:total,:digest,:position,"
-            "(SELECT count(*) FROM job_step WHERE seq=:seq)) "
+            "(seq,name,kind,state,started,deadline,total,digest,position,signals,turn,steps) "
+            "VALUES (:seq,:name,:kind,'open',:now,:deadline,:total,:digest,:position,:signals,"
+            ":turn,(SELECT count(*) FROM job_step WHERE seq=:seq)) "
             "ON CONFLICT(seq,name) DO UPDATE SET state='open',finished=NULL,steps=excluded.steps,"
-            "deadline=coalesce(job_wait.deadline,excluded.deadline) "
+            "deadline=coalesce(job_wait.deadline,excluded.deadline),signals=excluded.signals "
             "WHERE job_wait.state IN ('repeat','cancelled')",
             msgspec.structs.asdict(self),
         )
-        query = "SELECT id FROM job_wait WHERE seq=? AND name=?"
-        (self.id,) = tx.execute(query, (self.seq, self.name)).fetchone()
+        query = "SELECT id,turn,abandoned FROM job_wait WHERE seq=? AND name=?"
+        self.id, turn, is_abandoned = tx.execute(query, (self.seq, self.name)).fetchone()
+        if is_abandoned or turn != self.turn:
+            tx.execute("UPDATE job_wait SET turn=?,abandoned=0 WHERE id=?", (self.turn, self.id))
 
 
-class StartDeadlines(Op, msgspec.Struct):
-    """Store the deadlines of waits, given as (name, kind, timeout), that a later run will open."""
+class AbandonWaits(Op, msgspec.Struct):
+    """Record that a job no longer awaits some waits, so that their end does not resume it."""
 
     seq: int
-    now: int
-    waits: list[tuple[str, StoredWaitKind, int]]
+    names: list[str]
 
     def execute(self, tx: Transaction) -> None:
-        for name, kind, timeout in self.waits:
-            tx.execute(
-                "INSERT INTO job_wait(seq,name,kind,state,started,deadline,total) "
-                "VALUES (?,?,?,'repeat',?,?,0) ON CONFLICT DO NOTHING",
-                (self.seq, name, kind, self.now, self.now + timeout),
-            )
+        for name in self.names:
+            tx.execute("UPDATE job_wait SET abandoned=1 WHERE seq=? AND name=?", (self.seq, name))
 
 
-class CheckWait(Op, msgspec.Struct):
-    """End the wait that `opened` stored, and resume its job, if there is nothing to wait for."""
+class CheckWaits(Op, msgspec.Struct):
+    """End those of a job's `opened` waits that have nothing to wait for, and resume the job."""
 
-    opened: OpenWait
+    opened: list[OpenWait]
 
     def execute(self, tx: Transaction) -> None:
-        seq, name, tracker = self.opened.seq, self.opened.name, tx.workflows
+        db, tracker, seq = tx.connection, tx.workflows, self.opened[0].seq
         tracker.flush()
-        wait = workflow_queries.get_wait(tx.connection, seq, name)
-        if wait is None or wait.state != "open":
-            tracker.resume(seq)
-        elif journal.get_state(tx.connection, seq).cleanup == "requested":
-            tracker.interrupt(wait.id, seq)
-        elif (wait.kind == "gather" and wait.succeeded + wait.failed >= wait.total) or (
-            wait.kind == "signal" and workflow_queries.get_signal(tx.connection, seq, name)
-        ):
-            tracker.finish(wait.id, seq, "done")
-        elif wait.deadline is not None:
-            tracker.note_deadline(wait.deadline)
-            if wait.deadline <= self.opened.now:
-                tracker.expire()
+        is_cancelled = journal.get_state(db, seq).cleanup == "requested"
+        signalled: list[tuple[tuple[int, str], WaitRecord]] = []
+        interrupted: list[int] = []
+        is_due = False
+        for opened in self.opened:
+            wait = workflow_queries.get_wait(db, seq, opened.name)
+            if wait is None or wait.state != "open":
+                tracker.resume(seq)
+            elif is_cancelled or opened.is_interrupted:
+                interrupted.append(wait.id)
+            elif signal := workflow_queries.earliest_signal(db, seq, wait.awaited_signals):
+                signalled.append((signal, wait))
+            elif wait.kind == "gather" and tracker.finish_if_complete(wait.id):
+                pass
+            elif wait.deadline is not None:
+                tracker.note_deadline(wait.deadline)
+                is_due |= wait.deadline <= opened.now
+        for (_, name), wait in sorted(signalled, key=itemgetter(0)):
+            tracker.receive(wait, seq, name)
+        if interrupted:
+            tracker.interrupt(interrupted, seq)
+        if is_due:
+            tracker.expire()
 
 
 class Suspend(Op, msgspec.Struct):
@@ -211,20 +222,19 @@ class SaveSignal(Op, msgspec.Struct):
         self.accepted = None if job is None else False
         if job is None or job.state in {"succeeded", "cancelled"}:
             return
-        wait = workflow_queries.get_wait(db, job.seq, self.name)
+        named = workflow_queries.get_wait(db, job.seq, self.name)
         stored = workflow_queries.get_signal(db, job.seq, self.name)
+        races = workflow_queries.races_for_signal(db, job.seq, self.name)
+        wait = named if named is not None and named.kind == "signal" else None
         query = "SELECT 1 FROM job_step WHERE seq=? AND name=?"
-        is_step = wait is None and tx.execute(query, (job.seq, self.name)).fetchone()
-        if is_step or (wait is not None and wait.kind != "signal"):
+        if not (wait or races) and (named or tx.execute(query, (job.seq, self.name)).fetchone()):
             return  # the job has used this name, so it can never read the signal
+        readers = [each for each in races if each.signal == self.name] + ([wait] if wait else [])
         # A failed job may need a correct or a late signal before it is redriven.
-        replaces = job.state == "failed" and (
-            wait is None or reopening.accepts_correction(db, job.seq, wait)
+        replaces = job.state == "failed" and all(
+            reopening.accepts_correction(db, job.seq, each) for each in readers
         )
-        is_late = wait is not None and (
-            wait.state not in {"open", "repeat"}
-            or (wait.deadline is not None and wait.deadline <= self.now)
-        )
+        is_late = wait is not None and not self._is_pending(wait)
         if not replaces and (stored is not None or is_late):
             self.accepted = stored == self.value
             return
@@ -233,8 +243,13 @@ class SaveSignal(Op, msgspec.Struct):
             (job.seq, self.name, self.now, crc32(self.value), self.value),
         )
         self.accepted = True
-        if wait is not None and wait.state == "open":
-            tx.workflows.finish(wait.id, job.seq, "done")
+        for each in races + ([wait] if wait else []):
+            if each.state == "open" and (self._is_pending(each) or job.state == "failed"):
+                tx.workflows.receive(each, job.seq, self.name)
+
+    def _is_pending(self, wait: WaitRecord) -> bool:
+        is_overdue = wait.deadline is not None and wait.deadline <= self.now
+        return wait.state in {"open", "repeat"} and not is_overdue
 
 
 class ExpireWaits(Op, msgspec.Struct):

@@ -20,6 +20,9 @@ StepErrorState = Literal["caught", "discarded", "retrying", "final", "interrupte
 #: "continuation" means that `continue_as` raises the cancellation instead of a wait.
 CleanupState = Literal["requested", "raised", "continuation", "finished"]
 
+#: A turn, and the name and number of a step's error. The number of a result or a wait is 0.
+Turn = tuple[int, str, int]
+
 #: A journal includes small values, up to a total for steps and for waits. Others are read singly.
 _VALUE_BYTES: Final = 16 << 10
 _TOTAL_BYTES: Final = 8 << 20
@@ -38,7 +41,8 @@ class StepError(msgspec.Struct, frozen=True):
 
     A step with a retry policy has made `attempts` since `first_failed`. The next one is `due`.
     For a step that the job has cancelled, `due` is the time from the start of that run instead.
-    `error` is the output of `jobs.stored_errors`, and is empty if it is damaged.
+    `error` is the output of `jobs.stored_errors`, and is empty if it is damaged, or if
+    `is_omitted` says that it must be read singly.
     """
 
     name: str
@@ -48,6 +52,8 @@ class StepError(msgspec.Struct, frozen=True):
     attempts: int = 1
     first_failed: int = 0
     due: int = 0
+    turn: int | None = None
+    is_omitted: bool = False
 
 
 class Cause(msgspec.Struct, frozen=True):
@@ -69,6 +75,20 @@ class WorkflowState(msgspec.Struct, frozen=True):
     continuations: int = 0
     cleanup: CleanupState | None = None
     cause: Cause | None = None
+    #: The values of `current_job().attempt` that the job has read, by the preceding wait.
+    attempts: dict[str, int] = {}
+
+
+class StoredOrder(msgspec.Struct, frozen=True):
+    """What an async job needs to replay the outcomes of several tasks in their order.
+
+    `ended` has the waits without a turn yet, in the order of their ends. `other_waits` have
+    no outcome, or were interrupted.
+    """
+
+    turns: list[Turn] = []
+    ended: list[WaitRecord] = []
+    other_waits: list[WaitRecord] = []
 
 
 class StoredJournal(msgspec.Struct, frozen=True):
@@ -88,19 +108,22 @@ class StoredJournal(msgspec.Struct, frozen=True):
     waits: list[WaitRecord] = []
     child_results: dict[int, list[bytes]] = {}
     interrupted: str | None = None
+    order: StoredOrder = StoredOrder()
 
 
 def get_state(db: Connection, seq: int) -> WorkflowState:
     """Return the state of a job, which has default values if none is stored."""
-    query = "SELECT origin,continuations,cleanup,cause FROM job_state WHERE seq=?"
+    query = "SELECT origin,continuations,cleanup,cause,attempts FROM job_state WHERE seq=?"
     row = db.execute(query, (seq,)).fetchone()
     if row is None:
         return WorkflowState()
-    origin, continuations, cleanup, data = row
-    cause = None
+    origin, continuations, cleanup, data, read = row
+    cause, attempts = None, {}
     with suppress(ValueError):
         cause = msgspec.json.decode(data, type=Cause) if data else None
-    return WorkflowState(origin, continuations, cleanup, cause)
+    with suppress(ValueError):
+        attempts = msgspec.json.decode(read, type=dict[str, int]) if read else {}
+    return WorkflowState(origin, continuations, cleanup, cause, attempts)
 
 
 def has_entries(db: Connection, seq: int) -> bool:
@@ -110,7 +133,7 @@ def has_entries(db: Connection, seq: int) -> bool:
     return bool(db.execute(f"SELECT {query}", {"seq": seq}).fetchone()[0])
 
 
-def load(db: Connection, seq: int, now: int) -> StoredJournal:
+def load(db: Connection, seq: int, now: int, *, with_order: bool = False) -> StoredJournal:
     """Return the journal of a job."""
     state = get_state(db, seq)
     if not has_entries(db, seq):
@@ -119,20 +142,55 @@ def load(db: Connection, seq: int, now: int) -> StoredJournal:
         f"SELECT {_NAMES} FROM job_wait WHERE seq=? AND kind='sleep' AND state='done'",
         (seq,),
     ).fetchone()
-    rows = db.execute(
-        "SELECT name,number,state,result,attempts,first_failed,due,crc FROM job_step_error "
-        "WHERE seq=? ORDER BY name,number",
-        (seq,),
-    )
-    errors = [
-        StepError(name, number, kind, data if crc32(data) == crc else b"", *retries)
-        for name, number, kind, data, *retries, crc in rows
-    ]
     query = "SELECT max(name) FROM job_wait WHERE seq=? AND state='interrupted'"
     interrupted = db.execute(query, (seq,)).fetchone()[0] if state.cleanup else None
-    return StoredJournal(
-        now, state, *_steps(db, seq), errors, _names(sleeps), *_waits(db, seq), interrupted
-    )
+    entries = (*_steps(db, seq), _errors(db, seq), _names(sleeps), *_waits(db, seq))
+    order = _order(db, seq) if with_order else StoredOrder()
+    return StoredJournal(now, state, *entries, interrupted, order)
+
+
+def step_error(db: Connection, seq: int, name: str, number: int) -> bytes:
+    """Return the stored exception of a step, which is empty if it is damaged."""
+    query = "SELECT result,crc FROM job_step_error WHERE seq=? AND name=? AND number=?"
+    data, crc = db.execute(query, (seq, name, number)).fetchone() or (b"", 0)
+    return data if crc32(data) == crc else b""
+
+
+def _errors(db: Connection, seq: int) -> list[StepError]:
+    errors, remaining = [], _TOTAL_BYTES
+    for name, number, state, attempts, failed, due, turn, crc, size, small in db.execute(
+        "SELECT name,number,state,attempts,first_failed,due,turn,crc,length(result),"
+        "CASE WHEN length(result)<=? THEN result END "
+        "FROM job_step_error WHERE seq=? ORDER BY name,number",
+        (_VALUE_BYTES, seq),
+    ).fetchall():
+        data, is_omitted = b"", state == "discarded" or size > remaining
+        if not is_omitted:
+            remaining -= size
+            is_intact = small is not None and crc32(small) == crc
+            data = small if is_intact else step_error(db, seq, name, number)
+        errors.append(
+            StepError(name, number, state, data, attempts, failed, due, turn, is_omitted)
+        )
+    return errors
+
+
+def _order(db: Connection, seq: int) -> StoredOrder:
+    turns = db.execute(
+        "SELECT turn,name,0 FROM job_step WHERE seq=:seq AND turn IS NOT NULL UNION ALL "
+        "SELECT turn,name,0 FROM job_wait WHERE seq=:seq AND turn IS NOT NULL "
+        "AND kind<>'backoff' AND state IN ('done','timeout','interrupted') UNION ALL "
+        "SELECT turn,name,number FROM job_step_error WHERE seq=:seq AND turn IS NOT NULL "
+        "AND state NOT IN ('retrying','discarded')",
+        {"seq": seq},
+    ).fetchall()
+    others = db.execute(
+        f"SELECT {workflows.WAIT_COLUMNS} FROM job_wait WHERE seq=? AND name<>'' "
+        "AND state NOT IN ('done','timeout')",
+        (seq,),
+    ).fetchall()
+    ended = workflows.ended_in_order(db, seq) if turns else []
+    return StoredOrder(turns, ended, list(map(workflows.wait_record, others)))
 
 
 def _names(text: str | None) -> list[str]:
@@ -166,10 +224,12 @@ def _waits(db: Connection, seq: int) -> tuple[list[WaitRecord], dict[int, list[b
         {"seq": seq, "value": _VALUE_BYTES},
     ).fetchall():
         wait = workflows.wait_record(columns)
-        if wait.kind == "signal" and wait.state == "done":
-            if remaining > 0 and isinstance(value, bytes) and crc32(value) == crc:
+        if wait.signal is not None:
+            if remaining > 0 and wait.signals is not None:
+                wait.value = workflows.get_signal(db, seq, wait.signal)
+            elif remaining > 0 and isinstance(value, bytes) and crc32(value) == crc:
                 wait.value = value
-                remaining -= len(value)
+            remaining -= len(wait.value or b"")
         elif size is not None and size <= min(_VALUE_BYTES, remaining):
             with suppress(InvalidPayload):  # the gather reports it
                 child_results[wait.id] = workflows.child_page(db, wait.id, 0).results

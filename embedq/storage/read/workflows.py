@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import accumulate
+from operator import itemgetter
 from typing import Any, Final, Literal
 from zlib import crc32
 
@@ -44,6 +45,10 @@ class Winner(msgspec.Struct, frozen=True):
     key: str | int
     failed: bool = False
 
+    def encode(self) -> str:
+        """Return the stored form."""
+        return msgspec.json.encode(self).decode()
+
 
 class WaitRecord(msgspec.Struct):
     """A call of `gather`, `wait_for`, `sleep` or `first`. `value` is the signal that ended it."""
@@ -75,6 +80,11 @@ class WaitRecord(msgspec.Struct):
         if self.winner is not None:
             return self.winner.failed
         return self.state == "timeout" or self.succeeded < self.total
+
+    @property
+    def awaited_signals(self) -> list[str]:
+        """The names of the signals that can end the wait."""
+        return [self.name] if self.kind == "signal" else self.signals or []
 
     @property
     def signal(self) -> str | None:
@@ -141,6 +151,36 @@ def open_waits(db: Connection, seq: int) -> list[WaitRecord]:
     return list(map(wait_record, db.execute(f"{query} ORDER BY {SORTED_ID}", (seq,)).fetchall()))
 
 
+def races_for_signal(db: Connection, seq: int, name: str) -> list[WaitRecord]:
+    """Return the calls of `first` that a signal has won or can still win."""
+    rows = db.execute(
+        f"SELECT {WAIT_COLUMNS} FROM job_wait WHERE seq=? AND signals IS NOT NULL "
+        f"AND (state IN ('open','repeat') OR winner=?) ORDER BY {SORTED_ID}",
+        (seq, Winner(name).encode()),
+    ).fetchall()
+    return [wait for wait in map(wait_record, rows) if name in wait.awaited_signals]
+
+
+def ended_in_order(db: Connection, seq: int) -> list[WaitRecord]:
+    """Return the waits that have ended and have no turn yet, in the order of their ends.
+
+    A deadline or a signal counts from its own time, even if the host has handled it later.
+    """
+    rows = db.execute(
+        f"SELECT {WAIT_COLUMNS},end_order,"
+        "(SELECT sent FROM job_signal s WHERE s.seq=w.seq AND s.name=w.name) "
+        "FROM job_wait w WHERE seq=? AND turn=0 AND state IN ('done','timeout','interrupted')",
+        (seq,),
+    ).fetchall()
+    ranked = []
+    for *columns, order, sent in rows:
+        wait = wait_record(columns)
+        is_timer = wait.state == "timeout" or (wait.kind, wait.state) == ("sleep", "done")
+        time = wait.deadline if is_timer else sent if wait.signal == wait.name else None
+        ranked.append((time or wait.finished or 0, order or 0, wait))
+    return [wait for *_, wait in sorted(ranked, key=itemgetter(0, 1))]
+
+
 def last_wait(db: Connection, seq: int) -> WaitRecord | None:
     """Return the wait that a job reached last. A redrive can reopen an earlier one."""
     query = f"SELECT {WAIT_COLUMNS} FROM job_wait WHERE seq=? AND name<>''"
@@ -199,6 +239,13 @@ def get_signal(db: Connection, seq: int, name: str) -> bytes | None:
     query = "SELECT crc,result FROM job_signal WHERE seq=? AND name=?"
     crc, value = db.execute(query, (seq, name)).fetchone() or (None, None)
     return value if isinstance(value, bytes) and crc32(value) == crc else None
+
+
+def earliest_signal(db: Connection, seq: int, names: list[str]) -> tuple[int, str] | None:
+    """Return the position and name of the first of some signals that a job has received."""
+    query = "SELECT id,name FROM job_signal WHERE seq=? AND name=?"
+    stored = [name for name in names if get_signal(db, seq, name)]
+    return min((db.execute(query, (seq, name)).fetchone() for name in stored), default=None)
 
 
 def latest_signals(db: Connection, seq: int, size: int) -> list[SignalRecord]:
@@ -282,7 +329,7 @@ def next_cancellations(db: Connection, limit: int) -> list[tuple[int, str | None
     ).fetchall()
 
 
-def cancelled_with_cleanup(db: Connection, seqs: list[int]) -> set[int]:
-    """Return those of the children to cancel that may compensate first."""
-    query = f"SELECT seq FROM job_cancellation WHERE {among('seq')} AND cleanup"
-    return {seq for (seq,) in db.execute(query, (str(seqs),))}
+def pending_cancellations(db: Connection, seqs: list[int]) -> dict[int, bool]:
+    """Return those of some children that remain to be cancelled, and whether with cleanup."""
+    query = f"SELECT seq,cleanup FROM job_cancellation WHERE {among('seq')}"
+    return {seq: bool(cleanup) for seq, cleanup in db.execute(query, (str(seqs),))}

@@ -1,0 +1,140 @@
+"""The calls of `gather` and `first`: how they are checked and stored, and their results."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+from typing import Any
+
+import msgspec
+
+from embedq.broker.jobs.suspension import Children, check_child_count
+from embedq.errors import (
+    InvalidOption,
+    InvalidPayload,
+    JobError,
+    JobFailed,
+    LimitExceeded,
+    short_repr,
+)
+from embedq.jobs.call import JobCall, Producer
+from embedq.jobs.failures import job_error, redrive_command
+from embedq.jobs.handle import JobHandle
+from embedq.jobs.mismatches import function_name
+from embedq.jobs.values import ValueCodec
+from embedq.jobs.waits import Waits
+from embedq.storage.read.workflows import ChildFailure, ChildPage, WaitRecord
+
+
+def checked_calls(waits: Waits, calls: object, function: str) -> list[JobCall[Any]]:
+    """Return the `calls` argument of `gather` or `first` as a list, or raise UsageError."""
+    limits = waits.delivery.backend.limits
+    found: list[Any] = [calls]
+    if isinstance(calls, Iterable):
+        found = list(islice(calls, limits.gather_children + 1))
+    if not isinstance(calls, Iterable) or set(map(type, found)) - {JobCall}:
+        wrong = next((each for each in found if type(each) is not JobCall), calls)
+        if isinstance(wrong, JobHandle):
+            mistake = InvalidOption(
+                f"{function} expects job calls, got the handle of a job that is already enqueued",
+                hint="replace job.enqueue(...) with job.call(...)",
+                argument="calls",
+            )
+            raise waits.permanent(mistake)  # each retry would enqueue the jobs again
+        raise InvalidOption(
+            f"{function} expects an iterable of job calls, got {short_repr(wrong)}",
+            hint=f'write {function}("name", calls=[load.call(day) for day in days])',
+            argument="calls",
+        )
+    if any(call.job.transaction for call in found):
+        raise InvalidOption(
+            f"{function} stores its calls together with the parent's state, not in a transaction",
+            hint="remove transaction= from using()",
+            argument="calls",
+        )
+    try:
+        check_child_count(len(found), limits)
+    except LimitExceeded as error:
+        waits.permanent(error)
+        raise
+    return found
+
+
+def stored_children(waits: Waits, name: str, calls: list[JobCall[Any]]) -> Children:
+    """Return the calls in the form in which the host stores them."""
+    backend = waits.delivery.backend
+    indexes: dict[tuple[int, int], int] = {}
+    by_queue: dict[tuple[Producer, str], list[JobCall[Any]]] = {}
+    for call in {(id(call.job), id(call.options)): call for call in calls}.values():
+        by_queue.setdefault((call.job.producer, call.job.queue), []).append(call)
+    children = Children(bodies=[call.body for call in calls])
+    for (producer, queue), examples in by_queue.items():
+        drafts = producer.child_drafts(backend, queue, [call.options for call in examples])
+        for call, draft in zip(examples, drafts, strict=True):
+            indexes[id(call.job), id(call.options)] = len(children.templates)
+            children.templates.append((queue, draft))
+    children.template_of.extend([indexes[id(call.job), id(call.options)] for call in calls])
+    limit = backend.limits.batch_bytes
+    if sum(map(len, children.bodies)) > limit or len(msgspec.msgpack.encode(children)) > limit:
+        error = LimitExceeded(
+            f"the calls of step {name!r} exceed batch_bytes={limit}",
+            hint="pass references instead of large arguments, or use several gathers",
+            limit="batch_bytes",
+        )
+        raise waits.permanent(error)
+    return children
+
+
+def child_results(
+    waits: Waits,
+    wait: WaitRecord,
+    calls: list[JobCall[Any]],
+    positions: range,
+    *,
+    return_exceptions: bool = False,
+) -> list[Any]:
+    """Return the results of the calls at some `positions`, or raise the first failure."""
+    backend = waits.delivery.backend
+    decoders: dict[int, tuple[ValueCodec, str]] = {}
+    for job in {id(call.job): call.job for call in calls}.values():
+        what = f"the result of job {job.name!r} in {function_name(wait)} {wait.name!r}"
+        decoders[id(job)] = (job.result_codec, what)
+    values: list[Any] = []
+    try:
+        while (start := positions.start + len(values)) < positions.stop:
+            loaded = None if start else waits.journal.child_results.get(wait.id)
+            page = (
+                ChildPage(loaded, {})
+                if loaded
+                else backend.admin.job_child_results(wait.id, start)
+            )
+            for index, data in enumerate(page.results[: positions.stop - start]):
+                job = calls[start + index].job
+                if index not in page.failed:
+                    codec, what = decoders[id(job)]
+                    values.append(codec.decode(data, what))
+                    continue
+                error = _child_error(waits, wait, job.name, page.failed[index], data)
+                if not return_exceptions:
+                    raise waits.failure(wait, error)
+                waits.journal.note_failure(error, "returned", wait.name)
+                values.append(error)
+    except InvalidPayload as error:
+        waits.refuse(error)
+    return values
+
+
+def _child_error(waits: Waits, wait: WaitRecord, job: str, seq: int, data: bytes) -> JobError:
+    backend, failure = waits.delivery.backend, msgspec.json.decode(data, type=ChildFailure)
+    id_ = backend.ids.encode(failure.first_seq or seq)
+    error = job_error(job, id_, failure.state, failure.reason, failure.error, backend.path)
+    if isinstance(error, JobFailed):
+        failed = f"{wait.failed} of {wait.total} calls of gather {wait.name!r} did not succeed"
+        if wait.signals is not None:
+            failed = f"this call has ended first {wait.name!r}"
+        error.hint = (
+            f"{failed}; if the parent has failed too, fix the cause, then repeat "
+            f"{'them' if wait.signals is None else 'it'} with "
+            f"{redrive_command(waits.job_id, backend.path)}"
+        )
+    return error

@@ -1,0 +1,81 @@
+"""Detect a wait that is not the one which an earlier run of the job has stored."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Reversible
+from itertools import islice
+from typing import Final
+
+from embedq.broker.jobs.suspension import WaitRequest
+from embedq.errors import UsageError
+from embedq.storage.read.workflows import WaitRecord
+
+#: A job fails at this many names in a row for one gather with the same calls.
+_NAMES_FOR_SAME_CALLS: Final = 3
+_OTHER_CALLS_HINT: Final = (
+    "compute the arguments in embedq.step, and build the calls from its result; to repair "
+    "this job, restore its calls or rename the gather, which runs all of them, and redrive it"
+)
+
+
+def mismatch(
+    request: WaitRequest, wait: WaitRecord, differs: Callable[[str], bool]
+) -> UsageError | None:
+    """Return an error if the stored wait is not the one that the job has reached.
+
+    `differs` returns whether a stored digest belongs to other calls.
+    """
+    if (now := _describe(request)) != (before := _describe(wait)):
+        is_same_kind = (wait.kind, wait.signals is None) == (request.kind, request.signals is None)
+        return UsageError(
+            f"step {request.name!r} is {now}, but it was {before} in an earlier run of this job",
+            hint=_OTHER_CALLS_HINT if is_same_kind else "rename the step, then redrive the job",
+        )
+    if wait.digest != request.digest and differs(wait.digest):
+        return UsageError(
+            f"{function_name(request)} {request.name!r} has calls with other arguments or in "
+            "another order than in an earlier run of this job, so the stored results do not "
+            "belong to them",
+            hint=_OTHER_CALLS_HINT,
+        )
+    if request.signals is not None and wait.signal not in {None, *request.signals}:
+        return UsageError(
+            f"the signal {wait.signal!r} has ended first {request.name!r} in an earlier run of "
+            "this job, but is no longer among its signals",
+            hint="restore the signal or rename the step, then redrive the job",
+        )
+    return None
+
+
+def changing_name(
+    request: WaitRequest, stored: Reversible[WaitRecord], reached: Container[str]
+) -> UsageError | None:
+    """Return an error if the latest runs have each enqueued a gather's calls by another name."""
+    if not request.total:
+        return None
+    at_position = (
+        wait
+        for wait in reversed(stored)
+        if (wait.kind, wait.position) == ("gather", request.position) and wait.name not in reached
+    )
+    earlier = list(islice(at_position, _NAMES_FOR_SAME_CALLS - 1))
+    if sum(wait.digest == request.digest for wait in earlier) + 1 < _NAMES_FOR_SAME_CALLS:
+        return None
+    return UsageError(
+        f"{function_name(request)} {request.name!r} was named {earlier[0].name!r} and "
+        f"{earlier[1].name!r} in the previous runs of this job, so each resumption enqueues its "
+        "children again",
+        hint="use the same name in every run, or compute the name in embedq.step; then "
+        "redrive the job",
+    )
+
+
+def function_name(wait: WaitRequest | WaitRecord) -> str:
+    """Return "gather" or "first" for a wait that can have children."""
+    return "gather" if wait.signals is None else "first"
+
+
+def _describe(wait: WaitRequest | WaitRecord) -> str:
+    if wait.kind == "gather":
+        return f"a {function_name(wait)} of {wait.total} call{'' if wait.total == 1 else 's'}"
+    return "a sleep" if wait.kind == "sleep" else "a wait for a signal"

@@ -1,0 +1,161 @@
+"""The end of a run that has used steps or waits: its failure, suspension or cancellation."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from typing import Literal
+
+from msgspec.structs import replace
+
+from embedq.broker.dispositions import RELEASED, Suspended
+from embedq.broker.jobs.suspension import Opening
+from embedq.decisions import Reject
+from embedq.errors import EmbedqError, QueueNotFound, StaleLease, UsageError
+from embedq.jobs.attempt import check_timeout, write_fenced
+from embedq.jobs.concurrency import error_identity
+from embedq.jobs.journal import Journal
+from embedq.jobs.waits import JobSuspended, Waits
+from embedq.workers.outcomes import PermanentFailure
+
+_log = logging.getLogger("embedq.jobs")
+
+
+def is_ending(waits: Waits, error: BaseException) -> bool:
+    """Return whether an exception of the job function ends the run without `fail`."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(is_ending(waits, each) for each in error.exceptions)
+    if isinstance(waits.ending, Exception) and isinstance(error, Exception):
+        return True
+    if isinstance(error, JobSuspended):
+        return waits.ending is not None
+    return waits.is_cancellation(error)
+
+
+def fail(waits: Waits, error: Exception) -> None:
+    """Store why the attempt fails.
+
+    Raises:
+        Reject: A retry would raise the same exception, or exceed the attempts of the job.
+    """
+    waits.has_failed, journal = True, waits.loaded
+    if journal is not None:
+        _fail_with_journal(waits, journal, error)
+    if waits.is_permanent(error) and not isinstance(error, Reject):
+        raise _permanent(error) from error
+
+
+def _fail_with_journal(waits: Waits, journal: Journal, error: Exception) -> None:
+    delivery, causes, repetitions = waits.delivery, journal.causes(error), 0
+    diverged = next((each for each in causes if journal.has_diverged(each, waits.used)), None)
+    with suppress(EmbedqError):  # the attempt must fail with its own exception
+        journal.save_observations()
+        if journal.is_supported and journal.failures:
+            repetitions = journal.save_cause([] if diverged else causes, error)
+    if diverged is not None:
+        raise PermanentFailure(
+            f"the job did not handle the stored error of step {diverged.name!r} as it had in "
+            "an earlier run; see the traceback, correct the except block, and redrive the job"
+        ) from error
+    if isinstance(error, Reject):
+        return
+    raised = [each for each in causes if error_identity(each.error) == error_identity(error)]
+    if not all(journal.is_retried(each, error) for each in raised):
+        raise _permanent(error) from error
+    # The attempts start again after each new wait, which must not allow an endless loop.
+    if delivery.attempt < delivery.lease.max_attempts <= repetitions:
+        raise PermanentFailure(
+            f"step {causes[0].name!r} has failed in {repetitions} attempts, which is max_attempts"
+        ) from error
+    if not waits.is_permanent(error) and (steps := journal.compensated(error)):
+        _log.warning(
+            "job %s ran step %r while it handled the error of step %r, and then failed; a retry "
+            "runs %r again, but does not undo or repeat %r; if that is a compensation, call %r "
+            "with step.using(retry=...), which makes its failure final",
+            *(waits.job_id, steps[1], steps[0], steps[0], steps[1], steps[0]),
+        )
+
+
+def _permanent(error: BaseException) -> PermanentFailure:
+    return PermanentFailure(f"every attempt would raise {type(error).__name__}")
+
+
+def ends_delivery(waits: Waits) -> bool:
+    """Return whether the job is suspended, continued or cancelled instead of having a result."""
+    return waits.ending is not None or _has_compensated(waits)
+
+
+def _has_compensated(waits: Waits) -> bool:
+    if waits.cancellation is not None:
+        return True
+    return waits.loaded is not None and waits.loaded.state.cleanup not in {None, "requested"}
+
+
+def end_delivery(waits: Waits) -> None:
+    """Tell the host how the run has ended. Call it if `ends_delivery` is true."""
+    delivery, backend, ending = waits.delivery, waits.delivery.backend, waits.ending
+    if isinstance(ending, Exception):
+        waits.has_failed = True
+        with suppress(EmbedqError):
+            waits.journal.save_observations()
+            if waits.journal.is_supported:
+                waits.journal.save_cause([], ending)
+        if isinstance(ending, Reject):
+            raise ending
+        raise _permanent(ending) from ending
+    check_timeout(delivery)
+    outcome: Literal["suspended", "continued", "cancelled"] = "suspended"
+    try:
+        # A stale lease means that the job was cancelled, or that the previous host stored the
+        # suspension and exited before it could respond. After the deletion of a child's queue,
+        # the release below starts another run, which declares the queue again.
+        with suppress(StaleLease, QueueNotFound):
+            waits.journal.save_caught_errors()
+            if isinstance(ending, Opening):
+                _suspend(waits, ending)
+            elif ending is None or _has_compensated(waits):
+                outcome = "cancelled"
+                write_fenced(delivery, backend.admin.job_finish_cleanup)
+            else:
+                outcome = "continued"
+                waits.journal.save_observations()  # a signal with a turn has been read
+                write_fenced(delivery, backend.admin.job_continue, *ending)
+    except UsageError as error:
+        if type(error) is not UsageError:
+            raise
+        raise PermanentFailure("the children of a gather could never run") from error
+    if backend.local_engine is None or delivery.lease.is_held:
+        backend.settle([(delivery.lease, RELEASED)])  # a client's session forgets the lease
+    delivery.disposition = Suspended(outcome=outcome)
+
+
+def _suspend(waits: Waits, first: Opening) -> None:
+    journal, delivery = waits.journal, waits.delivery
+    others = [each for each in waits.parked if each.request.name != first.request.name]
+    # A backoff does not start the attempts again, so the job's retries still see new ones.
+    is_wait = any(each.request.kind != "backoff" for each in (first, *others))
+    journal.save_observations(with_attempts=is_wait)
+    if journal.has_turns and (journal.is_concurrent or others):
+        open_waits(waits, [first, *others], sorted(waits.abandoned), suspends=True)
+        return
+    timed = [each.request for each in others if each.request.until is None]
+    concurrent = [(r.name, r.kind, r.timeout_ms) for r in timed if r.timeout_ms is not None]
+    request = replace(first.request, concurrent=concurrent)
+    write_fenced(delivery, delivery.backend.admin.job_suspend, request, first.children)
+
+
+def open_waits(
+    waits: Waits, openings: list[Opening], abandoned: list[str], *, suspends: bool
+) -> None:
+    """Open waits in one commit, unless their children together exceed `batch_bytes`."""
+    delivery, backend = waits.delivery, waits.delivery.backend
+    remaining, last = backend.limits.batch_bytes, []
+    for each in openings:
+        size = sum(map(len, each.children.bodies)) if each.children else 0
+        if size > remaining:
+            write_fenced(delivery, backend.admin.job_open_waits, [each], [], False)
+            last.append(Opening(each.request))
+        else:
+            remaining -= size
+            last.append(each)
+    write_fenced(delivery, backend.admin.job_open_waits, last, abandoned, suspends)

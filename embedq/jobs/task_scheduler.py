@@ -1,0 +1,583 @@
+"""Runs the steps and waits of an async job's tasks in an order that a replay can repeat.
+
+A wait that has not ended parks its task. Whenever the tasks have finished reacting to an event,
+the scheduler delivers one outcome. If there is none and no step is running, it suspends the job.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from asyncio import CancelledError, Future, Task
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from contextvars import copy_context
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, TypeVar
+from weakref import WeakSet
+
+from msgspec.structs import replace
+
+from embedq.broker.jobs.suspension import Children, EndedWaits, Opening, WaitRequest
+from embedq.errors import UsageError
+from embedq.jobs import concurrency, turns
+from embedq.jobs.compensation import Compensation
+from embedq.jobs.concurrency import RunningStep, abandon_steps, call_in_thread, enclosing_steps
+from embedq.jobs.idle_loop import IdleDetector
+from embedq.jobs.mismatches import mismatch
+from embedq.jobs.run_end import is_ending, open_waits
+from embedq.jobs.turns import Key
+from embedq.jobs.waits import JobSuspended, Waits
+from embedq.storage.read.workflows import WaitRecord
+
+T = TypeVar("T")
+
+_log = logging.getLogger("embedq.jobs")
+
+#: While steps are running, the pauses between requests for the waits that have ended.
+_FIRST_POLL_S: Final = 0.01
+_LONGEST_POLL_S: Final = 0.25
+
+
+@dataclass(eq=False, slots=True)
+class _Parked:
+    """A task in a wait or a backoff. `outer` are the steps that contain it."""
+
+    opening: Opening
+    future: Future[None]
+    task: Task[Any]
+    outer: tuple[RunningStep, ...]
+    #: Whether the host has the wait as it is now.
+    is_open: bool = False
+    #: The time of the event loop at which a backoff ends.
+    due: float | None = None
+    is_interrupted: bool = False
+
+
+class TaskScheduler:
+    """The scheduler of one run. `main` is the task that runs the job's function."""
+
+    def __init__(self, waits: Waits, main: Task[Any]) -> None:
+        self._waits = waits
+        self._main = main
+        self.loop = main.get_loop()
+        self._idle = IdleDetector(self.loop, self._decide)
+        self._compensation = Compensation(waits, self._wake)
+        self._loading: Future[object] | None = None
+        #: The tasks that have used a step or wait, and those that are in one now.
+        self._tasks: WeakSet[Task[Any]] = WeakSet()
+        self._active: Counter[Task[Any]] = Counter()
+        #: The tasks that only the scheduler can wake.
+        self._blocked: set[Task[Any]] = set()
+        self._parked: dict[str, _Parked] = {}
+        self._awaited: dict[Key, Future[None]] = {}
+        #: The tasks that await the turn of a stored cancellation.
+        self._to_interrupt: WeakSet[Task[Any]] = WeakSet()
+        #: The calls of embedq that run in threads. Their tasks have not finished reacting.
+        self._calls = 0
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_polling = False
+        self._poll_at, self._poll_s = 0.0, _FIRST_POLL_S
+        self._skip_at: float | None = None
+        self._has_skipped = False
+        self._abandon_at: float | None = None
+        #: Set when the job's function has exited and the run waits for other tasks.
+        self._finishing: Future[None] | None = None
+        self._is_stopped = self._has_cancelled_main = False
+
+    # The interface for steps and waits
+
+    @asynccontextmanager
+    async def operation(self, *, is_step: bool = False) -> AsyncIterator[None]:
+        """Run one step or wait of the current task."""
+        waits, task = self._waits, _current_task()
+        if self._is_stopped and not enclosing_steps(waits.running):
+            raise CancelledError
+        self._tasks.add(task)
+        self._active[task] += 1
+        try:
+            if waits.loaded is None:
+                self._loading = self._loading or self._in_thread(lambda: waits.journal)
+                await self._load(self._loading)
+            if task is not self._main:
+                waits.journal.is_concurrent = True
+            yield
+        except JobSuspended:
+            if waits.loaded is None or not waits.loaded.is_concurrent:
+                raise
+            waits.running.difference_update(enclosing_steps(waits.running))
+            await self._block(self.loop.create_future())  # until the run stops
+        except Exception as error:
+            if error is waits.cancellation:
+                self._receive_cancellation(task, by_step=is_step)
+            raise
+        finally:
+            self._active[task] -= 1
+            if not self._active[task]:
+                del self._active[task]
+            self._wake()
+
+    async def _load(self, loading: Future[object]) -> None:
+        try:
+            await asyncio.shield(loading)
+        except Exception:
+            self._loading = None
+            raise
+
+    def _in_thread(self, function: Callable[[], T]) -> Future[T]:
+        return self.loop.run_in_executor(None, copy_context().run, function)
+
+    async def call(self, function: Callable[[], T]) -> T:
+        """Call a short function in a thread. No outcome is delivered in the meantime."""
+        self._calls += 1
+        try:
+            return await self.protect(call_in_thread(function))
+        finally:
+            self._calls -= 1
+            self._wake()
+
+    async def protect(self, awaitable: Awaitable[T]) -> T:
+        """Await something that a task group must not cancel while the job compensates."""
+        if not (self._waits.loaded and self._compensation.has_started):
+            return await awaitable
+        future, task = asyncio.ensure_future(awaitable), _current_task()
+        while not future.done():
+            try:
+                await asyncio.wait([future])
+            except CancelledError:
+                if not self._ignores_cancellation(task):
+                    if not future.cancel():
+                        raise
+                    break
+        return await future
+
+    def _ignores_cancellation(self, task: Task[Any]) -> bool:
+        waits, compensation = self._waits, self._compensation
+        if self._is_stopped or waits.delivery.cancelled:
+            return False
+        return compensation.is_propagating and task in compensation.tasks
+
+    async def _block(self, future: Future[None]) -> None:
+        if self._is_stopped:
+            raise CancelledError
+        self._blocked.add(task := _current_task())
+        self._wake()
+        try:
+            while not future.done():
+                try:
+                    await asyncio.shield(future)
+                except CancelledError:
+                    if not self._ignores_cancellation(task):
+                        raise
+        finally:
+            self._blocked.discard(task)
+
+    def is_ordered(self, step: RunningStep) -> bool:
+        """Return whether the outcome of a step takes a turn."""
+        journal = self._waits.journal
+        return journal.is_concurrent and journal.has_turns and not step.outer
+
+    async def await_turn(self, key: Key, step: RunningStep) -> None:
+        """Wait until the outcome of a step can be delivered."""
+        self._waits.running.discard(step)
+        self._awaited[key] = future = self.loop.create_future()
+        self._waits.journal.turns.offer(key)
+        try:
+            await self._block(future)
+        finally:
+            self._awaited.pop(key, None)
+
+    def interrupts_step(self) -> bool:
+        """Return whether a new step raises the cancellation that another task has received."""
+        return self._compensation.is_due(_current_task()) and self._compensation.includes_steps
+
+    async def back_off(self, step: RunningStep, due: int) -> bool:
+        """Wait for the next attempt of a step. Return whether a cancellation has ended that."""
+        waits, task = self._waits, _current_task()
+        if self._compensation.is_due(task):
+            return True
+        request = WaitRequest(step.name, "backoff", until=due, turn=self._turn_of(step.outer))
+        parked = _Parked(Opening(request, Children()), self.loop.create_future(), task, step.outer)
+        seconds = (due - waits.journal.now_ms()) / 1000
+        parked.due = self.loop.time() + (0 if step.outer and waits.has_virtual_clock else seconds)
+        waits.running.discard(step)
+        try:
+            await self._park(parked)
+        finally:
+            waits.running.add(step)
+            self._abandon(step.name)
+        return parked.is_interrupted
+
+    async def enter(
+        self,
+        request: WaitRequest,
+        children: Callable[[], Children],
+        differs: Callable[[str], bool],
+        outcome: Callable[[WaitRecord], T],
+    ) -> T:
+        """Wait until a wait has ended and its turn has come, and return its `outcome`."""
+        waits, journal = self._waits, self._waits.journal
+        request, key = waits.reserve(request), (request.name, 0)
+        journal.turns.reach_wait(request.name)
+        try:
+            if not journal.has_ended(request.name):
+                children = await self._park_wait(request, children, differs)
+            elif journal.turns.is_ordered(key):
+                if request.name in journal.interrupted:
+                    self.expect_cancellation()
+                self._awaited[key] = self.loop.create_future()
+                journal.turns.offer(key)
+                await self._block(self._awaited[key])
+        except CancelledError:
+            if waits.ending is None:
+                journal.turns.withdraw(key, is_wait=True)
+                waits.release(request.name)
+                self._abandon(request.name)
+            raise
+        finally:
+            self._awaited.pop(key, None)
+        return await self.call(lambda: outcome(waits.resolve(request, children, differs)))
+
+    async def _park_wait(
+        self,
+        request: WaitRequest,
+        children: Callable[[], Children],
+        differs: Callable[[str], bool],
+    ) -> Callable[[], Children]:
+        waits, journal, name = self._waits, self._waits.journal, request.name
+        stored = journal.other_waits.get(name)
+        if stored is not None and (error := mismatch(request, stored, differs)):
+            waits.refuse(error)
+        calls = None
+        if stored is None or stored.state != "open":
+            calls = await self.call(children) if request.total else Children()
+        outer, task = enclosing_steps(waits.running), _current_task()
+        parked = _Parked(Opening(request, calls), self.loop.create_future(), task, outer)
+        parked.is_open = name in journal.awaited and (stored is None or stored.turn == 0)
+        if self._compensation.is_due(task):
+            self._interrupt(parked)
+        await self._park(parked)
+        return children if calls is None else lambda: calls
+
+    async def _park(self, parked: _Parked) -> None:
+        name = parked.opening.request.name
+        self._parked[name], self._poll_at, self._poll_s = parked, 0.0, _FIRST_POLL_S
+        self._waits.abandoned.discard(name)
+        try:
+            await self._block(parked.future)
+        finally:
+            self._parked.pop(name, None)
+
+    def _abandon(self, name: str) -> None:
+        if self._waits.ending is None and name in (awaited := self._waits.journal.awaited):
+            awaited.remove(name)
+            self._waits.abandoned.add(name)
+
+    def _turn_of(self, outer: tuple[RunningStep, ...]) -> int | None:
+        return 0 if self._waits.journal.is_concurrent and not outer else None
+
+    # Cancellation with cleanup
+
+    def _receive_cancellation(self, task: Task[Any], *, by_step: bool) -> None:
+        compensation = self._compensation
+        if not compensation.has_started:
+            tasks = (asyncio.all_tasks() - {self._main}) | set(self._active)
+            compensation.start(tasks, includes_steps=by_step)
+            for parked in list(self._parked.values()):
+                self._interrupt(parked)
+            for each in self._to_interrupt:
+                compensation.add(each)
+        compensation.add(task)
+
+    def expect_cancellation(self, task: Task[Any] | None = None) -> None:
+        """Record that the next outcome of a task, or of the caller, is the cancellation."""
+        task = task or _current_task()
+        if self._compensation.has_started:
+            self._compensation.add(task)
+        else:
+            self._to_interrupt.add(task)
+
+    def _interrupt(self, parked: _Parked) -> None:
+        """Have a parked task receive the cancellation."""
+        request, journal = parked.opening.request, self._waits.journal
+        parked.is_interrupted, parked.is_open = True, False
+        parked.opening = Opening(replace(request, is_interrupted=True))
+        self.expect_cancellation(parked.task)
+        if parked.due is not None:
+            self._release(parked)
+        elif not journal.has_turns:
+            journal.interrupted.add(request.name)
+            self._release(parked)
+
+    # Decisions
+
+    def _wake(self) -> None:
+        if self._blocked or self._finishing is not None:
+            self._idle.restart()
+
+    def wake_threadsafe(self) -> None:
+        """Notice that a step or wait has ended the run."""
+        with suppress(RuntimeError):  # the loop is closed
+            self.loop.call_soon_threadsafe(self._wake)
+
+    def _wake_at(self, time: float) -> None:
+        if self._timer is None or time < self._timer.when():
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = self.loop.call_at(time, self._wake)
+
+    def _release(self, parked: _Parked) -> None:
+        self._parked.pop(parked.opening.request.name, None)
+        if not parked.future.done():
+            parked.future.set_result(None)
+        self._idle.restart()
+
+    def _decide(self) -> None:
+        """Take the next action, now that no task is reacting to an event."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if self._is_stopped:
+            self._cancel(self._blocked)
+        elif not self._calls and (self._blocked or self._finishing is not None):
+            self._compensation.is_propagating = False
+            with suppress(JobSuspended):
+                self._act()
+
+    def _act(self) -> None:
+        waits, parked = self._waits, list(self._parked.values())
+        # A backoff does not suspend the step that contains it.
+        idle = {step for each in parked if each.due is None for step in each.outer}
+        steps = waits.running.copy() - idle
+        if steps:  # a step in a thread does not report its end
+            self._wake_at(self.loop.time() + _LONGEST_POLL_S)
+        if self._end_backoff(parked, has_steps=bool(steps)):
+            return
+        if waits.ending is not None:
+            self._stop_after(steps)
+        elif not (self._deliver() or self._awaits_replay(has_steps=bool(steps))):
+            if parked:
+                self._handle_parked(parked, steps)
+            elif self._finishing is not None and not (self._blocked or self._compensating):
+                self._stop_after(steps)
+
+    @property
+    def _compensating(self) -> bool:
+        return any(task is not self._main for task in self._compensation.tasks)
+
+    def _end_backoff(self, parked: list[_Parked], *, has_steps: bool) -> bool:
+        """Retry a step in this run, if the job cannot be suspended before that is due."""
+        is_ending = self._waits.ending is not None or bool(self._waits.delivery.cancelled)
+        for each in parked:
+            if each.due is not None and (each.outer or (has_steps and not is_ending)):
+                if each.due <= self.loop.time():
+                    self._release(each)
+                    return True
+                self._wake_at(each.due)
+        return False
+
+    def _deliver(self) -> bool:
+        if (key := self._waits.journal.turns.next()) is None:
+            return False
+        self._awaited.pop(key).set_result(None)
+        self._waits.journal.awaited.discard(key[0])
+        self._skip_at = None
+        self._idle.restart()
+        return True
+
+    def _awaits_replay(self, *, has_steps: bool) -> bool:
+        """Give the tasks time to reach the next stored entry, and then skip that entry."""
+        order, now = self._waits.journal.turns, self.loop.time()
+        if not order.is_blocked or (has_steps and not self._awaited):
+            self._skip_at = None
+            return False
+        if not self._blocked:
+            return False
+        self._skip_at = self._skip_at or now + turns.UNREACHED_S
+        is_expected = order.is_at_gap and (order.has_new_outcomes or not has_steps)
+        if now < self._skip_at and not (is_expected or self._has_skipped):
+            self._wake_at(self._skip_at)
+            return True
+        if not (is_expected or self._has_skipped):
+            _log.warning(
+                "job %s has not reached its stored step %r within %g s, and continues without it; "
+                "unless its code has changed, move what it awaits before that step into a step",
+                *(self._waits.job_id, order.next_name, turns.UNREACHED_S),
+            )
+        self._has_skipped, self._skip_at = True, None
+        for name in order.skip():
+            self._abandon(name)
+        self._idle.restart()
+        return True
+
+    def _handle_parked(self, parked: list[_Parked], steps: set[RunningStep]) -> None:
+        waits, journal = self._waits, self._waits.journal
+        durable = [each for each in parked if each.due is None]
+        suspending = durable or [each for each in parked if not each.outer]
+        if durable and not (journal.is_concurrent and journal.has_turns):
+            self._release(durable[0])  # `Waits.resolve` asks the host and suspends the job
+        elif self._is_polling:
+            return
+        elif not steps and not self._awaited and not any(e.is_interrupted for e in durable):
+            self._suspend(suspending)
+        elif suspending and steps and self._must_suspend(durable):
+            abandon_steps(waits.running, () if waits.delivery.cancelled else steps)
+            self._suspend(suspending)
+        elif journal.has_turns:
+            self._poll(durable)
+
+    def _must_suspend(self, durable: list[_Parked]) -> bool:
+        """Return whether to suspend the job although steps are running.
+
+        A step in the background can run until the job stops it, which it does only after a wait.
+        """
+        is_waiting = self._main in {each.task for each in durable}
+        if is_waiting or (durable and self._waits.has_virtual_clock):
+            return bool(self._waits.delivery.cancelled) or self._is_overdue()
+        self._abandon_at = None
+        return bool(self._waits.delivery.cancelled)
+
+    def _is_overdue(self) -> bool:
+        now = self.loop.time()
+        self._abandon_at = self._abandon_at or now + concurrency.CONCURRENT_STEPS_S
+        self._wake_at(self._abandon_at)
+        return now >= self._abandon_at
+
+    def _suspend(self, suspending: list[_Parked]) -> None:
+        first = min(suspending, key=lambda each: each.due or math.inf)
+        self._openings(suspending)
+        self._waits.ending = self._opening(first)
+        self._idle.restart()
+
+    def _opening(self, parked: _Parked) -> Opening:
+        request = replace(parked.opening.request, turn=self._turn_of(parked.outer))
+        return replace(parked.opening, request=request)
+
+    def _openings(self, parked: list[_Parked]) -> list[Opening]:
+        waits = self._waits
+        for request in (each.opening.request for each in parked if not each.is_open):
+            if request.name not in waits.journal.other_waits:
+                if error := waits.changing_name(request):
+                    waits.refuse(error)
+                waits.journal.note_entries(request.kind != "backoff")
+        return list(map(self._opening, parked))
+
+    # Waits beside running steps
+
+    def _poll(self, durable: list[_Parked]) -> None:
+        if (now := self.loop.time()) < self._poll_at:
+            self._wake_at(self._poll_at)
+            return
+        waits, new = self._waits, [each for each in durable if not each.is_open]
+        openings, abandoned = self._openings(new), sorted(waits.abandoned)
+        nested = [each.opening.request.name for each in durable if each.outer]
+        for each in new:
+            each.is_open = True
+            waits.journal.awaited.add(each.opening.request.name)
+
+        def request() -> EndedWaits:
+            if openings:
+                waits.journal.save_caught_errors()
+                waits.journal.save_observations()
+                open_waits(waits, openings, abandoned, suspends=False)
+            return waits.delivery.backend.admin.job_ended_waits(waits.delivery.seq, nested)
+
+        self._is_polling, self._poll_at = True, now + self._poll_s
+        self._poll_s = min(2 * self._poll_s, _LONGEST_POLL_S)
+        self._in_thread(request).add_done_callback(partial(self._polled, new))
+
+    def _polled(self, opened: list[_Parked], response: Future[EndedWaits]) -> None:
+        self._is_polling = False
+        self._wake()
+        if (error := response.exception()) is not None:
+            for each in opened:  # the next request or the suspension opens them
+                each.is_open = False
+            if type(error) is UsageError:
+                with suppress(JobSuspended):
+                    self._waits.refuse(error)
+            return
+        for each in opened:
+            each.opening = Opening(each.opening.request)
+        if not self._is_stopped and self._waits.ending is None:
+            self._receive(response.result())
+
+    def _receive(self, ended: EndedWaits) -> None:
+        journal = self._waits.journal
+        for wait in ended.waits:
+            parked, key = self._parked.get(wait.name), (wait.name, 0)
+            if parked is None or parked.due is not None:
+                continue
+            journal.note_end(wait)
+            if wait.state == "interrupted":
+                self.expect_cancellation(parked.task)
+            if parked.outer:
+                self._release(parked)
+            else:
+                self._awaited[key] = self._parked.pop(wait.name).future
+                journal.turns.note_end(wait.name)
+                journal.turns.offer(key)
+        if ended.is_cleanup_requested:
+            for parked in list(self._parked.values()):
+                self._interrupt(parked)
+
+    # The end of the run
+
+    def _stop_after(self, steps: set[RunningStep]) -> None:
+        """Stop the run when the running steps have finished, or have had their time."""
+        if self._is_polling or (steps and not self._is_overdue()):
+            return
+        abandon_steps(self._waits.running, steps)
+        parked = [each for each in self._parked.values() if each.due is None or not each.outer]
+        self._waits.parked = list(map(self._opening, parked))
+        self._is_stopped = True
+        if self._finishing is None:
+            self._has_cancelled_main = self._main.cancel()
+            self._idle.restart()
+        elif not self._finishing.done():
+            self._finishing.set_result(None)
+
+    def _cancel(self, tasks: set[Task[Any]]) -> None:
+        for task in list(tasks):
+            task.cancel()
+
+    async def finish(self, error: BaseException | None) -> None:
+        """End the run after the job's function has returned or raised `error`.
+
+        Raises:
+            JobSuspended: `error` is the cancellation with which the scheduler has stopped the run.
+        """
+        waits = self._waits
+        is_own = self._has_cancelled_main and not self._main.uncancel()
+        is_own &= isinstance(error, CancelledError)
+        try:
+            is_orderly = error is None or is_own or is_ending(waits, error)
+            if is_orderly and (waits.ending is not None or waits.cancellation is not None):
+                await self._finish_tasks()
+        finally:
+            self._is_stopped, self._finishing = True, None
+            self._decide()
+        if is_own:
+            raise JobSuspended from None
+        if waits.ending is None and self._compensation.error is not None and is_orderly:
+            raise self._compensation.error
+
+    async def _finish_tasks(self) -> None:
+        waits = self._waits
+        if not self._is_stopped and (waits.journal.is_concurrent or waits.running):
+            self._finishing, self._compensation.has_job_exited = self.loop.create_future(), True
+            self._wake()
+            await self._finishing
+        self._is_stopped = True
+        self._cancel(self._blocked | {each for each in self._active if not each.cancelling()})
+        stopping = [task for task in self._tasks if task.cancelling() and not task.done()]
+        if stopping := [task for task in stopping if task is not self._main]:
+            await asyncio.wait(stopping, timeout=concurrency.CONCURRENT_STEPS_S)
+
+
+def _current_task() -> Task[Any]:
+    task = asyncio.current_task()
+    assert task is not None  # noqa: S101  # a coroutine always runs in a task
+    return task
