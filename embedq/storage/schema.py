@@ -501,6 +501,16 @@ class Addition(NamedTuple):
         words = head.replace(" UNIQUE INDEX ", " INDEX ", 1).split(maxsplit=5)
         return cls(statement, words[2], words[4 if words[1] == "INDEX" else 2], column)
 
+    @property
+    def is_table(self) -> bool:
+        """Whether the statement creates a table."""
+        return self.statement.startswith("CREATE TABLE")
+
+    @property
+    def column_name(self) -> str:
+        """The name of the column, which is empty for a table or an index."""
+        return self.column.partition(" ")[0]
+
 
 class _Additions(Script):
     """Adds those of its objects that a file lacks."""
@@ -537,6 +547,8 @@ _THIRD = _Version3(_JOBS + _VERSION_3)
 _FOURTH = _Additions(_JOBS + _VERSION_3 + _VERSION_4)
 _LATEST = _Additions(_JOBS + _VERSION_3 + _VERSION_4 + _VERSION_5)
 _ADDITIONS = tuple(map(Addition.parse, _LATEST.statements()))
+#: What a PostgreSQL store can lack. The first such stores have version 4.
+ADDED_AFTER_VERSION_4 = _ADDITIONS[len(list(_FOURTH.statements())) :]
 
 #: Entry n migrates from version n to n + 1. Never edit a released migration.
 MIGRATIONS: tuple[Migration, ...] = (
@@ -577,8 +589,9 @@ RESULT_TABLES = ("job", "job_step", "job_child", "job_signal", "job_step_error")
 
 def tables_of(version: int) -> tuple[str, ...]:
     """Return the tables that every file of a version has."""
-    third = tuple(each for each in TABLES if f"CREATE TABLE {each} " not in _VERSION_4)
-    return {1: FIRST_TABLES, 2: _SECOND_TABLES, 3: third}.get(version, TABLES)
+    later = {3: _VERSION_4 + _VERSION_5, 4: _VERSION_5}.get(version, "")
+    tables = tuple(each for each in TABLES if f"CREATE TABLE {each} " not in later)
+    return {1: FIRST_TABLES, 2: _SECOND_TABLES}.get(version, tables)
 
 
 def definitions(connection: sqlite3.Connection) -> dict[str, str]:

@@ -15,6 +15,7 @@ from embedq.storage.copy.tables import BATCH_BYTES, BATCH_ROWS, Row, Table, requ
 from embedq.storage.database import ServerError
 from embedq.storage.postgres import election, lost_ids, schema
 from embedq.storage.postgres.connection import PostgresConnection
+from embedq.storage.postgres.legacy import emulate_current_format
 from embedq.storage.postgres.readers import BEGIN_SNAPSHOT
 from embedq.storage.postgres.schema import Column
 from embedq.storage.statements import BEGIN, COMMIT, ROLLBACK
@@ -62,6 +63,8 @@ class PostgresDatabase:
     def __init__(self, connection: PostgresConnection) -> None:
         self.name = connection.url
         self._db = connection
+        #: The same connection for queries, which can differ if the store has an earlier format.
+        self._reader = connection
         #: Keeps the heartbeat out of other calls.
         self._mutex = new_lock()
         self._heartbeat = election.Heartbeat(self._beat)
@@ -83,9 +86,14 @@ class PostgresDatabase:
 
     def query(self, statement: str, parameters: Row = ()) -> list[Row]:
         """Implement `Source.query`."""
-        with self._connection() as db:
-            cursor = db.execute(statement, parameters)
+        with self._connection():
+            cursor = self._reader.execute(statement, parameters)
         return cursor.fetchall()
+
+    def emulate_current_format(self) -> None:
+        """Supply the tables and columns that the store lacks, until `begin` migrates it."""
+        with self._connection() as db:
+            self._reader = emulate_current_format(db)
 
     def version(self) -> int:
         """Return the version of the schema, or 0. Raises the errors of `schema.version_of`."""
@@ -121,6 +129,8 @@ class PostgresDatabase:
 
     def last_id(self, table: Table) -> int:
         """Implement `Source.last_id`."""
+        if self.query("SELECT 1 WHERE to_regclass(?) IS NULL", (f"{table.name}_id_seq",)):
+            return 0  # the table is emulated
         ((last,),) = self.query(
             f"SELECT greatest((SELECT max(id) FROM {table.name}),"
             f"(SELECT last_value FROM {table.name}_id_seq WHERE is_called))"
@@ -136,6 +146,8 @@ class PostgresDatabase:
                 "WHERE current_setting('synchronous_commit')='off'"
             )
             if schema.version_of(db):
+                schema.migrate(db)
+                self._reader = db
                 # After RESTART IDENTITY, a rollback also reverts `setval`.
                 names = ",".join(each.name for each in tables())
                 db.execute(f"TRUNCATE {names},request_log RESTART IDENTITY")
@@ -205,6 +217,7 @@ def open_source(url: str) -> Iterator[PostgresDatabase]:
                 hint="start and stop the application once, which skips those ids, then copy",
             )
         source.query(BEGIN_SNAPSHOT)
+        source.emulate_current_format()
         yield source
 
 
@@ -213,5 +226,6 @@ def open_target(url: str) -> Iterator[PostgresDatabase]:
     """Lock a schema that is empty or does not exist."""
     with _locked(url) as target:
         if target.version():
+            target.emulate_current_format()
             require_empty(target)
         yield target

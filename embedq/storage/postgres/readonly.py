@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
 
 from embedq.clock import Clock, SystemClock
@@ -14,6 +14,7 @@ from embedq.storage import statements as sql
 from embedq.storage.database import Connection, ServerError
 from embedq.storage.postgres import election, schema
 from embedq.storage.postgres.connection import PostgresConnection
+from embedq.storage.postgres.legacy import emulate_current_format, with_views
 from embedq.storage.postgres.readers import ConnectionPool
 from embedq.storage.read import browse
 from embedq.storage.read.interrupted import INTERRUPTED
@@ -25,12 +26,11 @@ T = TypeVar("T")
 
 #: Takes the place of the delivery table, like the view of `read.interrupted`.
 _INTERRUPTED: Final = f"""
-WITH delivery AS NOT MATERIALIZED (
   SELECT seq,grp,attempt,epoch,counter,crashes,session,started,due,closed,
     CASE WHEN lost THEN started ELSE ended END AS ended,
     CASE WHEN lost THEN {Outcome.CRASHED:d} ELSE outcome END AS outcome,
     CASE WHEN lost THEN decode('{INTERRUPTED.encode().hex()}','hex') ELSE error END AS error
-  FROM (SELECT *,ended IS NULL AND coalesce(session,0) NOT IN ({{}}) AS lost FROM delivery) d)
+  FROM (SELECT *,ended IS NULL AND coalesce(session,0) NOT IN ({{}}) AS lost FROM delivery) d
 """  # only constants and integers are interpolated
 
 
@@ -43,7 +43,7 @@ class _SharedPool:
 
     def read(self, query: Callable[[Any], T]) -> T:
         try:
-            return self._pool.read(query)
+            return self._pool.read(lambda db: query(emulate_current_format(db)))
         except ServerError as error:
             raise error.translated from None
 
@@ -92,27 +92,9 @@ class PostgresReader(StandaloneReader):
             found = (db.execute(sql.SESSION_FIND, (each,)) for each in self._running_sessions())
             running = [row[0] for cursor in found for row in cursor]
             view = _INTERRUPTED.format(",".join(map(str, [-1, *running])))
-            return query(cast("Connection", _WithView(db, view)), *args, **kwargs)
+            return query(with_views(db, {"delivery": view}), *args, **kwargs)
 
         return self.read(run)
-
-
-class _WithView:
-    """A connection that starts each query with a WITH clause."""
-
-    def __init__(self, db: PostgresConnection, clause: str) -> None:
-        self._db = db
-        self._clause = clause
-
-    def _extend(self, query: str) -> str:
-        has_clause = query.lstrip().startswith("WITH")
-        return self._clause + (f"SELECT * FROM ({query}) q" if has_clause else query)
-
-    def execute(self, query: str, parameters: Any = (), /) -> object:  # noqa: ANN401
-        return self._db.execute(self._extend(query), parameters)
-
-    def stream(self, query: str, parameters: Any) -> Iterator[Any]:  # noqa: ANN401
-        return self._db.stream(self._extend(query), parameters)
 
 
 def _identify(db: PostgresConnection) -> tuple[dict[str, Any], int]:

@@ -64,11 +64,11 @@ AND pg_stat_get_live_tuples(oid)>4*reltuples+1000
 def open_postgres_store(
     url: str, *, durability: Durability = "full", limits: Limits = LIMITS
 ) -> PostgresStore:
-    """Lock and open a schema, creating it if necessary.
+    """Lock and open a schema, creating or migrating it if necessary.
 
     Raises:
         StoreInUse: This or another process is already the host.
-        EmbedqError: See `driver.connect` and `schema.version_of`.
+        EmbedqError: See `driver.connect` and `schema.ensure`.
     """
     try:
         connection = election.acquire(url, limits)

@@ -29,11 +29,11 @@ def emulate_current_format(connection: sqlite3.Connection) -> None:
     execute("PRAGMA query_only=0")  # the file itself was opened read-only
     try:
         for each in missing:
-            if each.table in created or each.statement.startswith("CREATE TABLE"):
+            if each.table in created or each.is_table:
                 created.add(each.table)
                 execute(each.statement.replace(f" {each.name} ", f" temp.{each.name} ", 1))
             elif each.column and each.table in stored and each.table != _NOT_EMULATED:
-                name, default = each.column.split()[0], each.column.partition(" DEFAULT ")[2]
+                name, default = each.column_name, each.column.partition(" DEFAULT ")[2]
                 value = format2.META_VALUES.get((each.table, name), "NULL")
                 selected = f"ifnull({value},{default or 'NULL'}) AS {name}"
                 columns.setdefault(each.table, []).append(selected)
