@@ -19,7 +19,8 @@ from tests.polling import wait_until
 from tests.processes import line_of
 
 #: Subtract each feature that is added later.
-FEATURES_OF_0_3_0 = set(Feature) - {
+FEATURES_OF_0_4_0 = set(Feature) - {Feature.TURNS}
+FEATURES_OF_0_3_0 = FEATURES_OF_0_4_0 - {
     Feature.JOB_INSPECTION,
     Feature.JOURNAL,
     Feature.LATE_STEPS,
@@ -54,6 +55,7 @@ def test_features_follow_failovers_and_match_the_methods_of_each_host(tmp_path, 
         ("0.2.0", FEATURES_OF_0_2_0),
         ("0.1.0", set()),
         ("0.3.0", FEATURES_OF_0_3_0),
+        ("0.4.0", FEATURES_OF_0_4_0),
         ("current", set(Feature)),
     ]
     try:
