@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from embedq.storage.database import Connection
 from embedq.storage.dialect import lookup
 from embedq.storage.ops.workflows import NO_OUTCOME
 from embedq.storage.read import journal, reopening
 from embedq.storage.rows import DeadRow
+
+_REPEAT: Final = (
+    "UPDATE job_wait SET state='repeat',deadline=NULL,winner=NULL,end_order=NULL,abandoned=0,"
+    "turn=CASE WHEN turn IS NOT NULL THEN 0 END WHERE id=?"
+)
+_DELETE: Final = "DELETE FROM job_wait WHERE id=?"
 
 
 def redrive_workflow(db: Connection, letter: DeadRow, seq: int) -> None:
@@ -28,15 +36,14 @@ def redrive_workflow(db: Connection, letter: DeadRow, seq: int) -> None:
         return
     waits, steps = reopening.plan(db, seq, letter)
     for each in waits:
-        if each.kind == "gather":
-            db.execute("UPDATE job_wait SET state='repeat',deadline=NULL WHERE id=?", (each.id,))
-        else:
-            db.execute("DELETE FROM job_wait WHERE id=?", (each.id,))
+        db.execute(_REPEAT if each.kind == "gather" else _DELETE, (each.id,))
     for step in steps:
         db.execute(
             "UPDATE job_step_error SET state='discarded' WHERE seq=? AND name=? AND number=?",
             (seq, *step),
         )
+    # The attempts of a discarded error count towards the `max_attempts` of the job.
+    db.execute("UPDATE job_step_error SET attempts=0 WHERE seq=? AND state='discarded'", (seq,))
     db.execute("UPDATE job_state SET cause=NULL WHERE seq=?", (seq,))
     # A job that was stopped for the changing names of a gather can continue with another name.
     db.execute("UPDATE job_wait SET position=NULL WHERE seq=? AND kind='gather'", (seq,))

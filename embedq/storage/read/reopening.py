@@ -40,7 +40,7 @@ def plan(db: Connection, seq: int, letter: DeadRow) -> Reopened:
         waits, steps = _unrecorded_cause(db, seq, letter, last), []
     if last is not None and last.state == "timeout" and workflows.get_signal(db, seq, last.name):
         waits += [last] * (last.kind == "signal")  # the failed job has accepted a late signal
-    return Reopened([w for w in waits if w.state == "timeout" or w.succeeded < w.total], steps)
+    return Reopened([w for w in waits if w.has_failed], steps)
 
 
 def reopens(db: Connection, seq: int, wait: int) -> bool:
@@ -70,7 +70,7 @@ def _unrecorded_cause(
         return []
     attempt = _last_attempt(letter)
     has_crashed = attempt is not None and attempt.outcome in {Outcome.CRASHED, Outcome.TIMED_OUT}
-    if last.state != "timeout" and last.succeeded < last.total:
+    if last.state != "timeout" and last.has_failed:
         is_unseen = last.finished is None or last.finished > letter.died
         if is_unseen or (not has_crashed and not workflows.has_step_after(db, last.id)):
             return [last]
@@ -78,8 +78,7 @@ def _unrecorded_cause(
     error = attempt.error.type if attempt is not None and attempt.error else ""
     if error not in _STATE_BY_ERROR or (error == "TimeoutError" and letter.reason != "rejected"):
         return []
-    found = workflows.last_unsuccessful_wait(db, seq, _STATE_BY_ERROR[error])
-    return [] if found is None else [found]
+    return [w for w in workflows.failed_waits(db, seq) if w.state == _STATE_BY_ERROR[error]][-1:]
 
 
 def _last_attempt(letter: DeadRow) -> AttemptRecord | None:

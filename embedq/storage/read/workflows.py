@@ -198,14 +198,14 @@ def has_step_after(db: Connection, wait: int) -> bool:
     return bool(db.execute(query, (wait,)).fetchone()[0])
 
 
-def last_unsuccessful_wait(db: Connection, seq: int, state: WaitState) -> WaitRecord | None:
-    """Return a job's last wait that timed out, or that is done but has an unsuccessful child."""
-    query = (
-        f"SELECT {WAIT_COLUMNS} FROM job_wait WHERE seq=? AND state=? "
-        f"AND (state='timeout' OR succeeded<total) ORDER BY {SORTED_ID} DESC LIMIT 1"
-    )
-    row = db.execute(query, (seq, state)).fetchone()
-    return None if row is None else wait_record(row)
+def failed_waits(db: Connection, seq: int) -> list[WaitRecord]:
+    """Return the waits of a job that have ended without success, oldest first."""
+    rows = db.execute(
+        f"SELECT {WAIT_COLUMNS} FROM job_wait WHERE seq=? AND name<>'' AND (state='timeout' OR "
+        f"(state='done' AND (succeeded<total OR winner IS NOT NULL))) ORDER BY {SORTED_ID}",
+        (seq,),
+    ).fetchall()
+    return [wait for wait in map(wait_record, rows) if wait.has_failed]
 
 
 def finished_waits(db: Connection, seq: int) -> list[tuple[str, int]]:
