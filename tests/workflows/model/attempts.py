@@ -65,11 +65,15 @@ class Attempt:
     def __init__(self, job):
         self.job, self.journal = job, job.journal
         self.stopped = False
+        #: A cleanup that is requested later is raised by a wait, and not by a step.
+        self.follows_cleanup_request = job.cleanup == "requested"
         self.next_arguments = None
         self.call_counts = Counter()
         self.errors_since_wait = []
         #: Each exception that the function has received, with its outcome.
         self.raised = []
+        #: The outcomes that are never reopened.
+        self.before_cancellation = []
         #: The outcome of the step, gather or `wait_for` that the function started last.
         self.latest = None
 
@@ -82,6 +86,8 @@ class Attempt:
 
     def deliver(self, outcome):
         self.call_counts[outcome.name] += 1
+        if outcome.kind == "cancellation":
+            self.before_cancellation = [each for _, each in self.raised]
         if outcome.kind != "sleep":
             self.latest = outcome
         if outcome.error is not None:
@@ -107,13 +113,20 @@ class Attempt:
     async def astep(self, name, function, *args, policy=None):
         outcome = self.earlier_outcome(name)
         if outcome is None:
-            outcome = await self.call_step(name, partial(function, *args), policy)
+            outcome = self.interrupt_step(name)
+            outcome = outcome or await self.call_step(name, partial(function, *args), policy)
             if outcome.kind == "step" and outcome.error is not None:
                 self.errors_since_wait.append(outcome)
             else:
                 self.journal.outcomes.append(outcome)
                 self.journal.failure_times.pop(name, None)
         return self.deliver(outcome)
+
+    def interrupt_step(self, name):
+        if self.follows_cleanup_request and self.job.cleanup == "requested":
+            self.store_errors()
+            return self.job.take_cancellation(name)
+        return None
 
     async def call_step(self, name, function, policy):
         kind = "step" if policy is None else "retried step"
@@ -221,6 +234,16 @@ class Attempt:
             return all(map(self.is_cancellation, error.exceptions))
         return any(each.kind == "cancellation" for each in self.raised_outcomes(error))
 
+    def has_final_member(self, error):
+        """Return whether a group contains the error of a wait or of a step with a retry policy."""
+        for member in getattr(error, "exceptions", ()):
+            outcome = self.outcome_of(member)
+            if outcome and outcome.error and outcome.kind not in {"step", "cancellation"}:
+                return True
+            if self.has_final_member(member):
+                return True
+        return False
+
     def is_repeated(self, cause, error):
         """Return whether the retry after `error` repeats a step whose error is stored."""
         return cause.kind == "step" and (cause is self.latest or isinstance(error, Retry))
@@ -228,6 +251,7 @@ class Attempt:
     def causes(self, error):
         """Return the outcomes that a redrive reopens after the function has raised `error`."""
         if outcomes := self.raised_outcomes(error):
+            outcomes = [each for each in outcomes if each not in self.before_cancellation]
             return [each for each in outcomes if each.kind != "cancellation"]
         latest = self.latest
         if latest is None or latest.kind in {"signal", "cancellation"}:

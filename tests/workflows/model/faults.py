@@ -11,9 +11,9 @@ from typing import NamedTuple
 import pytest
 
 from embedq import Reject
+from embedq.jobs import run_end
 from embedq.jobs.journal import Journal
 from embedq.jobs.steps import StepCall
-from embedq.jobs.waits import Waits
 from embedq.storage import descendants
 from embedq.storage.ops.journal import Continue
 from embedq.storage.read import jobs as job_queries
@@ -73,7 +73,7 @@ def keep_signals(delete_journal, op, tx):
 
 FAULTS = {
     "caught errors are not stored": Fault(7, Journal, "save_caught_errors"),
-    "a retry replays the errors since the last wait": Fault(15, Waits, "fail", also_store_errors),
+    "a retry replays the errors since the last wait": Fault(9, run_end, "fail", also_store_errors),
     "a retry replays the error that failed the attempt": Fault(7, Journal, "is_retried"),
     "a retry repeats a step after its compensation": Fault(
         47, Journal, "is_retried", lambda _, journal, failure, error: failure.kind == "caught"
@@ -84,7 +84,7 @@ FAULTS = {
         9, Journal, "causes", also_reopen("gather", "returned")
     ),
     "a redrive changes the id": Fault(1, job_queries, "first_seq", lambda _, db, seq: seq),
-    "the error of a wait is retried": Fault(2, Waits, "fail", retry_every_error),
+    "the error of a wait is retried": Fault(2, run_end, "fail", retry_every_error),
     "attempts are not reset": Fault(9, WorkflowTracker, "_restart_attempts"),
     "a backoff resets the attempts": Fault(
         133, WorkflowTracker, "resume", lambda resume, *args, **_: resume(*args, restart=True)
@@ -97,7 +97,7 @@ FAULTS = {
     "descendants are cancelled without cleanup": Fault(
         26, descendants, "cancel", lambda cancel, *args, **_: cancel(*args, cleanup=False)
     ),
-    "a job succeeds after its cleanup": Fault(6, Waits, "_has_compensated"),
+    "a job succeeds after its cleanup": Fault(6, run_end, "_has_compensated"),
     "continue_as keeps the journal": Fault(1, Continue, "_delete_journal"),
     "continue_as drops unread signals": Fault(
         671, Continue, "_delete_journal", then_delete_signals

@@ -32,10 +32,11 @@ class Job:
         self.journal = Journal()
         self.signals = {}
         self.children = []
-        #: None, "requested", or "raised" once a wait has raised JobCancelled.
+        #: None, "requested", or "raised" once a wait or step has raised JobCancelled.
         self.cleanup = None
         #: The outcomes that failed the latest attempt.
         self.causes = []
+        self.skips_retry_delay = False
         self.expiry_ms = None
         self.start(call.arguments)
         interpreter.jobs.append(self)
@@ -123,11 +124,14 @@ class Job:
         self.causes = [] if crashed else self.attempt.causes(error)
         self.journal.discard([x for x in self.causes if self.attempt.is_repeated(x, error)])
         is_final = isinstance(error, Reject) or outcome in self.journal.outcomes
+        is_final = is_final or self.attempt.has_final_member(error)
         if is_final or self.failures == policy.max_attempts or self.crashes == MAX_CRASHES:
             self.status = Status("failed")
         elif not crashed:
             self.status = Status("retrying")
-            await block(self.after(policy.delay(self.failures, None)))
+            self.skips_retry_delay = False
+            deadline_ms = self.after(policy.delay(self.failures, None))
+            await block(deadline_ms, lambda: self.skips_retry_delay)
 
     async def pause(self, name, deadline_ms, condition=lambda: False):
         """Block in a wait or a step's backoff. Return the cancellation that ends it, if any."""
@@ -173,6 +177,7 @@ class Job:
             return self.status.state == "cancelled"
         if cleanup and self.may_need_cleanup():
             self.cleanup = self.cleanup or "requested"
+            self.skips_retry_delay = True
         else:
             self.stop()
             self.cancel_descendants(cleanup=cleanup)
