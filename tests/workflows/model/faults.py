@@ -73,7 +73,9 @@ def keep_signals(delete_journal, op, tx):
 
 FAULTS = {
     "caught errors are not stored": Fault(7, Journal, "save_caught_errors"),
-    "a retry replays the errors since the last wait": Fault(9, run_end, "fail", also_store_errors),
+    "a retry replays the errors since the last wait": Fault(
+        18, run_end, "fail", also_store_errors
+    ),
     "a retry replays the error that failed the attempt": Fault(7, Journal, "is_retried"),
     "a retry repeats a step after its compensation": Fault(
         47, Journal, "is_retried", lambda _, journal, failure, error: failure.kind == "caught"
