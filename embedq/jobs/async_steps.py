@@ -26,14 +26,6 @@ from embedq.storage.read.journal import StepError
 _CANCELLATION_MARGIN_S: Final = 5.0
 
 
-def scheduler_for(waits: Waits, main: asyncio.Task[Any] | None) -> TaskScheduler | Unscheduled:
-    """Return the scheduler for the running event loop. `main` is the task of an async job."""
-    if main is None or main.get_loop() is not asyncio.get_running_loop():
-        return Unscheduled(waits)
-    waits.scheduler = waits.scheduler or TaskScheduler(waits, main)
-    return waits.scheduler
-
-
 class AsyncStepCall(StepCall):
     """A step of a task."""
 

@@ -70,7 +70,16 @@ class _LeaseCancelToken(CancelToken):
 class JobContext:
     """The running attempt of a job. Outside a job, it has no id and stores nothing."""
 
-    __slots__ = ("_delivery", "_id", "_redactor", "_used", "job", "task", "used_waits")
+    __slots__ = (
+        "_delivery",
+        "_id",
+        "_redactor",
+        "_used",
+        "job",
+        "task",
+        "used_scheduler",
+        "used_waits",
+    )
 
     def __init__(
         self,
@@ -85,6 +94,7 @@ class JobContext:
         # These attributes are not a public API.
         self.job = job
         self.task: Task[Any] | None = None
+        self.used_scheduler: TaskScheduler | None = None
         self.used_waits: Waits | None = None
 
     @property
@@ -110,9 +120,15 @@ class JobContext:
 
     def scheduler(self) -> TaskScheduler | Unscheduled:
         """Return the scheduler for the running event loop. It is not a public API."""
-        from embedq.jobs.async_steps import scheduler_for  # noqa: PLC0415  # it imports asyncio
+        import asyncio  # noqa: PLC0415  # lazy import
 
-        return scheduler_for(self.waits, self.task)
+        from embedq.jobs import task_scheduler, unscheduled  # noqa: PLC0415  # they import asyncio
+
+        if self.task is None or self.task.get_loop() is not asyncio.get_running_loop():
+            return unscheduled.Unscheduled(self.waits)
+        if self.used_scheduler is None:
+            self.used_scheduler = task_scheduler.TaskScheduler(self.waits, self.task)
+        return self.used_scheduler
 
     @property
     def is_suspending(self) -> bool:

@@ -110,11 +110,11 @@ async def _as_main_task(context: JobContext, call: Awaitable[object]) -> object:
     except GeneratorExit:  # the event loop has closed
         raise
     except BaseException as error:
-        if context.used_waits is not None and context.used_waits.scheduler is not None:
-            await context.used_waits.scheduler.finish(error)
+        if context.used_scheduler is not None:
+            await context.used_scheduler.finish(error)
         raise
-    if context.used_waits is not None and context.used_waits.scheduler is not None:
-        await context.used_waits.scheduler.finish(None)
+    if context.used_scheduler is not None:
+        await context.used_scheduler.finish(None)
     return value
 
 

@@ -34,6 +34,8 @@ _log = logging.getLogger("embedq.jobs")
 MISSING: Final = object()
 _RNG: Final = random.SystemRandom()
 _LOGGED_CHARS: Final = 200
+#: In the sandbox, a backoff inside another step takes no time, so nothing else ends its retries.
+_VIRTUAL_ATTEMPTS: Final = 1_000
 
 
 class StoredError(NamedTuple):
@@ -249,6 +251,14 @@ class StepCall:
         """Continue in the same run after a backoff. Return whether a cancellation prevents it."""
         journal, due = self._waits.journal, self._due or 0
         check_running(self._delivery)
+        attempts = self._retrying.attempts if self._retrying else 0
+        if self._running.outer and attempts >= _VIRTUAL_ATTEMPTS and self._waits.has_virtual_clock:
+            error = UsageError(
+                f"step {self._name!r} has failed {attempts} times inside another step, where the "
+                "sandbox skips its backoff",
+                hint="give its retry policy a limit, or call it outside the other step",
+            )
+            self._waits.refuse(error)
         if not journal.is_cleanup_requested():
             journal.skip_to(due)
             return False

@@ -14,21 +14,19 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
-from dataclasses import dataclass
-from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 from weakref import WeakSet
 
 from msgspec.structs import replace
 
 from embedq.broker.jobs.suspension import Children, EndedWaits, Opening, WaitRequest
-from embedq.errors import UsageError
 from embedq.jobs import concurrency, turns
 from embedq.jobs.compensation import Compensation
 from embedq.jobs.concurrency import RunningStep, abandon_steps, call_in_thread, enclosing_steps
 from embedq.jobs.idle_loop import IdleDetector
 from embedq.jobs.mismatches import mismatch
-from embedq.jobs.run_end import is_ending, open_waits
+from embedq.jobs.parked_waits import LONGEST_POLL_S, Parked, WaitPoller, check_new_waits
+from embedq.jobs.run_end import is_ending
 from embedq.jobs.turns import Key
 from embedq.jobs.waits import JobSuspended, Waits
 from embedq.storage.read.workflows import WaitRecord
@@ -36,25 +34,6 @@ from embedq.storage.read.workflows import WaitRecord
 T = TypeVar("T")
 
 _log = logging.getLogger("embedq.jobs")
-
-#: While steps are running, the pauses between requests for the waits that have ended.
-_FIRST_POLL_S: Final = 0.01
-_LONGEST_POLL_S: Final = 0.25
-
-
-@dataclass(eq=False, slots=True)
-class _Parked:
-    """A task in a wait or a backoff. `outer` are the steps that contain it."""
-
-    opening: Opening
-    future: Future[None]
-    task: Task[Any]
-    outer: tuple[RunningStep, ...]
-    #: Whether the host has the wait as it is now.
-    is_open: bool = False
-    #: The time of the event loop at which a backoff ends.
-    due: float | None = None
-    is_interrupted: bool = False
 
 
 class TaskScheduler:
@@ -72,21 +51,21 @@ class TaskScheduler:
         self._active: Counter[Task[Any]] = Counter()
         #: The tasks that only the scheduler can wake.
         self._blocked: set[Task[Any]] = set()
-        self._parked: dict[str, _Parked] = {}
+        self._parked: dict[str, Parked] = {}
         self._awaited: dict[Key, Future[None]] = {}
         #: The tasks that await the turn of a stored cancellation.
         self._to_interrupt: WeakSet[Task[Any]] = WeakSet()
         #: The calls of embedq that run in threads. Their tasks have not finished reacting.
         self._calls = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._is_polling = False
-        self._poll_at, self._poll_s = 0.0, _FIRST_POLL_S
+        self._poller = WaitPoller(waits, self.loop, self._receive)
         self._skip_at: float | None = None
         self._has_skipped = False
         self._abandon_at: float | None = None
         #: Set when the job's function has exited and the run waits for other tasks.
         self._finishing: Future[None] | None = None
         self._is_stopped = self._has_cancelled_main = False
+        waits.on_ending = self._wake_threadsafe
 
     # The interface for steps and waits
 
@@ -100,7 +79,9 @@ class TaskScheduler:
         self._active[task] += 1
         try:
             if waits.loaded is None:
-                self._loading = self._loading or self._in_thread(lambda: waits.journal)
+                self._loading = self._loading or self.loop.run_in_executor(
+                    None, copy_context().run, lambda: waits.journal
+                )
                 await self._load(self._loading)
             if task is not self._main:
                 waits.journal.is_concurrent = True
@@ -126,9 +107,6 @@ class TaskScheduler:
         except Exception:
             self._loading = None
             raise
-
-    def _in_thread(self, function: Callable[[], T]) -> Future[T]:
-        return self.loop.run_in_executor(None, copy_context().run, function)
 
     async def call(self, function: Callable[[], T]) -> T:
         """Call a short function in a thread. No outcome is delivered in the meantime."""
@@ -199,8 +177,8 @@ class TaskScheduler:
         waits, task = self._waits, _current_task()
         if self._compensation.is_due(task):
             return True
-        request = WaitRequest(step.name, "backoff", until=due, turn=self._turn_of(step.outer))
-        parked = _Parked(Opening(request, Children()), self.loop.create_future(), task, step.outer)
+        request = WaitRequest(step.name, "backoff", until=due)
+        parked = Parked(Opening(request, Children()), self.loop.create_future(), task, step.outer)
         seconds = (due - waits.journal.now_ms()) / 1000
         parked.due = self.loop.time() + (0 if step.outer and waits.has_virtual_clock else seconds)
         waits.running.discard(step)
@@ -255,16 +233,17 @@ class TaskScheduler:
         if stored is None or stored.state != "open":
             calls = await self.call(children) if request.total else Children()
         outer, task = enclosing_steps(waits.running), _current_task()
-        parked = _Parked(Opening(request, calls), self.loop.create_future(), task, outer)
+        parked = Parked(Opening(request, calls), self.loop.create_future(), task, outer)
         parked.is_open = name in journal.awaited and (stored is None or stored.turn == 0)
         if self._compensation.is_due(task):
             self._interrupt(parked)
         await self._park(parked)
         return children if calls is None else lambda: calls
 
-    async def _park(self, parked: _Parked) -> None:
+    async def _park(self, parked: Parked) -> None:
         name = parked.opening.request.name
-        self._parked[name], self._poll_at, self._poll_s = parked, 0.0, _FIRST_POLL_S
+        self._parked[name] = parked
+        self._poller.reset()
         self._waits.abandoned.discard(name)
         try:
             await self._block(parked.future)
@@ -275,9 +254,6 @@ class TaskScheduler:
         if self._waits.ending is None and name in (awaited := self._waits.journal.awaited):
             awaited.remove(name)
             self._waits.abandoned.add(name)
-
-    def _turn_of(self, outer: tuple[RunningStep, ...]) -> int | None:
-        return 0 if self._waits.journal.is_concurrent and not outer else None
 
     # Cancellation with cleanup
 
@@ -300,7 +276,7 @@ class TaskScheduler:
         else:
             self._to_interrupt.add(task)
 
-    def _interrupt(self, parked: _Parked) -> None:
+    def _interrupt(self, parked: Parked) -> None:
         """Have a parked task receive the cancellation."""
         request, journal = parked.opening.request, self._waits.journal
         parked.is_interrupted, parked.is_open = True, False
@@ -318,8 +294,7 @@ class TaskScheduler:
         if self._blocked or self._finishing is not None:
             self._idle.restart()
 
-    def wake_threadsafe(self) -> None:
-        """Notice that a step or wait has ended the run."""
+    def _wake_threadsafe(self) -> None:
         with suppress(RuntimeError):  # the loop is closed
             self.loop.call_soon_threadsafe(self._wake)
 
@@ -329,7 +304,7 @@ class TaskScheduler:
                 self._timer.cancel()
             self._timer = self.loop.call_at(time, self._wake)
 
-    def _release(self, parked: _Parked) -> None:
+    def _release(self, parked: Parked) -> None:
         self._parked.pop(parked.opening.request.name, None)
         if not parked.future.done():
             parked.future.set_result(None)
@@ -353,7 +328,7 @@ class TaskScheduler:
         idle = {step for each in parked if each.due is None for step in each.outer}
         steps = waits.running.copy() - idle
         if steps:  # a step in a thread does not report its end
-            self._wake_at(self.loop.time() + _LONGEST_POLL_S)
+            self._wake_at(self.loop.time() + LONGEST_POLL_S)
         if self._end_backoff(parked, has_steps=bool(steps)):
             return
         if waits.ending is not None:
@@ -368,7 +343,7 @@ class TaskScheduler:
     def _compensating(self) -> bool:
         return any(task is not self._main for task in self._compensation.tasks)
 
-    def _end_backoff(self, parked: list[_Parked], *, has_steps: bool) -> bool:
+    def _end_backoff(self, parked: list[Parked], *, has_steps: bool) -> bool:
         """Retry a step in this run, if the job cannot be suspended before that is due."""
         is_ending = self._waits.ending is not None or bool(self._waits.delivery.cancelled)
         for each in parked:
@@ -413,23 +388,25 @@ class TaskScheduler:
         self._idle.restart()
         return True
 
-    def _handle_parked(self, parked: list[_Parked], steps: set[RunningStep]) -> None:
+    def _handle_parked(self, parked: list[Parked], steps: set[RunningStep]) -> None:
         waits, journal = self._waits, self._waits.journal
         durable = [each for each in parked if each.due is None]
         suspending = durable or [each for each in parked if not each.outer]
         if durable and not (journal.is_concurrent and journal.has_turns):
             self._release(durable[0])  # `Waits.resolve` asks the host and suspends the job
-        elif self._is_polling:
+        elif self._poller.is_busy:
             return
         elif not steps and not self._awaited and not any(e.is_interrupted for e in durable):
             self._suspend(suspending)
         elif suspending and steps and self._must_suspend(durable):
             abandon_steps(waits.running, () if waits.delivery.cancelled else steps)
             self._suspend(suspending)
+        elif journal.has_turns and self.loop.time() < self._poller.next_at:
+            self._wake_at(self._poller.next_at)
         elif journal.has_turns:
-            self._poll(durable)
+            self._poller.start(durable)
 
-    def _must_suspend(self, durable: list[_Parked]) -> bool:
+    def _must_suspend(self, durable: list[Parked]) -> bool:
         """Return whether to suspend the job although steps are running.
 
         A step in the background can run until the job stops it, which it does only after a wait.
@@ -446,66 +423,18 @@ class TaskScheduler:
         self._wake_at(self._abandon_at)
         return now >= self._abandon_at
 
-    def _suspend(self, suspending: list[_Parked]) -> None:
+    def _suspend(self, suspending: list[Parked]) -> None:
         first = min(suspending, key=lambda each: each.due or math.inf)
-        self._openings(suspending)
-        self._waits.ending = self._opening(first)
+        check_new_waits(self._waits, suspending)
+        self._waits.ending = first.to_open(self._waits)
         self._idle.restart()
 
-    def _opening(self, parked: _Parked) -> Opening:
-        request = replace(parked.opening.request, turn=self._turn_of(parked.outer))
-        return replace(parked.opening, request=request)
-
-    def _openings(self, parked: list[_Parked]) -> list[Opening]:
-        waits = self._waits
-        for request in (each.opening.request for each in parked if not each.is_open):
-            if request.name not in waits.journal.other_waits:
-                if error := waits.changing_name(request):
-                    waits.refuse(error)
-                waits.journal.note_entries(request.kind != "backoff")
-        return list(map(self._opening, parked))
-
-    # Waits beside running steps
-
-    def _poll(self, durable: list[_Parked]) -> None:
-        if (now := self.loop.time()) < self._poll_at:
-            self._wake_at(self._poll_at)
-            return
-        waits, new = self._waits, [each for each in durable if not each.is_open]
-        openings, abandoned = self._openings(new), sorted(waits.abandoned)
-        nested = [each.opening.request.name for each in durable if each.outer]
-        for each in new:
-            each.is_open = True
-            waits.journal.awaited.add(each.opening.request.name)
-
-        def request() -> EndedWaits:
-            if openings:
-                waits.journal.save_caught_errors()
-                waits.journal.save_observations()
-                open_waits(waits, openings, abandoned, suspends=False)
-            return waits.delivery.backend.admin.job_ended_waits(waits.delivery.seq, nested)
-
-        self._is_polling, self._poll_at = True, now + self._poll_s
-        self._poll_s = min(2 * self._poll_s, _LONGEST_POLL_S)
-        self._in_thread(request).add_done_callback(partial(self._polled, new))
-
-    def _polled(self, opened: list[_Parked], response: Future[EndedWaits]) -> None:
-        self._is_polling = False
-        self._wake()
-        if (error := response.exception()) is not None:
-            for each in opened:  # the next request or the suspension opens them
-                each.is_open = False
-            if type(error) is UsageError:
-                with suppress(JobSuspended):
-                    self._waits.refuse(error)
-            return
-        for each in opened:
-            each.opening = Opening(each.opening.request)
-        if not self._is_stopped and self._waits.ending is None:
-            self._receive(response.result())
-
-    def _receive(self, ended: EndedWaits) -> None:
+    def _receive(self, ended: EndedWaits | None) -> None:
+        """Offer the waits that have ended while steps are running."""
         journal = self._waits.journal
+        self._wake()
+        if ended is None or self._is_stopped or self._waits.ending is not None:
+            return
         for wait in ended.waits:
             parked, key = self._parked.get(wait.name), (wait.name, 0)
             if parked is None or parked.due is not None:
@@ -527,11 +456,11 @@ class TaskScheduler:
 
     def _stop_after(self, steps: set[RunningStep]) -> None:
         """Stop the run when the running steps have finished, or have had their time."""
-        if self._is_polling or (steps and not self._is_overdue()):
+        if self._poller.is_busy or (steps and not self._is_overdue()):
             return
         abandon_steps(self._waits.running, steps)
         parked = [each for each in self._parked.values() if each.due is None or not each.outer]
-        self._waits.parked = list(map(self._opening, parked))
+        self._waits.parked = [each.to_open(self._waits) for each in parked]
         self._is_stopped = True
         if self._finishing is None:
             self._has_cancelled_main = self._main.cancel()

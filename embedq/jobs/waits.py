@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 
 from msgspec.structs import replace
 
@@ -26,9 +26,6 @@ from embedq.jobs.mismatches import changing_name, mismatch
 from embedq.names import check_key
 from embedq.storage.read.workflows import WaitRecord
 from embedq.support.locks import new_lock
-
-if TYPE_CHECKING:
-    from embedq.jobs.task_scheduler import TaskScheduler
 
 E = TypeVar("E", bound=Exception)
 
@@ -62,9 +59,9 @@ def reserve_name(used: set[str], name: str) -> None:
 class Waits:
     """The calls of `gather`, `wait_for`, `sleep`, `first` and `continue_as` in one run of a job.
 
-    A wait that has not ended raises `JobSuspended`, unless `scheduler` parks its task. The host
-    learns of the suspension only after the function has exited, so the next run cannot overlap
-    with this run's `finally` blocks.
+    A wait that has not ended raises `JobSuspended`, unless a `TaskScheduler` parks its task. The
+    host learns of the suspension only after the function has exited, so the next run cannot
+    overlap with this run's `finally` blocks.
     """
 
     def __init__(
@@ -84,7 +81,8 @@ class Waits:
         self.backoffs: dict[RunningStep, int] = {}
         #: None until a step or wait needs it.
         self.loaded: Journal | None = None
-        self.scheduler: TaskScheduler | None = None
+        #: Any thread calls this when it has set `ending`.
+        self.on_ending: Callable[[], object] = bool
         #: What ends the run when the function exits. An error is a refusal that fails the job.
         self.ending: Opening | Continuation | Exception | None = None
         #: The waits of other tasks, which a suspension opens too.
@@ -139,8 +137,7 @@ class Waits:
     def end_run(self, ending: Opening | Continuation) -> NoReturn:
         """Raise `JobSuspended`, and remember why."""
         self.ending = self.ending or ending  # a concurrent task may have been first
-        if self.scheduler is not None:
-            self.scheduler.wake_threadsafe()
+        self.on_ending()
         raise JobSuspended
 
     def back_off(self, step: RunningStep, due: int) -> None:
@@ -182,8 +179,7 @@ class Waits:
         """Fail the job with `error` when the function exits, whatever it catches."""
         if not isinstance(self.ending, Exception):
             self.ending = error
-        if self.scheduler is not None:
-            self.scheduler.wake_threadsafe()
+        self.on_ending()
         raise JobSuspended
 
     def replay_sleep(self, name: str) -> bool:

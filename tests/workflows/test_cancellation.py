@@ -125,7 +125,7 @@ def test_waits_that_are_awaited_together_all_raise(app, box, when, collects):
     handle.cancel(cleanup=True)
     box.advance("1h")
     assert (handle.status().state, undone) == ("cancelled", [1])
-    assert len(box.calls(child)) == started <= (when == "suspended")
+    assert len(box.calls(child)) == started == 2 * (when == "suspended")
 
 
 @pytest.mark.parametrize("then", ["return", "continue", "translate"])
@@ -216,7 +216,7 @@ def test_step_is_not_retried_beside_another_one_after_a_cancellation(app, box, h
     async def heartbeat():
         waits = current_job().waits
         while not (waits.ending or stop.is_set()):
-            if how == "shutdown" and waits.backoffs:
+            if how == "shutdown" and current_job().scheduler()._parked:
                 waits.delivery.cancelled.set("drain")
             await asyncio.sleep(0)
 

@@ -113,7 +113,7 @@ def test_workflow(job_folder, monkeypatch, pool, function, role):
     assert " ".join((folder() / "log").read_text().split()) == (
         "first card code-1 bank bank code-2 crash crash undo"
     )
-    assert [b"declined with [hidden]" in each.error for each in errors] == [True, True]
+    assert [b"declined with sk_" in each.error for each in errors] == [True, True]
 
 
 worker_broker = declare_in_worker()

@@ -164,9 +164,8 @@ def test_step_is_retried_in_the_same_run_while_another_one_runs(app, box, where,
     assert (service.calls, heartbeats) == (3, [True])
 
 
-@pytest.mark.parametrize("is_nested", [False, True])
 @pytest.mark.parametrize("delays", [(60, 3600), (3600, 60)], ids=str)
-def test_concurrent_backoffs_suspend_the_job_until_the_earliest(app, box, delays, is_nested):
+def test_concurrent_backoffs_suspend_the_job_until_the_earliest(app, box, delays):
     start, calls = box.now, []
 
     async def call(delay):
@@ -179,34 +178,65 @@ def test_concurrent_backoffs_suspend_the_job_until_the_earliest(app, box, delays
 
     @app.job
     async def job():
-        await asyncio.gather(
-            *(astep(f"outer-{n}", retried, n) if is_nested else retried(n) for n in delays)
-        )
+        await asyncio.gather(*map(retried, delays))
 
     job.enqueue().result()
     assert sorted(calls) == [(60, 0), (60, 60), (3600, 0), (3600, 3600)]
 
 
-def test_wait_in_another_task_ends_a_backoff_that_waits_in_the_run(app, box, caplog):
+def test_backoff_beside_a_step_is_suspended_with_the_other_waits_when_it_ends(app, box, caplog):
     service = Service(1)
 
-    async def pause():
-        while not (service.calls > 1 or current_job().waits.backoffs):  # noqa: ASYNC110
-            await asyncio.sleep(0)
-        await asleep("pause", "1h")
-
     async def heartbeat():
-        waits = current_job().waits
-        while waits.backoffs or not waits.ending:  # noqa: ASYNC110
+        while "pause" not in current_job().waits.journal.awaited:  # noqa: ASYNC110
             await asyncio.sleep(0)
+
+    async def call():
+        return await astep.using(retry=THRICE)("call", service)
 
     @app.job
     async def job():
-        call = astep.using(retry=THRICE)("call", service)
-        return await asyncio.gather(astep("heartbeat", heartbeat), call, pause())
+        return await asyncio.gather(astep("heartbeat", heartbeat), call(), asleep("pause", "1h"))
 
-    assert job.enqueue().result() == [None, 2, None]
+    handle = job.enqueue()
+    box.advance("59s")
+    assert (handle.status().state, service.calls) == ("suspended", 1)
+    box.advance("2s")
+    assert (handle.status().state, service.calls) == ("suspended", 2)
+    handle.result()
     assert "was still running" not in caplog.text
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("depth", [1, 2])
+def test_backoff_does_not_repeat_the_steps_around_it(app, box, depth, is_async):
+    entered, service = [], Service(2)
+
+    def outer(level):
+        entered.append(level)
+        if level < depth:
+            return step(f"outer-{level}", outer, level + 1)
+        return step.using(retry=THRICE)("inner", service)
+
+    async def aouter(level):
+        entered.append(level)
+        if level < depth:
+            return await astep(f"outer-{level}", aouter, level + 1)
+        return await astep.using(retry=THRICE)("inner", service)
+
+    async def ajob():
+        return await astep("outer", aouter, 1)
+
+    job = app.job(ajob if is_async else lambda: step("outer", outer, 1), name="job", retry=ONCE)
+    assert (job.enqueue().result(), entered) == (3, [1, 2][:depth])
+
+
+@pytest.mark.slow
+def test_sandbox_stops_unlimited_retries_inside_a_step(app, box):
+    retried = step.using(retry=RetryPolicy(max_attempts=None))
+    job = app.job(lambda: step("outer", retried, "inner", Service(10**6)), name="job")
+    with pytest.raises(JobFailed, match="step 'inner' has failed 1000 times"):
+        job.enqueue().result()
 
 
 def test_backoffs_in_one_run_count_towards_max_age_in_the_sandbox(app, box):

@@ -227,7 +227,9 @@ class SaveSignal(Op, msgspec.Struct):
         races = workflow_queries.races_for_signal(db, job.seq, self.name)
         wait = named if named is not None and named.kind == "signal" else None
         query = "SELECT 1 FROM job_step WHERE seq=? AND name=?"
-        if not (wait or races) and (named or tx.execute(query, (job.seq, self.name)).fetchone()):
+        if not (wait or races or (named and self.name in named.awaited_signals)) and (
+            named or tx.execute(query, (job.seq, self.name)).fetchone()
+        ):
             return  # the job has used this name, so it can never read the signal
         readers = [each for each in races if each.signal == self.name] + ([wait] if wait else [])
         # A failed job may need a correct or a late signal before it is redriven.
