@@ -26,6 +26,8 @@ KINDS = {
     "0.2.0 killed": ("0.2.0", 2, ("limits", "jobs", "deletion", "kill")),
     "0.3.0": ("0.3.0", 3, ("limits", "jobs", "workflows", "deletion")),
     "0.3.0 killed": ("0.3.0", 3, ("limits", "jobs", "workflows", "deletion", "kill")),
+    "0.4.0": ("0.4.0", 4, ("limits", "jobs", "workflows", "deletion")),
+    "0.4.0 killed": ("0.4.0", 4, ("limits", "jobs", "workflows", "deletion", "kill")),
 }
 #: The keys of `meta` that each host changes.
 _PER_HOST = ("epoch", "clean", "seq_reserved", "death:")
@@ -64,10 +66,10 @@ class OldFile(NamedTuple):
                 _assert_workflows(broker, self.ids)
 
 
-def write(folder, kind, environments):
-    """Run the application with the version that `kind` names."""
+def write(folder, kind, environments, url=None):
+    """Run the application with the version that `kind` names, on a new file or on `url`."""
     version, number, features = KINDS[kind]
-    path, env = folder / "q.db", environments[version]
+    path, env = url or folder / "q.db", environments[version]
     command = [sys.executable, APPLICATION, path, *features]
     done = subprocess.run(
         command, cwd=folder, env=env, capture_output=True, timeout=120, check=False

@@ -153,8 +153,9 @@ def test_format_1_reader_rejects_a_migrated_file(
     old: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     open_store(old).close(clean=True)
+    message = f"schema version {schema.VERSION}; this embedq reads versions up to 1"
     monkeypatch.setattr(schema, "VERSION", 1)
-    with pytest.raises(SchemaTooNew, match="schema version 4; this embedq reads versions up to 1"):
+    with pytest.raises(SchemaTooNew, match=message):
         open_store(old)
 
 

@@ -3,6 +3,7 @@
 Each function is called with combinations of the values that `arguments_of` has for its parameters.
 """
 
+import asyncio
 import importlib
 import inspect
 import json
@@ -20,6 +21,9 @@ from embedq import (
     JobFailed,
     Reject,
     RetryPolicy,
+    afirst,
+    astep,
+    await_for,
     current_job,
     gather,
     step,
@@ -31,6 +35,7 @@ from embedq.storage import read, schema, statements
 from embedq.storage.database import Connection
 from embedq.storage.ops import OpenSession
 from embedq.storage.ops.outbox import ReleaseOutboxKeys, SaveOutboxKeys, SaveOutboxReport
+from embedq.storage.postgres import legacy
 from embedq.storage.postgres.connection import PostgresConnection
 from embedq.storage.postgres.schema import columns_of
 from embedq.storage.read import (
@@ -48,6 +53,7 @@ from embedq.storage.read.job_scan import JobFilter, is_short_id
 from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.rows import Load, LoadDue
 from embedq.testing import Sandbox
+from tests.storage.test_postgres_migration import removal
 
 #: The most calls of one function.
 CALLS = 60
@@ -68,6 +74,16 @@ FUNCTIONS = {
     and not name.startswith("_")
     and {"Connection", Connection} & set(function.__annotations__.values())
 }
+
+
+async def concurrent_waits() -> None:
+    async def decline() -> None:
+        with suppress(ZeroDivisionError):
+            await astep("declined", lambda: current_job().attempt / 0)
+        await astep("paid", str)
+
+    races = (afirst("race", signals=["a", "c"]), afirst("open", signals=["d"]))
+    await asyncio.gather(decline(), *races, await_for("b"))
 
 
 def fill(sandbox):
@@ -98,6 +114,9 @@ def fill(sandbox):
         if current_job().attempt == 1:
             raise ValueError(TEXT)
 
+    concurrent = broker.job(concurrent_waits, name="concurrent", queue="flows")
+    concurrent.enqueue().signal("a", TEXT)
+    ended = concurrent.enqueue()
     brief.enqueue()
     handles = [leaf.enqueue(each) for each in ("ok", "reject", "reject", "retry")]
     leaf.using(delay="1h", unique_key="k", ttl="2h").enqueue("ok")
@@ -109,6 +128,8 @@ def fill(sandbox):
     sandbox.advance(130)
     broker.jobs.redrive([handles[1].id])
     sandbox.advance(1)
+    for name in "ba":
+        ended.signal(name)
 
     engine = broker.backend
     work, plain = engine.queue("work"), engine.queue("Plain")
@@ -177,6 +198,7 @@ def arguments_of(engine):
         "starts": [history.PERIODS["hour"].starts(now)], "step": [60_000],
         "table": jobs.DETAIL_TABLES, "time_ms": [0, now], "tokens": [[b"token", b"\0"]],
         "unsettled": [False, True], "until": [now], "upto": [9, 99],
+        "with_order": [False, True], "names": [["b", "a"]],
         "wait": [each.id for each in waits],
         "window": [name for (name,) in db.execute("SELECT window FROM rate_usage")],
         "letter": [each for id_ in queue_ids for each in queries.dead(db, id_, 0, 9)],
@@ -248,20 +270,45 @@ def outcome(name, db, arguments):
     return sorted(map(repr, result)) if name in UNORDERED else result
 
 
-def test_queries_return_the_same_results(databases, monkeypatch):
-    monkeypatch.setattr(read.job_scan, "_SCAN_S", float("inf"))  # no scan returns early
-    engine, server, values = databases
+def compare_queries(file, server, values, limit):
     for name in sorted(FUNCTIONS.keys() - NOT_CALLED):
         function = FUNCTIONS[name]
         names = list(inspect.signature(function).parameters)[1:]
         choices = [values.get(f"{function.__name__}.{each}") or values[each] for each in names]
         calls = list(product(*choices))
-        server.execute("BEGIN")
-        for call in random.Random(0).sample(calls, min(len(calls), CALLS)):
+        for call in random.Random(0).sample(calls, min(len(calls), limit)):
             arguments = dict(zip(names, call, strict=True))
-            expected = outcome(name, engine.store.connection, arguments)
+            expected = outcome(name, file, arguments)
             assert outcome(name, server, arguments) == expected, f"{name}({arguments})"
-        server.execute("ROLLBACK")
+
+
+@pytest.fixture
+def transaction(databases, monkeypatch):
+    monkeypatch.setattr(read.job_scan, "_SCAN_S", float("inf"))  # no scan returns early
+    databases[1].execute("BEGIN")
+    yield
+    databases[1].execute("ROLLBACK")
+
+
+@pytest.mark.usefixtures("transaction")
+def test_queries_return_the_same_results(databases):
+    engine, server, values = databases
+    compare_queries(engine.store.connection, server, values, CALLS)
+
+
+@pytest.mark.usefixtures("transaction")
+def test_queries_return_the_same_results_for_format_4(databases):
+    engine, server, values = databases
+    with schema.empty_database(4) as file:
+        for table in schema.tables_of(4):
+            names = [f'"{each.name}"' for each in columns_of(file, table)]
+            rows = engine.store.connection.execute(f"SELECT {','.join(names)} FROM {table}")
+            marks = statements.placeholders(len(names))
+            file.executemany(f"INSERT INTO {table} VALUES ({marks})", rows)
+        for statement in removal(schema.ADDED_AFTER_VERSION_4):
+            server.execute(statement)
+        read.legacy.emulate_current_format(file)
+        compare_queries(file, legacy.emulate_current_format(server), values, CALLS // 6)
 
 
 @pytest.mark.parametrize("alive", [False, True])

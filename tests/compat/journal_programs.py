@@ -1,0 +1,267 @@
+"""Workflows with concurrent waits, stored errors, backoffs and cleanups, for 0.3.0 and later.
+
+As a script, this takes a database, a role and `suspend` or `finish`, and prints a JSON object.
+`finish` can be followed by the ids and effects of workflows that another process has suspended.
+"""
+
+import asyncio
+import json
+import sys
+from contextlib import suppress
+
+import embedq
+from embedq import JobCancelled, RetryPolicy, agather, asleep, astep, await_for, step, wait_for
+
+ONCE = RetryPolicy(max_attempts=1)
+CANCELLED = "cancelled"
+#: By name: the result of a workflow, and the functions that it calls, in any order.
+OF_0_3_0 = {
+    "sequential": (["child", "went"], ["before", "child", "after"]),
+    "two_signals": (["went", "more"], []),
+    "one_of_two_signals": (["early", "went"], ["after early", "after go"]),
+    "branches": (["slept", "gathered"], ["sleeping", "slept", "gathering", "child", "gathered"]),
+    "task_group": (["went", ["child"]], ["child"]),
+}
+OF_0_4_0 = OF_0_3_0 | {
+    "collecting_loop": (["more", "went"], ["got went", "got more"]),
+    "stored_error": (["declined", 51], ["card", "wallet"]),
+    "stored_error_beside_a_wait": ([["declined", 51], "more"], ["card", "wallet"]),
+    "cancelled_step": ("went", ["timed out"]),
+    "backoff": ("card", ["card", "card"]),
+    "backoff_beside_a_wait": (["card", "went"], ["card", "card"]),
+    "continued": ("went", ["round", "round"]),
+    "compensating": (CANCELLED, ["book", "release", "released"]),
+    "compensating_branches": (CANCELLED, ["release a", "release b", "released a", "released b"]),
+    "pending_cleanup": (CANCELLED, ["book", "release", "released"]),
+    "pending_cleanup_of_branches": (
+        CANCELLED,
+        ["release a", "release b", "released a", "released b"],
+    ),
+    "requested_cleanup": (CANCELLED, ["book", "release", "released"]),
+}
+WORKFLOWS = {"0.3.0": OF_0_3_0, "0.4.0": OF_0_4_0}
+
+
+class DeclinedError(Exception):
+    def __init__(self, text, code):
+        super().__init__(text)
+        self.code = code
+
+
+class Application:
+    """Declares the jobs. Their sleeps and backoffs take `delay` seconds."""
+
+    def __init__(self, broker, names, delay, effects=()):
+        self.broker, self.delay = broker, delay
+        #: "job id: function" for each call of a step or child.
+        self.effects = list(effects)
+        self.child = broker.job(self.run_child, name="child", queue="q", retry=ONCE)
+        self.jobs = {
+            name: broker.job(getattr(self, name), name=name, queue="q", retry=ONCE)
+            for name in names
+        }
+
+    def record(self, name):
+        self.effects.append(f"{embedq.current_job().id}: {name}")
+        return name
+
+    def effect(self, name):
+        return step(name, self.record, name)
+
+    async def aeffect(self, name):
+        return await astep(name, self.arecord, name)
+
+    async def arecord(self, name):
+        return self.record(name)
+
+    def run_child(self, parent):
+        embedq.sleep("hold", self.delay)
+        self.effects.append(f"{parent}: child")
+        return "child"
+
+    def children(self):
+        return agather("all", [self.child.call(embedq.current_job().id)])
+
+    def decline(self):
+        self.record("card")
+        raise DeclinedError("declined", 51)
+
+    def decline_once(self):
+        self.record("card")
+        if self.effects.count(f"{embedq.current_job().id}: card") == 1:
+            raise DeclinedError("declined", 51)
+        return "card"
+
+    def twice(self):
+        return RetryPolicy(max_attempts=2, base=self.delay, cap=self.delay, jitter="none")
+
+    async def sequential(self):
+        await self.aeffect("before")
+        await asleep("pause", self.delay)
+        result = [*await self.children(), await await_for("go")]
+        await self.aeffect("after")
+        return result
+
+    async def two_signals(self):
+        return await asyncio.gather(await_for("go"), await_for("more"))
+
+    async def one_of_two_signals(self):
+        async def branch(name):
+            value = await await_for(name)
+            await self.aeffect(f"after {name}")
+            return value
+
+        return await asyncio.gather(branch("early"), branch("go"))
+
+    async def branches(self):
+        async def sleeping():
+            await self.aeffect("sleeping")
+            await asleep("pause", self.delay)
+            return await self.aeffect("slept")
+
+        async def gathering():
+            await self.aeffect("gathering")
+            await self.children()
+            return await self.aeffect("gathered")
+
+        results = await asyncio.gather(sleeping(), gathering())
+        await await_for("go")
+        return results
+
+    async def task_group(self):
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(each) for each in (await_for("go"), self.children())]
+        return [each.result() for each in tasks]
+
+    async def collecting_loop(self):
+        results = []
+        for each in asyncio.as_completed([await_for("go"), await_for("more")]):
+            results.append(await each)
+            await self.aeffect(f"got {results[-1]}")
+        return sorted(results)
+
+    def stored_error(self):
+        try:
+            return step("card", self.decline)
+        except DeclinedError as error:
+            self.effect("wallet")
+            wait_for("go")
+            return [str(error), error.code]
+
+    async def stored_error_beside_a_wait(self):
+        async def decline():
+            self.decline()
+
+        async def pay():
+            try:
+                return await astep("card", decline)
+            except DeclinedError as error:
+                await self.aeffect("wallet")
+                await await_for("go")
+                return [str(error), error.code]
+
+        return await asyncio.gather(pay(), await_for("more"))
+
+    async def cancelled_step(self):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0.05):
+                await astep("slow", asyncio.Event().wait)
+        await self.aeffect("timed out")
+        return await await_for("go")
+
+    def backoff(self):
+        paid = step.using(retry=self.twice())("card", self.decline_once)
+        wait_for("go")
+        return paid
+
+    async def backoff_beside_a_wait(self):
+        async def decline_once():
+            return self.decline_once()
+
+        pay = astep.using(retry=self.twice())("card", decline_once)
+        return await asyncio.gather(pay, await_for("go"))
+
+    def continued(self, *, is_second=False):
+        self.effect("round")
+        if not is_second:
+            embedq.continue_as(self.jobs["continued"].call(is_second=True))
+        return wait_for("go")
+
+    def compensating(self):
+        self.effect("book")
+        try:
+            wait_for("resume")
+            wait_for("never")
+        except JobCancelled:
+            self.effect("release")
+            wait_for("go")
+            self.effect("released")
+            raise
+
+    async def compensating_branches(self):
+        async def branch(name):
+            try:
+                await await_for(f"never {name}")
+            except JobCancelled:
+                await self.aeffect(f"release {name}")
+
+        await asyncio.gather(branch("a"), branch("b"))
+        await await_for("go")
+        await asyncio.gather(self.aeffect("released a"), self.aeffect("released b"))
+
+    pending_cleanup = requested_cleanup = compensating
+    pending_cleanup_of_branches = compensating_branches
+
+    def suspend(self):
+        """Run each workflow until it waits, then pause the queue. Return the ids by name."""
+        handles = {name: job.enqueue() for name, job in self.jobs.items()}
+        handles["one_of_two_signals"].signal("early", "early")
+        self.await_suspension(handles)
+        for name in handles.keys() & {"compensating", "compensating_branches"}:
+            handles[name].cancel(cleanup=True)
+        self.await_suspension(handles)
+        self.broker.queue("q").pause()
+        if "requested_cleanup" in handles:
+            handles["requested_cleanup"].signal("resume")  # it has no open wait to interrupt
+        for name, handle in handles.items():
+            if "cleanup" in name:
+                handle.cancel(cleanup=True)
+        return {name: handle.id for name, handle in handles.items()}
+
+    def await_suspension(self, handles):
+        self.broker.join(60)
+        for name, handle in handles.items():
+            while (status := handle.status()).state != "suspended":
+                assert not status.finished, (name, status)
+                self.broker.join(60)
+
+    def finish(self, ids):
+        """Send the remaining signals, and return the results by name."""
+        handles = {name: self.broker.get_job(id_) for name, id_ in ids.items()}
+        for handle in handles.values():
+            handle.signal("more", "more")
+            handle.signal("go", "went")
+        self.broker.queue("q").resume()
+        results = dict.fromkeys(handles, CANCELLED)
+        for name, handle in handles.items():
+            with suppress(JobCancelled):
+                results[name] = handle.result(60)
+        return results
+
+
+def main(path, role, action, earlier="[null, []]"):
+    ids, effects = json.loads(earlier)
+    broker = embedq.Broker(path, role=role, durability="normal")
+    delay = 3600 if action == "suspend" else 0.01
+    application = Application(broker, WORKFLOWS[embedq.__version__], delay, effects)
+    with broker:
+        ids = ids or application.suspend()
+        results = application.finish(ids) if action == "finish" else None
+    json.dump({"ids": ids, "results": results, "effects": application.effects}, sys.stdout)
+
+
+if __name__ == "__main__":
+    # Stored errors name their class, so it must have the module that the tests import.
+    DeclinedError.__module__ = "tests.compat.journal_programs"
+    sys.modules[DeclinedError.__module__] = sys.modules[__name__]
+    main(*sys.argv[1:])

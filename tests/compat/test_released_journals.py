@@ -1,0 +1,218 @@
+"""The workflows of `journal_programs` continue across an upgrade, and between mixed versions."""
+
+import json
+import shutil
+import subprocess
+import sys
+import time
+from contextlib import closing
+from functools import cache, partial
+
+import pytest
+
+from embedq import Broker, JobFailed, afirst, first
+from embedq.cli.database import open_backend
+from embedq.cli.options import GlobalOptions
+from embedq.clock import VirtualClock
+from embedq.storage.inspect import check
+from embedq.storage.salvage import salvage
+from embedq.web.application import Dashboard
+from embedq.web.security import AccessPolicy
+from embedq.web.source import FileSource
+from tests.app.postgres_cluster import execute
+from tests.cli.conftest import Command
+from tests.compat import journal_programs
+from tests.compat.journal_programs import ONCE, WORKFLOWS, Application
+from tests.compat.old_files import dump
+from tests.ipc.test_released import start  # noqa: F401
+from tests.processes import TIMEOUT_S
+from tests.web.harness import TOKEN, Client
+
+pytestmark = pytest.mark.slow
+
+#: Release 0.4.0 is the first with PostgreSQL.
+STORES = [
+    *((release, "sqlite") for release in WORKFLOWS),
+    pytest.param("0.4.0", "postgres", marks=pytest.mark.system),
+]
+
+
+@pytest.fixture(scope="module")
+def run_release(tmp_path_factory, release_envs):
+    def run(release, location, role, *arguments):
+        command = [sys.executable, journal_programs.__file__, location, role, *arguments]
+        folder, env = tmp_path_factory.mktemp("cwd"), release_envs[release]
+        return json.loads(subprocess.check_output(command, cwd=folder, env=env, timeout=120))
+
+    return run
+
+
+@pytest.fixture(scope="module")
+def suspended_file(tmp_path_factory, run_release):
+    """A function that copies a release's file to a path, and returns the release's output."""
+
+    @cache
+    def write(release):
+        original = tmp_path_factory.mktemp("old") / "q.db"
+        return original, run_release(release, original, "host", "suspend")
+
+    def copy(release, path):
+        original, output = write(release)
+        shutil.copy(original, path)
+        return output
+
+    return copy
+
+
+@pytest.fixture
+def location(request, store, path):
+    return request.getfixturevalue("postgres_url") if store == "postgres" else path
+
+
+@pytest.fixture
+def suspended(release, store, location, run_release, suspended_file):
+    if store == "postgres":
+        return run_release(release, location, "host", "suspend")
+    return suspended_file(release, location)
+
+
+def assert_outcomes(release, ids, results, effects):
+    workflows = WORKFLOWS[release]
+    assert results == {name: result for name, (result, _) in workflows.items()}
+    expected = [f"{ids[name]}: {each}" for name, (_, calls) in workflows.items() for each in calls]
+    if release == "0.3.0":  # it does not store a step if another task suspends the job
+        concurrent = (ids["branches"], ids["one_of_two_signals"])
+        repeatable = {each for each in effects if each.startswith(concurrent)}
+        effects = [*repeatable, *(each for each in effects if each not in repeatable)]
+    assert sorted(effects) == sorted(expected)
+
+
+def assert_finish(release, location, suspended):
+    """Run the workflows to their end, after the deadlines of the stored sleeps and backoffs."""
+    broker = Broker(location, clock=VirtualClock(time.time() + 7200), durability="normal")
+    application = Application(broker, WORKFLOWS[release], 0, suspended["effects"])
+    with broker:
+        results = application.finish(suspended["ids"])
+    assert_outcomes(release, suspended["ids"], results, application.effects)
+
+
+@pytest.mark.parametrize(("release", "store"), STORES)
+def test_suspended_workflows_finish(release, location, suspended, caplog):
+    assert_finish(release, location, suspended)
+    assert [each.message for each in caplog.records if each.name.startswith("embedq.jobs")] == []
+
+
+@pytest.mark.parametrize("has_header", [True, False])
+def test_salvaged_workflows_finish(suspended_file, path, has_header):
+    suspended, salvaged = suspended_file("0.4.0", path), path.with_name("salvaged.db")
+    if not has_header:
+        with path.open("r+b") as file:
+            file.write(bytes(4096))
+    report = salvage(path, salvaged)
+    assert (report.whole, report.dropped) == (has_header, {})
+    assert check(salvaged).findings == []
+    assert_finish("0.4.0", salvaged, suspended)
+
+
+def read_everything(location, ids):
+    """Run the commands and visit the pages that need no host, and return the jobs by name."""
+    run = Command(location)
+    for command in (
+        "jobs list",
+        "jobs list --state suspended",
+        f"jobs list --parent {ids['task_group']}",
+        "jobs list --search declined",
+        "jobs count",
+        "jobs stats",
+        "peek q",
+        "queues",
+        "stats",
+        "export",
+    ):
+        run.ok(*command.split())
+    with closing(
+        FileSource(location, partial(open_backend, GlobalOptions(db=location)))
+    ) as source:
+        client = Client(Dashboard(source, AccessPolicy(token=TOKEN)))
+        for url in ("/", "/jobs", "/dead", "/workers"):
+            client.page(url)
+        for id_ in ids.values():
+            client.page("/job", id=id_)
+    jobs = {name: run.json("jobs", "show", id_) for name, id_ in ids.items()}
+    fields = ("state", "steps", "waiting_for")
+    return {name: {field: job[field] for field in fields} for name, job in jobs.items()}
+
+
+@pytest.mark.parametrize(("release", "store"), STORES[1:])
+def test_store_of_format_4_is_read_and_copied_unchanged(store, location, suspended, tmp_path):
+    def state():
+        if store == "sqlite":
+            return dump(location)["format"], dump(location)
+        return execute(location, "SELECT format,* FROM host")[0]
+
+    before, copy = state(), tmp_path / "copy.db"
+    shown = read_everything(location, suspended["ids"])
+    assert shown["stored_error"]["waiting_for"]["name"] == "go"
+    assert shown["backoff"]["waiting_for"]["kind"] == "retry"
+    Command(copy).ok("copy", str(location), str(copy))
+    assert (state(), before[0]) == (before, 4)
+    assert read_everything(copy, suspended["ids"]) == shown
+    assert_finish("0.4.0", copy, suspended)
+
+
+@pytest.mark.parametrize(("release", "store"), STORES)
+def test_released_worker_runs_workflows_with_the_current_host(release, location, run_release):
+    with Broker(location, role="host", durability="normal") as host:
+        host.stats()
+        output = run_release(release, location, "client", "finish")
+    assert_outcomes(release, **output)
+
+
+def test_current_worker_finishes_the_workflows_of_a_released_worker(path, run_release):
+    with Broker(path, role="host", durability="normal") as host:
+        host.stats()
+        suspended = run_release("0.4.0", path, "client", "suspend")
+    assert_finish("0.4.0", path, suspended)
+
+
+def test_released_worker_finishes_the_workflows_of_a_current_worker(path, run_release):
+    broker = Broker(path, durability="normal")
+    application = Application(broker, WORKFLOWS["0.4.0"], 0.01)
+    with broker:
+        ids = application.suspend()
+    with Broker(path, role="host", durability="normal") as host:
+        host.stats()
+        earlier = json.dumps([ids, application.effects])
+        output = run_release("0.4.0", path, "client", "finish", earlier)
+    assert_outcomes("0.4.0", **output)
+
+
+@pytest.mark.parametrize(
+    ("start", "release", "store"),
+    [
+        *((release, release, "sqlite") for release in WORKFLOWS),
+        pytest.param("0.4.0", "0.4.0", "postgres", marks=pytest.mark.system),
+    ],
+    indirect=["start"],
+)
+def test_current_worker_runs_workflows_with_a_released_host(start, release, location):  # noqa: F811
+    start("old", "host", str(location))
+    broker = Broker(location, role="client")
+    application = Application(broker, WORKFLOWS[release], 0.01)
+    child = application.child.call("race")
+
+    @broker.job(name="race", retry=ONCE)
+    def race():
+        first("winner", signals=["stop"], calls=[child])
+
+    @broker.job(name="async race", retry=ONCE)
+    async def async_race():
+        await afirst("winner", signals=["stop"], calls=[child])
+
+    with broker:
+        for job in (race, async_race):
+            with pytest.raises(JobFailed, match="UnsupportedOption"):
+                job.enqueue().result(TIMEOUT_S)
+        assert broker.jobs.list(name="child") == []
+        results = application.finish(ids := application.suspend())
+    assert_outcomes(release, ids, results, application.effects)
