@@ -455,6 +455,7 @@ ALTER TABLE job_wait ADD COLUMN abandoned INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE job_wait ADD COLUMN signals TEXT;
 -- JSON: that signal or child.
 ALTER TABLE job_wait ADD COLUMN winner TEXT;
+CREATE INDEX job_wait_first ON job_wait (seq) WHERE signals IS NOT NULL;
 -- JSON: the attempt numbers that the job's code has read before its waits.
 ALTER TABLE job_state ADD COLUMN attempts BLOB;
 """

@@ -30,7 +30,7 @@ MAX_CALLS = 400
 
 each_kind = pytest.mark.parametrize("kind", KINDS)
 each_format = pytest.mark.parametrize(
-    "kind", KINDS if LONG else ["format 1", "0.2.0 killed", "0.3.0 killed"]
+    "kind", KINDS if LONG else ["format 1", "0.2.0 killed", "0.4.0 killed"]
 )
 
 
@@ -95,7 +95,7 @@ def test_check_salvage_and_backup(old, path, migrated):
         old.assert_whole(copy)
 
 
-@pytest.mark.parametrize("kind", ["0.2.0 without job tables", "0.2.0", "0.3.0"])
+@pytest.mark.parametrize("kind", ["0.2.0 without job tables", "0.2.0", "0.3.0", "0.4.0"])
 @pytest.mark.parametrize("migrated", [False, True], ids=["unmigrated", "migrated"])
 def test_salvage_without_the_schema(old, path, migrated):
     old.copy_to(path)
@@ -191,7 +191,7 @@ def test_full_disk(old, path, tmp_path):
     assert outcomes.formats >= {old.format, schema.VERSION}
 
 
-@pytest.mark.parametrize("kind", ["format 1", "0.1.0", "0.2.0", "0.3.0"])
+@pytest.mark.parametrize("kind", ["format 1", "0.1.0", "0.2.0", "0.3.0", "0.4.0"])
 def test_earlier_version_refuses_a_migrated_file(old, path):
     migrate(old.copy_to(path))
     before = path.read_bytes()
@@ -203,3 +203,15 @@ def test_earlier_version_refuses_a_migrated_file(old, path):
     assert b"SchemaTooNew" in done.stderr
     assert path.read_bytes() == before
     old.assert_whole(path)
+
+
+@pytest.mark.parametrize("kind", ["0.4.0"])
+def test_earlier_version_refuses_to_salvage_a_migrated_file(old, path):
+    """It takes the version for damaged unless the file has an unknown table or index."""
+    migrate(old.copy_to(path))
+    command = [sys.executable, "-m", "embedq", "salvage", path, "new.db", "--json"]
+    done = subprocess.run(
+        command, cwd=path.parent, env=old.env, capture_output=True, timeout=120, check=False
+    )
+    assert f"schema version {schema.VERSION}".encode() in done.stderr, done.stdout
+    assert not path.with_name("new.db").exists()

@@ -317,14 +317,17 @@ def test_foreign_database_is_rejected(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["old.db"]
 
 
-def test_a_newer_schema_is_refused_and_a_damaged_version_is_not(tmp_path):
+@pytest.mark.parametrize(
+    "addition", ["CREATE TABLE newer (id INTEGER PRIMARY KEY)", "ALTER TABLE job ADD COLUMN newer"]
+)
+def test_a_newer_schema_is_refused_and_a_damaged_version_is_not(tmp_path, addition):
     source = sample().write(tmp_path / "old.db")
     with closing(sqlite3.connect(source, isolation_level=None)) as connection:
         connection.execute("PRAGMA user_version=9999")
     salvage(source, tmp_path / "new.db")
     assert contents(tmp_path / "new.db")["msg"] == sample().rows["msg"]
     with closing(sqlite3.connect(source, isolation_level=None)) as connection:
-        connection.execute("CREATE TABLE of_tomorrow (id INTEGER PRIMARY KEY)")
+        connection.execute(addition)
     with pytest.raises(SchemaTooNew, match="9999"):
         salvage(source, tmp_path / "other.db")
     assert not (tmp_path / "other.db").exists()

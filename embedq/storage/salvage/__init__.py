@@ -251,8 +251,17 @@ def _counting(rebuilder: Rebuilder, report: Progress) -> Callable[[Row], None]:
     return add
 
 
+def _names(connection: sqlite3.Connection) -> set[str]:
+    """Return the names of the tables and indexes, and "table.column" for each column."""
+    rows = connection.execute(
+        "SELECT name FROM sqlite_schema UNION ALL SELECT s.name||'.'||c.name "
+        "FROM sqlite_schema s,pragma_table_info(s.name) c WHERE s.rootpage"
+    )
+    return {name for (name,) in rows}
+
+
 def _tables_if_intact(image: Image) -> set[str]:
-    """Return the table and index names, or an empty set if the integrity check fails."""
+    """Return the result of `_names`, or an empty set if the integrity check fails."""
     if not image.sound:
         return set()
     try:
@@ -260,7 +269,7 @@ def _tables_if_intact(image: Image) -> set[str]:
             connection.text_factory = _text  # the output may quote damaged names
             if connection.execute("PRAGMA integrity_check(1)").fetchone()[0] != "ok":
                 return set()
-            return {row[0] for row in connection.execute("SELECT name FROM sqlite_schema")}
+            return _names(connection)
     except (sqlite3.DatabaseError, UnicodeDecodeError):
         # UnicodeDecodeError: SQLite's message quotes a damaged name. The row scanner takes over.
         return set()
@@ -287,11 +296,11 @@ def _version_of(image: Image, tables: set[str]) -> int:
 
 
 def _known_names() -> list[set[str]]:
-    """Return the table and index names of each schema that this release can read."""
+    """Return the names in each schema that this release can read."""
     names = []
     for version, jobs in product(range(1, schema.VERSION + 1), (False, True)):
         with schema.empty_database(version, jobs=jobs) as connection:
-            names.append(set(schema.definitions(connection)))
+            names.append(_names(connection))
     return names
 
 
