@@ -325,11 +325,11 @@ def test_tables_start_with_the_columns_of_the_last_release(tmp_path, release_env
         "tables.write_tables(data, Path('old'))"
     )
     processes.run(
-        [sys.executable, "-c", script], cwd=tmp_path, env=release_envs["0.3.0"], check=True
+        [sys.executable, "-c", script], cwd=tmp_path, env=release_envs["0.4.0"], check=True
     )
     write_tables(samples.nothing(), tmp_path)
     released = {path.name: path.read_text().strip() for path in (tmp_path / "old").glob("*.csv")}
-    assert len(released) == 12
+    assert len(released) == 13
     for name, header in released.items():
         assert f"{(tmp_path / name).read_text().strip()},".startswith(f"{header},")
 
