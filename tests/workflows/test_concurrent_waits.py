@@ -1,0 +1,270 @@
+"""The tasks of an async job receive their outcomes in the same order in every run."""
+
+import asyncio
+import contextlib
+from itertools import permutations
+
+import pytest
+
+from embedq import JobCancelled, RetryPolicy, agather, asleep, astep, await_for, sleep
+from embedq.jobs import turns
+from embedq.testing import Crash
+from tests.polling import wait_until
+from tests.processes import TIMEOUT_S
+from tests.workflows.conftest import Service
+
+
+async def by_wait(branches):
+    pending, order = set(map(asyncio.ensure_future, branches)), []
+    while pending:
+        done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+        order += [task.result() for task in done]
+    return order
+
+
+async def by_as_completed(branches):
+    return [await each for each in asyncio.as_completed(branches)]
+
+
+async def by_task_group(branches):
+    queue = asyncio.Queue()
+
+    async def report(branch):
+        queue.put_nowait(await branch)
+
+    async with asyncio.TaskGroup() as group:
+        for each in branches:
+            group.create_task(report(each))
+        return [await queue.get() for _ in branches]
+
+
+async def by_gather(branches):
+    order = []
+
+    async def report(branch):
+        order.append(await branch)
+
+    assert not any(await asyncio.gather(*map(report, branches), return_exceptions=True))
+    return order
+
+
+async def named(name, awaitable):
+    with contextlib.suppress(ConnectionError):
+        await awaitable
+    return name
+
+
+async def race(*branches):
+    tasks = list(map(asyncio.ensure_future, branches))
+    done, pending = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for task in pending:
+        task.cancel()
+    await asyncio.gather(*pending, return_exceptions=True)
+    (winner,) = done
+    return winner.result()
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+@pytest.mark.parametrize("order", list(permutations(["sleep", "signal", "child"])), ids="-".join)
+@pytest.mark.parametrize("collect", [by_wait, by_as_completed, by_task_group, by_gather])
+def test_waits_are_delivered_in_the_order_of_their_ends(app, box, collect, order, is_paused):
+    seconds, seen = {name: 60 * n for n, name in enumerate(order, 1)}, []
+    child = app.job(lambda: sleep("work", seconds["child"]), name="child", queue="children")
+
+    @app.job
+    async def job():
+        waits = {
+            "sleep": asleep("timer", seconds["sleep"]),
+            "signal": await_for("go"),
+            "child": agather("all", [child.call()]),
+        }
+        seen.append(tuple(await collect([named(*each) for each in waits.items()])))
+        await asleep("replay", "1h")
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    if is_paused:  # all waits then end before the next run
+        app.queue(job.queue).pause()
+    box.advance(seconds["signal"])
+    handle.signal("go")
+    box.advance("5m")
+    app.queue(job.queue).resume()
+    handle.result()
+    assert (seen, len(box.calls(child))) == ([order] * 2, 1)
+
+
+@pytest.mark.parametrize("order", list(permutations("abc")), ids="".join)
+@pytest.mark.parametrize("collect", [by_wait, by_as_completed, by_task_group, by_gather])
+def test_results_and_errors_of_steps_are_replayed_in_their_order(app, box, collect, order):
+    seen, calls, crash = [], [], Service(1, Crash)
+
+    @app.job
+    async def job():
+        events = {name: asyncio.Event() for name in order}
+        events[order[0]].set()
+
+        async def work(name):
+            await events[name].wait()
+            calls.append(name)
+            if name == "b":
+                raise ConnectionError
+
+        async def branch(name):
+            await named(name, astep(name, work, name))
+            for following in order[order.index(name) + 1 :][:1]:
+                events[following].set()
+            return name
+
+        seen.append(tuple(await collect(list(map(branch, "abc")))))
+        await asleep("replay", "1h")
+        await astep("crash", crash)
+
+    job.enqueue().result()
+    assert (seen, tuple(calls)) == ([order] * 3, order)
+
+
+@pytest.mark.parametrize("winner", ["signal", "sleep"])
+def test_loser_of_a_race_does_not_resume_the_job_or_change_the_winner(
+    app, sandbox_storage, box, winner
+):
+    seen = []
+
+    @app.job
+    async def job():
+        seen.append(await race(named("signal", await_for("go")), named("sleep", asleep("t", 60))))
+        await asleep("replay", "1h")
+
+    handle = job.enqueue()
+    box.advance(30 if winner == "signal" else 90)
+    handle.signal("go")
+    handle.result()
+    assert seen == [winner] * 2
+
+
+def test_wait_that_has_lost_a_race_can_be_awaited_again(app, box):
+    @app.job
+    async def job():
+        for day in range(5):
+            if value := await race(await_for("approved"), asleep(f"day-{day}", "1d")):
+                await asleep("replay", "1h")
+                return day, value
+        return None
+
+    handle = job.enqueue()
+    box.advance("50h")
+    assert handle.signal("approved", 7)
+    assert handle.result() == [2, 7]
+
+
+def test_branch_continues_while_another_one_waits(app, box):
+    log = []
+
+    async def branch(name):
+        await astep(f"ask-{name}", log.append, f"ask {name}")
+        await await_for(name)
+        await astep(f"run-{name}", log.append, f"run {name}")
+
+    @app.job
+    async def job():
+        await asyncio.gather(branch("a"), branch("b"))
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    handle.signal("b")
+    box.run_until_idle()
+    assert (sorted(log), handle.status().state) == (["ask a", "ask b", "run b"], "suspended")
+
+
+def test_signal_ends_a_race_with_a_running_step(app):
+    started, stopped = [], []
+
+    async def work():
+        started.append(1)
+        try:
+            await asyncio.Future()
+        finally:
+            stopped.append(1)
+
+    @app.job
+    async def job():
+        return await race(astep("work", work), await_for("stop"))
+
+    with app:
+        handle = job.enqueue()
+        wait_until(lambda: started)
+        handle.signal("stop", 7)
+        assert (handle.result(TIMEOUT_S), started, stopped) == (7, [1], [1])
+
+
+@pytest.mark.parametrize("has_tasks", [False, True])
+@pytest.mark.parametrize("swallows", [False, True])
+def test_finally_and_except_base_exception_around_a_wait(app, box, has_tasks, swallows):
+    log, after = [], Service()
+
+    @app.job
+    async def job():
+        try:
+            await (asyncio.gather(asleep("a", 1), asleep("b", 1)) if has_tasks else asleep("a", 1))
+        except BaseException:
+            log.append("except")
+            if not swallows:
+                raise
+        finally:
+            log.append("finally")
+        return await astep("after", after), log[-1]
+
+    assert job.enqueue().result() == [1, "finally"]
+    assert log == ["except", "finally", "finally"]
+
+
+def test_replay_skips_a_stored_step_that_the_code_no_longer_has(app, box, monkeypatch, caplog):
+    monkeypatch.setattr(turns, "UNREACHED_S", 0)
+    services = {name: Service() for name in "abc"}
+
+    @app.job
+    async def job():
+        await asyncio.gather(*(astep(name, each) for name, each in services.items()))
+        await asleep("one", "1h")
+        await asleep("two", "1h")
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    del services["b"]
+    handle.result()
+    assert [each.calls for each in services.values()] == [1, 1]
+    assert sum("has not reached its stored step 'b'" in each for each in caplog.messages) == 1
+
+
+@pytest.mark.parametrize("combine", ["gather", "group"])
+@pytest.mark.parametrize("wait", ["signal", "sleep", "backoff"])
+def test_every_compensating_branch_finishes(app, box, combine, wait):
+    undone = []
+    waits = {
+        "signal": await_for,
+        "sleep": lambda name: asleep(name, "9d"),
+        "backoff": lambda name: astep.using(retry=RetryPolicy(base="1m"))(name, Service(9)),
+    }
+
+    async def book(item, hours):
+        try:
+            await waits[wait](item)
+        except JobCancelled:
+            for n in range(hours):
+                await asleep(f"{item}-{n}", "1h")
+            await astep(f"refund-{item}", undone.append, item)
+            raise
+
+    @app.job
+    async def job():
+        branches = [book("car", 2), book("flight", 0), book("hotel", 1)]
+        if combine == "gather":
+            await asyncio.gather(*branches)
+        async with asyncio.TaskGroup() as group:
+            for each in branches:
+                group.create_task(each)
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    handle.cancel(cleanup=True)
+    box.advance("1d")
+    assert (handle.status().state, undone) == ("cancelled", ["flight", "hotel", "car"])
