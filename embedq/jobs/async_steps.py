@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
@@ -22,8 +22,21 @@ from embedq.jobs.waits import Waits
 from embedq.policy import RetryPolicy
 from embedq.storage.read.journal import StepError
 
+T = TypeVar("T")
+
 #: How much longer than in the earlier run a replayed step waits for its cancellation.
 _CANCELLATION_MARGIN_S: Final = 5.0
+
+
+async def _commit(function: Callable[[], T]) -> T:
+    """Call a function in a thread, and let it finish even if the task is cancelled."""
+    result = asyncio.get_running_loop().run_in_executor(None, copy_context().run, function)
+    try:
+        return await asyncio.shield(result)
+    except asyncio.CancelledError:
+        with suppress(Exception):
+            await asyncio.shield(result)
+        raise
 
 
 class AsyncStepCall(StepCall):
@@ -42,6 +55,8 @@ class AsyncStepCall(StepCall):
         self._is_replayed = False
         #: The outcome that the turns expect the step to receive.
         self._key: Key | None = None
+        #: The number of the error that this call has stored, or is storing.
+        self._number: int | None = None
 
     async def arun(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
         """Async variant of `run`."""
@@ -113,20 +128,9 @@ class AsyncStepCall(StepCall):
         check_result(self._name, value)
         check_uninterrupted(self._delivery, asyncio.current_task())
         turn = self._reserve_turn(0)
-        value = await self._scheduler.protect(self._asave(value, turn))
+        value = await self._scheduler.protect(_commit(partial(self._save, value, turn)))
         await self._await_turn()
         return value
-
-    async def _asave(self, value: object, turn: int | None) -> object:
-        """Call `_save` in a thread, and let it finish even if the task is cancelled."""
-        loop = asyncio.get_running_loop()
-        saved = loop.run_in_executor(None, copy_context().run, self._save, value, turn)
-        try:
-            return await asyncio.shield(saved)
-        except asyncio.CancelledError:
-            with suppress(Exception):
-                await asyncio.shield(saved)
-            raise
 
     async def _astore_error(self, entry: StepError, error: Exception | None = None) -> StepError:
         """Store an entry, and wait for its turn if the job receives it."""
@@ -137,7 +141,8 @@ class AsyncStepCall(StepCall):
         if entry.state == "interrupted":
             self._scheduler.expect_cancellation()
         if entry.state != "caught":
-            await self._scheduler.call(partial(self._store_error, entry, error))
+            self._number = entry.number
+            await self._scheduler.protect(_commit(partial(self._store_error, entry, error)))
         await self._await_turn()
         return entry
 
@@ -173,8 +178,10 @@ class AsyncStepCall(StepCall):
         waits, journal = self._waits, self._waits.journal
         if not (self._is_replayed or waits.ending or self._delivery.cancelled):
             journal.discard_nested_errors(self._running)
-            turn = journal.turns.take() if self._scheduler.is_ordered(self._running) else None
-            journal.note_step_error(error, self._error_number(), self._running, turn)
+            number, turn = self._number or self._error_number(), None
+            if self._scheduler.is_ordered(self._running):
+                turn = journal.turns.assign((self._name, number))
+            journal.note_step_error(error, number, self._running, turn)
 
     async def _await_cancellation(self, stored: StepError) -> None:
         """Let the job cancel the step again. An exception would not end its `asyncio.timeout`.

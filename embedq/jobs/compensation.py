@@ -6,16 +6,17 @@ import asyncio
 import sys
 from asyncio import Task
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, Literal
 from weakref import WeakSet
 
 from embedq.jobs.waits import Waits
 
 
 class Compensation:
-    """Every task that exists when the first one receives the cancellation receives it once.
+    """Every task receives the cancellation once: from a step or wait, or from a task it awaits.
 
-    The job's own task gets it from the tasks that it awaits, unless it is in a step or wait.
+    asyncio does not say which task awaits or creates another. Outcomes are delivered singly, so
+    whatever runs before the loop is idle again follows from the latest one.
     """
 
     def __init__(self, waits: Waits, on_end: Callable[[], None]) -> None:
@@ -26,7 +27,11 @@ class Compensation:
         self.includes_steps = False
         #: Whether a task has just ended with the cancellation. Its group now cancels the others.
         self.is_propagating = False
+        #: What the tasks are reacting to: the end of a task that has received the cancellation,
+        #: or an outcome of one that has not.
+        self._event: Literal["end", "outcome"] | None = None
         self._remaining: WeakSet[Task[Any]] = WeakSet()
+        self._informed: WeakSet[Task[Any]] = WeakSet()
         #: The unfinished tasks that have received the cancellation, or are about to.
         self.tasks: set[Task[Any]] = set()
         #: The first failure of such a task after the job's function has exited.
@@ -40,26 +45,50 @@ class Compensation:
 
     def add(self, task: Task[Any]) -> None:
         """Record that a task has received the cancellation."""
-        self._remaining.discard(task)
-        if task not in self.tasks:
+        self._inform(task)
+        if not task.done():
             self.tasks.add(task)
+
+    def _inform(self, task: Task[Any]) -> None:
+        self._remaining.discard(task)
+        if task not in self._informed:
+            self._informed.add(task)
             task.add_done_callback(self._end)
 
     def _end(self, task: Task[Any]) -> None:
-        self.tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            if self._waits.is_cancellation(error):
+        if not task.cancelled():
+            self._event = "end"
+            error = task.exception() if task in self.tasks else None
+            if error is not None and self._waits.is_cancellation(error):
                 self.is_propagating = True
             elif isinstance(error, Exception) and self.has_job_exited:
                 self.error = self.error or error
+        self.tasks.discard(task)
         self._on_end()
+
+    def note_start(self, task: Task[Any]) -> None:
+        """Record that the current task starts a step or wait, whether or not that is replayed."""
+        if not self.has_started:
+            return
+        handled = sys.exception()
+        is_handling = handled is not None and self._waits.is_cancellation(handled)
+        if is_handling or (task in self._remaining and self._event == "end"):
+            self.add(task)
+        elif task not in self._remaining and task not in self._informed:  # it is a new task
+            if self._event == "outcome":
+                self._remaining.add(task)
+            else:
+                self._inform(task)
+
+    def note_outcome(self, task: Task[Any]) -> None:
+        """Record that a step or wait of a task has returned or raised."""
+        if task in self._remaining:
+            self._event = "outcome"
+
+    def note_idle(self) -> None:
+        """Record that the tasks have finished reacting."""
+        self.is_propagating, self._event = False, None
 
     def is_due(self, task: Task[Any]) -> bool:
         """Return whether the next wait of the current task raises the cancellation."""
-        if task not in self._remaining:
-            return False
-        handled = sys.exception()
-        if handled is not None and self._waits.is_cancellation(handled):
-            self.add(task)  # a task that it awaited has passed the cancellation on
-            return False
-        return not isinstance(handled, asyncio.CancelledError)
+        return task in self._remaining and not isinstance(sys.exception(), asyncio.CancelledError)

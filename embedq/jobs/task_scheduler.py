@@ -64,7 +64,10 @@ class TaskScheduler:
         self._abandon_at: float | None = None
         #: Set when the job's function has exited and the run waits for other tasks.
         self._finishing: Future[None] | None = None
-        self._is_stopped = self._has_cancelled_main = False
+        self._is_stopped = False
+        #: The cancellation requests that the job's task had before the scheduler's own.
+        self._earlier_cancellations: int | None = None
+        self._has_interruption = False
         waits.on_ending = self._wake_threadsafe
 
     # The interface for steps and waits
@@ -77,6 +80,7 @@ class TaskScheduler:
             raise CancelledError
         self._tasks.add(task)
         self._active[task] += 1
+        self._compensation.note_start(task)
         try:
             if waits.loaded is None:
                 self._loading = self._loading or self.loop.run_in_executor(
@@ -96,6 +100,7 @@ class TaskScheduler:
                 self._receive_cancellation(task, by_step=is_step)
             raise
         finally:
+            self._compensation.note_outcome(task)
             self._active[task] -= 1
             if not self._active[task]:
                 del self._active[task]
@@ -260,8 +265,7 @@ class TaskScheduler:
     def _receive_cancellation(self, task: Task[Any], *, by_step: bool) -> None:
         compensation = self._compensation
         if not compensation.has_started:
-            tasks = (asyncio.all_tasks() - {self._main}) | set(self._active)
-            compensation.start(tasks, includes_steps=by_step)
+            compensation.start(asyncio.all_tasks(), includes_steps=by_step)
             for parked in list(self._parked.values()):
                 self._interrupt(parked)
             for each in self._to_interrupt:
@@ -270,7 +274,7 @@ class TaskScheduler:
 
     def expect_cancellation(self, task: Task[Any] | None = None) -> None:
         """Record that the next outcome of a task, or of the caller, is the cancellation."""
-        task = task or _current_task()
+        task, self._has_interruption = task or _current_task(), True
         if self._compensation.has_started:
             self._compensation.add(task)
         else:
@@ -288,10 +292,17 @@ class TaskScheduler:
             journal.interrupted.add(request.name)
             self._release(parked)
 
+    def _is_cancellation_lost(self, parked: list[Parked]) -> bool:
+        """Return whether the job has cancelled all tasks that were about to receive it."""
+        waits = self._waits
+        is_raised = self._has_interruption or waits.journal.state.cleanup == "raised"
+        is_pending = self._awaited or any(each.is_interrupted for each in parked)
+        return is_raised and waits.cancellation is None and not is_pending
+
     # Decisions
 
     def _wake(self) -> None:
-        if self._blocked or self._finishing is not None:
+        if self._blocked or self._finishing is not None or self._compensation.has_started:
             self._idle.restart()
 
     def _wake_threadsafe(self) -> None:
@@ -317,10 +328,11 @@ class TaskScheduler:
             self._timer = None
         if self._is_stopped:
             self._cancel(self._blocked)
-        elif not self._calls and (self._blocked or self._finishing is not None):
-            self._compensation.is_propagating = False
-            with suppress(JobSuspended):
-                self._act()
+        elif not self._calls:
+            self._compensation.note_idle()
+            if self._blocked or self._finishing is not None:
+                with suppress(JobSuspended):
+                    self._act()
 
     def _act(self) -> None:
         waits, parked = self._waits, list(self._parked.values())
@@ -396,6 +408,10 @@ class TaskScheduler:
             self._release(durable[0])  # `Waits.resolve` asks the host and suspends the job
         elif self._poller.is_busy:
             return
+        elif self._is_cancellation_lost(parked):
+            for each in parked:
+                self._interrupt(each)
+            self._idle.restart()
         elif not steps and not self._awaited and not any(e.is_interrupted for e in durable):
             self._suspend(suspending)
         elif suspending and steps and self._must_suspend(durable):
@@ -463,7 +479,9 @@ class TaskScheduler:
         self._waits.parked = [each.to_open(self._waits) for each in parked]
         self._is_stopped = True
         if self._finishing is None:
-            self._has_cancelled_main = self._main.cancel()
+            # Before Python 3.13, a TaskGroup that has failed leaves its request behind.
+            self._earlier_cancellations = self._main.cancelling()
+            self._main.cancel()
             self._idle.restart()
         elif not self._finishing.done():
             self._finishing.set_result(None)
@@ -479,7 +497,8 @@ class TaskScheduler:
             JobSuspended: `error` is the cancellation with which the scheduler has stopped the run.
         """
         waits = self._waits
-        is_own = self._has_cancelled_main and not self._main.uncancel()
+        earlier = self._earlier_cancellations
+        is_own = earlier is not None and self._main.uncancel() <= earlier
         is_own &= isinstance(error, CancelledError)
         try:
             is_orderly = error is None or is_own or is_ending(waits, error)

@@ -58,15 +58,19 @@ class Turns:
         """Return whether a stored outcome must wait for its turn."""
         return key in self._stored
 
-    def take(self) -> int:
-        """Return the next turn."""
+    def assign(self, key: Key) -> int:
+        """Return the turn of an outcome that the job has already received."""
+        self._change(key, turn := self._take())
+        return turn
+
+    def _take(self) -> int:
         self._last += 1
         return self._last
 
     def reserve(self, key: Key) -> int:
         """Return the turn of a new outcome. Later ones wait until it is offered or withdrawn."""
         self._queue[key] = False
-        return self.take()
+        return self._take()
 
     def reach_wait(self, name: str) -> None:
         """Record that a task awaits a wait."""
@@ -124,7 +128,7 @@ class Turns:
             self._promoted = key = min(self._waiting, key=self._waiting.__getitem__)
             del self._waiting[key]
             self._queue[key] = True
-            self.unsaved.append((self.take(), *key))
+            self.unsaved.append((self._take(), *key))
         for key, is_offered in self._queue.items():
             if is_offered:
                 del self._queue[key]

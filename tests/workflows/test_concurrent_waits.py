@@ -6,7 +6,7 @@ from itertools import permutations
 
 import pytest
 
-from embedq import JobCancelled, RetryPolicy, agather, asleep, astep, await_for, sleep
+from embedq import JobCancelled, RetryPolicy, agather, asleep, astep, await_for, current_job, sleep
 from embedq.jobs import turns
 from embedq.testing import Crash
 from tests.polling import wait_until
@@ -235,12 +235,79 @@ def test_replay_skips_a_stored_step_that_the_code_no_longer_has(app, box, monkey
     assert sum("has not reached its stored step 'b'" in each for each in caplog.messages) == 1
 
 
+def test_job_can_wait_after_a_task_group_has_failed(app, box):
+    @app.job
+    async def job():
+        with contextlib.suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(astep("fail", Service(1)))
+                group.create_task(asleep("cancelled", 10))
+        await asleep("pause", 10)
+
+    job.enqueue()
+    assert [each.outcome for each in box.advance(100)] == ["suspended", "acked"]
+
+
+@pytest.mark.parametrize("policy", [None, RetryPolicy(1)], ids=["plain", "policy"])
+def test_loser_that_fails_before_it_is_cancelled_has_one_entry(app, box, caplog, policy):
+    seen = []
+
+    @app.job
+    async def job():
+        winner = asyncio.create_task(astep("winner", int))
+        loser = asyncio.create_task(astep.using(retry=policy)("loser", Service(1)))
+        await winner
+        seen.append(loser.cancel())
+        await astep("act", int)
+        await asleep("one", 10)
+        await asleep("two", 10)
+
+    job.enqueue().result()
+    assert seen == seen[:1] * 3
+    assert "has not reached" not in caplog.text
+
+
+# Cancellation with cleanup
+
+
+@pytest.mark.parametrize("then", ["wait", "tasks"])
+@pytest.mark.parametrize("background", ["receives it", "is cancelled first"])
+def test_background_task_does_not_absorb_the_cancellation(app, box, background, then):
+    log = []
+
+    async def reserve(other):
+        await asyncio.to_thread(app.get_job(current_job().id).cancel, cleanup=True)
+        if background == "receives it":
+            await asyncio.wait([other])
+            return
+        while not current_job().scheduler()._has_interruption:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        other.cancel()
+
+    @app.job
+    async def job():
+        other = asyncio.create_task(await_for("stop"))
+        try:
+            await asyncio.gather(astep("reserve", reserve, other))
+            await (asleep("pause", 1) if then == "wait" else asyncio.gather(asleep("pause", 1)))
+            await astep("charge", log.append, "charge")
+        except JobCancelled:
+            await asleep("replay", 1)
+            await astep("release", log.append, "release")
+            raise
+
+    handle = job.enqueue()
+    box.advance(100)
+    assert (handle.status().state, log) == ("cancelled", ["release"])
+
+
 @pytest.mark.parametrize("combine", ["gather", "group"])
-@pytest.mark.parametrize("wait", ["signal", "sleep", "backoff"])
+@pytest.mark.parametrize("wait", ["signal", "sleep", "backoff", "task"])
 def test_every_compensating_branch_finishes(app, box, combine, wait):
     undone = []
     waits = {
         "signal": await_for,
+        "task": lambda name: asyncio.gather(await_for(name)),
         "sleep": lambda name: asleep(name, "9d"),
         "backoff": lambda name: astep.using(retry=RetryPolicy(base="1m"))(name, Service(9)),
     }

@@ -13,6 +13,8 @@ from embedq import (
     RetryPolicy,
     UsageError,
     afirst,
+    asleep,
+    astep,
     continue_as,
     first,
     sleep,
@@ -27,7 +29,7 @@ ONCE = RetryPolicy(max_attempts=1)
 
 @pytest.fixture
 def child(app):
-    @app.job(retry=ONCE)
+    @app.job(name="child", retry=ONCE, result_ttl="1d")
     def child(minutes: int) -> set[int]:
         sleep("work", abs(minutes) * 60)
         if minutes < 0:
@@ -37,9 +39,10 @@ def child(app):
     return child
 
 
+@pytest.mark.usefixtures("sandbox_storage")
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize(
-    ("minutes", "timeout", "expected"),
+    "case",
     [
         ([30, 20], None, "('stop', 7)"),
         ([30, 5, 6], "1h", "(1, {5})"),
@@ -49,25 +52,26 @@ def child(app):
     ],
     ids=["signal", "child", "no calls", "timeout", "failure"],
 )
-def test_every_run_gets_the_earliest_outcome(
-    app, sandbox_storage, box, child, minutes, timeout, expected, is_async
-):
-    seen, crash = [], Service(1, Crash)
+def test_every_run_gets_the_earliest_outcome(app, box, child, case, is_async):
+    (minutes, timeout, expected), seen, crash = case, [], Service(1, Crash)
+    calls = list(map(child.call, minutes))
+    options = {"signals": ["pause", "stop"], "calls": calls, "timeout": timeout}
 
-    def options():
-        calls = map(child.call, minutes)
-        return {"signals": ["pause", "stop"], "calls": calls, "timeout": timeout}
-
-    @app.job
-    def job():
+    def in_thread():
         try:
-            race = asyncio.run(afirst("race", **options())) if is_async else None
-            seen.append(repr(race or first("race", **options())))
+            seen.append(repr(first("race", **options)))
         except (TimeoutError, JobFailed) as error:
             seen.append(type(error).__name__)
         sleep("until all have ended", "2h")
         step("crash", crash)
 
+    async def in_task():
+        (outcome,) = await asyncio.gather(afirst("race", **options), return_exceptions=True)
+        seen.append(repr(outcome) if type(outcome) is tuple else type(outcome).__name__)
+        await asleep("until all have ended", "2h")
+        await astep("crash", crash)
+
+    job = app.job(in_task if is_async else in_thread, name="job")
     handle = job.enqueue()
     box.advance("10m")
     assert handle.signal("stop", 7)
