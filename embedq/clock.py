@@ -97,11 +97,14 @@ def to_ms(seconds: float) -> int:
 
 
 def from_ms(ms: int) -> datetime:
-    """Convert Unix milliseconds to a datetime in UTC. Raises OverflowError after the year 9999.
+    """Convert Unix milliseconds to a datetime in UTC, limited to the range of `datetime`.
 
     On Windows, `datetime.fromtimestamp` rejects times before 1970 and after the year 3000.
     """
-    return _EPOCH + timedelta(milliseconds=ms)
+    try:
+        return _EPOCH + timedelta(milliseconds=ms)
+    except OverflowError:  # `datetime.max` is rounded up, and is even later in western time zones
+        return datetime.max.replace(tzinfo=UTC) if ms > 0 else datetime.min.replace(tzinfo=UTC)
 
 
 def parse_duration(value: str | float | timedelta, what: str) -> float:

@@ -9,6 +9,8 @@ ABSENT: Final = "–"
 
 _UNITS: Final = (("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1))
 _EXACT_BELOW_S: Final = 10
+#: An aware `datetime` can be this far outside the range of times in UTC.
+_ZONE_OFFSET_MAX_MS: Final = 86_400_000
 
 
 def truncate(text: str, limit: int = 60) -> str:
@@ -42,11 +44,10 @@ def iso(ms: int | None) -> str | None:
     """Format a timestamp as ISO 8601 in UTC, with milliseconds."""
     if ms is None:
         return None
-    try:
-        moment = from_ms(ms)
-    except OverflowError:  # out of range, as in a corrupt row
+    moment = from_ms(ms)
+    if abs(moment.timestamp() * 1000 - ms) > _ZONE_OFFSET_MAX_MS:  # as in a corrupt row
         return f"{ms} ms"
-    return f"{moment:%Y-%m-%dT%H:%M:%S}.{ms % 1000:03d}Z"
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def size(count: float) -> str:
