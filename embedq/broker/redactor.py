@@ -23,7 +23,7 @@ from embedq.errors import InvalidOption, UnsupportedOption
 from embedq.message import DeadLetter, ErrorInfo
 from embedq.storage.read.job_failures import redacted_names
 from embedq.storage.read.jobs import JobRecord, ScheduleRecord
-from embedq.storage.read.workflows import SignalRecord
+from embedq.storage.read.workflows import SignalRecord, WaitRecord
 from embedq.storage.rows import Stored
 
 #: Replaces application data if the application's redact function is not available.
@@ -136,6 +136,10 @@ class Redactor:
         """Redact the message and traceback of an error."""
         return ErrorInfo(error.type, self(error.message), self(error.traceback))
 
+    def step_error(self, error: ErrorInfo) -> ErrorInfo:
+        """Redact the error of a step, which was stored unchanged."""
+        return ErrorInfo(error.type, UNAVAILABLE) if self.hides_all else self.error(error)
+
     def headers(self, headers: Mapping[str, str]) -> dict[str, str]:
         """Redact message headers."""
         return {
@@ -191,8 +195,21 @@ class Redactor:
             progress=progress and replace(progress, message=hide.text(progress.message)),
             steps=[(hide.text(name), at) for name, at in record.steps],
             result=record.result and hide._json(record.result),  # noqa: SLF001
-            wait=record.wait and replace(record.wait, name=hide.text(record.wait.name)),
+            wait=record.wait and hide._wait(record.wait),  # noqa: SLF001
+            waits=[hide._wait(each) for each in record.waits],  # noqa: SLF001
+            winners={
+                at: hide.text(key) if isinstance(key, str) else key
+                for at, key in record.winners.items()
+            },
             signals=[hide._signal(each) for each in record.signals],  # noqa: SLF001
+        )
+
+    def _wait(self, wait: WaitRecord) -> WaitRecord:
+        return replace(
+            wait,
+            name=self.text(wait.name),
+            signals=wait.signals and [*map(self.text, wait.signals)],
+            error=wait.error and self.step_error(wait.error),
         )
 
     def _lacks_secrets(self, body: bytes | None) -> bool:

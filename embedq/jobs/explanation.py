@@ -15,6 +15,7 @@ from embedq.errors import HostGone, NoHost, StoreClosed, short_repr
 from embedq.ids import MessageIds
 from embedq.jobs.unknown import unknown_calls
 from embedq.storage.read.jobs import JOB_GROUP, Backlog, JobRecord
+from embedq.storage.read.workflows import WaitRecord
 from embedq.support.humanize import age, iso, pluralize
 
 if TYPE_CHECKING:
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 IN_OUTBOX: Final = "The call is in the application's outbox, and no relay has moved it yet."
 _TIMED: Final = frozenset({"due", "retry", "step_retry", "wait"})
 _NAME_CHARS: Final = 100
+_WAITS_SHOWN: Final = 5
 #: The generations of children whose reasons are included.
 _DEPTH: Final = 3
 
@@ -190,15 +192,13 @@ def _worker_problem(record: JobRecord, host: Backend, found: Blockers) -> str:
 
 
 def _clause(blocker: Blocker, record: JobRecord) -> Parts:
-    if blocker.kind == "wait":
-        return _wait_clause(record)
+    if blocker.kind in {"wait", "step_retry"}:
+        return _waits_clause(record.waits)
     until, holder = Time(blocker.until or 0), OtherJob(*blocker.holder or (0, ""))
     limit = _rate(blocker.limit) if isinstance(blocker.limit, Rate) else blocker.limit
-    step = short_repr(record.wait.name if record.wait else "", _NAME_CHARS)
     clauses: dict[str, Parts] = {
         "due": ["the job is not due until ", until],
         "retry": [f"attempt {record.attempts} has failed, and the retry is due at ", until],
-        "step_retry": [f"step {step} has failed, and its retry is due at ", until],
         "paused": [f"queue {record.queue!r} is paused"],
         "ordering_key": ["job ", holder, " has the same ordering key and must finish first"],
         "rate": [f"the rate limit of {limit} is reached until ", until],
@@ -221,14 +221,29 @@ def _clause(blocker: Blocker, record: JobRecord) -> Parts:
     return clauses[blocker.kind]
 
 
-def _wait_clause(record: JobRecord) -> Parts:
-    if (wait := record.wait) is None:
+def _waits_clause(waits: list[WaitRecord]) -> Parts:
+    if not waits:
         return ["the job is suspended"]
+    clauses = [_wait_clause(each) for each in waits[:_WAITS_SHOWN]]
+    if others := len(waits) - len(clauses):
+        clauses.append([f"the job has {pluralize(others, 'other open wait')}"])
+    return _join(clauses, "; ")
+
+
+def _wait_clause(wait: WaitRecord) -> Parts:
     name = short_repr(wait.name, _NAME_CHARS)
+    if wait.is_backoff:
+        return [f"step {name} has failed, and its retry is due at ", Time(wait.deadline or 0)]
     if wait.kind == "sleep":
         return [f"the job sleeps in {name} until ", Time(wait.deadline or 0)]
     text = f"the job waits for the signal {name}"
-    if wait.kind == "gather":
+    if wait.signals is not None:
+        signals = [f"the signal {short_repr(each, _NAME_CHARS)}" for each in wait.signals]
+        events = signals[:_WAITS_SHOWN] + ["another signal"] * (len(signals) > _WAITS_SHOWN)
+        if wait.total:
+            events.append("its child" if wait.total == 1 else f"one of {wait.total:,} children")
+        text = f"the job waits for {' or '.join(events)} in first {name}"
+    elif wait.kind == "gather":
         unfinished = wait.total - wait.succeeded - wait.failed
         children = "its child" if wait.total == 1 else f"{unfinished:,} of {wait.total:,} children"
         text = f"the job waits for {children} in gather {name}"

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from embedq.broker.async_variant import async_variant
 from embedq.broker.jobs.suspension import check_signal
 from embedq.broker.jobs.waiting import WAIT_MAX_S
+from embedq.broker.redactor import Redactor
 from embedq.clock import SystemClock, parse_duration
 from embedq.errors import (
     InvalidOption,
@@ -95,6 +96,10 @@ class JobHandle(Serializable, Generic[R]):
     def status(self) -> JobStatus:
         """Return the job's state, timestamps, attempts, progress and steps."""
         record = self._record()
+        if any(wait.error for wait in record.waits):  # the error of a step is stored unchanged
+            hide = display_redactor(self._broker).for_body(record.body)
+            waits = [replace(w, error=w.error and hide.step_error(w.error)) for w in record.waits]
+            record = replace(record, waits=waits)
         status = job_status(record, self._broker.holder.reader.ids)
         return status if record.seq else replace(status, id=self.id)
 
@@ -232,7 +237,8 @@ class JobHandle(Serializable, Generic[R]):
     def signal(self, name: str, value: object = None) -> bool:
         """Send a value to the job's `wait_for(name)`. It is kept if the job is not waiting yet.
 
-        A job receives one value per name. Only a failed job accepts a replacement, for a redrive.
+        A job receives one value per name. Only a failed job accepts a replacement or a late
+        signal, which its redrive then uses.
 
         Args:
             name: The name of the signal.
@@ -369,6 +375,15 @@ class JobHandle(Serializable, Generic[R]):
 
     def __repr__(self) -> str:
         return f"<JobHandle {self.id}>"
+
+
+def display_redactor(broker: JobBroker) -> Redactor:
+    """Return a redactor for the broker's own settings and the rules in its database."""
+    holder = broker.holder
+    admin, rules = holder.reader.admin, {*holder.redaction_rules()}
+    with suppress(UnsupportedOption):  # a host of an older version stores none
+        rules.update(admin.redaction_rules())
+    return Redactor(sorted(rules), holder.settings.redact).with_signatures(admin)
 
 
 def handles_for(

@@ -20,15 +20,16 @@ from embedq.storage.read.jobs import (
     JobState,
     ScheduleRecord,
 )
-from embedq.storage.read.workflows import SignalRecord, WaitKind
+from embedq.storage.read.workflows import SignalRecord, WaitKind, WaitRecord
 from embedq.support.serializable import Serializable
 
 
 class StepStatus(Serializable, msgspec.Struct, frozen=True):
-    """A finished step of a job."""
+    """A finished step or wait. `winner` is the signal name or call index that won a `first`."""
 
     name: str
     finished_at: datetime
+    winner: str | int | None = None
 
 
 class FailedAttempt(Serializable, msgspec.Struct, frozen=True):
@@ -58,17 +59,21 @@ class WaitStatus(Serializable, msgspec.Struct, frozen=True):
 
     Attributes:
         name: The name of the step.
-        kind: "gather", "signal", "sleep", or "retry" for the backoff of a step that has failed.
+        kind: "gather", "signal", "sleep", "first", or "retry" for the backoff of a failed step.
         started_at: When the job first reached the step.
         deadline: When the sleep ends, the retry is due or the wait times out, or None.
-        children: The progress of a gather, or None.
+        children: The progress of the calls of `gather` or `first`, or None.
+        signals: The names of the signals that can end the wait.
+        error: The redacted `type` and `message` of a retrying step's latest error. Lists omit it.
     """
 
     name: str
-    kind: Literal[WaitKind, "retry"]
+    kind: Literal[WaitKind, "first", "retry"]
     started_at: datetime
     deadline: datetime | None
     children: ChildCounts | None
+    signals: list[str] = []
+    error: ErrorInfo | None = None
 
 
 class SignalStatus(Serializable, msgspec.Struct, frozen=True):
@@ -95,11 +100,12 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         priority: The priority from 0 to 9.
         headers: The message headers.
         enqueued_at: When the job was enqueued.
-        run_at: When a delayed or retrying job is due, the deadline of a suspended one, or None.
+        run_at: When a delayed or retrying job is due, the next deadline of a suspended one, or
+            None.
         started_at: When the latest attempt started, or None.
         finished_at: When the job finished, or None.
         progress: The `done`, `total` and `message` that the job last reported, or None.
-        steps: The `name` and `finished_at` of each finished step.
+        steps: The `name` and `finished_at` of each finished step, and the `winner` of a `first`.
         result: The return value of a successful job, as a JSON value.
         error: The `type`, `message` and `traceback` of the latest error, until the job succeeds.
         reason: Why a failed job was dead-lettered.
@@ -109,12 +115,13 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
             of the past week, oldest first. They remain after a retry or a redrive.
         expired: Whether the result and the arguments have expired, and the job is listed only for
             its failures.
-        waiting_for: The `name`, `kind`, `started_at`, `deadline` and `children` of the step at
-            which the job is suspended, or None.
+        waiting_for: The last of `waits`, or None.
         parent_id: The id of the job that gathers this one, or None.
         children: The `total`, `succeeded` and `failed` children of all its gathers, or None.
         signals: The `name`, `sent_at` and JSON `value` of the latest 20 signals, oldest first.
             Lists omit them.
+        waits: The `name`, `kind`, `started_at`, `deadline`, `children`, `signals` and `error` of
+            each open wait of a suspended job, oldest first. Lists have the latest 20.
     """
 
     id: str
@@ -142,6 +149,7 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     parent_id: str | None = None
     children: ChildCounts | None = None
     signals: list[SignalStatus] = []
+    waits: list[WaitStatus] = []
 
     @property
     def finished(self) -> bool:
@@ -210,6 +218,7 @@ def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
         with suppress(ValueError, RecursionError):  # any producer can put a malformed body
             headers = msgspec.msgpack.decode(record.headers) if record.headers else {}
             call = msgspec.json.decode(record.body or b"{}", type=_Arguments)
+    waits = [_wait_status(each) for each in record.waits]
     return JobStatus(
         id=ids.encode(record.seq),
         name=record.name,
@@ -225,7 +234,10 @@ def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
         started_at=to_datetime(record.started),
         finished_at=to_datetime(record.finished),
         progress=record.progress,
-        steps=[StepStatus(name, to_datetime(at)) for name, at in record.steps],
+        steps=[
+            StepStatus(name, to_datetime(at), record.winners.get(index))
+            for index, (name, at) in enumerate(record.steps)
+        ],
         result=msgspec.json.decode(record.result or b"null"),
         error=record.errors[-1] if record.errors else None,
         reason=record.reason.removesuffix(": "),
@@ -235,7 +247,8 @@ def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
             for f in record.failures
         ],
         expired=record.expired,
-        waiting_for=_wait_status(record),
+        waiting_for=waits[-1] if waits else None,
+        waits=waits,
         parent_id=None if record.parent is None else ids.encode(record.parent),
         children=None if record.children is None else ChildCounts(*record.children),
         signals=[_signal_status(each) for each in record.signals],
@@ -249,13 +262,13 @@ def _signal_status(signal: SignalRecord) -> SignalStatus:
     return SignalStatus(signal.name, to_datetime(signal.sent), None, omitted=True)
 
 
-def _wait_status(record: JobRecord) -> WaitStatus | None:
-    if (wait := record.wait) is None:
-        return None
+def _wait_status(wait: WaitRecord) -> WaitStatus:
     counts = ChildCounts(wait.total, wait.succeeded, wait.failed) if wait.total else None
     started, deadline = to_datetime(wait.started), to_datetime(wait.deadline)
-    kind: Literal[WaitKind, "retry"] = "retry" if wait.is_backoff else wait.kind
-    return WaitStatus(wait.name, kind, started, deadline, counts)
+    kind: Literal[WaitKind, "first", "retry"] = wait.kind if wait.signals is None else "first"
+    kind = "retry" if wait.is_backoff else kind
+    error = wait.error and ErrorInfo.capped(wait.error.type, wait.error.message)
+    return WaitStatus(wait.name, kind, started, deadline, counts, wait.awaited_signals, error)
 
 
 def _duration_s(record: JobRecord) -> float | None:

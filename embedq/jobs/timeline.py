@@ -37,10 +37,11 @@ _TEXT_CHARS: Final = 200
 
 
 class Entry(Serializable, msgspec.Struct, frozen=True, kw_only=True):
-    """A step, gather, signal, sleep or child. A child has an `id` until its result expires.
+    """A step, gather, first, signal, sleep or child. A child has an `id` until it expires.
 
     `due_at` is the deadline of an open wait, or the next attempt of a retrying step. The duration
-    of an unfinished entry is the time so far.
+    of an unfinished entry is the time so far. The `winner` of a first is one of its `signals`, or
+    the index of a call.
     """
 
     kind: str
@@ -55,6 +56,8 @@ class Entry(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     id: str | None = None
     counts: ChildCounts | None = None
     children: list[Entry] = []
+    signals: list[str] = []
+    winner: str | int | None = None
 
 
 class Timeline(Serializable, msgspec.Struct, frozen=True):
@@ -104,12 +107,16 @@ class TimelineBuilder:
         return _CANCELLATION.get(stored.cleanup, _CANCELLATION["raised"])
 
     def _entry(self, stored: EntryRecord) -> Entry:
-        outcome, error = self._outcome(stored), stored.error and self._hide.error(stored.error)
+        outcome = self._outcome(stored)
+        error = stored.error and self._hide.step_error(stored.error)
+        signals = [*map(self._hide.text, stored.signals or ())]
+        key = None if stored.winner is None else stored.winner.key
+        winner = self._hide.text(key) if isinstance(key, str) else key
         end = self._now if outcome == "waiting" else stored.finished
         # A failed step has only the time of its first failure.
         is_timed = stored.kind != "step" or stored.state == "done"
         return Entry(
-            kind=stored.kind,
+            kind=stored.kind if stored.signals is None else "first",
             name=self._hide.text(stored.name),
             outcome=outcome,
             started_at=to_datetime(stored.started),
@@ -118,16 +125,19 @@ class TimelineBuilder:
             if is_timed and outcome != "pending"
             else None,
             due_at=to_datetime(stored.due) if outcome in {"waiting", "retrying"} else None,
-            detail=_detail(stored),
+            detail=_detail(stored) if stored.signals is None else _race(stored, signals, winner),
             error="" if error is None else _error_text(error.type, error.message),
             counts=stored.counts and ChildCounts(*stored.counts),
             children=list(map(self._child, stored.children)),
+            signals=signals,
+            winner=winner,
         )
 
     def _outcome(self, stored: EntryRecord) -> str:
         if stored.state == "done":
-            total, succeeded, _ = stored.counts or (0, 0, 0)
-            return _DONE[stored.kind] if succeeded == total else "failed"
+            return _DONE[stored.kind] if stored.has_succeeded else "failed"
+        if stored.state == "open" and stored.abandoned:
+            return "abandoned"
         if stored.error is not None and stored.error.type == "asyncio.exceptions.CancelledError":
             return "cancelled"
         if stored.state in {"retrying", "open"} and self._job.state in FINAL_STATES:
@@ -170,6 +180,18 @@ def _seconds(start: int | None, end: int | None) -> float | None:
 
 def _error_text(kind: str, message: str) -> str:
     return truncate(f"{kind}: {message.splitlines()[0]}" if message else kind, _TEXT_CHARS)
+
+
+def _race(stored: EntryRecord, signals: list[str], winner: str | int | None) -> str:
+    """Return the detail of a `first`."""
+    parts = []
+    if winner is not None:
+        parts.append(f"winner: {'signal' if isinstance(winner, str) else 'call'} {winner!r}")
+    if signals:
+        parts.append(truncate(f"signals: {', '.join(map(repr, signals))}", _TEXT_CHARS))
+    if stored.counts is not None and stored.counts[0]:
+        parts.append(_detail(stored))
+    return "; ".join(parts)
 
 
 def _detail(stored: EntryRecord) -> str:

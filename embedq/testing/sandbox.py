@@ -330,9 +330,10 @@ class Sandbox:
     def _missing_signal_hint(self) -> str | None:
         for engine in self._engines.values():
             for job in engine.admin.job_list("suspended", None, None, None, _HINT_JOBS):
-                if job.wait is not None and job.wait.kind == "signal":
+                if names := [name for wait in job.waits for name in wait.awaited_signals]:
+                    signals = " or ".join(map(repr, dict.fromkeys(names)))
                     return (
-                        f"job {job.name!r} waits for the signal {job.wait.name!r}; "
+                        f"job {job.name!r} waits for the signal {signals}; "
                         "send it with handle.signal() first, or pass a timeout"
                     )
         return None

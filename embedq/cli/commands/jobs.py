@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterator
 from datetime import datetime
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import click
 
@@ -45,7 +45,7 @@ from embedq.jobs.explanation import as_text, explain
 from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.parameters import format_arguments
 from embedq.jobs.search import JobSearch, as_listed, observe_job
-from embedq.jobs.status import ChildCounts, JobStatus, SignalStatus, job_status
+from embedq.jobs.status import ChildCounts, SignalStatus, WaitStatus, job_status
 from embedq.jobs.timeline import Entry, Timeline, TimelineBuilder, failure_workers
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.job_failures import FailureRecord
@@ -54,6 +54,8 @@ from embedq.storage.read.standalone import StandaloneReader
 from embedq.storage.read.timeline import LATEST_ENTRIES, EntryRecord, TimelineRecord
 from embedq.support.humanize import elapsed
 from embedq.support.printable import escape_controls
+
+_ERROR_CHARS: Final = 500
 
 
 @click.command("list")
@@ -115,7 +117,7 @@ def list_jobs(
             age(max(0, now - record.enqueued) / 1000),
             elapsed(status.duration_s),
             truncate(format_arguments(record, signatures.get(record.name, ())), 30) or ABSENT,
-            truncate(_wait(status) or _summary(record)),
+            truncate("; ".join(map(_wait, status.waits)) or _summary(record)),
         )
         for record, status in zip(records, statuses, strict=True)
     ]
@@ -180,7 +182,11 @@ def show(common: GlobalOptions, job_id: str) -> None:
             del document["result"]  # null would be a valid result
         output.print_json(document)
         return
-    wait, arguments = status.waiting_for, format_arguments(record, signatures.get(record.name, ()))
+    arguments = format_arguments(record, signatures.get(record.name, ()))
+    is_timeout = any(
+        wait.deadline == status.run_at and wait.kind not in {"sleep", "retry"}
+        for wait in status.waits
+    )
     pairs = [
         ("id", status.id),
         ("job", status.name if status.expired else f"{status.name}({arguments})"),
@@ -188,16 +194,13 @@ def show(common: GlobalOptions, job_id: str) -> None:
         ("state", status.state),
         ("why", why or ABSENT),
         ("cancellation", timeline.cancellation or ABSENT),
-        ("waiting for", _wait(status) or ABSENT),
+        *[("waiting for", _wait(each)) for each in status.waits],
         ("parent", status.parent_id or ABSENT),
         ("children", ABSENT if status.children is None else _children(status.children)),
         ("attempts", str(status.attempts)),
         ("worker", history.worker or ABSENT),
         ("enqueued", timestamp(record.enqueued)),
-        (
-            "times out" if wait and wait.kind in {"gather", "signal"} else "due",
-            timestamp(record.due),
-        ),
+        ("times out" if is_timeout else "due", timestamp(record.due)),
         ("started", timestamp(record.started)),
         ("finished", timestamp(record.finished)),
         ("duration", elapsed(status.duration_s)),
@@ -291,11 +294,16 @@ def _result(record: JobRecord) -> str:
     return record.result.decode().replace("\t", "")  # see `jobs.marked_json`
 
 
-def _wait(status: JobStatus) -> str:
-    if (wait := status.waiting_for) is None:
-        return ""
+def _wait(wait: WaitStatus) -> str:
     text = f"{'retry of step' if wait.kind == 'retry' else wait.kind} {_json(wait.name)}"
-    return text if wait.children is None else f"{text}: {_children(wait.children)}"
+    details = []
+    if wait.kind == "first" and wait.signals:
+        details.append(f"signal {' or '.join(map(_json, wait.signals))}")
+    if wait.children is not None:
+        details.append(_children(wait.children))
+    if wait.error is not None:
+        details.append(truncate(error_summary(wait.error), _ERROR_CHARS))
+    return f"{text}: {', '.join(details)}" if details else text
 
 
 def _children(counts: ChildCounts) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from operator import itemgetter
 from typing import Any, Final, Literal, NamedTuple, get_args
 from zlib import crc32
 
@@ -61,6 +62,9 @@ MISSED_AFTER_MS: Final = 60_000
 PAGE_MAX: Final = 1_000
 #: Lists omit larger arguments and headers, which bounds the size of a page.
 LISTED_BYTES: Final = 16 << 10
+#: The waits of a job in a list, and the errors of retrying steps in one record.
+_LISTED_WAITS: Final = 20
+_RETRY_ERRORS: Final = 100
 _FEW_FAILED: Final = 2_000
 _UNLIMITED: Final = 1 << 62
 
@@ -171,7 +175,7 @@ class JobRecord(msgspec.Struct):
     #: When the last attempt of a failed job ended, or when a running job was cancelled. A failed
     #: job may have expired in its queue later.
     ended: int | None = None
-    #: What a suspended job waits for.
+    #: The latest of `waits`. Releases up to 0.4.0 read only this one.
     wait: workflows.WaitRecord | None = None
     parent: int | None = None
     #: How many children the job has, and how many have succeeded and failed.
@@ -181,10 +185,14 @@ class JobRecord(msgspec.Struct):
     parameters: list[str] = []
     #: Whether the last attempt of a failed job crashed. `ended` is then when that was detected.
     crashed: bool = False
+    #: What a suspended job waits for, oldest first.
+    waits: list[workflows.WaitRecord] = []
+    #: The signal or call that has won each `first`, by its index in `steps`.
+    winners: dict[int, str | int] = {}
 
     def __post_init__(self) -> None:
         if self.wait is not None:  # see `ipc.rpc`, which sends this state as "delayed"
-            self.state = "suspended"
+            self.state, self.waits = "suspended", self.waits or [self.wait]
 
 
 class JobLocation(NamedTuple):
@@ -309,17 +317,27 @@ def get_job(db: Connection, seq: int, now: int) -> JobRecord | None:
         row = db.execute(f"{source} AND m.seq=:seq", values).fetchone()
         if row is not None:
             (has_details,) = db.execute(_HAS_DETAILS, {"seq": seq}).fetchone()
-            record = to_record(db, row, has_details=has_details)
+            record = to_record(db, row, has_details=has_details, is_listed=False)
             if has_details:
-                record.steps = sorted(
-                    steps(db, seq) + workflows.finished_waits(db, seq), key=lambda step: step[1]
-                )
+                _add_steps(db, record)
                 record.failures = failures_of(db, seq)
                 record.signals = workflows.latest_signals(db, seq, LISTED_BYTES)
             if record.state == "succeeded" and is_intact(*stored[1:]):
                 record.result = stored[2]
             return record
     return None
+
+
+def _add_steps(db: Connection, record: JobRecord) -> None:
+    """Add the finished steps and waits of a job, and the errors of its retrying steps."""
+    finished = workflows.finished_waits(db, record.seq)
+    entries = sorted(
+        [*((*step, None) for step in steps(db, record.seq)), *finished], key=itemgetter(1)
+    )
+    record.steps = [(name, at) for name, at, _ in entries]
+    record.winners = {index: key for index, (*_, key) in enumerate(entries) if key is not None}
+    for wait in [each for each in record.waits if each.is_backoff][:_RETRY_ERRORS]:
+        wait.error = journal.retry_error(db, record.seq, wait.name)
 
 
 def check_state(state: str | None) -> None:
@@ -456,7 +474,9 @@ def signatures(db: Connection) -> dict[str, list[str]]:
     return {name: str(parameters).split() for name, parameters in rows}
 
 
-def to_record(db: Connection, row: tuple[Any, ...], *, has_details: bool = True) -> JobRecord:
+def to_record(
+    db: Connection, row: tuple[Any, ...], *, has_details: bool = True, is_listed: bool = True
+) -> JobRecord:
     """Convert a row of one of the job queries. See `_HAS_DETAILS`."""
     record, errors, progress = JobRecord(*row[:-1]), row[-1], None
     if has_details:
@@ -464,8 +484,11 @@ def to_record(db: Connection, row: tuple[Any, ...], *, has_details: bool = True)
         record.children = workflows.child_counts(db, record.seq)
         progress = db.execute("SELECT report FROM job_progress WHERE seq=?", row[:1]).fetchone()
     if record.state == "suspended":
-        record.wait = workflows.last_wait(db, record.seq)
-        record.due = None if record.wait is None else record.wait.deadline
+        waits = [each for each in workflows.open_waits(db, record.seq) if each.name]
+        waits = waits or [*filter(None, [workflows.last_wait(db, record.seq)])]
+        record.due = min((w.deadline for w in waits if w.deadline is not None), default=None)
+        record.waits = waits[-_LISTED_WAITS:] if is_listed else waits
+        record.wait = waits[-1] if waits else None
     elif record.state == "cancelled" and finished_worker(db, record.seq):
         record.ended = record.finished
     with suppress(msgspec.DecodeError, UnicodeError):  # damaged details must not hide the job

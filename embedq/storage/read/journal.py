@@ -9,6 +9,7 @@ from zlib import crc32
 import msgspec
 
 from embedq.errors import InvalidPayload
+from embedq.message import ErrorInfo
 from embedq.storage.database import Connection
 from embedq.storage.dialect import joined, joined_blobs, json_list, least
 from embedq.storage.read import workflows
@@ -111,6 +112,13 @@ class StoredJournal(msgspec.Struct, frozen=True):
     order: StoredOrder = StoredOrder()
 
 
+class _DisplayedError(msgspec.Struct):
+    """The displayed part of the output of `jobs.stored_errors`."""
+
+    classes: list[tuple[str, str]] = msgspec.field(name="class")
+    text: str
+
+
 def get_state(db: Connection, seq: int) -> WorkflowState:
     """Return the state of a job, which has default values if none is stored."""
     query = "SELECT origin,continuations,cleanup,cause,attempts FROM job_state WHERE seq=?"
@@ -154,6 +162,22 @@ def step_error(db: Connection, seq: int, name: str, number: int) -> bytes:
     query = "SELECT result,crc FROM job_step_error WHERE seq=? AND name=? AND number=?"
     data, crc = db.execute(query, (seq, name, number)).fetchone() or (b"", 0)
     return data if crc32(data) == crc else b""
+
+
+def displayed_error(db: Connection, seq: int, name: str, number: int) -> ErrorInfo | None:
+    """Return the type and the start of the message of a step's error, which is not redacted."""
+    with suppress(ValueError, IndexError, RecursionError):  # it may be damaged
+        stored = msgspec.json.decode(step_error(db, seq, name, number), type=_DisplayedError)
+        kind = ".".join(stored.classes[0]).removeprefix("builtins.")
+        return ErrorInfo(kind, stored.text[:_VALUE_BYTES])
+    return None
+
+
+def retry_error(db: Connection, seq: int, name: str) -> ErrorInfo | None:
+    """Like `displayed_error`, for the latest error of a step that is being retried."""
+    query = "SELECT max(number) FROM job_step_error WHERE seq=? AND name=? AND state='retrying'"
+    (number,) = db.execute(query, (seq, name)).fetchone()
+    return None if number is None else displayed_error(db, seq, name, number)
 
 
 def _errors(db: Connection, seq: int) -> list[StepError]:

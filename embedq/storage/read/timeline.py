@@ -11,9 +11,10 @@ import msgspec
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage.database import Connection
 from embedq.storage.dialect import SORTED_ID
-from embedq.storage.read import jobs, journal
+from embedq.storage.read import jobs, journal, workflows
 from embedq.storage.read.jobs import JOB_GROUP, JobRecord
 from embedq.storage.read.journal import CleanupState
+from embedq.storage.read.workflows import Winner
 
 EntryKind = Literal["step", "gather", "signal", "sleep"]
 
@@ -24,7 +25,6 @@ CHILDREN_PER_GATHER: Final = 5
 CHILDREN_MAX: Final = 50
 
 _WAITS: Final = "FROM job_wait WHERE seq=:seq AND name<>'' AND kind<>'backoff'"
-_WAIT_COLUMNS: Final = "id,kind,name,state,started,finished,deadline,total,succeeded,failed,steps"
 #: A step that has succeeded after its retries has one entry, which counts them.
 _ERRORS: Final = (
     "FROM job_step_error e WHERE seq=:seq AND NOT (state='retrying' AND EXISTS "
@@ -64,6 +64,17 @@ class EntryRecord(msgspec.Struct):
     #: How many children a gather has, and how many have succeeded and failed.
     counts: tuple[int, int, int] | None = None
     children: list[ChildRecord] = []
+    #: Not None for `first`. Its kind is "gather", which earlier releases can decode.
+    signals: list[str] | None = None
+    winner: Winner | None = None
+    abandoned: bool = False
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether the step or wait has a result."""
+        if self.winner is not None:
+            return not self.winner.failed
+        return self.state == "done" and (self.counts is None or self.counts[0] == self.counts[1])
 
 
 class TimelineRecord(msgspec.Struct, frozen=True):
@@ -77,13 +88,6 @@ class TimelineRecord(msgspec.Struct, frozen=True):
     worker: str = ""
     #: The attempt, time and worker of each stored failure.
     failure_workers: list[tuple[int, int, str]] = []
-
-
-class _StoredError(msgspec.Struct):
-    """The displayed part of the output of `jobs.stored_errors`."""
-
-    classes: list[tuple[str, str]] = msgspec.field(name="class")
-    text: str
 
 
 #: The time, the number of steps that had finished, a tie-breaker, and the entry.
@@ -102,7 +106,7 @@ def load(db: Connection, seq: int, now: int) -> TimelineRecord:
     found = _waits(db, values)
     found += _errors(db, values, found, steps) + _steps(db, values, steps)
     found.sort(key=lambda each: each[:3])
-    earlier = [each for each in found[:-LATEST_ENTRIES] if not _has_succeeded(each[3])]
+    earlier = [each for each in found[:-LATEST_ENTRIES] if not each[3].has_succeeded]
     found = earlier[-EARLIER_FAILURES:] + found[-LATEST_ENTRIES:]
     _add_children(db, [(wait, entry) for _, _, wait, entry in found if entry.counts], now)
     state = journal.get_state(db, seq)
@@ -115,10 +119,6 @@ def load(db: Connection, seq: int, now: int) -> TimelineRecord:
         _last_worker(db, seq),
         db.execute(f"{query} ORDER BY {SORTED_ID}", (seq,)).fetchall(),
     )
-
-
-def _has_succeeded(entry: EntryRecord) -> bool:
-    return entry.state == "done" and (entry.counts is None or entry.counts[0] == entry.counts[1])
 
 
 def _steps(db: Connection, values: dict[str, int], count: int) -> list[_Ordered]:
@@ -134,13 +134,16 @@ def _steps(db: Connection, values: dict[str, int], count: int) -> list[_Ordered]
 def _waits(db: Connection, values: dict[str, int]) -> list[_Ordered]:
     rows: set[Any] = set()
     for condition in ("TRUE", "(state<>'done' OR succeeded<total)"):
-        query = f"SELECT {_WAIT_COLUMNS} {_WAITS} AND {condition} ORDER BY +id DESC LIMIT :limit"
-        rows.update(db.execute(query, values))
+        query = f"SELECT {workflows.WAIT_COLUMNS},steps {_WAITS} AND {condition}"
+        rows.update(db.execute(f"{query} ORDER BY +id DESC LIMIT :limit", values))
     found: list[_Ordered] = []
-    for id_, kind, name, state, started, finished, deadline, *counts, steps in rows:
-        entry = EntryRecord(kind, name, state, started, finished, deadline)
-        entry.counts = tuple(counts) if kind == "gather" else None
-        found.append((started, steps or 0, id_, entry))
+    for *columns, steps in rows:
+        wait = workflows.wait_record(columns)
+        times = (wait.started, wait.finished, wait.deadline)
+        entry = EntryRecord(wait.kind, wait.name, wait.state, *times)
+        entry.counts = (wait.total, wait.succeeded, wait.failed) if wait.kind == "gather" else None
+        entry.signals, entry.winner, entry.abandoned = wait.signals, wait.winner, wait.abandoned
+        found.append((wait.started, steps or 0, wait.id, entry))
     return found
 
 
@@ -148,19 +151,15 @@ def _errors(
     db: Connection, values: dict[str, int], waits: list[_Ordered], steps: int
 ) -> list[_Ordered]:
     rows = db.execute(
-        "SELECT name,state,attempts,first_failed,due,result FROM job_step_error WHERE id IN "
+        "SELECT name,state,attempts,first_failed,due,number FROM job_step_error WHERE id IN "
         f"(SELECT id {_ERRORS} ORDER BY +id DESC LIMIT :limit) ORDER BY id",
         values,
     ).fetchall()
     found: list[_Ordered] = []
-    for name, state, attempts, failed, due, data in rows:
+    for name, state, attempts, failed, due, number in rows:
         retry_at = due if state == "retrying" else None
         entry = EntryRecord("step", name, state, failed or None, None, retry_at, attempts)
-        with suppress(ValueError, TypeError, IndexError, RecursionError):  # it may be damaged
-            stored = msgspec.json.decode(data, type=_StoredError)
-            entry.error = ErrorInfo(
-                ".".join(stored.classes[0]).removeprefix("builtins."), stored.text
-            )
+        entry.error = journal.displayed_error(db, values["seq"], name, number)
         # Within one millisecond, an error precedes the wait that has stored it.
         before = min((count for time, count, _, _ in waits if time >= failed), default=steps)
         found.append((failed, before, _ERROR_RANK, entry))
@@ -168,11 +167,13 @@ def _errors(
 
 
 def _add_children(db: Connection, gathers: list[tuple[int, EntryRecord]], now: int) -> None:
-    """Add a few children to the latest gathers: failed ones first, then unfinished ones."""
+    """Add a few children to the latest gathers: the winner, failed ones, then unfinished ones."""
     remaining = CHILDREN_MAX
     for wait, entry in reversed(gathers):
         total, succeeded, failed = entry.counts or (0, 0, 0)
-        conditions = {
+        key = entry.winner and entry.winner.key
+        conditions = {f"position={key:d}": 1} if isinstance(key, int) else {}
+        conditions |= {
             "state<>'succeeded'": failed,
             "state IS NULL": total - succeeded - failed,
             "state='succeeded'": succeeded,
@@ -184,7 +185,7 @@ def _add_children(db: Connection, gathers: list[tuple[int, EntryRecord]], now: i
             for condition, count in conditions.items()
             for row in db.execute(query.format(condition), (wait, min(count, limit))).fetchall()
         )
-        for _, seq, state in sorted(islice(rows, limit)):
+        for _, seq, state in sorted(islice(dict.fromkeys(rows), limit)):
             entry.children.append(ChildRecord(seq, state, listed_job(db, seq, now)))
         remaining -= len(entry.children)
 

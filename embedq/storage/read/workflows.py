@@ -49,6 +49,11 @@ class Winner(msgspec.Struct, frozen=True):
         """Return the stored form."""
         return msgspec.json.encode(self).decode()
 
+    @classmethod
+    def decode(cls, stored: str) -> Winner:
+        """Convert the stored form."""
+        return msgspec.json.decode(stored, type=cls)
+
 
 class WaitRecord(msgspec.Struct):
     """A call of `gather`, `wait_for`, `sleep` or `first`. `value` is the signal that ended it."""
@@ -73,6 +78,8 @@ class WaitRecord(msgspec.Struct):
     winner: Winner | None = None
     turn: int | None = None
     abandoned: bool = False
+    #: The latest error of the step that a backoff precedes. It is not redacted.
+    error: ErrorInfo | None = None
 
     @property
     def has_failed(self) -> bool:
@@ -129,7 +136,7 @@ def wait_record(row: Sequence[Any]) -> WaitRecord:
     wait.is_backoff, wait.turn, wait.abandoned = bool(is_backoff), turn, bool(abandoned)
     if signals is not None:
         wait.signals = msgspec.json.decode(signals)
-        wait.winner = msgspec.json.decode(winner, type=Winner) if winner else None
+        wait.winner = Winner.decode(winner) if winner else None
     return wait
 
 
@@ -208,10 +215,11 @@ def failed_waits(db: Connection, seq: int) -> list[WaitRecord]:
     return [wait for wait in map(wait_record, rows) if wait.has_failed]
 
 
-def finished_waits(db: Connection, seq: int) -> list[tuple[str, int]]:
-    """Return the name and finish time of each wait of a job that has ended."""
-    query = "SELECT name,finished FROM job_wait WHERE seq=? AND state IN ('done','timeout')"
-    return db.execute(f"{query} ORDER BY {SORTED_ID}", (seq,)).fetchall()
+def finished_waits(db: Connection, seq: int) -> list[tuple[str, int, str | int | None]]:
+    """Return the name, finish time and winner of each wait of a job that has ended."""
+    query = "SELECT name,finished,winner FROM job_wait WHERE seq=? AND state IN ('done','timeout')"
+    rows = db.execute(f"{query} ORDER BY {SORTED_ID}", (seq,)).fetchall()
+    return [(name, at, Winner.decode(won).key if won else None) for name, at, won in rows]
 
 
 def child_counts(db: Connection, seq: int) -> tuple[int, int, int] | None:
