@@ -76,6 +76,7 @@ from embedq.storage.read import (
     jobs as job_queries,
     journal,
     outbox as outbox_queries,
+    reopening,
     scan,
     timeline,
     workflows,
@@ -509,6 +510,11 @@ class Admin:
     def job_run_now(self, seqs: list[int]) -> list[int]:
         """Make jobs due now, and return those of `seqs` that were delayed or retrying."""
         return run_now(self._engine, seqs)
+
+    @requires(Feature.REOPENING)
+    def job_reopenable(self, seqs: list[int]) -> dict[int, reopening.Reopenable]:
+        """Return the names that a redrive can reopen in those of `seqs` that are failed jobs."""
+        return self._engine.reader.read(reopening.reopenable, seqs)
 
     @requires(Feature.JOB_DISCOVERY)
     def job_queues(self) -> list[str]:

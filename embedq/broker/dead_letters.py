@@ -85,6 +85,8 @@ class DeadLetterFilter(msgspec.Struct, frozen=True):
     strict: bool = False
     #: Whether a redrive also returns the negated seq of each skipped job's key holder.
     report_skipped: bool = False
+    #: The failed waits and steps that a redrive reopens in each job. Requires `Feature.REOPENING`.
+    reopen: tuple[str, ...] = ()
 
     def validate(self) -> None:
         """Raise InvalidOption or InvalidName if a field is invalid."""
@@ -525,6 +527,7 @@ def redrive_dead_letters(
     try:
         for rows in _batches(engine, queue, selection):
             task = RedriveTask(engine, queue, rows)
+            task.op.by_operator, task.op.reopen = True, selection.reopen
             engine.writer.run(task)
             seqs += [seq for seq in task.op.seqs if seq is not None]
             skipped += task.op.skipped
@@ -569,7 +572,7 @@ def redrive_edited(
     body = draft(body, limits=engine.limits).body
     payload.decode(row.kind, body)  # the body must be valid for its content type
     task = RedriveTask(engine, queue, [row._replace(body=body)])
-    task.op.body = body
+    task.op.body, task.op.by_operator = body, True
     task.op.outdated_header = _computed_key_header(queue, body)
     engine.writer.run(task)
     if task.op.skipped:

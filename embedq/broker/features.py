@@ -35,6 +35,7 @@ class Feature(Enum):
     QUEUE_DELETION = "deleting queues"
     REDACTION_RULES = "redaction rules that are stored in the database"
     REMOTE_LISTING = "listing queues and messages over TCP"
+    REOPENING = "reopening named waits and steps in a redrive"
     RUN_NOW = "running a delayed or retrying job now"
     RUNTIME_SCHEDULES = "schedules that are set at run time"
     SCHEDULE_DECLARATIONS = "tracking which processes declare a schedule"

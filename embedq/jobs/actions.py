@@ -5,18 +5,33 @@ An action on a selection returns the seqs that it changed, and skips the others.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import suppress
+from typing import Final, NamedTuple
 
 import msgspec
 
 from embedq.broker.backend import Backend
 from embedq.broker.dead_letters import DeadLetterFilter
+from embedq.broker.features import Feature
 from embedq.broker.jobs.suspension import check_signal
 from embedq.errors import InvalidOption, InvalidPayload, JobError, UnknownMessage, short_repr
 from embedq.jobs.handle import existing, job_seq
+from embedq.names import check_key
 from embedq.platform.shell import quote
-from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, PAGE_MAX
+from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, PAGE_MAX, STATES
+
+#: Redacts names of waits and steps, given the seq of their job.
+Hide = Callable[[int, list[str]], list[str]]
+_NAMES_SHOWN: Final = 50
+
+
+class _Job(NamedTuple):
+    """A selected job. `seq` is the one that it has after its redrives."""
+
+    seq: int
+    queue: str
+    parent: int | None
 
 
 def checked_ids(job_ids: Iterable[str]) -> list[str]:
@@ -60,17 +75,121 @@ def cancel(backend: Backend, seqs: Sequence[int], *, force: bool = False) -> lis
     return cancelled[::-1]
 
 
-def redrive(backend: Backend, seqs: Sequence[int], *, by: str) -> list[int]:
-    """Redrive failed jobs, oldest first, except those whose unique key another call holds."""
+def cancel_with_cleanup(backend: Backend, seqs: Sequence[int]) -> list[int]:
+    """Ask unfinished jobs to compensate, and cancel those that have nothing to undo."""
+    backend.require(Feature.JOURNAL)
+    jobs = _find(backend, seqs, set(STATES) - FINAL_STATES)
+    # Parents first, so that none of them handles the cancellation of a child instead of its own.
+    order = reversed(_children_first(jobs))
+    return sorted(seq for seq in order if backend.admin.job_cancel_with_cleanup(seq))
+
+
+def redrive(
+    backend: Backend,
+    seqs: Sequence[int],
+    *,
+    by: str,
+    reopen: Iterable[str] = (),
+    hide: Hide = lambda _seq, names: names,
+    unchanged: dict[int, list[str]] | None = None,
+) -> list[int]:
+    """Redrive failed jobs, oldest first, except those whose unique key another call holds.
+
+    Args:
+        backend: The host.
+        seqs: The jobs. A child precedes its parent, so that it reopens the parent's wait.
+        by: Who requested the redrive.
+        reopen: The failed waits and steps to reopen. Each must exist in at least one of the jobs.
+        hide: Redacts the names in `unchanged` and in errors.
+        unchanged: Receives the names that could be reopened in each job where nothing was.
+    """
+    if names := _checked_names(reopen):
+        backend.require(Feature.REOPENING)
+    jobs = _find(backend, seqs, {"failed"})
+    if names and jobs:
+        _check_reopenable(backend, [job.seq for job in jobs.values()], names, hide)
     redriven = []
-    for seq in sorted(seqs):
-        record = backend.admin.job_get(seq)
-        if record is not None and record.state == "failed":
-            letter = DeadLetterFilter((backend.ids.encode(record.seq),), group=JOB_GROUP)
-            with suppress(UnknownMessage):  # another process has redriven or purged it
-                if backend.admin.redrive(record.queue, letter, by):
-                    redriven.append(seq)
-    return redriven
+    for seq in _children_first(jobs):
+        job = jobs[seq]
+        others = {} if unchanged is None else unreopened(backend, [job.seq], names)
+        letter = DeadLetterFilter((backend.ids.encode(job.seq),), group=JOB_GROUP, reopen=names)
+        with suppress(UnknownMessage):  # another process has redriven or purged it
+            if backend.admin.redrive(job.queue, letter, by):
+                redriven.append(seq)
+                if unchanged is not None and others:
+                    unchanged[seq] = hide(seq, others[job.seq])
+    return sorted(redriven)
+
+
+def unreopened(
+    backend: Backend, seqs: list[int], reopen: Sequence[str] = ()
+) -> dict[int, list[str]]:
+    """Return the failed waits and steps of the jobs in which a redrive would reopen nothing."""
+    if not backend.supports(Feature.REOPENING):
+        return {}
+    return {
+        seq: found.on_request
+        for seq, found in backend.admin.job_reopenable(seqs).items()
+        if found.on_request and not found.automatic and set(reopen).isdisjoint(found.on_request)
+    }
+
+
+def format_names(names: Sequence[str]) -> str:
+    """Return the names of waits and steps as a list for a message."""
+    text = ", ".join(map(repr, names[:_NAMES_SHOWN]))
+    return f"{text} and {len(names) - _NAMES_SHOWN:,} more" if names[_NAMES_SHOWN:] else text
+
+
+def _find(backend: Backend, seqs: Sequence[int], states: Container[str]) -> dict[int, _Job]:
+    """Return those of `seqs` that are jobs in one of the `states`."""
+    return {
+        seq: _Job(record.seq, record.queue, record.parent)
+        for seq in seqs
+        if (record := backend.admin.job_get(seq)) is not None and record.state in states
+    }
+
+
+def _children_first(jobs: dict[int, _Job]) -> list[int]:
+    """Return the keys of `jobs` in ascending order, but with each child before its parent."""
+    parents = {job.seq: job.parent for job in jobs.values()}
+
+    def depth(seq: int | None) -> int:
+        seen = set()
+        while seq is not None and seq in parents and seq not in seen:
+            seen.add(seq)
+            seq = parents[seq]
+        return len(seen)
+
+    return sorted(jobs, key=lambda seq: (-depth(jobs[seq].seq), seq))
+
+
+def _checked_names(reopen: object) -> tuple[str, ...]:
+    if isinstance(reopen, str | bytes) or not isinstance(reopen, Iterable):
+        raise InvalidOption(
+            f"reopen must be a list of names of waits or steps, got {short_repr(reopen)}",
+            hint='write reopen=["name"]',
+            argument="reopen",
+        )
+    return tuple(dict.fromkeys(check_key(name, "step name") for name in reopen))
+
+
+def _check_reopenable(backend: Backend, seqs: list[int], names: Sequence[str], hide: Hide) -> None:
+    valid = {
+        seq: found.automatic + found.on_request
+        for at in range(0, len(seqs), PAGE_MAX)
+        for seq, found in backend.admin.job_reopenable(seqs[at : at + PAGE_MAX]).items()
+    }
+    if unknown := [name for name in names if not any(name in each for each in valid.values())]:
+        shown = [*dict.fromkeys(name for seq, each in valid.items() for name in hide(seq, each))]
+        subject = "the job has" if len(seqs) == 1 else "the jobs have"
+        raise InvalidOption(
+            f"cannot reopen {format_names(unknown)}: {subject} no such failed wait or step; "
+            + (f"expected one of {format_names(shown)}" if shown else "nothing can be reopened"),
+            hint="no job was redriven; correct the name or omit it; a step that has failed since "
+            "the last wait runs again in every redrive",
+            argument="reopen",
+            valid=shown,
+        )
 
 
 def signal(backend: Backend, job_id: str, name: str, text: bytes) -> None:

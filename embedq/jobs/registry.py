@@ -26,7 +26,7 @@ from embedq.jobs.call import CallBatch, JobCall
 from embedq.jobs.consumer import consumer_spec, queue_options
 from embedq.jobs.context import CURRENT_JOB
 from embedq.jobs.foreign import job_of
-from embedq.jobs.handle import JobHandle, handles_for, job_seq
+from embedq.jobs.handle import JobHandle, display_redactor, handles_for, job_seq
 from embedq.jobs.host import BatchProducer, JobBroker
 from embedq.jobs.job import AnyJob, Job, JobOptions, inherit_options
 from embedq.jobs.limit_keys import LimitKeyService
@@ -198,14 +198,8 @@ class Jobs:
         )
 
     def _search(self, selection: JobFilter) -> JobSearch:
-        holder = self._broker.holder
-        backend, redactor = holder.reader, Redactor()
-        if selection.words:
-            rules = {*holder.redaction_rules()}
-            with suppress(UnsupportedOption):  # such a host also refuses the search
-                rules.update(backend.admin.redaction_rules())
-            redactor = Redactor(sorted(rules), holder.settings.redact)
-            redactor = redactor.with_signatures(backend.admin)
+        backend = self._broker.holder.reader
+        redactor = display_redactor(self._broker) if selection.words else Redactor()
         return JobSearch(backend.admin.job_scan, backend.ids, redactor, selection)
 
     def _page(
@@ -235,14 +229,25 @@ class Jobs:
         changed = [selected[seq] for seq in actions.cancel(backend, [*selected], force=force)]
         return changed + [id for id in pending if self._handle(id).cancel(force=force)]
 
-    def redrive(self, ids: Iterable[str]) -> builtins.list[str]:
+    def redrive(self, ids: Iterable[str], *, reopen: Iterable[str] = ()) -> builtins.list[str]:
         """Redrive the failed jobs among `ids` and return those ids, which remain valid.
 
         A job is skipped while an unfinished call holds its unique key.
+
+        Args:
+            ids: The job ids.
+            reopen: The names of failed waits and steps to repeat, even if the job has handled the
+                failure. The steps that the job ran afterwards are not undone.
+
+        Raises:
+            InvalidOption: None of the failed jobs has a failed wait or step with one of the
+                names. The error lists the valid names, and no job is redriven.
+            UnsupportedOption: `reopen` is set, and the host runs an older version of embedq.
         """
         backend = self._broker.backend
         selected, _ = self._select(ids)
-        return [selected[seq] for seq in actions.redrive(backend, [*selected], by="program")]
+        redriven = actions.redrive(backend, [*selected], by="program", reopen=reopen)
+        return [selected[seq] for seq in redriven]
 
     def _select(self, ids: Iterable[str]) -> tuple[dict[int, str], builtins.list[str]]:
         """Return the ids of stored jobs by seq, and the ids of calls that are in an outbox."""

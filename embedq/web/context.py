@@ -40,6 +40,7 @@ from embedq.web.messages import MessageScanner
 from embedq.web.monitor import Monitor, Snapshot, rate
 from embedq.web.security import AccessPolicy, csrf_token, url_prefix
 from embedq.web.source import Source
+from embedq.web.unreopened import unreopened_jobs
 
 PAGE_SIZE: Final = 25
 _MAX_DIGITS: Final = 15
@@ -106,7 +107,10 @@ class Context:
 
     def current_url(self, **changes: object) -> str:
         """Return this page's URL with some parameters replaced, or removed if they are None."""
-        return self.url(self.path, **{**self.params, "done": None, "count": None, **changes})
+        return self.url(
+            self.path,
+            **{**self.params, "done": None, "count": None, "unreopened": None, **changes},
+        )
 
     # Data
 
@@ -232,7 +236,9 @@ def _environment() -> jinja2.Environment:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    environment.globals.update(chart=chart, rate=rate, version=__version__)
+    environment.globals.update(
+        chart=chart, rate=rate, unreopened_jobs=unreopened_jobs, version=__version__
+    )
     environment.filters.update(
         compact=_compact,
         content_type=content_type,

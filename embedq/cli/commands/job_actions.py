@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
-from typing import Any
+from functools import cache, partial
+from itertools import islice
+from typing import Any, Final
 
 import click
 
@@ -30,6 +31,8 @@ from embedq.limits import LIMITS
 from embedq.storage.read.job_scan import JobFilter
 from embedq.storage.read.jobs import FINAL_STATES, STATES
 
+#: The jobs whose failed waits and steps a redrive prints.
+_NOTED_JOBS: Final = 10
 _ids_argument = click.argument("job_ids", metavar="[ID]...", nargs=-1)
 
 
@@ -56,17 +59,41 @@ def run_now(common: GlobalOptions, /, job_ids: tuple[str, ...], **filters: Any) 
 @_ids_argument
 @state_option
 @filter_options
+@click.option(
+    "--reopen",
+    metavar="NAME",
+    multiple=True,
+    help="Repeat this failed wait or step, even if the job has handled the failure. Repeatable.",
+)
 @global_options
 @pass_global_options
-def redrive(common: GlobalOptions, /, job_ids: tuple[str, ...], **filters: Any) -> None:  # noqa: ANN401
+def redrive(
+    common: GlobalOptions,
+    /,
+    job_ids: tuple[str, ...],
+    reopen: tuple[str, ...],
+    **filters: Any,  # noqa: ANN401
+) -> None:
     """Enqueue failed jobs again, given by id or by filter. Their finished steps are kept."""
     expected = (
         "a job can be redriven if it has failed and no other call holds its unique key; "
         "use `embedq jobs run-now` for delayed and retrying ones"
     )
     selected = _select(common, job_ids, filters, ("failed",), expected)
-    action = partial(actions.redrive, by="command line")
-    _apply(common, selected, action, "redriven", expected if job_ids else None)
+    unchanged: dict[int, list[str]] = {}
+
+    def action(backend: Backend, seqs: Sequence[int]) -> list[int]:
+        redactor = cache(lambda: database.output_redactor(common, backend.admin))
+
+        def hide(seq: int, names: list[str]) -> list[str]:
+            job = backend.admin.job_get(seq)
+            return [*map(redactor().for_body(job.body if job else None).text, names)]
+
+        return actions.redrive(
+            backend, seqs, by="command line", reopen=reopen, hide=hide, unchanged=unchanged
+        )
+
+    _apply(common, selected, action, "redriven", expected if job_ids else None, unchanged)
 
 
 @click.command()
@@ -74,6 +101,11 @@ def redrive(common: GlobalOptions, /, job_ids: tuple[str, ...], **filters: Any) 
 @state_option
 @filter_options
 @click.option("--force", is_flag=True, help="Also cancel a running job and discard its result.")
+@click.option(
+    "--cleanup",
+    is_flag=True,
+    help="Let a job that has started compensate: its current or next wait raises JobCancelled.",
+)
 @click.option("--yes", is_flag=True, help="Do not ask before cancelling by filter.")
 @global_options
 @pass_global_options
@@ -83,20 +115,28 @@ def cancel(
     job_ids: tuple[str, ...],
     *,
     force: bool,
+    cleanup: bool,
     yes: bool,
     **filters: Any,  # noqa: ANN401
 ) -> None:
     """Cancel jobs that have not finished, given by id or by filter."""
-    states = [each for each in STATES if each not in FINAL_STATES and (force or each != "running")]
-    expected = "a finished job cannot be cancelled, and a running one needs --force"
+    if force and cleanup:
+        raise click.UsageError(
+            "--force and --cleanup cannot be used together; pass only --cleanup, which also "
+            "accepts a running job"
+        )
+    skipped = FINAL_STATES if force or cleanup else {*FINAL_STATES, "running"}
+    states = [each for each in STATES if each not in skipped]
+    expected = "a finished job cannot be cancelled, and a running one needs --force or --cleanup"
     selected = _select(common, job_ids, filters, states, expected)
     if len(job_ids) == 1:
-        _cancel_one(common, selected[0], force=force)
+        _cancel_one(common, selected[0], force=force, cleanup=cleanup)
         return
     if selected and not job_ids:
         output.confirm(f"Cancel {pluralize(len(selected), 'job')}?", yes=yes)
-    action = partial(actions.cancel, force=force)
-    _apply(common, selected, action, "cancelled", expected if job_ids else None)
+    action = actions.cancel_with_cleanup if cleanup else partial(actions.cancel, force=force)
+    outcome = "cancelled with cleanup" if cleanup else "cancelled"
+    _apply(common, selected, action, outcome, expected if job_ids else None)
 
 
 @click.command(context_settings={"ignore_unknown_options": True})  # a value can be negative
@@ -118,7 +158,8 @@ def signal(common: GlobalOptions, job_id: str, name: str, value: str) -> None:
     with database.open_backend(common) as backend:
         before = backend.admin.job_get(job_seq(backend.ids, job_id, backend.admin.outbox_job))
         actions.signal(backend, job_id, name, text)
-    if before and before.wait and before.wait.kind == "signal" and before.wait.name != name:
+    awaited = [each for wait in before.waits for each in wait.awaited_signals] if before else []
+    if awaited and name not in awaited:
         output.note(
             "the signal is kept, but the job is waiting for one with another name; "
             f"see `embedq jobs show {job_id}`",
@@ -141,19 +182,22 @@ def _read_signal() -> bytes:
     return text
 
 
-def _cancel_one(common: GlobalOptions, job_id: str, *, force: bool) -> None:
+def _cancel_one(common: GlobalOptions, job_id: str, *, force: bool, cleanup: bool) -> None:
     with database.open_backend(common) as backend:
-        record = backend.admin.job_cancel(
-            job_seq(backend.ids, job_id, backend.admin.outbox_job), force=force
-        )
+        admin = backend.admin
+        seq = job_seq(backend.ids, job_id, admin.outbox_job)
+        is_accepted = cleanup and admin.job_cancel_with_cleanup(seq)
+        record = admin.job_get(seq) if cleanup else admin.job_cancel(seq, force=force)
     state = existing(record, job_id).state
-    if state != "cancelled":
-        hint = "pass --force to cancel a running job" if state == "running" else None
+    if state != "cancelled" and not is_accepted:
+        hint = "pass --force or --cleanup to cancel a running job" if state == "running" else None
         raise JobError(f"cannot cancel job {job_id}: its state is {state}", hint=hint, state=state)
     if common.json:
         output.print_json({"id": job_id, "state": state})
-    else:
+    elif state == "cancelled":
         output.echo(f"job {job_id} is cancelled")
+    else:
+        output.echo(f"job {job_id} was asked to cancel with cleanup; its state is {state}")
 
 
 def _select(
@@ -196,22 +240,43 @@ def _apply(
     action: Callable[[Backend, Sequence[int]], list[int]],
     outcome: str,
     expected: str | None,
+    unchanged: Mapping[int, list[str]] | None = None,
 ) -> None:
-    """Run an action and report it. With `expected`, a job that it skips is an error."""
+    """Run an action and report it. With `expected`, a job that it skips is an error.
+
+    A redrive fills `unchanged`; see `actions.redrive`.
+    """
     with database.open_backend(common) as backend:
         selected = actions.selected_jobs(backend, job_ids)
         done = set(action(backend, [*selected]))
         changed = [job_id for seq, job_id in selected.items() if seq in done]
         skipped = [job_id for seq, job_id in selected.items() if seq not in done]
         summary = f"{pluralize(len(changed), 'job')} {outcome}"
+        reopenable = {selected[seq]: names for seq, names in (unchanged or {}).items()}
+        details = {"reopenable": reopenable} if reopenable else {}
+        _note_reopenable(common, reopenable)
         if skipped and expected:
             first = backend.admin.job_get(next(seq for seq in selected if seq not in done))
             if not changed:
                 existing(first, skipped[0])
             problem = "does not exist" if first is None else f"has the state {first.state}"
             message = f"{summary} and {len(skipped)} skipped: job {skipped[0]} {problem}"
-            raise JobError(message, hint=expected, changed=changed, skipped=skipped)
+            raise JobError(message, hint=expected, changed=changed, skipped=skipped, **details)
     if common.json:
-        output.print_json({"changed": changed, "skipped": skipped})
+        output.print_json({"changed": changed, "skipped": skipped, **details})
     else:
         output.echo(f"{summary}, {len(skipped)} skipped" if skipped else summary)
+
+
+def _note_reopenable(common: GlobalOptions, reopenable: Mapping[str, list[str]]) -> None:
+    lines = [
+        f"job {job_id} was redriven, but nothing was reopened; its failed waits and steps are "
+        f"{actions.format_names(names)}"
+        for job_id, names in islice(reopenable.items(), _NOTED_JOBS)
+    ]
+    if (others := len(reopenable) - len(lines)) > 0:
+        lines.append(f"the same applies to {pluralize(others, 'other job')}")
+    if lines:
+        lines.append("if such a job fails again, redrive it with --reopen NAME")
+    for line in lines:
+        output.note(line, as_json=common.json)

@@ -25,7 +25,7 @@ from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.job_failures import move_failures, record_failure
 from embedq.storage.ops.jobs import record_redrive
 from embedq.storage.ops.messages import DEDUP_FIND, DEDUP_SET, delete_messages, delete_settled
-from embedq.storage.ops.reopening import redrive_workflow
+from embedq.storage.ops.reopening import redrive_journal, redrive_parents
 from embedq.storage.read import jobs as job_queries, queries
 from embedq.storage.rows import REDRIVEN_FROM, DeadRow, DeliveryRow, Row, Stored
 
@@ -282,6 +282,10 @@ class Redrive(Op, msgspec.Struct):
     #: See `unique_holder`.
     prefetched: dict[int, bool] = {}
     skipped: list[tuple[int, int]] = []
+    #: False if a gather repeats its children.
+    by_operator: bool = False
+    #: The names of failed waits and steps that each job repeats.
+    reopen: tuple[str, ...] = ()
 
     def execute(self, tx: Transaction) -> None:
         self.seqs, self.skipped = [], []
@@ -323,7 +327,8 @@ class Redrive(Op, msgspec.Struct):
             resume = self.body is None  # step results are not valid for edited arguments
             if record_redrive(tx.connection, letter.seq, seq, self.put_at, resume=resume):
                 move_failures(tx, letter, seq)
-                redrive_workflow(tx.connection, letter, seq)
+                redrive_parents(tx.connection, letter.seq, seq, by_operator=self.by_operator)
+                redrive_journal(tx.connection, letter, seq, self.reopen)
             self.seqs.append(seq)
 
 

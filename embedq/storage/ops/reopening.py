@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
 from embedq.storage.database import Connection
@@ -17,24 +18,44 @@ _REPEAT: Final = (
 _DELETE: Final = "DELETE FROM job_wait WHERE id=?"
 
 
-def redrive_workflow(db: Connection, letter: DeadRow, seq: int) -> None:
-    """Update the parents and the journal of a dead letter that is now the message `seq`."""
+def redrive_parents(db: Connection, old: int, new: int, *, by_operator: bool) -> None:
+    """Update the parents of the dead letter `old`, which is now the message `new`.
+
+    A redrive `by_operator` also reopens the wait of a parent that has failed.
+    """
+    reopened: set[int] = set()
     for wait, parent, state, position in db.execute(
         "SELECT w.id,w.seq,w.state,c.position FROM job_child c "
         f"{lookup('job_wait w', 'w.id=c.wait')} WHERE c.seq=? AND c.state='failed'",
-        (letter.seq,),
+        (old,),
     ).fetchall():
-        # A parent that has continued past the failure must see it again when it is resumed.
-        if state in {"open", "repeat"} or reopening.reopens(db, parent, wait):
-            db.execute(
-                f"UPDATE job_child SET {NO_OUTCOME} WHERE wait=? AND position=?",
-                (wait, position),
-            )
-            db.execute("UPDATE job_wait SET failed=failed-1 WHERE id=?", (wait,))
-    db.execute("UPDATE job_child SET seq=? WHERE seq=?", (seq, letter.seq))
+        if not (
+            state in {"open", "repeat"} or wait in reopened or reopening.reopens(db, parent, wait)
+        ):
+            # A parent that has continued past the failure must see it again when it is resumed.
+            if not (by_operator and reopening.can_reopen(db, parent, wait)):
+                continue
+            db.execute(_REPEAT, (wait,))
+            reopened.add(wait)
+        db.execute(
+            f"UPDATE job_child SET {NO_OUTCOME} WHERE wait=? AND position=?", (wait, position)
+        )
+        db.execute("UPDATE job_wait SET failed=failed-1 WHERE id=?", (wait,))
+    db.execute("UPDATE job_child SET seq=? WHERE seq=?", (new, old))
+
+
+def redrive_journal(db: Connection, letter: DeadRow, seq: int, names: Collection[str]) -> None:
+    """Update the journal of a dead letter that is now the message `seq`.
+
+    The failed waits and steps among `names` are reopened in addition to the cause of the failure.
+    """
     if not journal.has_entries(db, seq):
         return
     waits, steps = reopening.plan(db, seq, letter)
+    if names:
+        failures = reopening.failures(db, seq)
+        waits = waits + [wait for wait in failures.waits if wait.name in names]
+        steps = steps + [step for step in failures.steps if step[0] in names]
     for each in waits:
         db.execute(_REPEAT if each.kind == "gather" else _DELETE, (each.id,))
     for step in steps:

@@ -10,6 +10,7 @@ import msgspec
 from embedq.lifecycle import Outcome
 from embedq.message import AttemptRecord
 from embedq.storage.database import Connection
+from embedq.storage.dialect import SORTED_ID, among
 from embedq.storage.read import jobs as job_queries, journal, queries, workflows
 from embedq.storage.read.workflows import WaitRecord, WaitState
 from embedq.storage.rows import DeadRow
@@ -28,44 +29,114 @@ class Reopened(NamedTuple):
     waits: list[WaitRecord]
     steps: list[tuple[str, int]]
 
+    @property
+    def names(self) -> list[str]:
+        """The names of the waits and steps, without duplicates."""
+        return [*dict.fromkeys([w.name for w in self.waits] + [name for name, _ in self.steps])]
+
+
+class Reopenable(msgspec.Struct, frozen=True):
+    """The names that every redrive of a job reopens, and those that it reopens on request."""
+
+    automatic: list[str] = []
+    on_request: list[str] = []
+
 
 def plan(db: Connection, seq: int, letter: DeadRow) -> Reopened:
-    """Return what a redrive of `letter` reopens in the journal of the job `seq`."""
-    attempt, cause = _last_attempt(letter), journal.get_state(db, seq).cause
-    last = workflows.last_wait(db, seq)
-    if attempt is not None and cause is not None and cause.attempt == attempt.attempt:
-        waits = [wait for name in cause.waits if (wait := workflows.get_wait(db, seq, name))]
-        steps = cause.steps
-    else:
-        waits, steps = _unrecorded_cause(db, seq, letter, last), []
-    if last is not None and last.state == "timeout" and workflows.get_signal(db, seq, last.name):
-        waits += [last] * (last.kind == "signal")  # the failed job has accepted a late signal
-    return Reopened([w for w in waits if w.has_failed], steps)
+    """Return what every redrive of `letter` reopens in the journal of the job `seq`."""
+    waits, steps = _causes(db, seq, letter)
+    return Reopened([wait for wait in waits if wait.has_failed], steps)
+
+
+def failures(db: Connection, seq: int) -> Reopened:
+    """Return the failed waits and steps that an operator can reopen.
+
+    A job that has started its cleanup has none, because it must not continue its earlier work.
+    """
+    if journal.get_state(db, seq).cleanup not in {None, "requested"}:
+        return Reopened([], [])
+    query = "SELECT name,number FROM job_step_error WHERE seq=? AND state IN ('caught','final')"
+    steps = db.execute(f"{query} ORDER BY name,number", (seq,)).fetchall()
+    return Reopened(workflows.failed_waits(db, seq), steps)
+
+
+def reopenable(db: Connection, seqs: list[int]) -> dict[int, Reopenable]:
+    """Return the names for those of `seqs` that are failed jobs with a wait or a step error."""
+    tables = ("job_wait", "job_step_error")
+    query = " UNION ".join(f"SELECT seq FROM {t} WHERE {among('seq', ':seqs')}" for t in tables)
+    repeated = f"SELECT name FROM job_wait WHERE seq=? AND state='repeat' ORDER BY {SORTED_ID}"
+    found = {}
+    for (seq,) in sorted(db.execute(query, {"seqs": str(seqs)}).fetchall()):
+        if (letter := _dead_letter(db, seq)) is not None:
+            names = _causes(db, seq, letter).names + [n for (n,) in db.execute(repeated, (seq,))]
+            others = [name for name in failures(db, seq).names if name not in names]
+            found[seq] = Reopenable([*dict.fromkeys(names)], others)
+    return found
 
 
 def reopens(db: Connection, seq: int, wait: int) -> bool:
     """Return whether a job is a dead letter whose redrive reopens `wait`."""
-    return any(each.id == wait for each in _plan_if_failed(db, seq).waits)
+    letter = _dead_letter(db, seq)
+    return letter is not None and any(each.id == wait for each in plan(db, seq, letter).waits)
+
+
+def can_reopen(db: Connection, seq: int, wait: int) -> bool:
+    """Return whether a job is a dead letter in which an operator can reopen `wait`."""
+    is_failed = job_queries.failed_group(db, seq) is not None
+    return is_failed and any(each.id == wait for each in failures(db, seq).waits)
 
 
 def accepts_correction(db: Connection, seq: int, wait: WaitRecord) -> bool:
-    """Return whether a new signal for `wait` cannot contradict what a failed job has done."""
+    """Return whether a failed job accepts a late or corrected signal for `wait`."""
     last, cause = workflows.last_wait(db, seq), journal.get_state(db, seq).cause
     if last is not None and last.id == wait.id and not workflows.has_step_after(db, wait.id):
         return wait.state != "interrupted"
-    return (cause is not None and wait.name in cause.waits) or reopens(db, seq, wait.id)
+    is_cause = cause is not None and wait.name in cause.waits
+    return is_cause or _is_last_failure(db, seq, wait) or reopens(db, seq, wait.id)
 
 
-def _plan_if_failed(db: Connection, seq: int) -> Reopened:
+def _dead_letter(db: Connection, seq: int) -> DeadRow | None:
     group = job_queries.failed_group(db, seq)
-    letter = None if group is None else queries.dead_letter(db, seq, group)
-    return Reopened([], []) if letter is None else plan(db, seq, letter)
+    return None if group is None else queries.dead_letter(db, seq, group)
 
 
-def _unrecorded_cause(
-    db: Connection, seq: int, letter: DeadRow, last: WaitRecord | None
-) -> list[WaitRecord]:
+def _causes(db: Connection, seq: int, letter: DeadRow) -> Reopened:
+    """Return the entries that have failed the job, and the waits that have a late signal."""
+    attempt, cause = _last_attempt(letter), journal.get_state(db, seq).cause
+    if attempt is not None and cause is not None and cause.attempt == attempt.attempt:
+        waits = [wait for name in cause.waits if (wait := workflows.get_wait(db, seq, name))]
+        steps = cause.steps
+    else:
+        waits, steps = _unrecorded_cause(db, seq, letter), []
+    return Reopened(waits + _signalled_late(db, seq, letter), steps)
+
+
+def _signalled_late(db: Connection, seq: int, letter: DeadRow) -> list[WaitRecord]:
+    """Return the waits that have timed out, and whose signal the failed job has accepted."""
+    sent = dict(db.execute("SELECT name,sent FROM job_signal WHERE seq=?", (seq,)).fetchall())
+
+    def is_signalled(wait: WaitRecord) -> bool:
+        if (
+            wait.signals is None
+        ):  # it accepts no signal after its timeout unless the job has failed
+            return wait.kind == "signal" and wait.name in sent
+        is_sent = any(name in sent and sent[name] >= letter.died for name in wait.signals)
+        return is_sent and _is_last_failure(db, seq, wait)
+
+    waits = workflows.failed_waits(db, seq) if sent else []
+    return [wait for wait in waits if wait.state == "timeout" and is_signalled(wait)]
+
+
+def _is_last_failure(db: Connection, seq: int, wait: WaitRecord) -> bool:
+    """Return whether a wait can be reopened, and the job has begun no other one since its end."""
+    query = "SELECT 1 FROM job_wait WHERE seq=? AND +id>? AND started>=? AND kind<>'backoff'"
+    is_passed = db.execute(f"{query} LIMIT 1", (seq, wait.id, wait.finished)).fetchone()
+    return not is_passed and any(each.id == wait.id for each in failures(db, seq).waits)
+
+
+def _unrecorded_cause(db: Connection, seq: int, letter: DeadRow) -> list[WaitRecord]:
     """Return the wait to reopen if the job died in it, or if a 0.3.0 worker ran the job."""
+    last = workflows.last_wait(db, seq)
     if last is None or last.state == "interrupted":
         return []
     attempt = _last_attempt(letter)

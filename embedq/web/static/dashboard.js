@@ -30,7 +30,8 @@ const ZONE_FORMAT = new Intl.DateTimeFormat("en", { timeZoneName: "short" });
 function showLocalTimes(page) {
   for (const time of page.querySelectorAll("time[datetime]")) {
     const date = new Date(time.dateTime);
-    if (isNaN(date)) continue;
+    // In the browser's zone, the end of the year 9999 can be in a year with five digits.
+    if (isNaN(date) || date.getFullYear() > 9999) continue;
     const zone = ZONE_FORMAT.formatToParts(date).find((part) => part.type === "timeZoneName");
     const text = `${localIso(date).replace("T", " ")} ${zone.value}`;
     if (time.title) time.title = text;
@@ -213,6 +214,7 @@ document.addEventListener("DOMContentLoaded", () => {
   if (url.searchParams.has("done")) {
     // A reload must not repeat the result of the last action.
     url.searchParams.delete("done");
+    url.searchParams.delete("unreopened");
     url.searchParams.delete("count");
     history.replaceState(null, "", url);
   }

@@ -13,7 +13,7 @@ from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
 from embedq import payload
-from embedq.broker.admin import Admin
+from embedq.broker.backend import Backend
 from embedq.broker.dead_letters import (
     DeadLetterFilter,
     DeadLetters,
@@ -22,6 +22,7 @@ from embedq.broker.dead_letters import (
 )
 from embedq.broker.features import Feature
 from embedq.errors import EmbedqError, InvalidPayload, UniqueKeyHeld, UnknownMessage
+from embedq.jobs import actions
 from embedq.message import ErrorInfo
 from embedq.storage.read import browse
 from embedq.storage.read.reader import StoredQueue
@@ -31,6 +32,7 @@ from embedq.web import bodies
 from embedq.web.context import PAGE_SIZE, Context
 from embedq.web.error_causes import causes_of
 from embedq.web.error_groups import INDEX_BUDGET, fingerprint_of, last_error, subgroup_of
+from embedq.web.unreopened import unreopened_param
 
 _REQUESTED_BY: Final = "dashboard"
 _BATCH_SIZE: Final = 500
@@ -169,12 +171,13 @@ def confirm(context: Context) -> Response:
 def redrive(context: Context) -> Response:
     """Redrive one dead letter or an error group."""
     skipped: list[dict[str, Any]] = []
+    unchanged: list[int] = []
 
-    def move(admin: Admin, queue: str, chosen: DeadLetterFilter) -> int:
+    def move(backend: Backend, queue: str, chosen: DeadLetterFilter) -> int:
+        unchanged.extend(actions.unreopened(backend, [*map(backend.ids.decode, chosen.ids)]))
+        strict = msgspec.structs.replace(chosen, strict=True)
         try:
-            return len(
-                admin.redrive(queue, msgspec.structs.replace(chosen, strict=True), _REQUESTED_BY)
-            )
+            return len(backend.admin.redrive(queue, strict, _REQUESTED_BY))
         except UniqueKeyHeld as error:
             if "number" in context.params:
                 raise
@@ -185,16 +188,18 @@ def redrive(context: Context) -> Response:
     if skipped:
         total = sum(each["skipped"] for each in skipped)
         raise unique_key_held(total, count, skipped[0]["id"], skipped[0]["holder"])
-    return context.redirect("/dead", done="redriven", count=count)
+    return context.redirect(
+        "/dead", done="redriven", count=count, unreopened=unreopened_param(unchanged)
+    )
 
 
 def purge(context: Context) -> Response:
     """Delete one dead letter or an error group."""
-    count = _apply(context, lambda admin, queue, chosen: admin.purge_dead(queue, chosen))
+    count = _apply(context, lambda backend, queue, chosen: backend.admin.purge_dead(queue, chosen))
     return context.redirect("/dead", done="dead-purged", count=count)
 
 
-def _apply(context: Context, operation: Callable[[Admin, str, DeadLetterFilter], int]) -> int:
+def _apply(context: Context, operation: Callable[[Backend, str, DeadLetterFilter], int]) -> int:
     """Apply an operation to the selected dead letters in batches, and return the total."""
     queue = context.reader.queue(context.text("queue"))
     single = _letter(context)[1] if "number" in context.params else None
@@ -212,7 +217,7 @@ def _apply(context: Context, operation: Callable[[Admin, str, DeadLetterFilter],
                     group=_group_name(queue, group),
                     numbers=tuple(row.id for row in rows),
                 )
-                count += operation(backend.admin, queue.name, selection)
+                count += operation(backend, queue.name, selection)
     if single:
         context.error_index(queue).discard(single)
     return count

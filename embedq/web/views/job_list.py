@@ -25,7 +25,8 @@ from embedq.storage.read.job_scan import JobFilter
 from embedq.storage.read.jobs import FINAL_STATES, PAGE_MAX, STATES
 from embedq.support.humanize import pluralize
 from embedq.web.context import PAGE_SIZE, Context
-from embedq.web.views.jobs import job_link
+from embedq.web.unreopened import unreopened_param
+from embedq.web.views.jobs import CLEANUP_TEXT, job_link
 
 #: With more pending jobs than this, scanning the newest messages fills a page sooner.
 _MAX_CANDIDATES: Final = 2000
@@ -53,6 +54,7 @@ class _Action(NamedTuple):
     done: str
 
 
+_redrive = partial(actions.redrive, by="dashboard")
 _ACTIONS: Final = {
     "/jobs/run": _Action(
         actions.run_now,
@@ -63,7 +65,7 @@ _ACTIONS: Final = {
         "jobs-due",
     ),
     "/jobs/redrive": _Action(
-        partial(actions.redrive, by="dashboard"),
+        _redrive,
         ("failed",),
         "Redrive {}?",
         "Each job is enqueued again and keeps its finished steps.",
@@ -77,6 +79,14 @@ _ACTIONS: Final = {
         "A cancelled job does not run. This cannot be undone.",
         "Cancel jobs",
         "jobs-cancelled",
+    ),
+    "/jobs/cleanup": _Action(
+        actions.cancel_with_cleanup,
+        tuple(state for state in STATES if state not in FINAL_STATES),
+        "Cancel {} with cleanup?",
+        CLEANUP_TEXT,
+        "Cancel with cleanup",
+        "jobs-cleanup",
     ),
 }
 
@@ -204,7 +214,7 @@ def confirm(context: Context) -> Response:
         title=question if seqs else "No jobs to change",
         text=text if seqs else f"Select at least one {states} job.",
         button=action.button if seqs else None,
-        destructive=action.apply is actions.cancel,
+        destructive=action.apply in {actions.cancel, actions.cancel_with_cleanup},
         fields={**filters, "ids": " ".join(map(reader.ids.encode, seqs))},
         back=context.url("/jobs", **filters),
     )
@@ -235,6 +245,9 @@ def _decode(context: Context, job_ids: list[str]) -> list[int]:
 def apply(context: Context) -> Response:
     """Perform an action on the confirmed jobs, and return to the list."""
     action, seqs = _ACTIONS[context.path], _decode(context, context.text("ids").split())
+    unchanged: dict[int, list[str]] = {}
+    run = partial(_redrive, unchanged=unchanged) if action.apply is _redrive else action.apply
     with context.source.writable() as backend:
-        count = len(action.apply(backend, seqs))
-    return context.redirect("/jobs", **_filter_params(context), done=action.done, count=count)
+        count = len(run(backend, seqs))
+    result = {"done": action.done, "count": count, "unreopened": unreopened_param(unchanged)}
+    return context.redirect("/jobs", **_filter_params(context), **result)

@@ -6,7 +6,7 @@ import secrets
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from http import HTTPStatus
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from starlette.responses import Response
 
@@ -24,6 +24,11 @@ from embedq.storage.read import browse, jobs as job_queries
 from embedq.storage.read.jobs import JobRecord
 from embedq.web.context import PAGE_SIZE, Context
 from embedq.web.time_axis import time_axis
+
+CLEANUP_TEXT: Final = (
+    "A job that has started receives JobCancelled at its current or next wait, and is cancelled "
+    "when it has compensated. Its unfinished children do the same. This cannot be undone."
+)
 
 
 class JobLink(NamedTuple):
@@ -73,6 +78,8 @@ def job_detail(context: Context) -> Response:
         ),
         timeline=timeline,
         axis=time_axis(timeline.entries),
+        offers_cleanup=history.cleanup is None
+        and bool(history.total or record.state == "running"),
         worker=history.worker,
         failure_workers=failure_workers(record, history),
         arguments={"args": unnamed, "kwargs": named} if unnamed else named,
@@ -128,6 +135,29 @@ def cancel(context: Context) -> Response:
     return context.redirect("/job", id=job_id, done="cancelled" if cancelled else "not-cancelled")
 
 
+def confirm_cleanup(context: Context) -> Response:
+    """Ask before cancelling a job with cleanup."""
+    job_id = context.text("id")
+    record = existing(find_job(context, job_id), job_id)
+    return context.render(
+        "confirm.html",
+        title=f"Cancel {record.name} with cleanup?",
+        text=CLEANUP_TEXT,
+        button="Cancel with cleanup",
+        destructive=True,
+        fields={"id": job_id},
+        back=context.url("/job", id=job_id),
+    )
+
+
+def cancel_with_cleanup(context: Context) -> Response:
+    """Ask a job to compensate. It is cancelled at once if it has nothing to undo."""
+    job_id = context.text("id")
+    with context.source.writable() as backend:
+        is_accepted = backend.admin.job_cancel_with_cleanup(_seq(context, job_id))
+    return context.redirect("/job", id=job_id, done="cleanup" if is_accepted else "not-cancelled")
+
+
 def signal_form(context: Context) -> Response:
     """Ask for a signal's name and value. The default name is the one that the job waits for."""
     return _signal_page(context, None)
@@ -152,8 +182,10 @@ def _signal_page(context: Context, error: EmbedqError | None) -> Response:
     shown, name, text = context.redact.job(record), "", ""
     if error is not None:  # never from a URL, so that a link cannot choose the value
         name, text = context.text("name"), context.text("value")
-    elif record.wait is not None and record.wait.kind == "signal" and shown.wait == record.wait:
-        name = record.wait.name
+    else:  # a signal with a redacted name would never reach the wait
+        names = [each for wait in record.waits for each in wait.awaited_signals]
+        hide = context.redact.for_body(record.body).text
+        name = next((each for each in names if hide(each) == each), "")
     return context.render(
         "job_signal.html",
         HTTPStatus.OK if error is None else HTTPStatus.BAD_REQUEST,
