@@ -64,7 +64,7 @@ class AsyncStepCall(StepCall):
             with self._running:
                 self._reserve()
                 try:
-                    value = await self._aoutcome(args, kwargs)
+                    value = await self._outcome_in_group(args, kwargs)
                 except BaseException as error:
                     self._withdraw()
                     if isinstance(error, asyncio.CancelledError):
@@ -75,6 +75,24 @@ class AsyncStepCall(StepCall):
                     raise
         self._end_section()
         return value
+
+    async def _outcome_in_group(
+        self, args: tuple[object, ...], kwargs: dict[str, object]
+    ) -> object:
+        """Let the task compensate if its TaskGroup cancels it for the job's cancellation."""
+        try:
+            return await self._aoutcome(args, kwargs)
+        except asyncio.CancelledError:
+            if self._running.outer or not self._scheduler.is_cancelled_by_group():
+                raise
+        self._withdraw()
+        self._waits.journal.discard_nested_errors(self._running)
+        raise await self._interrupt()
+
+    async def _interrupt(self) -> BaseException:
+        """Store that the step raises the job's cancellation, and return that at its turn."""
+        await self._astore_error(self._interruption())
+        return await self._scheduler.call(self._cancellation)
 
     async def _aoutcome(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
         scheduler, waits = self._scheduler, self._waits
@@ -98,8 +116,7 @@ class AsyncStepCall(StepCall):
                 is_interrupted = await scheduler.back_off(self._running, self._due)
                 is_interrupted = is_interrupted or await scheduler.call(self._end_backoff)
             if is_interrupted:
-                await self._astore_error(self._interruption())
-                raise await scheduler.call(self._cancellation)
+                raise await self._interrupt()
             if waits.has_history is False and not waits.journal.turns.unsaved:
                 self._start()
             else:

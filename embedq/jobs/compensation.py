@@ -32,6 +32,8 @@ class Compensation:
         self._event: Literal["end", "outcome"] | None = None
         self._remaining: WeakSet[Task[Any]] = WeakSet()
         self._informed: WeakSet[Task[Any]] = WeakSet()
+        #: The remaining tasks that a group has cancelled, because another one ended with it.
+        self.cancelled_by_group: WeakSet[Task[Any]] = WeakSet()
         #: The unfinished tasks that have received the cancellation, or are about to.
         self.tasks: set[Task[Any]] = set()
         #: The first failure of such a task after the job's function has exited.
@@ -51,6 +53,7 @@ class Compensation:
 
     def _inform(self, task: Task[Any]) -> None:
         self._remaining.discard(task)
+        self.cancelled_by_group.discard(task)
         if task not in self._informed:
             self._informed.add(task)
             task.add_done_callback(self._end)
@@ -61,6 +64,7 @@ class Compensation:
             error = task.exception() if task in self.tasks else None
             if error is not None and self._waits.is_cancellation(error):
                 self.is_propagating = True
+                self.cancelled_by_group.update(filter(Task.cancelling, self._remaining))
             elif isinstance(error, Exception) and self.has_job_exited:
                 self.error = self.error or error
         self.tasks.discard(task)

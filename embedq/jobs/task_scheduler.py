@@ -177,6 +177,12 @@ class TaskScheduler:
         """Return whether a new step raises the cancellation that another task has received."""
         return self._compensation.is_due(_current_task()) and self._compensation.includes_steps
 
+    def is_cancelled_by_group(self) -> bool:
+        """Return whether the CancelledError of the current task stands for the job's own."""
+        if self._is_stopped or self._waits.ending or self._waits.delivery.cancelled:
+            return False
+        return _current_task() in self._compensation.cancelled_by_group
+
     async def back_off(self, step: RunningStep, due: int) -> bool:
         """Wait for the next attempt of a step. Return whether a cancellation has ended that."""
         waits, task = self._waits, _current_task()

@@ -55,6 +55,10 @@ class Unscheduled:
         """Return False, because only one step or wait raises the job's cancellation."""
         return False
 
+    def is_cancelled_by_group(self) -> bool:
+        """Return False, because a group does not pass the job's cancellation on."""
+        return False
+
     def expect_cancellation(self) -> None:
         """Do nothing."""
 

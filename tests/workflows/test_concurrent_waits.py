@@ -301,6 +301,34 @@ def test_background_task_does_not_absorb_the_cancellation(app, box, background, 
     assert (handle.status().state, log) == ("cancelled", ["release"])
 
 
+@pytest.mark.parametrize("where", ["task", "body"])
+def test_step_that_a_task_group_interrupts_raises_the_cancellation(app, box, where):
+    log = []
+
+    async def book():
+        log.append("book")
+        await asyncio.to_thread(app.get_job(current_job().id).cancel, cleanup=True)
+        await asyncio.Future()
+
+    async def branch():
+        try:
+            await astep("book", book)
+        except JobCancelled:
+            await asleep("replay", 1)
+            await astep("release", log.append, "release")
+            raise
+
+    @app.job
+    async def job():
+        async with asyncio.TaskGroup() as group:
+            group.create_task(await_for("stop"))
+            group.create_task(branch()) if where == "task" else await branch()
+
+    handle = job.enqueue()
+    box.advance(100)
+    assert (handle.status().state, log) == ("cancelled", ["book", "release"])
+
+
 @pytest.mark.parametrize("combine", ["gather", "group"])
 @pytest.mark.parametrize("wait", ["signal", "sleep", "backoff", "task"])
 def test_every_compensating_branch_finishes(app, box, combine, wait):
