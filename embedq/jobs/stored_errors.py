@@ -1,47 +1,66 @@
 """Store an exception as JSON, and build an equivalent one in a later run of the job.
 
-No stored text is executed, and no `__init__` is called. A class is looked up among those that are
-loaded, and its module is imported only if the application has imported the package.
+The replayed error equals the original in everything that the job reads, or the replay is refused.
+
+No stored text is executed, and no `__init__` of the application is called. A class is looked up
+among those that are loaded, and its module is imported only if the application has imported the
+package.
 """
 
 from __future__ import annotations
 
+import base64
 import importlib
-import math
+import importlib.util
+import io
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import date, datetime, timedelta
-from decimal import Decimal
 from enum import Enum
-from itertools import islice
-from typing import Any, Final, NoReturn, TypeVar, cast
-from uuid import UUID
+from functools import partial
+from itertools import islice, product
+from typing import Any, Final, NoReturn, TypeVar
 
 import msgspec
 
-from embedq.jobs.stored_objects import (
-    StoredHeaders,
+from embedq.broker.redaction import HIDDEN
+from embedq.jobs.error_encoder import CONVERTED, UNSUPPORTED, Encoder
+from embedq.jobs.omitted import (
+    CREDENTIAL,
+    SUBSTITUTE,
+    Arguments,
+    NotStoredError,
+    Omitted,
+    OmittedError,
+    OmittedStream,
+    Refusal,
+    StoredMapping,
     StoredObject,
-    attributes_of,
-    object_fields,
-    public_headers,
+    inspecting,
+    refusal,
+    substitute_class,
+    text_method,
+)
+from embedq.jobs.stored_objects import (
+    CONVERTERS,
+    inherits,
+    is_record,
+    is_slot,
+    new_record,
+    set_attributes,
+    short_name,
 )
 
 T = TypeVar("T")
 
-_TEXT_CHARS: Final = 4096
-_ITEMS: Final = 100
-_DEPTH: Final = 6
-#: The characters of an error, where each value counts as 16 more. Later values become None.
-_TOTAL_CHARS: Final = 1 << 16
+#: Version 0.4.0 cut texts and containers at these lengths, without recording that it had.
+_RELEASED_CHARS, _RELEASED_ITEMS = 4096, 100
+_LOCAL_CLASSES: Final = 100
+#: `Py_TPFLAGS_BASETYPE`
+_ALLOWS_SUBCLASSES: Final = 1 << 10
 _MAIN: Final = frozenset({"__main__", "__mp_main__"})
-#: Marks the classes that this module creates.
-_SUBSTITUTE: Final = "_embedq_substitute"
-_CONVERTED: Final[dict[str, type]] = {
-    cls.__name__: cls for cls in (datetime, date, timedelta, Decimal, UUID)
-}
 _PARSERS: Final[dict[str, Callable[[str], object]]] = {
+    "base64": base64.b64decode,
     "bytes": lambda text: text.encode("latin-1"),
     "int": lambda text: int(text, 16),
     "float": float,
@@ -49,11 +68,22 @@ _PARSERS: Final[dict[str, Callable[[str], object]]] = {
 _CONTAINERS: Final[dict[str, Callable[[Any], object]]] = {
     cls.__name__: cls for cls in (list, tuple, set, frozenset, dict)
 }
+_CUT: Final = "was cut or redacted by version 0.4.0"
+_Json = dict[str, Any]
+
+
+class _MissingClassError(NotStoredError):
+    def __init__(self, module: str, name: str) -> None:
+        super().__init__(f"has the class {module}.{name}, which is not defined")
+        self.name = f"{module}.{name}"
 
 
 def encode_error(error: BaseException) -> bytes:
-    """Return the class, message, arguments, attributes and cause of an exception as JSON."""
-    return msgspec.json.encode(_Encoder().error(error, 0))
+    """Return an exception as JSON. It waits a few seconds at most for the body of an HTTPError."""
+    with inspecting():
+        data = Encoder().encode(error)
+    # A host of version 0.4.0 redacts what it stores, which changes this number.
+    return b'%b,"markers":%d}' % (data[:-1], data.count(HIDDEN.encode()))
 
 
 def decode_error(data: bytes, refuse: Callable[[str], NoReturn]) -> BaseException:
@@ -61,173 +91,385 @@ def decode_error(data: bytes, refuse: Callable[[str], NoReturn]) -> BaseExceptio
 
     `refuse` is called with the reason, now or when the job reads a part that was not stored.
     """
-    stored = msgspec.json.decode(data)
-    module, name = stored["class"][0]
-    if not _classes(BaseException, module, name) and module in sys.modules and "<" not in name:
-        refuse(
-            f"its class {module}.{name} is not defined; keep that name as an alias of the class"
-        )
-    return _error(stored)  # type: ignore[no-any-return]
 
+    def is_unimported(module: str) -> bool:
+        """Return whether a package is installed, but only the step itself imports it."""
+        package = module.partition(".")[0]
+        return package not in sys.modules and importlib.util.find_spec(package) is not None
 
-class _Encoder:
-    """Converts values to JSON. A value that JSON lacks becomes an object that names its type."""
-
-    def __init__(self) -> None:
-        self._remaining = _TOTAL_CHARS
-
-    def error(self, error: BaseException, depth: int) -> dict[str, object]:
-        classes = [cls for cls in type(error).__mro__ if issubclass(cls, BaseException)]
-        stored: dict[str, object] = {
-            "class": [_name(cls) for cls in classes if _SUBSTITUTE not in vars(cls)],
-            "text": self._text(_safe_str(error)),
-        }
-        if isinstance(error, BaseExceptionGroup):
-            members = error.exceptions[:_ITEMS] if depth < _DEPTH else [Exception()]
-            stored["members"] = [self.error(each, depth + 1) for each in members]
-            stored["args"] = [self._text(error.message)]
-        else:
-            stored["args"] = [self.value(each, depth + 1) for each in error.args[:_ITEMS]]
-        if _is_pydantic_error(type(error)):
-            details = error.errors(include_url=False)  # type: ignore[attr-defined]
-            stored["pydantic"] = self.value([getattr(error, "title", ""), details], 0)
-        attributes = islice(attributes_of(error), _ITEMS)
-        stored["attributes"] = {name: self.value(value, depth + 1) for name, value in attributes}
-        stored["cause"] = self.value(error.__cause__, depth + 1)
-        return stored
-
-    def value(self, value: object, depth: int) -> object:
-        self._remaining -= 16
-        if depth <= _DEPTH and self._remaining > 0:
-            with suppress(Exception):  # the application's classes can override anything
-                return self._convert(value, depth)
-        return None
-
-    def _convert(self, value: Any, depth: int) -> object:  # noqa: ANN401, C901, PLR0911
-        if isinstance(value, Enum):
-            plain = self.value(value.value, depth + 1)
-            return {"class": [_name(type(value))], "enum": plain}
-        if value is None or isinstance(value, bool):
-            return value
-        if isinstance(value, int):
-            return int(value) if value.bit_length() < 64 else {"int": hex(value)}  # noqa: PLR2004
-        if isinstance(value, float):
-            return float(value) if math.isfinite(value) else {"float": repr(float(value))}
-        if isinstance(value, str):
-            return self._text(value)
-        if isinstance(value, bytes | bytearray):
-            return {"bytes": self._text(value[:_TEXT_CHARS].decode("latin-1"))}
-        if isinstance(value, BaseException):
-            return self.error(value, depth)
-        for name, cls in _CONVERTED.items():
-            if isinstance(value, cls):
-                return {name: msgspec.to_builtins(value)}
-        for name, container in _CONTAINERS.items():
-            if isinstance(value, container):  # type: ignore[arg-type]
-                items = islice(value.items() if name == "dict" else value, _ITEMS)
-                return {name: [self.value(each, depth + (name != "dict")) for each in items]}
-        if callable(getattr(value, "items", None)):
-            pairs = islice(public_headers(value), _ITEMS)
-            return {"headers": [self.value(each, depth) for each in pairs]}
-        fields = islice(object_fields(value), _ITEMS)
-        return {"object": {name: self.value(each, depth + 1) for name, each in fields}}
-
-    def _text(self, text: str) -> str:
-        self._remaining -= min(len(text), _TEXT_CHARS)
-        return text[:_TEXT_CHARS].encode("utf-8", "backslashreplace").decode()
-
-
-def _name(cls: type) -> tuple[str, str]:
-    return str(cls.__module__), cls.__qualname__
-
-
-def _safe_str(error: BaseException) -> str:
-    with suppress(Exception):
-        return str(error)
-    return ""
-
-
-def _value(stored: Any) -> object:  # noqa: ANN401
-    if not isinstance(stored, dict):
-        return stored
-    with suppress(Exception):  # for example, a redaction has changed a number
-        return _typed_value(stored)
-    return None
-
-
-def _typed_value(stored: dict[str, Any]) -> object:  # noqa: PLR0911
-    if "enum" in stored:
-        plain = _value(stored["enum"])
-        return next((cls(plain) for cls in _classes(Enum, *stored["class"][0])), plain)
-    if "class" in stored:
-        return _error(stored)
-    ((kind, content),) = stored.items()
-    if kind in _CONTAINERS:
-        return _CONTAINERS[kind](map(_value, content))
-    if kind in _CONVERTED:
-        return msgspec.convert(content, _CONVERTED[kind])
-    if kind == "headers":
-        return StoredHeaders(map(_value, content))  # type: ignore[arg-type]
-    if kind == "object":
-        return StoredObject({name: _value(each) for name, each in content.items()})
-    return _PARSERS[kind](content)
-
-
-def _is_pydantic_error(cls: type) -> bool:
-    return any(each.__module__.startswith("pydantic_core") for each in cls.__mro__) and hasattr(
-        cls, "from_exception_data"
-    )
-
-
-def _error(stored: dict[str, Any]) -> Any:  # noqa: ANN401
-    """Build the exception with its own class, or else with its nearest base class."""
-    for module, name in stored["class"]:
-        classes = _classes(BaseException, module, name)
-        # Each call of a function creates its local classes again. Any of them may be the one that
-        # the job catches.
-        for bases in (tuple(classes), tuple(classes[:1])) if classes else ():
-            with suppress(Exception):
-                return _with_message(bases, stored)
-    return Exception(stored["text"])
-
-
-def _with_message(bases: tuple[type[BaseException], ...], stored: dict[str, Any]) -> BaseException:
-    """Return an instance of `bases`, or of a subclass if its message would be another."""
-    text, error = stored["text"], _instance(bases[0], stored)
-    if len(bases) == 1 and _safe_str(error) == text:
-        return error
-    module, name = _name(bases[0])
-    namespace = {"__module__": module, "__qualname__": name, "__str__": lambda _: text}
+    stored = msgspec.json.decode(data, type=dict)
+    is_redacted = data.count(HIDDEN.encode()) != stored.get("markers", 0)
     try:
-        return _instance(type(bases[0].__name__, bases, {**namespace, _SUBSTITUTE: True}), stored)
-    except TypeError:  # the class cannot have subclasses
-        return error
+        with inspecting():
+            return _Decoder(stored, refuse, is_unimported, is_redacted=is_redacted).decode()
+    except _MissingClassError as missing:
+        reason = (
+            f"its class {missing.name} is not defined; keep that name as an alias of the class, "
+            "or define the class before the job calls the step"
+        )
+    except NotStoredError as failure:
+        reason = f"it {failure}; catch it inside the step, and raise a simpler exception"
+    except (ValueError, LookupError, TypeError):
+        raise
+    except Exception as failure:  # noqa: BLE001  # the application's classes can raise anything
+        reason = f"creating it raised {type(failure).__name__}; restore its earlier class"
+    return refuse(reason)
 
 
-def _instance(cls: Any, stored: dict[str, Any]) -> BaseException:  # noqa: ANN401
-    args = tuple(map(_value, stored["args"]))
-    if issubclass(cls, BaseExceptionGroup):
-        members = [_error(each) for each in stored["members"]]
-        error = BaseExceptionGroup.__new__(cls, str(args[0]), members)
-        args = (*args, members)
-    elif _is_pydantic_error(cls):  # it has no other constructor
-        title, details = cast("Any", _value(stored["pydantic"]))
-        custom = importlib.import_module("pydantic_core").PydanticCustomError
-        lines = [
-            each | {"type": custom(each["type"], each["msg"], each.get("ctx"))} for each in details
-        ]
-        error = cls.from_exception_data(title, lines)
-    else:
-        builtin = next(base for base in cls.__mro__ if base.__module__ == "builtins")
+class _Decoder:
+    """Decodes one exception. A `path` is the expression with which the job reads a value."""
+
+    def __init__(
+        self,
+        root: _Json,
+        refuse: Refusal,
+        is_unimported: Callable[[str], bool],
+        *,
+        is_redacted: bool,
+    ) -> None:
+        self._root, self._refuse, self._is_unimported = root, refuse, is_unimported
+        self._is_redacted, self._is_released = is_redacted, "markers" not in root
+        #: The values that have a number. None means that one is being built.
+        self._built: dict[int, Any] = {}
+        #: The numbers that were requested again, and those of errors that need a substitute class.
+        self._reused: set[int] = set()
+        self._substituted: set[int] = set()
+        self._definitions: dict[int, _Json] = {}
+        self._unlinked: list[tuple[BaseException, _Json, str]] = []
+        self._found: dict[tuple[type, str, str], list[Any]] = {}
+
+    def decode(self) -> BaseException:
+        if "refused" in self._root:
+            raise NotStoredError(self._root["refused"])
+        if "class" not in self._root or "enum" in self._root:
+            raise ValueError("the stored data is not an exception")
+        root = self._value(self._root, "error")
+        # Causes are set last, because they can refer to any error.
+        while self._unlinked:
+            error, stored, path = self._unlinked.pop()
+            for key in ("cause", "context"):
+                link = self._part(stored.get(key), f"{path}.__{key}__")
+                if type(link) is Omitted:
+                    link = OmittedError(link._embedq_refuse)  # noqa: SLF001
+                vars(BaseException)[f"__{key}__"].__set__(error, link)
+            is_suppressed = stored.get("suppress_context", False)
+            vars(BaseException)["__suppress_context__"].__set__(error, is_suppressed)
+        return root  # type: ignore[no-any-return]
+
+    def _classes(self, root: type[T], name: list[str]) -> list[type[T]]:
+        if (key := (root, name[0], name[1])) not in self._found:
+            self._found[key] = _classes(*key)
+        return self._found[key]
+
+    # Values
+
+    def _omitted(self, path: str, reason: str) -> Omitted:
+        return Omitted(refusal(self._refuse, path, reason))
+
+    def _part(self, stored: object, path: str) -> Any:  # noqa: ANN401
+        """Return a value that is restored either whole or not at all."""
         try:
-            error = builtin.__new__(cls)
-        except TypeError:  # a class of an extension module
-            error = cls.__new__(cls)
-    fields = {"args": args, "__cause__": _value(stored["cause"])}
-    for name, value in (fields | {k: _value(v) for k, v in stored["attributes"].items()}).items():
+            return self._value(stored, path)
+        except NotStoredError as failure:
+            return self._omitted(path, str(failure))
+        except Exception:  # noqa: BLE001  # the application's classes can raise anything
+            return self._omitted(path, "cannot be rebuilt from the stored data")
+
+    def _fields(self, fields: _Json, stored: _Json, path: str) -> _Json:
+        omitted = dict.fromkeys(stored.get("names", ()), UNSUPPORTED) | stored.get("omitted", {})
+        return {name: self._part(each, f"{path}.{name}") for name, each in fields.items()} | {
+            name: self._omitted(f"{path}.{name}", reason) for name, reason in omitted.items()
+        }
+
+    def _check_whole(self, content: object) -> None:
+        if isinstance(content, str):
+            is_cut = self._is_released and len(content) >= _RELEASED_CHARS
+            if is_cut or (self._is_redacted and HIDDEN in content):
+                raise NotStoredError(_CUT)
+        elif isinstance(content, list) and self._is_released and len(content) == _RELEASED_ITEMS:
+            raise NotStoredError(_CUT)
+
+    def _value(self, stored: Any, path: str) -> Any:  # noqa: ANN401
+        if isinstance(stored, list):
+            return [self._value(each, path) for each in stored]
+        if not isinstance(stored, dict):
+            self._check_whole(stored)
+            return stored
+        if "ref" in stored:
+            stored = self._definition(stored["ref"])
+        if "class" not in stored:
+            return self._plain(stored, path)
+        build = self._typed if "enum" in stored else self._error
+        if (number := stored.get("id")) is None:
+            return build(stored, path)
+        if number in self._built:
+            self._reused.add(number)
+        else:
+            self._built[number] = None
+            try:
+                self._built[number] = build(stored, path)
+            except Exception:
+                while self._built.popitem()[0] != number:  # later values may refer to this one
+                    pass
+                raise
+        if self._built[number] is None:
+            raise NotStoredError("contains itself")
+        return self._built[number]
+
+    def _definition(self, number: int) -> _Json:
+        remaining: list[object] = [] if self._definitions else [self._root]
+        while remaining:
+            if isinstance(each := remaining.pop(), list):
+                remaining += each
+            elif isinstance(each, dict):
+                if isinstance(each.get("class"), list) and isinstance(each.get("id"), int):
+                    self._definitions[each["id"]] = each
+                for key, item in each.items():  # the keys of attributes are not those of values
+                    is_fields = key in {"attributes", "object"} and isinstance(item, dict)
+                    remaining += item.values() if is_fields else [item] * (key != "replayed")
+        return self._definitions[number]
+
+    def _plain(self, stored: _Json, path: str) -> object:
+        ((kind, content),) = stored.items()
+        self._check_whole(content)
+        if kind in _CONTAINERS:
+            return _CONTAINERS[kind](self._value(content, path))
+        if kind in CONVERTED:
+            return msgspec.convert(content, CONVERTED[kind])
+        if kind == "omitted":
+            return self._omitted(path, content)
+        if kind == "headers":
+            return self._mapping(stored, content, None, path)
+        if kind == "object":
+            return self._object(stored, self._fields(content, {}, path), None, path)
+        return _PARSERS[kind](content)
+
+    def _typed(self, stored: _Json, path: str) -> object:  # noqa: C901, PLR0911
+        kind, plain = stored.get("kind", "enum"), stored["enum"]
+        if kind == "shared":
+            return self._value(plain, path)
+        if kind == "text":
+            return (
+                self._value(stored["data"], path).encode("latin-1").decode(errors="surrogatepass")
+            )
+        if kind == "replayed":  # it has the numbers of the error that first contained it
+            root = stored["replayed"] | {"markers": 0} if "kind" in stored["replayed"] else {}
+            inner = _Decoder(root, self._refuse, self._is_unimported, is_redacted=True)
+            return inner._value(stored["replayed"], path)
+        classes = self._classes(Enum if kind == "enum" else object, stored["class"][0])
+        cls: Any = classes[0] if classes else None
+        if kind == "mapping":
+            return self._mapping(stored, plain["headers"], cls, path)
+        if kind == "object" or (kind == "record" and cls is None):
+            return self._object(stored, self._fields(plain["object"], stored, path), cls, path)
+        if cls is None and isinstance(plain, dict) and "headers" in plain:
+            return self._mapping(stored, plain["headers"], None, path)
+        if cls is None:
+            raise _MissingClassError(*stored["class"][0])
+        if kind == "class":
+            return cls
+        if kind == "enum":
+            return cls(self._value(plain, path))
+        if kind == "converted":
+            return CONVERTERS[short_name(cls)].from_data(cls, self._value(stored["data"], path))
+        return self._record(stored, cls, path)
+
+    # Objects
+
+    def _object(self, stored: _Json, fields: _Json, cls: type | None, path: str) -> object:
+        return StoredObject(refusal(self._refuse, path, "was not stored"), stored, cls, fields)
+
+    def _mapping(self, stored: _Json, pairs: list[Any], cls: type | None, path: str) -> object:
+        items = self._value(pairs, path)
+        if keys := self._value(stored.get("keys"), path):  # some values were omitted
+            reason = "is not stored because it can contain credentials"
+            hidden = [key for key in keys if CREDENTIAL.search(str(key))]
+            items += [(key, self._omitted(f"{path}[{key!r}]", reason)) for key in hidden]
+            positions = {key: position for position, key in enumerate(keys)}
+            items.sort(key=lambda pair: positions.get(pair[0], 0))
+        return StoredMapping(refusal(self._refuse, path, "was not stored"), stored, cls, items)
+
+    def _record(self, stored: _Json, cls: type, path: str) -> object:
+        if not is_record(cls):
+            raise NotStoredError(UNSUPPORTED)
+        if stored["kind"] == "subclass":
+            content, fields = self._value(stored["enum"], path), stored["attributes"]
+        else:
+            content, fields = None, stored["enum"]["object"]
+        skipped = stored.get("properties", ())
+        fields = {k: v for k, v in self._fields(fields, stored, path).items() if k not in skipped}
+        if inherits(cls, "http.HTTPResponse") and (body := fields["fp"]) is not None:
+            is_stored = type(body) is bytes
+            fields["fp"] = (
+                io.BufferedReader(io.BytesIO(body)) if is_stored else OmittedStream(body)
+            )
+        omitted: _Json = {name: each for name, each in fields.items() if type(each) is Omitted}
+        if omitted:
+            cls = substitute_class((cls,), omitted, {})
+        record = new_record(cls, content, fields)
+        if set_attributes(record, fields):
+            raise NotStoredError(UNSUPPORTED)
+        return record
+
+    # Errors
+
+    def _error(self, stored: _Json, path: str) -> BaseException:
+        classes, namespace = self._error_classes(stored["class"], path)
+        number, built = stored.get("id"), len(self._built)
+        is_simple = "members" not in stored and "pydantic" not in stored
+        if number is None or not is_simple or number in self._substituted:
+            return self._build_error(classes, namespace, stored, path, None)
+        # An attribute can refer to the error itself, as in Django's ValidationError.
+        self._built[number] = early = _new_error(classes[0])
+        self._reused.discard(number)
+        error = self._build_error(classes, namespace, stored, path, early)
+        if error is early or number not in self._reused:
+            return error
+        # Such an attribute has the wrong instance now, so it is omitted.
+        while len(self._built) > built:
+            self._built.popitem()
+        self._built[number] = None
+        self._substituted.add(number)
+        return self._error(stored, path)
+
+    def _build_error(
+        self, classes: list[Any], namespace: _Json, stored: _Json, path: str, error: object
+    ) -> BaseException:
+        """Return `error` or a new instance, or a substitute if its own class would differ."""
+        fields = self._fields(stored["attributes"], stored, path)
+        text = self._part(stored.get("exact_text", stored["text"]), f"str({path})")
+        if fields.pop("__str__", None) is not None:
+            text = self._omitted(f"str({path})", stored["omitted"]["__str__"])
+        listed = enumerate(stored["group_args" if "group_args" in stored else "args"])
+        args = tuple(self._part(each, f"{path}.args[{index}]") for index, each in listed)
+        overrides: _Json = {name: each for name, each in fields.items() if type(each) is Omitted}
+        # C code may assume the type of a slot, so a placeholder is never put into one.
+        slots = {name for name in overrides if is_slot(classes[0], name)}
+        attributes = {name: each for name, each in fields.items() if name not in slots}
+        create: Callable[[Any], Any] = _new_error
+        methods = _methods(text, stored["text"], overrides)
+        if issubclass(classes[0], BaseExceptionGroup):
+            # `except*` reads the class of every member, so none can be omitted.
+            self._check_whole(stored["members"])
+            listed = enumerate(stored["members"])
+            members = [self._value(each, f"{path}.exceptions[{index}]") for index, each in listed]
+            message = self._value(stored["args"][0], path)
+            args = args if "group_args" in stored else (message, members)
+            create = lambda cls: BaseExceptionGroup.__new__(cls, message, members)  # noqa: E731
+        elif "pydantic" in stored and hasattr(classes[0], "from_exception_data"):
+            if type(details := self._part(stored["pydantic"], f"{path}.errors()")) is Omitted:
+                overrides |= dict.fromkeys(("errors", "json", "error_count"), details)
+                details = [fields.get("title", ""), []]
+            create = partial(_new_validation_error, classes[0], details, stored["text"])
+            methods["__repr__"] = methods["__str__"]
+            # The message lacks its links then, and pydantic 2.9 does not allow a substitute.
+            if self._is_released and not classes[0].__flags__ & _ALLOWS_SUBCLASSES:
+                text = str(create(classes[0]))
+        if any(type(each) is Omitted for each in args):
+            overrides["args"] = Arguments(args)
+        found: Any = create(classes[0]) if error is None else error
+        overrides |= _initialize(found, args, attributes)
+        if overrides or namespace or len(classes) > 1 or not _has_text(found, text):
+            found = create(_substitute(classes, overrides, namespace | methods))
+            _initialize(found, args, attributes)
+        if inherits(classes[0], "urllib.HTTPError") and "file" in fields:
+            _attach_file(found, fields["file"])
+        self._unlinked.append((found, stored, path))
+        return found  # type: ignore[no-any-return]
+
+    def _error_classes(self, names: list[list[str]], path: str) -> tuple[list[Any], _Json]:
+        """Return the classes with an error's name, or its bases and a substitute's members."""
+        if classes := self._classes(BaseException, names[0]):
+            return classes, {}
+        module, name = names[0]
+        if not self._is_unimported(module):
+            raise _MissingClassError(module, name)
+        # No `except` clause of the job can name a class of that package.
+        bases: list[Any] = []
+        for each in names[1:]:
+            for cls in self._classes(BaseException, each)[:1]:
+                bases += [] if any(issubclass(base, cls) for base in bases) else [cls]
+        refuse = refusal(self._refuse, path, f"needs the module {module} to be imported")
+
+        def missing_attribute(error: object, attribute: str) -> object:
+            if attribute.startswith("__"):
+                return object.__getattribute__(error, attribute)
+            return refuse(f".{attribute}")
+
+        def current_class(error: object) -> type:  # the job can import it in its `except` block
+            return next(iter(_classes(BaseException, module, name)), type(error))
+
+        members = {"__getattr__": missing_attribute, "__class__": property(current_class)}
+        return bases, {"__module__": module, "__qualname__": name, **members}
+
+
+def _new_error(cls: Any) -> Any:  # noqa: ANN401
+    builtin = next(base for base in cls.__mro__ if base.__module__ == "builtins")
+    try:
+        return builtin.__new__(cls)
+    except TypeError:  # a class of an extension module
+        return cls.__new__(cls)
+
+
+def _new_validation_error(base: Any, content: list[Any], text: str, cls: Any) -> Any:  # noqa: ANN401
+    """Create an error of pydantic, which has no other constructor and hides its options."""
+    title, details = content
+    custom = importlib.import_module("pydantic_core").PydanticCustomError
+    lines = [
+        each
+        if "url" in each
+        else each | {"type": custom(each["type"], each["msg"], each.get("ctx"))}
+        for each in details
+    ]
+    candidates = []
+    for input_type, is_hidden in product(("python", "json"), (False, True)):
+        error = cls.from_exception_data(title, lines, input_type, is_hidden)
+        if [each["msg"] for each in base.errors(error)] == [each["msg"] for each in details]:
+            if _has_text(error, text):
+                return error
+            candidates.append(error)
+    if not candidates:
+        raise NotStoredError("has messages that this version of pydantic does not produce")
+    return candidates[0]
+
+
+def _initialize(error: BaseException, args: tuple[object, ...], attributes: _Json) -> _Json:
+    """Set the arguments and attributes of an error, and return the attributes that it rejects."""
+    vars(BaseException)["args"].__set__(error, args)
+    return set_attributes(error, attributes)
+
+
+def _has_text(error: BaseException, text: object) -> bool:
+    with suppress(Exception):
+        return str(error) == text
+    return False
+
+
+def _methods(text: Any, start: str, overrides: _Json) -> _Json:  # noqa: ANN401
+    """Return the methods of a substitute class. `start` is displayed if `text` was omitted."""
+    methods: _Json = {"__str__": lambda _: text}
+    if type(text) is Omitted:
+        methods["__str__"] = text_method(text, start)
+    if "__notes__" in overrides:  # adding a note would read the others
+        methods["add_note"] = lambda *_: None
+    return methods
+
+
+def _substitute(classes: list[Any], overrides: _Json, namespace: _Json) -> Any:  # noqa: ANN401
+    # Each call of a function creates its local classes again. Any of them may be the one that the
+    # job catches.
+    for bases in (classes, classes[:1]):
         with suppress(Exception):
-            object.__setattr__(error, name, value)  # also for a frozen dataclass
-    return error  # type: ignore[no-any-return]
+            return substitute_class(tuple(bases), overrides, namespace)
+    raise NotStoredError("was not stored completely, and its class does not allow subclasses")
+
+
+def _attach_file(error: Any, file: Any) -> None:  # noqa: ANN401
+    """Make an HTTPError of urllib read and close `file`."""
+    from urllib.response import addbase  # noqa: PLC0415  # slow to import
+
+    stream: Any = OmittedStream(file) if issubclass(type(file), Omitted) else file
+    addbase.__init__(error, stream)
 
 
 def _classes(root: type[T], module: str, name: str) -> list[type[T]]:
@@ -247,6 +489,6 @@ def _classes(root: type[T], module: str, name: str) -> list[type[T]]:
         remaining += type.__subclasses__(cls := remaining.pop())
         # A script has another module name in a worker process, and when it is imported.
         is_in_module = cls.__module__ == module or not _MAIN.isdisjoint((module, cls.__module__))
-        if cls.__qualname__ == name and is_in_module and _SUBSTITUTE not in vars(cls):
+        if cls.__qualname__ == name and is_in_module and SUBSTITUTE not in vars(cls):
             classes[cls] = None
-    return list(islice(classes, _ITEMS))
+    return list(islice(classes, _LOCAL_CLASSES))

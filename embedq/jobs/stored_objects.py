@@ -1,104 +1,219 @@
-"""What a stored error keeps of the objects that it refers to, such as an HTTP response."""
+"""Which objects a stored error can rebuild, and how their state is read and written.
+
+Only classes that hold data are rebuilt. An instance of any other class could own a resource.
+"""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator
+import io
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import is_dataclass
-from datetime import date, timedelta
-from decimal import Decimal
-from enum import Enum
-from functools import partial
-from types import MemberDescriptorType, NoneType
-from typing import Any, Final, NoReturn
-from uuid import UUID
+from datetime import datetime, time, timezone
+from types import GetSetDescriptorType, MemberDescriptorType, SimpleNamespace
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
-_SCALARS: Final = (str, bytes, int, float, Enum, NoneType, date, timedelta, Decimal, UUID)
+from embedq.jobs.omitted import SUBSTITUTE
+
+#: The classes whose subclasses are stored as their content and their attributes.
+_MUTABLE: Final = (OrderedDict, defaultdict, dict, list, set)
+_IMMUTABLE: Final = (str, bytes, int, float, tuple, frozenset)
+_RESPONSES: Final = frozenset({"requests.Response", "httpx.Response"})
+_REQUESTS: Final = frozenset({"requests.PreparedRequest", "requests.Request", "httpx.Request"})
 #: The properties of HTTP responses that `except` blocks commonly read. They perform no I/O.
 _RESPONSE_FIELDS: Final = ("headers", "ok", "reason_phrase", "is_client_error", "is_server_error")
-_CREDENTIAL: Final = re.compile("authorization|cookie|key|token|secret|password", re.IGNORECASE)
+_NOT_STATE: Final = frozenset({"__dict__", "__weakref__"})
 
 
-class StoredObject:
-    """The data of an object, as attributes."""
+class Converter(NamedTuple):
+    """Converts a value to plain data, and the class and that data back to the value."""
 
-    def __init__(self, fields: dict[str, object]) -> None:
-        if isinstance(body := fields.get("content"), bytes):
-            self.text, self.json = (
-                body.decode(errors="replace"),
-                partial(msgspec.json.decode, body),
-            )
-        vars(self).update(fields)
+    to_data: Callable[[Any], object]
+    from_data: Callable[[Any, Any], object] = lambda cls, data: cls(data)
 
-    def __getattr__(self, name: str) -> NoReturn:
-        raise AttributeError(
-            f"{name!r} is not available, because this object belongs to the stored error of a "
-            "step; read the value inside the step, and raise an exception that contains it"
+
+def short_name(cls: type) -> str:
+    """Return the package and name of a class, which do not change when a library moves it."""
+    return f"{str(cls.__module__).partition('.')[0].lstrip('_')}.{cls.__qualname__}"
+
+
+def inherits(cls: type, *names: str) -> bool:
+    """Return whether a class has a base with one of the short names. This imports nothing."""
+    return any(short_name(each) in names for each in cls.__mro__)
+
+
+def _time_data(value: datetime | time) -> object:
+    if value.tzinfo is None or type(value.tzinfo) is timezone:
+        return [value.isoformat(), value.fold, None]
+    return [value.replace(tzinfo=None).isoformat(), value.fold, value.tzinfo.key]  # type: ignore[attr-defined]
+
+
+def _time(cls: Any, data: list[Any]) -> object:  # noqa: ANN401
+    from zoneinfo import ZoneInfo  # noqa: PLC0415  # slow to import
+
+    value = cls.fromisoformat(data[0]).replace(fold=data[1])
+    return value if data[2] is None else value.replace(tzinfo=ZoneInfo(data[2]))
+
+
+def _message_data(message: Any) -> object:  # noqa: ANN401
+    return [list(map(list, message.raw_items())), message.get_payload()]
+
+
+def _message(cls: Any, data: list[Any]) -> object:  # noqa: ANN401
+    message = cls()
+    for name, value in data[0]:
+        message.set_raw(name, value)
+    message.set_payload(data[1])
+    return message
+
+
+def _buffer(cls: type[io.BytesIO], data: list[Any] | None) -> object:
+    buffer = cls(data[0] if data else b"")
+    if data:
+        buffer.seek(data[1])
+    else:
+        buffer.close()
+    return buffer
+
+
+_PATHS: Final = ("PosixPath", "WindowsPath", "PurePosixPath", "PureWindowsPath")
+_ADDRESSES: Final = ("IPv4Address", "IPv6Address", "IPv4Network", "IPv6Network")
+CONVERTERS: Final[dict[str, Converter]] = {
+    **{f"pathlib.{name}": Converter(str) for name in _PATHS},
+    **{f"ipaddress.{name}": Converter(str) for name in _ADDRESSES},
+    "builtins.bytearray": Converter(bytes),
+    "builtins.complex": Converter(repr),
+    "builtins.range": Converter(lambda v: [v.start, v.stop, v.step], lambda _, d: range(*d)),
+    "collections.deque": Converter(lambda v: [list(v), v.maxlen], lambda _, d: deque(*d)),
+    "datetime.datetime": Converter(_time_data, _time),
+    "datetime.time": Converter(_time_data, _time),
+    "email.Message": Converter(_message_data, _message),
+    "fractions.Fraction": Converter(str),
+    "http.HTTPMessage": Converter(_message_data, _message),
+    "httpx.Headers": Converter(lambda headers: headers.raw),
+    "httpx.URL": Converter(str),
+    "io.BytesIO": Converter(lambda v: None if v.closed else [v.getvalue(), v.tell()], _buffer),
+    "requests.CaseInsensitiveDict": Converter(dict),
+}
+
+
+def builtin_base(cls: type) -> Any:  # noqa: ANN401
+    """Return the built-in scalar or container that a class extends, or None."""
+    return next((each for each in (*_MUTABLE, *_IMMUTABLE) if issubclass(cls, each)), None)
+
+
+def is_http_message(cls: type) -> bool:
+    """Return whether a class is a request or response of requests, httpx or `http.client`."""
+    return inherits(cls, *_REQUESTS, *_RESPONSES) or short_name(cls) == "http.HTTPResponse"
+
+
+def is_record(cls: type) -> bool:
+    """Return whether the instances of a class are rebuilt from their attributes."""
+    is_data = (
+        is_dataclass(cls)
+        or hasattr(cls, "__attrs_attrs__")
+        or issubclass(cls, SimpleNamespace | msgspec.Struct)
+        or inherits(cls, "pydantic.BaseModel")
+        or builtin_base(cls) is not None
+    )
+    return (is_data and not hasattr(cls, "__del__")) or is_http_message(cls)
+
+
+def original_class(value: object) -> type:
+    """Return the class of a value, or the class that it had before it was replayed."""
+    return next(cls for cls in type(value).__mro__ if SUBSTITUTE not in vars(cls))
+
+
+def _slots(cls: type) -> dict[str, Any]:
+    """Return the descriptors of the state that is not in `__dict__`, such as `OSError.errno`."""
+    has_getters = issubclass(cls, BaseException)
+    return {
+        name: member
+        for base in reversed(cls.__mro__)
+        if base not in (object, BaseException, BaseExceptionGroup)
+        for name, member in vars(base).items()
+        if name not in _NOT_STATE
+        and (
+            type(member) is MemberDescriptorType
+            or (has_getters and type(member) is GetSetDescriptorType)
         )
-
-    def __eq__(self, other: object) -> bool:
-        return vars(self) == getattr(other, "__dict__", None)
-
-    __hash__ = object.__hash__
-
-    def __repr__(self) -> str:
-        return f"StoredObject({vars(self)})"
+    }
 
 
-class StoredHeaders(dict[Any, Any]):
-    """The items of a mapping that is not a dict. As with HTTP headers, keys ignore case."""
-
-    def _key(self, key: object) -> object:
-        return next((each for each in self if str(each).lower() == str(key).lower()), key)
-
-    def __getitem__(self, key: object) -> object:
-        return super().__getitem__(self._key(key))
-
-    def __contains__(self, key: object) -> bool:
-        return super().__contains__(self._key(key))
-
-    def get(self, key: object, default: object = None) -> object:
-        """Return the value for `key`, or `default`."""
-        return super().get(self._key(key), default)
-
-
-def public_headers(mapping: Any) -> Iterator[tuple[object, object]]:  # noqa: ANN401
-    """Yield the items of a mapping, except those whose names suggest credentials."""
-    return ((key, value) for key, value in mapping.items() if not _CREDENTIAL.search(str(key)))
-
-
-def attributes_of(value: object) -> Iterator[tuple[str, object]]:
-    """Yield the instance attributes of an object, including slots such as `OSError.errno`."""
-    for name, each in getattr(value, "__dict__", {}).items():
-        if isinstance(name, str) and name.isidentifier():
-            yield name, each
-    for cls in type(value).__mro__:
-        for name, member in vars(cls).items():
-            is_slot = isinstance(member, MemberDescriptorType) and not name.startswith("__")
-            if not is_slot or cls is BaseExceptionGroup or not hasattr(value, name):
-                continue
+def attributes_of(value: object) -> dict[str, Any]:
+    """Return the instance attributes of an object, including its slots."""
+    found = {k: v for k, v in getattr(value, "__dict__", {}).items() if isinstance(k, str)}
+    for name, member in _slots(type(value)).items():
+        with suppress(AttributeError):
+            each = member.__get__(value)
             # A slot of a built-in class reads as None while it is not set.
-            if (each := getattr(value, name)) is not None or cls.__module__ != "builtins":
-                yield name, each
+            if each is not None or member.__objclass__.__module__ != "builtins":
+                found[name] = each
+    return found
 
 
-def object_fields(value: Any) -> Iterator[tuple[str, object]]:  # noqa: ANN401
-    """Yield the public data of an object. Connections and other nested objects are omitted."""
-    stored = dict(attributes_of(value))
-    if "method" in stored and "headers" in stored:  # the rest of a request can be confidential
-        stored = {"method": stored["method"]}
-    for name, each in stored.items():
-        is_data = isinstance(each, (*_SCALARS, list, tuple, set, frozenset, dict))
-        if not name.startswith("_") and (is_data or is_dataclass(each)):
-            yield name, each
-    if isinstance(body := stored.get("_content"), bytes):  # a body that has been read
+def set_attributes(value: object, attributes: dict[str, Any]) -> dict[str, Any]:
+    """Set attributes, also on a frozen object. Return those that are read-only and differ."""
+    slots, rejected = _slots(type(value)), {}
+    for name, each in attributes.items():
+        try:
+            if name in slots:
+                slots[name].__set__(value, each)
+            else:
+                vars(value)[name] = each
+        except (AttributeError, TypeError):
+            current = getattr(value, name, None)
+            if current is not each and (type(current) is not type(each) or current != each):
+                rejected[name] = each
+    return rejected
+
+
+def is_slot(cls: type, name: str) -> bool:
+    """Return whether an attribute of a class is stored outside `__dict__`."""
+    return name in _slots(cls)
+
+
+def new_record(cls: Any, content: object, attributes: dict[str, Any]) -> object:  # noqa: ANN401
+    """Create an instance for `set_attributes`. `content` is that of a built-in base class."""
+    if issubclass(cls, msgspec.Struct):  # it has no other constructor
+        return cls(**{name: attributes[name] for name in cls.__struct_fields__})
+    if (base := builtin_base(cls)) in _IMMUTABLE:
+        try:
+            return base.__new__(cls, content)
+        except TypeError:  # a class of an extension module
+            return cls(content)
+    if base is None:
+        modules = {"builtins", "types", "_io"}
+        return next(each for each in cls.__mro__ if each.__module__ in modules).__new__(cls)
+    record = base.__new__(cls)
+    if issubclass(base, dict):
+        for key, each in content.items():  # type: ignore[attr-defined]
+            base.__setitem__(record, key, each)
+    else:
+        base.__init__(record, content)
+    return record
+
+
+def confidential_names(cls: type, attributes: dict[str, Any]) -> set[str]:
+    """Return the attributes of an HTTP request or a connection that can contain credentials."""
+    if inherits(cls, "psycopg.FinishedPGconn"):
+        return attributes.keys() & {"password", "info"}
+    is_request = inherits(cls, *_REQUESTS) or (
+        {"method", "headers"} <= attributes.keys() and not is_record(cls)
+    )
+    return attributes.keys() - {"method", "url"} if is_request else set()
+
+
+def http_properties(value: Any, attributes: dict[str, Any]) -> Iterator[tuple[str, object]]:  # noqa: ANN401
+    """Yield the properties of an HTTP response, for a process that lacks its class."""
+    if "status_code" not in attributes:
+        return
+    if isinstance(body := attributes.get("_content"), bytes):  # a body that has been read
         yield "content", body
-    if "status_code" in stored or "method" in stored:
+    for name in ("url", *_RESPONSE_FIELDS):
         with suppress(Exception):
-            yield "url", str(value.url)
-    for name in _RESPONSE_FIELDS if "status_code" in stored else ():
-        with suppress(Exception):
-            yield name, getattr(value, name)
+            if name not in attributes:
+                yield name, getattr(value, name)

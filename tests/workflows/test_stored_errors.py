@@ -3,8 +3,11 @@
 import email
 import enum
 import http
+import importlib
 import io
 import json
+import logging
+import re
 import sqlite3
 import subprocess
 import sys
@@ -12,7 +15,7 @@ import urllib.error
 from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
-from types import SimpleNamespace
+from types import MappingProxyType
 from uuid import UUID
 
 import httpx
@@ -23,6 +26,7 @@ import requests
 
 from embedq import JobFailed, Retry
 from embedq.jobs.stored_errors import decode_error, encode_error
+from tests.workflows.error_shapes import MIB, Refused, again, refuse
 
 
 class Code(enum.Enum):
@@ -52,7 +56,7 @@ class ComputedError(Exception):
 class Response:
     def __init__(self):
         self.status_code, self.status = 402, http.HTTPStatus.PAYMENT_REQUIRED
-        self.request, self._token = SimpleNamespace(password="x"), "private"
+        self._token = "private"
 
     def read(self):
         return "payment required"
@@ -64,10 +68,6 @@ def raised(function, *args):
     except Exception as error:  # noqa: BLE001
         return error
     raise AssertionError("it did not raise")
-
-
-def again(error):
-    return decode_error(encode_error(error), pytest.fail)
 
 
 ERRORS = {
@@ -109,10 +109,18 @@ def test_object_keeps_only_its_public_plain_attributes():
     rebuilt = again(ComputedError(Response()))
     assert isinstance(rebuilt, ComputedError)
     assert str(rebuilt) == "payment required"
-    assert vars(rebuilt.response) == {"status_code": 402, "status": 402}
-    assert rebuilt.response.status is http.HTTPStatus.PAYMENT_REQUIRED
-    with pytest.raises(AttributeError, match="read the value inside the step"):
-        rebuilt.response.read()
+    response = rebuilt.response
+    assert (response.status_code, isinstance(response, Response), bool(response)) == (
+        402,
+        True,
+        True,
+    )
+    assert response.status is http.HTTPStatus.PAYMENT_REQUIRED
+    assert not hasattr(response, "other")
+    assert b'"private"' not in encode_error(ComputedError(Response()))
+    for name in ("read", "_token"):
+        with pytest.raises(Refused, match=f"error.response.{name}"):
+            getattr(response, name, None)
 
 
 def test_dataclass_keeps_its_fields():
@@ -122,7 +130,7 @@ def test_dataclass_keeps_its_fields():
 
 
 def test_http_error_keeps_its_response_but_no_credentials():
-    url, headers = "http://localhost/", {"Retry-After": "7", "Set-Cookie": "secret"}
+    url, headers = "http://localhost/", {"Retry-After": "7", "X-Page-Token": "next"}
     request = httpx.Request("POST", url, headers={"X-Auth": "secret"}, content=b"secret")
     original = httpx.Response(402, json={"code": "funds"}, headers=headers, request=request)
     error = raised(original.raise_for_status)
@@ -130,14 +138,17 @@ def test_http_error_keeps_its_response_but_no_credentials():
     assert (response.status_code, response.json()) == (402, {"code": "funds"})
     assert (response.text, response.headers["Retry-After"]) == (original.text, "7")
     assert (again(error).request.url, response.is_client_error) == (url, True)
+    assert response.headers["x-page-token"] == "next"
     assert b"secret" not in encode_error(error)
+    with pytest.raises(Refused, match="credentials"):
+        response.request.headers.get("X-Auth")
 
 
 def test_error_of_requests_keeps_its_response_but_no_credentials():
     original = requests.Response()
     original.url, original.status_code = "http://localhost/", 402
     original.raw = io.BytesIO(b'{"code": "funds"}')
-    original.headers.update({"Retry-After": "7", "Set-Cookie": "secret"})
+    original.headers.update({"Retry-After": "7", "X-Page-Token": "next"})
     original.request = requests.Request("POST", original.url, {"X-Auth": "secret"}).prepare()
     text, error = original.text, raised(original.raise_for_status)  # reads the body
     rebuilt = again(error)
@@ -145,18 +156,23 @@ def test_error_of_requests_keeps_its_response_but_no_credentials():
     response = rebuilt.response
     assert (response.status_code, response.ok, response.json()) == (402, False, {"code": "funds"})
     assert (response.text, response.headers["retry-after"]) == (text, "7")
+    assert (bool(response), type(raised(response.raise_for_status))) == (False, type(error))
+    assert response.headers["x-page-token"] == "next"
     assert b"secret" not in encode_error(error)
+    with pytest.raises(Refused, match="credentials"):
+        response.request.headers.get("X-Auth")
 
 
 def test_errors_of_libraries_with_special_constructors():
     headers = email.message_from_string("Retry-After: 7")
     with urllib.error.HTTPError("http://localhost/", 404, "Not Found", headers, None) as error:
         rebuilt = again(error)
+    with rebuilt:
+        assert rebuilt.read() == b""
     assert (rebuilt.headers.get("retry-after"), "other" in rebuilt.headers) == ("7", False)
     assert (type(rebuilt), rebuilt.code, str(rebuilt)) == (type(error), 404, str(error))
     invalid = raised(pydantic.TypeAdapter(list[pydantic.PositiveInt]).validate_python, ["x", 0])
-    assert again(invalid).errors(include_url=False) == invalid.errors(include_url=False)
-    assert str(invalid).splitlines()[:3] == str(again(invalid)).splitlines()[:3]
+    assert (again(invalid).errors(), str(again(invalid))) == (invalid.errors(), str(invalid))
     assert isinstance(again(invalid), pydantic.ValidationError)
 
 
@@ -180,25 +196,231 @@ def test_local_class_is_caught_whichever_call_has_created_it():
     assert all(isinstance(rebuilt, each) for each in classes)
 
 
-def test_missing_class_becomes_its_base_and_no_unknown_package_is_imported(tmp_path, monkeypatch):
-    (tmp_path / "not_imported.py").write_text("class KeywordError(Exception): pass")
+def test_unimported_package_is_not_imported_but_its_class_is_recognized(tmp_path, monkeypatch):
+    (tmp_path / "not_imported.py").write_text("class LateError(KeyError): code = 7")
     monkeypatch.syspath_prepend(tmp_path)
-    error = type("KeywordError", (KeyError,), {"__module__": "elsewhere"})("text")
-    rebuilt = decode_error(encode_error(error).replace(b"elsewhere", b"not_imported"), pytest.fail)
-    assert type(rebuilt) is KeyError
+    error = type("LateError", (KeyError,), {"__module__": "elsewhere"})("text")
+    rebuilt = decode_error(encode_error(error).replace(b"elsewhere", b"not_imported"), refuse)
+    assert (type(rebuilt).__name__, isinstance(rebuilt, KeyError)) == ("LateError", True)
     assert "not_imported" not in sys.modules
+    with pytest.raises(Refused, match="not_imported"):
+        getattr(rebuilt, "code", None)
+    try:
+        assert isinstance(rebuilt, importlib.import_module("not_imported").LateError)
+    finally:
+        del sys.modules["not_imported"]
 
 
-def test_stored_name_of_a_function_is_not_called():
-    data = encode_error(ValueError("1")).replace(b'"builtins","ValueError"', b'"sys","exit"')
-    with pytest.raises(pytest.fail.Exception, match="alias"):
-        decode_error(data, pytest.fail)
+@pytest.mark.parametrize(
+    "name", [("sys", "exit"), ("no_such_package", "Error"), (__name__, "gone.<locals>.Error")]
+)
+def test_missing_class_is_refused_when_the_job_needs_it(name):
+    def renamed(error):
+        data = encode_error(error).replace(b'["builtins","KeyError"]', msgspec.json.encode(name))
+        return decode_error(data, refuse)
+
+    for error in (KeyError(), ExceptionGroup("some", [OSError(), KeyError()])):
+        with pytest.raises(Refused, match="alias"):
+            renamed(error)
+    error = ValueError("outer")
+    error.__cause__ = KeyError()
+    rebuilt = renamed(error)
+    assert rebuilt.args == ("outer",)
+    with pytest.raises(Refused, match="not defined"):
+        isinstance(rebuilt.__cause__, LookupError)
 
 
+@pytest.mark.parametrize("data", [b"", b"[]", b"{}", b'{"class":[],"text":""}', b'{"class":1}'])
+def test_damaged_data_raises_a_documented_exception(data):
+    with pytest.raises((ValueError, LookupError, TypeError)):
+        decode_error(data, refuse)
+
+
+def test_context_notes_and_identity_of_related_errors():
+    member = KeyError("a")
+    member.add_note("note")
+    member.__context__ = ExceptionGroup("group", [member])
+    error = urllib.error.URLError(member)
+    error.__context__ = member
+    rebuilt = again(error)
+    assert rebuilt.reason is rebuilt.args[0] is rebuilt.__context__
+    assert rebuilt.reason.__context__.exceptions == (rebuilt.reason,)
+    assert (rebuilt.reason.__notes__, rebuilt.__suppress_context__) == (["note"], False)
+
+
+def test_error_that_contains_itself():
+    error = ValueError("invalid")
+    error.error_list = [error]
+    rebuilt = again(error)
+    assert rebuilt.error_list[0] is rebuilt
+    error.callback = len  # this attribute needs a substitute class
+    with pytest.raises(Refused, match="contains itself"):
+        again(error).error_list.pop()
+
+
+@pytest.mark.parametrize("value", [object(), "x" * 2 * MIB], ids=["object", "large"])
+@pytest.mark.skipif(pydantic.VERSION.startswith("2.9."), reason="only on pydantic 2.10 and later")
+def test_validation_error_with_an_input_that_is_not_stored(value):
+    error = raised(pydantic.TypeAdapter(list).validate_python, value)
+    rebuilt = again(error)
+    assert (str(rebuilt), repr(rebuilt), rebuilt.title) == (str(error), repr(error), error.title)
+    with pytest.raises(Refused):
+        len(rebuilt.errors()[0]["input"])
+
+
+@pytest.mark.slow
+def test_database_errors_keep_read_only_attributes_but_no_password():
+    import psycopg
+    import psycopg2.errors
+
+    error = psycopg2.errors.UniqueViolation("duplicate")
+    error.__setstate__({"pgcode": "23505"})
+    assert again(error).pgcode == "23505"
+    connection = psycopg.errors.FinishedPGconn(host=b"db", password=b"secret")
+    error = psycopg.OperationalError("failed", pgconn=connection)
+    assert again(error).pgconn.host == b"db"
+    assert b"secret" not in encode_error(error)
+
+
+def test_other_mapping_omits_credentials_and_keeps_the_case_of_keys():
+    error = ValueError(MappingProxyType({"Cookie": "secret", "Accept": "a"}))
+    error.args, error.headers = (), error.args[0]
+    headers = again(error).headers
+    assert (list(headers), headers["Accept"], headers.get("accept")) == (
+        [*error.headers],
+        "a",
+        None,
+    )
+    assert b"secret" not in encode_error(error)
+    with pytest.raises(Refused, match="credentials"):
+        headers.get("Cookie")
+
+
+def test_attribute_error_does_not_store_its_object():
+    error = raised(getattr, make_dataclass("Settings", ["password"])("secret"), "missing")
+    assert b"secret" not in encode_error(error)
+    assert again(error).name == "missing"
+
+
+def test_oversized_parts_are_refused_and_the_others_are_kept():
+    error = subprocess.CalledProcessError(2, "make", "out", "x" * 2 * MIB)
+    error.args = (2, error.stderr)
+    for rebuilt in (again(error), again(again(error))):
+        assert (rebuilt.returncode, rebuilt.stdout, rebuilt.args[0]) == (2, "out", 2)
+        assert {type(error): str(error)}[type(rebuilt)] == str(rebuilt)
+        assert rebuilt.__class__ is type(error)
+        with pytest.raises(Refused, match=r"error\.stderr, which exceeds the limit"):
+            re.search("x", rebuilt.stderr)
+        with pytest.raises(Refused, match="exceeds the limit"):
+            re.search("x", rebuilt.args[1])
+
+
+def test_logging_an_incomplete_error_is_not_refused():
+    error = ValueError("start" + "x" * 2 * MIB)
+    error.__notes__ = [error.args[0]]
+    rebuilt = again(error)
+    rebuilt.add_note("replayed")
+    info = (ValueError, rebuilt, None)
+    record = logging.LogRecord("app", 40, "", 0, "%s %r", (rebuilt, rebuilt), info)
+    text = logging.Formatter().format(record)
+    assert text.startswith("startxxx")
+    assert "ValueError(<not stored>)" in text
+    with pytest.raises(Refused):
+        str(rebuilt)
+
+
+@pytest.mark.slow
+def test_data_that_has_nearly_1_mib_as_json_is_stored_whole():
+    rows = [{"id": n, "sku": "abc"} for n in range(43_500)]
+    assert 0.98 * MIB < len(msgspec.json.encode(rows)) < MIB
+    error = ValueError(rows)
+    error.rows = rows
+    rebuilt = again(error)
+    assert rebuilt.args[0] is rebuilt.rows
+    assert rebuilt.rows == rows
+
+
+@pytest.mark.slow
 def test_size_is_bounded():
     cycle = []
     cycle += [cycle] * 50
-    error = ValueError("\ud800" + "x" * 10**6, cycle, [["y" * 5000] * 200] * 200)
+    error = ValueError("\ud800" + "x" * 10**6, cycle, [["y" * 4000] * 200] * 200)
     error.__cause__ = error
-    assert len(encode_error(error)) < 200_000
-    assert again(error).args[0].startswith("\\ud800xxx")
+    assert again(error).args[0] == error.args[0]
+    many = ExceptionGroup("many", [ValueError(f"{n:>200}") for n in range(20_000)])
+    large = ExceptionGroup("large", [ValueError(str(n) * MIB) for n in range(10)])
+    assert max(len(encode_error(each)) for each in (error, many, large)) < 4.1 * MIB
+    assert again(large).exceptions[0].args == large.exceptions[0].args
+    with pytest.raises(Refused, match="exceeds the limit"):
+        again(many)
+
+
+# Version 0.4.0
+
+EXCHANGE = """
+import subprocess, sys, urllib.error, email, httpx, requests
+from collections import namedtuple
+from embedq.jobs.stored_errors import decode_error, encode_error
+
+def errors():
+    request = httpx.Request("GET", "http://localhost/")
+    response = httpx.Response(402, json=[1], headers={"Retry-After": "7"}, request=request)
+    headers = email.message_from_string("Retry-After: 7\\nSet-Cookie: a")
+    return [
+        subprocess.CalledProcessError(2, ["make"], "out", "x" * 9000),
+        ValueError(list(range(250)), {"a": {"b": [1, (2,)]}}, namedtuple("Pair", "a b")(1, 2)),
+        httpx.HTTPStatusError("failed", request=request, response=response),
+        urllib.error.HTTPError("http://localhost/", 429, "Slow", headers, None),
+        ExceptionGroup("group", [urllib.error.URLError(OSError(2, "b"))]),
+    ]
+
+def check(process, values, status, http, group):
+    assert (process.returncode, process.cmd, process.output) == (2, ["make"], "out")
+    assert values.args[1] == {"a": {"b": [1, (2,)]}}
+    response = status.response
+    assert (response.status_code, response.json(), response.text) == (402, [1], "[1]")
+    assert (response.headers["retry-after"], status.request.url) == ("7", "http://localhost/")
+    assert (http.code, http.reason, http.headers["retry-after"]) == (429, "Slow", "7")
+    assert group.exceptions[0].reason.errno == 2
+
+if __name__ == "__main__":
+    found = [decode_error(line)[0] for line in sys.stdin.buffer]
+    check(*found)
+    assert len(found[0].stderr) == 9000
+    assert (found[1].args[0], found[1].args[2]) == ([*range(250)], (1, 2))
+    sys.stdout.buffer.write(b"\\n".join(map(encode_error, errors())))
+"""
+
+
+@pytest.mark.slow
+def test_released_version_exchanges_errors_and_its_cut_parts_are_refused(release_envs, tmp_path):
+    exec(EXCHANGE, shared := {"__name__": "exchange"})
+    originals = shared["errors"]()
+    output = subprocess.run(
+        [sys.executable, "-c", EXCHANGE],
+        input=b"\n".join(map(encode_error, originals)),
+        env=release_envs["0.4.0"],
+        cwd=tmp_path,
+        stdout=subprocess.PIPE,
+        check=True,
+        timeout=120,
+    ).stdout
+    process, values, _, http_error, _ = found = [
+        decode_error(x, refuse) for x in output.splitlines()
+    ]
+    shared["check"](*found)
+    reads = (lambda: process.stderr, lambda: values.args[0], lambda: http_error.read())  # noqa: PLW0108
+    for read in (*reads, lambda: http_error.headers.get("Set-Cookie")):
+        with pytest.raises(Refused):
+            read()
+    http_error.close()
+    originals[3].close()
+
+
+def test_part_that_a_released_host_has_redacted_is_refused():
+    data = encode_error(ValueError("ann@example.com", 7))
+    rebuilt = decode_error(data.replace(b"ann@example.com", b"[hidden]"), refuse)
+    assert rebuilt.args[1] == 7
+    with pytest.raises(Refused, match="redacted"):
+        rebuilt.args[0]
+    assert again(ValueError("[hidden]")).args == ("[hidden]",)

@@ -1,0 +1,310 @@
+"""Placeholders for the missing parts of a stored error. Reading one refuses the replay."""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import partial
+from types import FrameType
+from typing import Any, Final, NoReturn
+
+#: Refuses the replay. The argument names the part, or the operation on it, that the job needs.
+Refusal = Callable[[str], NoReturn]
+
+#: Marks the classes that `substitute_class` creates, and lists the attributes that they replace.
+SUBSTITUTE: Final = "_embedq_substitute"
+#: The names of mapping keys whose values are not stored.
+CREDENTIAL: Final = re.compile("authorization|cookie|key|token|secret|password", re.IGNORECASE)
+#: The modules that inspect or display an error without passing its data to the job.
+_REPORTERS: Final = re.compile(
+    r"(logging|opentelemetry|sentry_sdk|embedq\.(message|workers|jobs\.(journal|waits)))(\.|$)"
+)
+_TRANSPARENT: Final = frozenset({__name__, "traceback", "abc"})
+_OPERATORS: Final = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"
+_SPECIAL_METHODS: Final = (
+    *(side + name for name in _OPERATORS.split() for side in ("", "r")),
+    *("eq", "ne", "lt", "le", "gt", "ge", "hash", "bool", "neg", "pos", "abs", "invert", "round"),
+    *("int", "float", "complex", "index", "bytes", "buffer", "fspath", "call", "reduce_ex"),
+    *("len", "iter", "next", "reversed", "contains", "getitem", "setitem", "delitem"),
+    *("enter", "exit", "aenter", "aexit", "aiter", "anext", "await"),
+)
+_is_inspecting: ContextVar[bool] = ContextVar("embedq_inspecting_error", default=False)
+
+
+class NotStoredError(Exception):
+    """A part cannot be stored or restored. The argument completes the phrase "the part ..."."""
+
+
+@contextmanager
+def inspecting() -> Iterator[None]:
+    """Make placeholders raise `NotStoredError`, because the reader is not the job."""
+    token = _is_inspecting.set(True)
+    try:
+        yield
+    finally:
+        _is_inspecting.reset(token)
+
+
+def refusal(refuse: Refusal, path: str, reason: str) -> Refusal:
+    """Return the refusal for the part at `path`, such as "error.response"."""
+
+    def refuse_read(suffix: str) -> NoReturn:
+        if _is_inspecting.get():
+            raise NotStoredError(reason)
+        refuse(
+            f"the job reads {path}{suffix}, which {reason}; read the value inside the step, and "
+            "raise an exception that contains only what the job needs"
+        )
+
+    return refuse_read
+
+
+def _is_reporting() -> bool:
+    """Return whether the caller is a logger or embedq's own handling of a failure."""
+    frame: FrameType | None = sys._getframe()  # noqa: SLF001
+    while frame is not None and frame.f_globals.get("__name__") in _TRANSPARENT:
+        frame = frame.f_back
+    module = str(frame and frame.f_globals.get("__name__"))
+    return not _is_inspecting.get() and _REPORTERS.match(module) is not None
+
+
+def _omitted_text(refuse: Refusal, start: str = "") -> str:
+    """Return the text that a log shows for a missing part, or refuse if the job reads it."""
+    return f"{start}<not stored>" if _is_reporting() else refuse("")
+
+
+class Omitted:
+    """A value that was not stored. Every operation on it refuses the replay."""
+
+    __slots__ = ("_embedq_refuse",)
+
+    def __init__(self, refuse: Refusal) -> None:
+        self._embedq_refuse = refuse
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:  # `isinstance` reads it
+        return type(self) if _is_reporting() else self._embedq_refuse("")
+
+    def __getattr__(self, name: str) -> Any:  # noqa: ANN401
+        self._embedq_refuse(f".{name}")
+
+    def __repr__(self) -> str:
+        return _omitted_text(self._embedq_refuse)
+
+    def __format__(self, spec: str) -> str:
+        return self._embedq_refuse("") if spec else str(self)
+
+
+def _refuse_operation(self: Omitted, *_: object, **__: object) -> NoReturn:
+    self._embedq_refuse("")
+
+
+for _name in _SPECIAL_METHODS:
+    setattr(Omitted, f"__{_name}__", _refuse_operation)
+
+
+def checked(value: object) -> Any:  # noqa: ANN401
+    """Return a value, unless it was omitted.
+
+    Functions such as `re.search` reject a placeholder with TypeError, which the job could catch.
+    """
+    if type(value) is Omitted and not _is_reporting():
+        _refuse_operation(value)
+    return value
+
+
+def text_method(text: Omitted, start: str) -> Callable[[object], str]:
+    """Return `__str__` for an error whose message was omitted. A log shows its `start`."""
+    return lambda _: _omitted_text(text._embedq_refuse, start)  # noqa: SLF001
+
+
+class StoredObject(Omitted):
+    """The stored attributes of an object that cannot be rebuilt.
+
+    `stored` is its JSON, and `cls` is None if the class is unknown.
+    """
+
+    __slots__ = ("_embedq_class", "_embedq_fields", "_embedq_stored")
+
+    def __init__(
+        self, refuse: Refusal, stored: dict[str, Any], cls: type | None, fields: dict[str, Any]
+    ) -> None:
+        super().__init__(refuse)
+        self._embedq_stored, self._embedq_class, self._embedq_fields = stored, cls, fields
+        if cls is None and type(body := fields.get("content")) is bytes:  # an HTTP response
+            fields.setdefault("text", body.decode(fields.get("encoding") or "utf-8", "replace"))
+            fields.setdefault("json", partial(json.loads, body))
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return self._embedq_class or super().__class__
+
+    def __getattr__(self, name: str) -> Any:  # noqa: ANN401
+        if name in self._embedq_fields:
+            return checked(self._embedq_fields[name])
+        if self._embedq_class is None or {name, "__getattr__"} & {*self.__dir__()}:
+            self._embedq_refuse(f".{name}")
+        raise AttributeError(f"{self._embedq_class.__name__!r} object has no attribute {name!r}")
+
+    def __dir__(self) -> list[str]:
+        return [*{*self._embedq_fields, *dir(self._embedq_class or object)}]
+
+    def __bool__(self) -> bool:
+        if self._embedq_class is None and "status_code" in self._embedq_fields:
+            return bool(self._embedq_fields.get("ok", True))  # only requests defines `ok`
+        if self._embedq_class is None or {"__bool__", "__len__"} & {*self.__dir__()}:
+            self._embedq_refuse("")
+        return True
+
+    def __repr__(self) -> str:
+        return self._embedq_stored.get("repr") or super().__repr__()
+
+    def __str__(self) -> str:
+        return self._embedq_stored.get("str") or super().__repr__()
+
+
+class StoredMapping(StoredObject):
+    """The items of a mapping that cannot be rebuilt, such as the headers of an HTTP library."""
+
+    __slots__ = ("_embedq_items",)
+
+    def __init__(
+        self, refuse: Refusal, stored: dict[str, Any], cls: type | None, items: list[Any]
+    ) -> None:
+        super().__init__(refuse, stored, cls, {})
+        self._embedq_items = items
+
+    def _find(self, key: object) -> list[object]:
+        if isinstance(key, str) and self._embedq_stored.get("ignores_case", True):
+            found = [v for k, v in self._embedq_items if str(k).lower() == key.lower()]
+        else:
+            found = [v for k, v in self._embedq_items if k == key]
+        # Version 0.4.0 dropped credentials without recording their names.
+        is_dropped = "headers" in self._embedq_stored and CREDENTIAL.search(str(key))
+        if is_dropped or len(found) > 1:  # libraries differ in how they combine repeated keys
+            self._embedq_refuse(f"[{key!r}]")
+        return found
+
+    def __getitem__(self, key: object) -> object:
+        if found := self._find(key):
+            return checked(found[0])
+        raise KeyError(key)
+
+    def __contains__(self, key: object) -> bool:
+        return bool(self._find(key))
+
+    def __iter__(self) -> Iterator[object]:
+        return iter(self.keys())
+
+    def __len__(self) -> int:
+        return len(self.keys())
+
+    def __bool__(self) -> bool:
+        return bool(self._embedq_items)
+
+    def get(self, key: object, default: object = None) -> object:
+        """Return the value for `key`, or `default`."""
+        return checked(found[0]) if (found := self._find(key)) else default
+
+    def keys(self) -> Any:  # noqa: ANN401
+        """Return the keys."""
+        return {key: self._find(key) for key, _ in self._embedq_items}.keys()
+
+    def values(self) -> Any:  # noqa: ANN401
+        """Return the values."""
+        return {key: self[key] for key in self}.values()
+
+    def items(self) -> Any:  # noqa: ANN401
+        """Return the keys and values."""
+        return {key: self[key] for key in self}.items()
+
+
+class OmittedError(Exception):
+    """A cause or context that cannot be replayed."""
+
+    def __init__(self, refuse: Refusal) -> None:
+        self._embedq_refuse = refuse
+
+    def __getattribute__(self, name: str) -> Any:  # noqa: ANN401
+        if not _is_reporting():
+            super().__getattribute__("_embedq_refuse")(f".{name}")
+        return super().__getattribute__(name)
+
+    def __repr__(self) -> str:
+        return _omitted_text(self._embedq_refuse)
+
+    __str__ = __repr__
+
+
+class OmittedStream(io.BufferedIOBase):
+    """A response body that was not stored. It can be closed, but not read."""
+
+    def __init__(self, placeholder: Omitted) -> None:
+        self._placeholder = placeholder
+
+    def read(self, *_: object) -> NoReturn:
+        """Refuse the replay."""
+        _refuse_operation(self._placeholder)
+
+    read1 = readline = readinto = peek = seek = tell = fileno = read
+
+    def __getattr__(self, name: str) -> Any:  # noqa: ANN401
+        return object.__getattribute__(self, name) if name[0] == "_" else self.read()
+
+
+class Arguments(tuple[object, ...]):
+    """The `args` of an error, of which some were omitted."""
+
+    __slots__ = ()
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return tuple
+
+    def __getitem__(self, index: Any) -> Any:  # noqa: ANN401
+        found = super().__getitem__(index)
+        return tuple(map(checked, found)) if isinstance(index, slice) else checked(found)
+
+    def __iter__(self) -> Iterator[object]:
+        return map(checked, super().__iter__())
+
+
+class _Attribute:
+    """An attribute of the only instance of a substitute class."""
+
+    def __init__(self, value: object) -> None:
+        self._value = value
+
+    def __get__(self, instance: object, owner: type | None = None) -> object:
+        return self if instance is None else checked(self._value)
+
+    def __set__(self, instance: object, value: object) -> None:
+        self._value = value
+
+
+def substitute_class(
+    bases: tuple[type, ...], attributes: dict[str, object], namespace: dict[str, object]
+) -> Any:  # noqa: ANN401
+    """Return a subclass with other attributes that has the name of its base and is equal to it."""
+    base = bases[0]
+    comparison = {
+        "__eq__": lambda cls, other: other is cls or any(other is each for each in bases),
+        "__hash__": lambda _: hash(base),
+    }
+    members = {
+        "__module__": base.__module__,
+        "__qualname__": base.__qualname__,
+        "__class__": property(lambda _: base),
+        SUBSTITUTE: [name for name in attributes if name != "args"],
+        **namespace,
+    }
+    metaclass = type("Substitute", (type(base),), comparison)
+    cls = metaclass(str(members["__qualname__"]).rpartition(".")[2], bases, members)
+    for name, value in attributes.items():
+        setattr(cls, name, _Attribute(value))
+    return cls

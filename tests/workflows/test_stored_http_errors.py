@@ -1,0 +1,168 @@
+"""The errors of HTTP clients, raised by real requests to a local server."""
+
+import socket
+import ssl
+import threading
+import urllib.error
+import urllib.request
+from contextlib import contextmanager, suppress
+
+import httpx
+import pytest
+import requests
+import trustme
+
+from embedq.jobs import error_encoder
+from embedq.jobs.stored_errors import decode_error, encode_error
+from tests.workflows.error_shapes import MIB, Refused, again, refuse
+
+HEAD = (
+    b"HTTP/1.1 429 Slow Down\r\nContent-Type: text/plain; charset=latin-1\r\n"
+    b"Set-Cookie: a=1\r\nSet-Cookie: b=2\r\nRetry-After: 7\r\n"
+)
+
+
+def framed(framing, body):
+    if framing == "length":
+        return HEAD + b"Content-Length: %d\r\n\r\n%b" % (len(body), body)
+    if framing == "close":
+        return HEAD + b"\r\n" + body
+    parts = [body[start : start + 5000] for start in range(0, len(body), 5000)]
+    chunks = b"".join(b"%x\r\n%b\r\n" % (len(each), each) for each in (*parts, b""))
+    return HEAD + b"Transfer-Encoding: chunked\r\n\r\n" + chunks
+
+
+@contextmanager
+def serving(data, rest=b"", context=None):
+    """Serve one request. Yield the URL, and an event that sends `rest` and ends the response."""
+    proceed = threading.Event()
+
+    def respond():
+        with suppress(OSError):
+            peer = listener.accept()[0]
+            with context.wrap_socket(peer, server_side=True) if context else peer as peer:
+                with peer.makefile("rb") as request:
+                    while request.readline().strip():
+                        pass
+                peer.sendall(data)
+                if rest and proceed.wait(60):
+                    peer.sendall(rest)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(60)
+        thread = threading.Thread(target=respond, daemon=True)
+        thread.start()
+        try:
+            yield f"http{'s' if context else ''}://127.0.0.1:{listener.getsockname()[1]}/", proceed
+        finally:
+            proceed.set()
+            thread.join(60)
+
+
+def fetch(url, context=None):
+    handlers = (urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
+    request = urllib.request.Request(url, headers={"Authorization": "secret"})
+    with pytest.raises(urllib.error.URLError) as raised:
+        urllib.request.build_opener(*handlers).open(request, timeout=60)
+    return raised.value
+
+
+@pytest.fixture(autouse=True)
+def long_timeout(monkeypatch):
+    monkeypatch.setattr(error_encoder, "BODY_TIMEOUT_S", 60)
+
+
+@pytest.fixture(scope="module")
+def client_context():
+    """Loading the system's certificates for every request would be slow."""
+    return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+
+
+@pytest.mark.parametrize("size", [0, 3, 50_000])
+@pytest.mark.parametrize("framing", ["length", "chunked", "close"])
+def test_urllib_error_is_readable_in_both_runs(framing, size, client_context):
+    body = b"\xe9\r\n\r\n" * size
+    with serving(framed(framing, body)) as (url, _), fetch(url, client_context) as error:
+        start = error.read(2)  # the step has read this
+        assert b"secret" not in encode_error(error)
+        for each in (again(error), again(again(error)), error):
+            with each:
+                assert (each.code, each.status, each.reason) == (429, 429, "Slow Down")
+                assert (each.url, each.geturl(), str(each)) == (url, url, str(error))
+                assert each.headers.get_all("set-cookie") == ["a=1", "b=2"]
+                assert each.info().get_content_charset() == "latin-1"
+                assert (each.getheader("retry-after"), type(each)) == ("7", type(error))
+                assert start + each.readline() + each.fp.read(1) + each.read() == body
+                assert each.read() == b""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("framing", ["length", "chunked", "close"])
+def test_urllib_error_over_tls(framing, monkeypatch):
+    authority, body = trustme.CA(), b"x" * 100_000
+    server, client = map(ssl.SSLContext, (ssl.PROTOCOL_TLS_SERVER, ssl.PROTOCOL_TLS_CLIENT))
+    authority.issue_cert("127.0.0.1").configure_cert(server)
+    authority.configure_trust(client)
+    data = framed(framing, body)
+    with serving(data[:-99], data[-99:], server) as (url, proceed), fetch(url, client) as error:
+        with monkeypatch.context() as patch:
+            patch.setattr(error_encoder, "BODY_TIMEOUT_S", 0.05)
+            with again(error) as early, pytest.raises(Refused):
+                early.read()
+        proceed.set()
+        with again(error) as replayed:
+            assert replayed.read() == error.read() == body
+
+
+@pytest.mark.parametrize("problem", ["late", "large"])
+@pytest.mark.parametrize("framing", ["length", "chunked", "close"])
+def test_body_that_is_not_stored_is_refused_but_not_consumed(
+    framing, problem, client_context, monkeypatch
+):
+    body = b"x" * (2 * MIB if problem == "large" else 100)
+    data = framed(framing, body)
+    if problem == "late":
+        monkeypatch.setattr(error_encoder, "BODY_TIMEOUT_S", 0.01)
+    with serving(data[:-20], data[-20:]) as (url, proceed), fetch(url, client_context) as error:
+        with again(error) as replayed:
+            assert (replayed.code, replayed.headers["Retry-After"]) == (429, "7")
+            with pytest.raises(Refused, match="response body"):
+                replayed.read()
+        proceed.set()
+        assert error.read() == body
+
+
+def test_truncated_body_fails_in_both_runs(client_context):
+    with serving(framed("length", b"x" * 9)[:-1]) as (url, _), fetch(url, client_context) as error:
+        for each in (again(error), error):
+            with each, pytest.raises(Exception, match="8 bytes read"):
+                each.read()
+
+
+def test_url_error_keeps_its_reason():
+    error = urllib.error.URLError(socket.gaierror(-2, "unknown"))
+    reason = again(error).reason
+    assert (type(reason), reason.errno, str(again(error))) == (socket.gaierror, -2, str(error))
+
+
+@pytest.mark.parametrize("library", [requests, httpx])
+def test_response_of_a_library_has_its_methods(library, client_context):
+    if library is httpx:
+        client = httpx.Client(trust_env=False, verify=client_context)
+    else:
+        client = requests.Session()
+        client.trust_env = False
+    with serving(framed("chunked", b"caf\xe9" * 5000)) as (url, _), client:
+        original = client.get(url, headers={"Authorization": "secret", "Cookie": "secret"})
+    with pytest.raises(library.HTTPError) as raised:
+        original.raise_for_status()
+    data = encode_error(raised.value)
+    assert b"secret" not in data
+    response = decode_error(data, refuse).response
+    for name in ("status_code", "text", "content", "headers", "url", "elapsed", "is_redirect"):
+        assert getattr(response, name) == getattr(original, name)
+    assert (type(response), response.request.method) == (type(original), "GET")
+    with pytest.raises(ValueError):  # noqa: PT011
+        response.json()
+    with pytest.raises(Refused, match="credentials"):
+        response.request.headers.get("Authorization")
