@@ -62,6 +62,7 @@ def _run(
     except BaseException as error:
         if (waits := context.used_waits) is None:
             raise
+        waits.has_exited = True
         if not run_end.is_ending(waits, error):
             if isinstance(error, Exception):
                 run_end.fail(waits, error)
@@ -91,6 +92,7 @@ async def _arun(
     except BaseException as error:
         if (waits := context.used_waits) is None:
             raise
+        waits.has_exited = True
         if not run_end.is_ending(waits, error):
             if isinstance(error, Exception):
                 await asyncio.to_thread(run_end.fail, waits, error)

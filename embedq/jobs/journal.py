@@ -14,6 +14,7 @@ from embedq.clock import SystemClock, to_ms
 from embedq.decisions import Retry
 from embedq.jobs.attempt import write_fenced
 from embedq.jobs.concurrency import RunningStep, error_identity
+from embedq.jobs.omitted import OmittedError
 from embedq.jobs.stored_errors import encode_error
 from embedq.jobs.turns import Turns
 from embedq.storage.read.journal import Cause, StepError, StoredJournal
@@ -332,7 +333,8 @@ def related_errors(error: BaseException, *, context: bool = False) -> Iterator[B
     seen: set[int] = set()
     remaining: list[BaseException | None] = [error]
     while remaining:
-        if (each := remaining.pop()) is not None and id(each) not in seen:
+        each = remaining.pop()
+        if each is not None and type(each) is not OmittedError and id(each) not in seen:
             seen.add(id(each))
             yield each
             remaining += (each.__cause__, each.__context__ if context else None)

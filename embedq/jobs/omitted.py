@@ -5,26 +5,16 @@ from __future__ import annotations
 import io
 import json
 import re
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from types import FrameType
-from typing import Any, Final, NoReturn
-
-#: Refuses the replay. The argument names the part, or the operation on it, that the job needs.
-Refusal = Callable[[str], NoReturn]
+from typing import Any, Final, NamedTuple, NoReturn
 
 #: Marks the classes that `substitute_class` creates, and lists the attributes that they replace.
 SUBSTITUTE: Final = "_embedq_substitute"
 #: The names of mapping keys whose values are not stored.
 CREDENTIAL: Final = re.compile("authorization|cookie|key|token|secret|password", re.IGNORECASE)
-#: The modules that inspect or display an error without passing its data to the job.
-_REPORTERS: Final = re.compile(
-    r"(logging|opentelemetry|sentry_sdk|embedq\.(message|workers|jobs\.(journal|waits)))(\.|$)"
-)
-_TRANSPARENT: Final = frozenset({__name__, "traceback", "abc"})
 _OPERATORS: Final = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"
 _SPECIAL_METHODS: Final = (
     *(side + name for name in _OPERATORS.split() for side in ("", "r")),
@@ -50,32 +40,42 @@ def inspecting() -> Iterator[None]:
         _is_inspecting.reset(token)
 
 
-def refusal(refuse: Refusal, path: str, reason: str) -> Refusal:
-    """Return the refusal for the part at `path`, such as "error.response"."""
+class Reader(NamedTuple):
+    """The run of a job that replays an error."""
 
-    def refuse_read(suffix: str) -> NoReturn:
+    #: Refuses the replay with a reason.
+    refuse: Callable[[str], NoReturn]
+    #: Returns whether the job's function has exited. Its error is then only reported.
+    has_exited: Callable[[], bool] = bool
+
+
+class Refusal(NamedTuple):
+    """Why the part at `path`, such as "error.response", cannot be read."""
+
+    reader: Reader
+    path: str
+    reason: str
+
+    def __call__(self, suffix: str) -> NoReturn:
+        """Refuse a read. `suffix` names the attribute or item that the job needs."""
         if _is_inspecting.get():
-            raise NotStoredError(reason)
-        refuse(
-            f"the job reads {path}{suffix}, which {reason}; read the value inside the step, and "
-            "raise an exception that contains only what the job needs"
+            raise NotStoredError(self.reason)
+        if self.is_reporting:
+            raise AttributeError(f"{self.path}{suffix} {self.reason}")
+        self.reader.refuse(
+            f"the job reads {self.path}{suffix}, which {self.reason}; read the value inside the "
+            "step, and raise an exception that contains only what the job needs"
         )
 
-    return refuse_read
-
-
-def _is_reporting() -> bool:
-    """Return whether the caller is a logger or embedq's own handling of a failure."""
-    frame: FrameType | None = sys._getframe()  # noqa: SLF001
-    while frame is not None and frame.f_globals.get("__name__") in _TRANSPARENT:
-        frame = frame.f_back
-    module = str(frame and frame.f_globals.get("__name__"))
-    return not _is_inspecting.get() and _REPORTERS.match(module) is not None
+    @property
+    def is_reporting(self) -> bool:
+        """Whether a read can no longer change what the job does."""
+        return not _is_inspecting.get() and self.reader.has_exited()
 
 
 def _omitted_text(refuse: Refusal, start: str = "") -> str:
-    """Return the text that a log shows for a missing part, or refuse if the job reads it."""
-    return f"{start}<not stored>" if _is_reporting() else refuse("")
+    """Return the text that a failure shows for a missing part, or refuse if the job reads it."""
+    return f"{start}<not stored>" if refuse.is_reporting else refuse("")
 
 
 class Omitted:
@@ -88,7 +88,7 @@ class Omitted:
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:  # `isinstance` reads it
-        return type(self) if _is_reporting() else self._embedq_refuse("")
+        return type(self) if self._embedq_refuse.is_reporting else self._embedq_refuse("")
 
     def __getattr__(self, name: str) -> Any:  # noqa: ANN401
         self._embedq_refuse(f".{name}")
@@ -113,13 +113,13 @@ def checked(value: object) -> Any:  # noqa: ANN401
 
     Functions such as `re.search` reject a placeholder with TypeError, which the job could catch.
     """
-    if type(value) is Omitted and not _is_reporting():
+    if type(value) is Omitted and not value._embedq_refuse.is_reporting:  # noqa: SLF001
         _refuse_operation(value)
     return value
 
 
 def text_method(text: Omitted, start: str) -> Callable[[object], str]:
-    """Return `__str__` for an error whose message was omitted. A log shows its `start`."""
+    """Return `__str__` for an error whose message was omitted. A failure shows its `start`."""
     return lambda _: _omitted_text(text._embedq_refuse, start)  # noqa: SLF001
 
 
@@ -231,8 +231,8 @@ class OmittedError(Exception):
         self._embedq_refuse = refuse
 
     def __getattribute__(self, name: str) -> Any:  # noqa: ANN401
-        if not _is_reporting():
-            super().__getattribute__("_embedq_refuse")(f".{name}")
+        if not (refuse := super().__getattribute__("_embedq_refuse")).is_reporting:
+            refuse(f".{name}")
         return super().__getattribute__(name)
 
     def __repr__(self) -> str:

@@ -20,6 +20,7 @@ from embedq.decisions import Reject, Retry
 from embedq.errors import EmbedqError, InvalidPayload, StaleLease, UsageError
 from embedq.jobs.attempt import check_running, check_timeout, check_uninterrupted, write_fenced
 from embedq.jobs.concurrency import RunningStep, finish_steps
+from embedq.jobs.omitted import Reader
 from embedq.jobs.stored_errors import decode_error, encode_error
 from embedq.jobs.values import step_codec
 from embedq.jobs.waits import JobSuspended, Waits, reserve_name
@@ -209,7 +210,7 @@ class StepCall:
             admin = self._delivery.backend.admin
             data = admin.job_step_error(self._delivery.seq, stored.name, stored.number)
         try:
-            return decode_error(data, self._refuse_error)
+            return decode_error(data, Reader(self._refuse_error, lambda: self._waits.has_exited))
         except (ValueError, LookupError, TypeError):
             self._waits.refuse(
                 InvalidPayload(

@@ -19,7 +19,7 @@ from contextlib import suppress
 from enum import Enum
 from functools import partial
 from itertools import islice, product
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -33,11 +33,11 @@ from embedq.jobs.omitted import (
     Omitted,
     OmittedError,
     OmittedStream,
+    Reader,
     Refusal,
     StoredMapping,
     StoredObject,
     inspecting,
-    refusal,
     substitute_class,
     text_method,
 )
@@ -86,10 +86,10 @@ def encode_error(error: BaseException) -> bytes:
     return b'%b,"markers":%d}' % (data[:-1], data.count(HIDDEN.encode()))
 
 
-def decode_error(data: bytes, refuse: Callable[[str], NoReturn]) -> BaseException:
+def decode_error(data: bytes, reader: Reader) -> BaseException:
     """Return a stored exception. Damaged data raises ValueError, LookupError or TypeError.
 
-    `refuse` is called with the reason, now or when the job reads a part that was not stored.
+    `reader` refuses the replay, now or when the job reads a part that was not stored.
     """
 
     def is_unimported(module: str) -> bool:
@@ -101,7 +101,7 @@ def decode_error(data: bytes, refuse: Callable[[str], NoReturn]) -> BaseExceptio
     is_redacted = data.count(HIDDEN.encode()) != stored.get("markers", 0)
     try:
         with inspecting():
-            return _Decoder(stored, refuse, is_unimported, is_redacted=is_redacted).decode()
+            return _Decoder(stored, reader, is_unimported, is_redacted=is_redacted).decode()
     except _MissingClassError as missing:
         reason = (
             f"its class {missing.name} is not defined; keep that name as an alias of the class, "
@@ -113,7 +113,7 @@ def decode_error(data: bytes, refuse: Callable[[str], NoReturn]) -> BaseExceptio
         raise
     except Exception as failure:  # noqa: BLE001  # the application's classes can raise anything
         reason = f"creating it raised {type(failure).__name__}; restore its earlier class"
-    return refuse(reason)
+    return reader.refuse(reason)
 
 
 class _Decoder:
@@ -122,12 +122,12 @@ class _Decoder:
     def __init__(
         self,
         root: _Json,
-        refuse: Refusal,
+        reader: Reader,
         is_unimported: Callable[[str], bool],
         *,
         is_redacted: bool,
     ) -> None:
-        self._root, self._refuse, self._is_unimported = root, refuse, is_unimported
+        self._root, self._reader, self._is_unimported = root, reader, is_unimported
         self._is_redacted, self._is_released = is_redacted, "markers" not in root
         #: The values that have a number. None means that one is being built.
         self._built: dict[int, Any] = {}
@@ -164,7 +164,7 @@ class _Decoder:
     # Values
 
     def _omitted(self, path: str, reason: str) -> Omitted:
-        return Omitted(refusal(self._refuse, path, reason))
+        return Omitted(Refusal(self._reader, path, reason))
 
     def _part(self, stored: object, path: str) -> Any:  # noqa: ANN401
         """Return a value that is restored either whole or not at all."""
@@ -254,7 +254,7 @@ class _Decoder:
             )
         if kind == "replayed":  # it has the numbers of the error that first contained it
             root = stored["replayed"] | {"markers": 0} if "kind" in stored["replayed"] else {}
-            inner = _Decoder(root, self._refuse, self._is_unimported, is_redacted=True)
+            inner = _Decoder(root, self._reader, self._is_unimported, is_redacted=True)
             return inner._value(stored["replayed"], path)
         classes = self._classes(Enum if kind == "enum" else object, stored["class"][0])
         cls: Any = classes[0] if classes else None
@@ -277,7 +277,7 @@ class _Decoder:
     # Objects
 
     def _object(self, stored: _Json, fields: _Json, cls: type | None, path: str) -> object:
-        return StoredObject(refusal(self._refuse, path, "was not stored"), stored, cls, fields)
+        return StoredObject(Refusal(self._reader, path, "was not stored"), stored, cls, fields)
 
     def _mapping(self, stored: _Json, pairs: list[Any], cls: type | None, path: str) -> object:
         items = self._value(pairs, path)
@@ -287,7 +287,7 @@ class _Decoder:
             items += [(key, self._omitted(f"{path}[{key!r}]", reason)) for key in hidden]
             positions = {key: position for position, key in enumerate(keys)}
             items.sort(key=lambda pair: positions.get(pair[0], 0))
-        return StoredMapping(refusal(self._refuse, path, "was not stored"), stored, cls, items)
+        return StoredMapping(Refusal(self._reader, path, "was not stored"), stored, cls, items)
 
     def _record(self, stored: _Json, cls: type, path: str) -> object:
         if not is_record(cls):
@@ -337,9 +337,8 @@ class _Decoder:
     ) -> BaseException:
         """Return `error` or a new instance, or a substitute if its own class would differ."""
         fields = self._fields(stored["attributes"], stored, path)
-        text = self._part(stored.get("exact_text", stored["text"]), f"str({path})")
-        if fields.pop("__str__", None) is not None:
-            text = self._omitted(f"str({path})", stored["omitted"]["__str__"])
+        fields.pop("__str__", None)
+        text = self._message(stored, f"str({path})")
         listed = enumerate(stored["group_args" if "group_args" in stored else "args"])
         args = tuple(self._part(each, f"{path}.args[{index}]") for index, each in listed)
         overrides: _Json = {name: each for name, each in fields.items() if type(each) is Omitted}
@@ -367,6 +366,8 @@ class _Decoder:
                 text = str(create(classes[0]))
         if any(type(each) is Omitted for each in args):
             overrides["args"] = Arguments(args)
+            if self._is_released or self._is_redacted:
+                methods["__repr__"] = lambda each: f"{type(each).__name__}({stored['text']!r})"
         found: Any = create(classes[0]) if error is None else error
         overrides |= _initialize(found, args, attributes)
         if overrides or namespace or len(classes) > 1 or not _has_text(found, text):
@@ -376,6 +377,13 @@ class _Decoder:
             _attach_file(found, fields["file"])
         self._unlinked.append((found, stored, path))
         return found  # type: ignore[no-any-return]
+
+    def _message(self, stored: _Json, path: str) -> object:
+        if reason := stored.get("omitted", {}).get("__str__"):
+            return self._omitted(path, reason)
+        # A message that version 0.4.0 has cut or redacted is replayed as it was there, because
+        # the jobs that it has suspended must be able to log it.
+        return self._part(stored["exact_text"], path) if "exact_text" in stored else stored["text"]
 
     def _error_classes(self, names: list[list[str]], path: str) -> tuple[list[Any], _Json]:
         """Return the classes with an error's name, or its bases and a substitute's members."""
@@ -389,7 +397,7 @@ class _Decoder:
         for each in names[1:]:
             for cls in self._classes(BaseException, each)[:1]:
                 bases += [] if any(issubclass(base, cls) for base in bases) else [cls]
-        refuse = refusal(self._refuse, path, f"needs the module {module} to be imported")
+        refuse = Refusal(self._reader, path, f"needs the module {module} to be imported")
 
         def missing_attribute(error: object, attribute: str) -> object:
             if attribute.startswith("__"):

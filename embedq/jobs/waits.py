@@ -90,6 +90,8 @@ class Waits:
         #: The waits that the job has stopped awaiting since the host last heard of them.
         self.abandoned: set[str] = set()
         self.cancellation: JobCancelled | None = None
+        #: Whether the job's function has raised an exception, which embedq now reports.
+        self.has_exited = False
         self.has_failed = False
         #: Whether the queue records the runs of steps. It is unknown until the first one.
         self.has_history: bool | None = None

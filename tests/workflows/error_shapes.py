@@ -22,6 +22,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 import pydantic
 
+from embedq.jobs.omitted import Reader
 from embedq.jobs.stored_errors import decode_error, encode_error
 
 MIB = 1 << 20
@@ -35,8 +36,11 @@ def refuse(reason):
     raise Refused(reason)
 
 
+READER = Reader(refuse)
+
+
 def again(error):
-    return decode_error(encode_error(error), refuse)
+    return decode_error(encode_error(error), READER)
 
 
 class Access(enum.Flag):

@@ -25,8 +25,9 @@ import pytest
 import requests
 
 from embedq import JobFailed, Retry
+from embedq.jobs.omitted import Reader
 from embedq.jobs.stored_errors import decode_error, encode_error
-from tests.workflows.error_shapes import MIB, Refused, again, refuse
+from tests.workflows.error_shapes import MIB, READER, Refused, again, refuse
 
 
 class Code(enum.Enum):
@@ -200,7 +201,7 @@ def test_unimported_package_is_not_imported_but_its_class_is_recognized(tmp_path
     (tmp_path / "not_imported.py").write_text("class LateError(KeyError): code = 7")
     monkeypatch.syspath_prepend(tmp_path)
     error = type("LateError", (KeyError,), {"__module__": "elsewhere"})("text")
-    rebuilt = decode_error(encode_error(error).replace(b"elsewhere", b"not_imported"), refuse)
+    rebuilt = decode_error(encode_error(error).replace(b"elsewhere", b"not_imported"), READER)
     assert (type(rebuilt).__name__, isinstance(rebuilt, KeyError)) == ("LateError", True)
     assert "not_imported" not in sys.modules
     with pytest.raises(Refused, match="not_imported"):
@@ -217,7 +218,7 @@ def test_unimported_package_is_not_imported_but_its_class_is_recognized(tmp_path
 def test_missing_class_is_refused_when_the_job_needs_it(name):
     def renamed(error):
         data = encode_error(error).replace(b'["builtins","KeyError"]', msgspec.json.encode(name))
-        return decode_error(data, refuse)
+        return decode_error(data, READER)
 
     for error in (KeyError(), ExceptionGroup("some", [OSError(), KeyError()])):
         with pytest.raises(Refused, match="alias"):
@@ -233,7 +234,7 @@ def test_missing_class_is_refused_when_the_job_needs_it(name):
 @pytest.mark.parametrize("data", [b"", b"[]", b"{}", b'{"class":[],"text":""}', b'{"class":1}'])
 def test_damaged_data_raises_a_documented_exception(data):
     with pytest.raises((ValueError, LookupError, TypeError)):
-        decode_error(data, refuse)
+        decode_error(data, READER)
 
 
 def test_context_notes_and_identity_of_related_errors():
@@ -315,23 +316,25 @@ def test_oversized_parts_are_refused_and_the_others_are_kept():
             re.search("x", rebuilt.args[1])
 
 
-def test_logging_an_incomplete_error_is_not_refused():
+def test_incomplete_error_can_be_logged_only_after_the_job_has_exited():
     error = ValueError("start" + "x" * 2 * MIB)
-    error.__notes__ = [error.args[0]]
-    rebuilt = again(error)
+    error.__notes__, error.__cause__, exited = [error.args[0]], KeyError(), []
+    data = encode_error(error).replace(b"KeyError", b"Renamed")
+    rebuilt = decode_error(data, Reader(refuse, lambda: bool(exited)))
     rebuilt.add_note("replayed")
     info = (ValueError, rebuilt, None)
     record = logging.LogRecord("app", 40, "", 0, "%s %r", (rebuilt, rebuilt), info)
+    with pytest.raises(Refused):
+        logging.Formatter().format(record)
+    exited.append(True)
     text = logging.Formatter().format(record)
     assert text.startswith("startxxx")
     assert "ValueError(<not stored>)" in text
-    with pytest.raises(Refused):
-        str(rebuilt)
 
 
 @pytest.mark.slow
 def test_data_that_has_nearly_1_mib_as_json_is_stored_whole():
-    rows = [{"id": n, "sku": "abc"} for n in range(43_500)]
+    rows = [{"id": n, "sku": "abc"} for n in range(42_200)]
     assert 0.98 * MIB < len(msgspec.json.encode(rows)) < MIB
     error = ValueError(rows)
     error.rows = rows
@@ -406,7 +409,7 @@ def test_released_version_exchanges_errors_and_its_cut_parts_are_refused(release
         timeout=120,
     ).stdout
     process, values, _, http_error, _ = found = [
-        decode_error(x, refuse) for x in output.splitlines()
+        decode_error(x, READER) for x in output.splitlines()
     ]
     shared["check"](*found)
     reads = (lambda: process.stderr, lambda: values.args[0], lambda: http_error.read())  # noqa: PLW0108
@@ -419,8 +422,10 @@ def test_released_version_exchanges_errors_and_its_cut_parts_are_refused(release
 
 def test_part_that_a_released_host_has_redacted_is_refused():
     data = encode_error(ValueError("ann@example.com", 7))
-    rebuilt = decode_error(data.replace(b"ann@example.com", b"[hidden]"), refuse)
+    rebuilt = decode_error(data.replace(b"ann@example.com", b"[hidden]"), READER)
     assert rebuilt.args[1] == 7
+    assert str(rebuilt) == "('[hidden]', 7)"
+    assert "[hidden]" in repr(rebuilt)
     with pytest.raises(Refused, match="redacted"):
         rebuilt.args[0]
     assert again(ValueError("[hidden]")).args == ("[hidden]",)

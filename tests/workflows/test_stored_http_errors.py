@@ -14,7 +14,7 @@ import trustme
 
 from embedq.jobs import error_encoder
 from embedq.jobs.stored_errors import decode_error, encode_error
-from tests.workflows.error_shapes import MIB, Refused, again, refuse
+from tests.workflows.error_shapes import MIB, READER, Refused, again
 
 HEAD = (
     b"HTTP/1.1 429 Slow Down\r\nContent-Type: text/plain; charset=latin-1\r\n"
@@ -158,7 +158,7 @@ def test_response_of_a_library_has_its_methods(library, client_context):
         original.raise_for_status()
     data = encode_error(raised.value)
     assert b"secret" not in data
-    response = decode_error(data, refuse).response
+    response = decode_error(data, READER).response
     for name in ("status_code", "text", "content", "headers", "url", "elapsed", "is_redirect"):
         assert getattr(response, name) == getattr(original, name)
     assert (type(response), response.request.method) == (type(original), "GET")
