@@ -190,7 +190,8 @@ class JobHandle(Serializable, Generic[R]):
                 `current_job().cancelled` becomes true, its next step raises `StaleLease`, and its
                 result is discarded.
             cleanup: Let a job that has started compensate. Its current or next wait raises
-                `JobCancelled`, and it is cancelled when it returns or raises that error.
+                `JobCancelled`, and it is cancelled when it returns or raises that error. If it
+                has not started its next attempt, its first unfinished step raises the error.
 
         Returns:
             Whether the job is now cancelled, or with `cleanup`, has been asked to stop.
@@ -235,7 +236,7 @@ class JobHandle(Serializable, Generic[R]):
         return False
 
     def signal(self, name: str, value: object = None) -> bool:
-        """Send a value to the job's `wait_for(name)`. It is kept if the job is not waiting yet.
+        """Send a value to the job's `wait_for` or `first`. It is kept until the job waits.
 
         A job receives one value per name. Only a failed job accepts a replacement or a late
         signal, which its redrive then uses.

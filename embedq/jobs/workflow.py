@@ -81,7 +81,7 @@ def gather(
         JobCancelled: A child was cancelled, or this job was cancelled with cleanup.
         TimeoutError: Some children had not ended after `timeout`.
         LimitExceeded: The calls exceed `gather_children` or `batch_bytes`.
-        UsageError: No job is running, the job has already used this name.
+        UsageError: No job is running, or the job has already used this name.
     """
     waits = _current_waits("gather")
     return _enter(waits, _gather(waits, name, calls, timeout, return_exceptions))
