@@ -52,7 +52,7 @@ class Journal:
     def last_wait(self):
         """Return the latest wait, or None if a step has finished since."""
         for each in reversed(self.outcomes):
-            if "step" not in each.kind:
+            if not each.name.startswith("step"):
                 return each
             if each.error is None:
                 break
