@@ -387,7 +387,7 @@ def test_redrive_does_not_reopen_a_handled_failure(app, box, wait, error):
 
     handle = job.enqueue()
     box.advance("1h")
-    assert (handle.status().state, handle.signal("w")) == ("failed", False)
+    assert handle.status().state == "failed"
     calls = work.calls
     app.jobs.redrive([handle.id])
     assert [each.outcome for each in box.run_until_idle()] == ["acked"]

@@ -58,6 +58,11 @@ class Journal:
                 break
         return None
 
+    def last_timeout(self):
+        """Return the latest wait if it has failed, even if steps have followed it."""
+        waits = [each for each in self.outcomes if not each.name.startswith("step")]
+        return waits[-1] if waits and waits[-1].error else None
+
 
 class Attempt:
     """One call of a job function. The program calls these methods instead of embedq's."""

@@ -163,6 +163,8 @@ class Job:
         if self.signals.get(name) == value:
             return True
         correctable = [*self.causes, self.journal.last_wait()]
+        if self.cleanup != "raised":
+            correctable.append(self.journal.last_timeout())
         if self.status.state == "failed" and all(each in correctable for each in outcomes):
             self.journal.discard([each for each in outcomes if each.error])
             for each in outcomes:
@@ -211,6 +213,12 @@ class Job:
         self.journal.discard(self.causes)
         self.start(self.arguments)
         return True
+
+    def reopen_gather_of(self, child):
+        """Have the next redrive repeat a gather, because an operator redrives its failed child."""
+        if self.status.state == child.status.state == "failed" and self.cleanup != "raised":
+            names = [name for name, children in self.journal.children.items() if child in children]
+            self.journal.discard([x for name in names for x in self.journal.named(name)])
 
 
 @dataclass
@@ -299,4 +307,7 @@ class Interpreter:
         return self.by_path()[path].cancel(cleanup=True)
 
     def redrive(self, path):
-        return self.by_path()[path].redrive()
+        job = self.by_path()[path]
+        if job.parent is not None:
+            job.parent.reopen_gather_of(job)
+        return job.redrive()

@@ -94,7 +94,7 @@ FAULTS = {
         substitute_in_errors(rb"x{4097,}", b"x" * 4096),
     ),
     "a stored error is redacted": Fault(
-        *(ERROR, invariants.outcomes_are_correct, Journal, "save_errors"),
+        *(ERROR, invariants.replays_are_equal, Journal, "save_errors"),
         substitute_in_errors(s.SECRET_PATTERN.encode(), b"[hidden]"),
     ),
     "the attempt is not replayed": Fault(
