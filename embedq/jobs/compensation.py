@@ -51,6 +51,14 @@ class Compensation:
         if not task.done():
             self.tasks.add(task)
 
+    def withdraw(self, task: Task[Any]) -> None:
+        """Record that a task was about to receive the cancellation, but its wait ended first."""
+        if task in self.tasks:
+            self.tasks.remove(task)
+            self._informed.remove(task)
+            task.remove_done_callback(self._end)
+            self._remaining.add(task)
+
     def _inform(self, task: Task[Any]) -> None:
         self._remaining.discard(task)
         self.cancelled_by_group.discard(task)

@@ -143,7 +143,7 @@ class TaskScheduler:
             return False
         return compensation.is_propagating and task in compensation.tasks
 
-    async def _block(self, future: Future[None]) -> None:
+    async def _block(self, future: Future[None], *, is_wait: bool = False) -> None:
         if self._is_stopped:
             raise CancelledError
         self._blocked.add(task := _current_task())
@@ -153,7 +153,9 @@ class TaskScheduler:
                 try:
                     await asyncio.shield(future)
                 except CancelledError:
-                    if not self._ignores_cancellation(task):
+                    if is_wait and self.is_cancelled_by_group():  # its next wait raises that
+                        self._compensation.cancelled_by_group.remove(task)
+                    elif not self._ignores_cancellation(task):
                         raise
         finally:
             self._blocked.discard(task)
@@ -219,7 +221,7 @@ class TaskScheduler:
                     self.expect_cancellation()
                 self._awaited[key] = self.loop.create_future()
                 journal.turns.offer(key)
-                await self._block(self._awaited[key])
+                await self._block(self._awaited[key], is_wait=True)
         except CancelledError:
             if waits.ending is None:
                 journal.turns.withdraw(key, is_wait=True)
@@ -257,7 +259,7 @@ class TaskScheduler:
         self._poller.reset()
         self._waits.abandoned.discard(name)
         try:
-            await self._block(parked.future)
+            await self._block(parked.future, is_wait=True)
         finally:
             self._parked.pop(name, None)
 
@@ -464,6 +466,9 @@ class TaskScheduler:
             journal.note_end(wait)
             if wait.state == "interrupted":
                 self.expect_cancellation(parked.task)
+            elif parked.is_interrupted:
+                self._to_interrupt.discard(parked.task)
+                self._compensation.withdraw(parked.task)
             if parked.outer:
                 self._release(parked)
             else:

@@ -2,12 +2,13 @@
 
 import asyncio
 import contextlib
+import threading
 from itertools import permutations
 
 import pytest
 
 from embedq import JobCancelled, RetryPolicy, agather, asleep, astep, await_for, current_job, sleep
-from embedq.jobs import turns
+from embedq.jobs import parked_waits, turns
 from embedq.testing import Crash
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
@@ -327,6 +328,51 @@ def test_step_that_a_task_group_interrupts_raises_the_cancellation(app, box, whe
     handle = job.enqueue()
     box.advance(100)
     assert (handle.status().state, log) == ("cancelled", ["book", "release"])
+
+
+@pytest.mark.parametrize("combine", ["gather", "group"])
+def test_task_whose_wait_ends_during_the_cancellation_receives_it_later(
+    app, box, monkeypatch, combine
+):
+    log, open_waits = [], parked_waits.open_waits
+
+    def operate_and_open(waits, openings, *args, **kwargs):
+        requests = {(each.request.name, each.request.is_interrupted) for each in openings}
+        if ("stop", False) in requests:
+            handle.cancel(cleanup=True)
+        if ("paid", True) in requests:
+            handle.signal("paid")
+            signalled.set()
+        open_waits(waits, openings, *args, **kwargs)
+        opened.set()
+
+    async def branch():
+        try:
+            await await_for("paid")
+            await await_for("shipped")
+        except JobCancelled:
+            await asleep("replay", 1)
+            await astep("refund", log.append, "refund")
+            raise
+
+    async def stop():
+        await astep("open", asyncio.to_thread, opened.wait, TIMEOUT_S)
+        await await_for("stop")
+
+    @app.job
+    async def job():
+        work = asyncio.create_task(astep("work", asyncio.to_thread, signalled.wait, TIMEOUT_S))
+        if combine == "gather":
+            await asyncio.gather(branch(), stop(), work)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(branch())
+            group.create_task(stop())
+
+    opened, signalled = threading.Event(), threading.Event()
+    monkeypatch.setattr(parked_waits, "open_waits", operate_and_open)
+    handle = job.enqueue()
+    box.advance(100)
+    assert (handle.status().state, log) == ("cancelled", ["refund"])
 
 
 @pytest.mark.parametrize("combine", ["gather", "group"])
