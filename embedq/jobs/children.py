@@ -42,7 +42,8 @@ def checked_calls(waits: Waits, calls: object, function: str) -> list[JobCall[An
             )
             raise waits.permanent(mistake)  # each retry would enqueue the jobs again
         raise InvalidOption(
-            f"{function} expects an iterable of job calls, got {short_repr(wrong)}",
+            f"{function} expects an iterable of job calls, got {short_repr(wrong)}"
+            + ("" if wrong is calls else " among them"),
             hint=f'write {function}("name", calls=[load.call(day) for day in days])',
             argument="calls",
         )

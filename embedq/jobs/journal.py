@@ -116,8 +116,8 @@ class Journal:
         # Only one unsaved exception is kept, because each refers to the variables of its frames.
         # Concurrent tasks can raise any of theirs, so all of those are kept.
         self._unsaved_failures: list[Failure] = []
-        #: The first step that the job has run while it handled an error, by that of the error.
-        self._compensations: dict[tuple[str, int], str] = {}
+        #: The first step that the job has run while it handled an unsaved error of another one.
+        self.compensations: dict[str, str] = {}
 
     def now_ms(self) -> int:
         """Return the host's time, which decides when a wait ends."""
@@ -219,16 +219,8 @@ class Journal:
     def note_compensation(self, name: str, handled: BaseException) -> None:
         """Record that the job starts the step `name` while it handles an exception."""
         for each in self._among(self._unsaved_failures, handled, context=True):
-            self._compensations.setdefault((each.name, each.number), name)
-
-    def compensated(self, error: BaseException) -> tuple[str, str] | None:
-        """Return a step that the retry after `error` repeats, and the step that has undone it."""
-        for each in self._among(self._unsaved_failures, error, context=True):
-            if (
-                other := self._compensations.get((each.name, each.number), each.name)
-            ) != each.name:
-                return each.name, other
-        return None
+            if each.name != name:
+                self.compensations.setdefault(each.name, name)
 
     @staticmethod
     def _among(failures: list[Failure], error: BaseException, *, context: bool) -> list[Failure]:
@@ -257,6 +249,8 @@ class Journal:
                 with suppress(ValueError):
                     self.unsaved.remove(entry)
             del self._unsaved_failures[: len(failures)]
+        for error, _ in unsaved:
+            self.compensations.pop(error.name, None)
         self.note_entries(len(unsaved))
         self.failures += failures
 
@@ -281,6 +275,7 @@ class Journal:
             each
             for each in self.failures
             if (each.actions == self.action_count or self.is_retried(each, error))
+            and (isinstance(error, Retry) or not self._was_handled(each))
             and each.kind != "signal"
             and (each.kind == "returned" or error_identity(each.error) in handling)
         ]
@@ -290,11 +285,13 @@ class Journal:
 
         `used` has the names of the steps and waits that this run has reached.
         """
-        if not failure.is_replayed:
-            return False
         has_acted = self.state.cleanup or not used.issuperset((*self.results, *self.waits))
+        return bool(has_acted) and self._was_handled(failure)
+
+    def _was_handled(self, failure: Failure) -> bool:
+        """Return whether an earlier run got past an error to a wait, which this one has not."""
         is_before_its_wait = failure.kind == "caught" and failure.waits == self.wait_count
-        return bool(has_acted) and is_before_its_wait
+        return failure.is_replayed and is_before_its_wait
 
     def has_later_effects(self, used: set[str]) -> bool:
         """Return whether the job has stored a step or gather that is not in `used` yet."""

@@ -14,7 +14,7 @@ from embedq.storage.read.workflows import WaitRecord
 _NAMES_FOR_SAME_CALLS: Final = 3
 _OTHER_CALLS_HINT: Final = (
     "compute the arguments in embedq.step, and build the calls from its result; to repair "
-    "this job, restore its calls or rename the gather, which runs all of them, and redrive it"
+    "this job, restore its calls or rename the step, which runs all of them, and redrive it"
 )
 
 

@@ -55,8 +55,16 @@ def _fail_with_journal(waits: Waits, journal: Journal, error: Exception) -> None
     if diverged is not None:
         raise PermanentFailure(
             f"the job did not handle the stored error of step {diverged.name!r} as it had in "
-            "an earlier run; see the traceback, correct the except block, and redrive the job"
+            "an earlier run; correct the except block and redrive the job, or run the step again "
+            f"with --reopen {diverged.name!r}"
         ) from error
+    for failed, other in list(journal.compensations.items())[:1]:
+        _log.warning(
+            "job %s ran step %r while it handled the error of step %r, and then failed; a retry "
+            "or redrive runs %r again, but does not undo or repeat %r; if that is a compensation, "
+            "call %r with step.using(retry=...), which makes its failure final",
+            *(waits.job_id, other, failed, failed, other, failed),
+        )
     if isinstance(error, Reject):
         return
     raised = [each for each in causes if error_identity(each.error) == error_identity(error)]
@@ -67,13 +75,6 @@ def _fail_with_journal(waits: Waits, journal: Journal, error: Exception) -> None
         raise PermanentFailure(
             f"step {causes[0].name!r} has failed in {repetitions} attempts, which is max_attempts"
         ) from error
-    if not waits.is_permanent(error) and (steps := journal.compensated(error)):
-        _log.warning(
-            "job %s ran step %r while it handled the error of step %r, and then failed; a retry "
-            "runs %r again, but does not undo or repeat %r; if that is a compensation, call %r "
-            "with step.using(retry=...), which makes its failure final",
-            *(waits.job_id, steps[1], steps[0], steps[0], steps[1], steps[0]),
-        )
 
 
 def _permanent(error: BaseException) -> PermanentFailure:

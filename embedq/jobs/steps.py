@@ -224,7 +224,8 @@ class StepCall:
     def _refuse_error(self, reason: str) -> NoReturn:
         message = f"the error of step {self._name!r} cannot be replayed, because {reason}"
         hint = (
-            f"correct the code and redrive the job; to run the step again, reopen {self._name!r}"
+            "correct the code and redrive the job; if you change the step itself, redrive it with "
+            f"--reopen {self._name!r}, which runs the step again"
         )
         self._waits.refuse(UsageError(message, hint=hint))
 
@@ -397,6 +398,7 @@ class StepCall:
         if turn is not None:  # the job can cancel the call before its turn, and repeat it
             journal.results[self._name] = data
         journal.discard_nested_errors(self._running)
+        journal.compensations.pop(self._name, None)
         journal.note_entries()
         return self._decode(data)  # every attempt must see the same value
 

@@ -70,6 +70,22 @@ def test_redrive_repeats_the_failed_winner_of_first(app, box):
     assert redrive(app, box, failed(box, job.enqueue())).result == [1, 2]
 
 
+@pytest.mark.parametrize("winner", [1, "stop"])
+def test_redrive_repeats_no_child_of_first_if_another_event_can_win(app, box, winner):
+    service = Service(failures=1)
+    flaky = app.job(lambda: service(), name="flaky", retry=ONCE)  # noqa: PLW0108
+    slow = app.job(lambda: sleep("long", "1h"), name="slow")
+    job = app.job(
+        lambda: first("race", signals=["stop"], calls=[flaky.call(), slow.call()]), name="job"
+    )
+    handle = failed(box, job.enqueue())
+    if winner == "stop":
+        handle.signal("stop")
+    else:
+        box.advance("2h")
+    assert (redrive(app, box, handle).result, service.calls) == ([winner, None], 1)
+
+
 def test_reopened_first_forgets_its_winner(app, box):
     broken = app.job(lambda: sleep("work", "2h") or 1 / 0, name="broken", retry=ONCE)
 

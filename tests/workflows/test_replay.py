@@ -10,6 +10,7 @@ from embedq import (
     Broker,
     JobCancelled,
     JobFailed,
+    Reject,
     Retry,
     RetryPolicy,
     asleep,
@@ -205,6 +206,50 @@ def test_retry_of_a_compensated_step_is_reported(app, box, caplog, policy):
     assert (handle.status().state, ship.calls, is_reported) == (
         ("failed", 1, False) if policy else ("succeeded", 2, True)
     )
+
+
+@pytest.mark.parametrize("ending", ["after the block", "reject", "called again", "wait"])
+def test_compensation_is_reported_if_the_failed_step_can_run_again(app, box, caplog, ending):
+    ship = Service(1)
+
+    @app.job(retry=ONCE)
+    def job():
+        try:
+            step("ship", ship)
+        except ConnectionError:
+            step("refund", int)
+            if ending == "reject":
+                raise Reject from None
+        if ending == "called again":
+            step("ship", ship)
+        if ending == "wait":
+            sleep("pause", 1)
+        raise ValueError
+
+    handle = job.enqueue()
+    box.advance("1h")
+    assert handle.status().state == "failed"
+    assert ("ran step 'refund'" in caplog.text) == (ending in {"after the block", "reject"})
+
+
+@pytest.mark.parametrize("has_fallback", [True, False])
+def test_other_error_in_a_replayed_except_block_is_retried(app, box, has_fallback):
+    card, runs = Service(1), []
+
+    @app.job
+    def job():
+        try:
+            return step("card", card)
+        except ConnectionError:
+            runs.append(None)
+            if len(runs) == 2:
+                raise TimeoutError from None
+            if has_fallback:
+                step("invoice", int)
+            sleep("pause", 1)
+            return "invoice"
+
+    assert (job.enqueue().result(), card.calls, len(runs)) == ("invoice", 1, 3)
 
 
 # Cancellation with cleanup

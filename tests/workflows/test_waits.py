@@ -390,7 +390,7 @@ def test_job_with_changed_calls_is_repaired_by_a_new_gather_name(app, box):
     child, names, numbers = app.job(invert), ["all"], [4, 2, 1]
     job = app.job(lambda: gather(names[0], [child.call(numbers.pop())]), name="parent")
     handle = job.enqueue()
-    with pytest.raises(JobFailed, match="rename the gather"):
+    with pytest.raises(JobFailed, match="rename the step"):
         handle.result()
     names[0], numbers[:] = "all-2", [4, 4]
     app.jobs.redrive([handle.id])

@@ -320,7 +320,8 @@ class _OpenWaitsTask(_EndRunTask):
                 op.total = 0  # `CheckWaits` interrupts it
             elif rows:
                 wait = read(workflow_queries.get_wait, seq, request.name)
-                if wait is None or wait.state in {"repeat", "cancelled"}:
+                is_reopened = wait is not None and wait.state in {"repeat", "cancelled"}
+                if wait is None or (is_reopened and not read(repetition.has_winner, seq, wait)):
                     children += self._child_ops(op, rows, wait)
         ops: list[Op] = [AbandonWaits(seq, self._abandoned), *opened]
         return [*ops, *[suspension] * self._suspends, *children, CheckWaits(opened)]

@@ -63,7 +63,8 @@ def run_now(common: GlobalOptions, /, job_ids: tuple[str, ...], **filters: Any) 
     "--reopen",
     metavar="NAME",
     multiple=True,
-    help="Repeat this failed wait or step, even if the job has handled the failure. Repeatable.",
+    help="Repeat this failed wait or step, even if the job has handled the failure. Later steps, "
+    "such as a refund, are not undone. Repeatable.",
 )
 @global_options
 @pass_global_options
@@ -277,6 +278,9 @@ def _note_reopenable(common: GlobalOptions, reopenable: Mapping[str, list[str]])
     if (others := len(reopenable) - len(lines)) > 0:
         lines.append(f"the same applies to {pluralize(others, 'other job')}")
     if lines:
-        lines.append("if such a job fails again, redrive it with --reopen NAME")
+        lines.append(
+            "if such a job fails again, redrive it with --reopen NAME, unless it has compensated "
+            "for that failure, as with a refund"
+        )
     for line in lines:
         output.note(line, as_json=common.json)

@@ -4,8 +4,16 @@ from __future__ import annotations
 
 from embedq.storage.database import Connection
 from embedq.storage.read import jobs as job_queries, queries
-from embedq.storage.read.workflows import WaitRecord, children_of
+from embedq.storage.read.workflows import WaitRecord, children_of, earliest_signal
 from embedq.storage.rows import DeadRow
+
+
+def has_winner(db: Connection, seq: int, wait: WaitRecord) -> bool:
+    """Return whether a signal or a successful child ends a reopened `first` of the job `seq`."""
+    if wait.signals is None:
+        return False
+    has_succeeded = any(state == "succeeded" for _, state in children_of(db, wait.id).values())
+    return has_succeeded or earliest_signal(db, seq, wait.signals) is not None
 
 
 def plan(db: Connection, wait: WaitRecord) -> tuple[list[int], dict[int, int], list[DeadRow]]:
