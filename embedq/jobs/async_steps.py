@@ -136,7 +136,7 @@ class AsyncStepCall(StepCall):
         try:
             value = self._function(*args, **kwargs)
             if inspect.isawaitable(value):  # A plain function has already done its work.
-                value = await self._scheduler.protect(value)
+                value = await value
         except Exception as error:
             entry = self._judge(error)
             if entry is not None and self._record(await self._astore_error(entry, error), error):
@@ -145,7 +145,7 @@ class AsyncStepCall(StepCall):
         check_result(self._name, value)
         check_uninterrupted(self._delivery, asyncio.current_task())
         turn = self._reserve_turn(0)
-        value = await self._scheduler.protect(_commit(partial(self._save, value, turn)))
+        value = await _commit(partial(self._save, value, turn))
         await self._await_turn()
         return value
 
@@ -159,7 +159,7 @@ class AsyncStepCall(StepCall):
             self._scheduler.expect_cancellation()
         if entry.state != "caught":
             self._number = entry.number
-            await self._scheduler.protect(_commit(partial(self._store_error, entry, error)))
+            await _commit(partial(self._store_error, entry, error))
         await self._await_turn()
         return entry
 

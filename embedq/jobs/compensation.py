@@ -25,14 +25,13 @@ class Compensation:
         self.has_started = False
         #: Whether a step was the first to raise the cancellation, so that other steps do too.
         self.includes_steps = False
-        #: Whether a task has just ended with the cancellation. Its group now cancels the others.
-        self.is_propagating = False
+        self._has_propagated = False
         #: What the tasks are reacting to: the end of a task that has received the cancellation,
         #: or an outcome of one that has not.
         self._event: Literal["end", "outcome"] | None = None
         self._remaining: WeakSet[Task[Any]] = WeakSet()
         self._informed: WeakSet[Task[Any]] = WeakSet()
-        #: The remaining tasks that a group has cancelled, because another one ended with it.
+        #: The remaining tasks whose running step a group has interrupted.
         self.cancelled_by_group: WeakSet[Task[Any]] = WeakSet()
         #: The unfinished tasks that have received the cancellation, or are about to.
         self.tasks: set[Task[Any]] = set()
@@ -71,8 +70,7 @@ class Compensation:
             self._event = "end"
             error = task.exception() if task in self.tasks else None
             if error is not None and self._waits.is_cancellation(error):
-                self.is_propagating = True
-                self.cancelled_by_group.update(filter(Task.cancelling, self._remaining))
+                self._has_propagated = True
             elif isinstance(error, Exception) and self.has_job_exited:
                 self.error = self.error or error
         self.tasks.discard(task)
@@ -99,7 +97,23 @@ class Compensation:
 
     def note_idle(self) -> None:
         """Record that the tasks have finished reacting."""
-        self.is_propagating, self._event = False, None
+        self._has_propagated, self._event = False, None
+
+    def postpones_cancel(self, task: Task[Any], *, is_in_step: bool) -> bool:
+        """Return whether a request to cancel a task would prevent its compensation.
+
+        That is the case if a task has just ended with the cancellation, because its group then
+        cancels the others. A running step is interrupted, and raises the job's cancellation.
+        """
+        ended = (each.exception() for each in self.tasks if each.done() and not each.cancelled())
+        if not (
+            self._has_propagated or any(map(self._waits.is_cancellation, filter(None, ended)))
+        ):
+            return False
+        if is_in_step and task in self._remaining:
+            self.cancelled_by_group.add(task)
+            return False
+        return task in self.tasks or task in self._remaining
 
     def is_due(self, task: Task[Any]) -> bool:
         """Return whether the next wait of the current task raises the cancellation."""

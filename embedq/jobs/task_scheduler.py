@@ -11,7 +11,7 @@ import logging
 import math
 from asyncio import CancelledError, Future, Task
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
 from typing import Any, TypeVar
@@ -27,6 +27,7 @@ from embedq.jobs.idle_loop import IdleDetector
 from embedq.jobs.mismatches import mismatch
 from embedq.jobs.parked_waits import LONGEST_POLL_S, Parked, WaitPoller, check_new_waits
 from embedq.jobs.run_end import is_ending
+from embedq.jobs.task_groups import CancelGuard
 from embedq.jobs.turns import Key
 from embedq.jobs.waits import JobSuspended, Waits
 from embedq.storage.read.workflows import WaitRecord
@@ -45,10 +46,12 @@ class TaskScheduler:
         self.loop = main.get_loop()
         self._idle = IdleDetector(self.loop, self._decide)
         self._compensation = Compensation(waits, self._wake)
+        self._guard = CancelGuard(self.loop, self._postpones_cancel, lambda: bool(self._active))
         self._loading: Future[object] | None = None
         #: The tasks that have used a step or wait, and those that are in one now.
         self._tasks: WeakSet[Task[Any]] = WeakSet()
         self._active: Counter[Task[Any]] = Counter()
+        self._steps: Counter[Task[Any]] = Counter()
         #: The tasks that only the scheduler can wake.
         self._blocked: set[Task[Any]] = set()
         self._parked: dict[str, Parked] = {}
@@ -80,7 +83,9 @@ class TaskScheduler:
             raise CancelledError
         self._tasks.add(task)
         self._active[task] += 1
+        self._steps[task] += is_step
         self._compensation.note_start(task)
+        self._note_activity(task)
         try:
             if waits.loaded is None:
                 self._loading = self._loading or self.loop.run_in_executor(
@@ -102,8 +107,10 @@ class TaskScheduler:
         finally:
             self._compensation.note_outcome(task)
             self._active[task] -= 1
+            self._steps[task] -= is_step
             if not self._active[task]:
-                del self._active[task]
+                del self._active[task], self._steps[task]
+            self._note_activity(task)
             self._wake()
 
     async def _load(self, loading: Future[object]) -> None:
@@ -117,46 +124,18 @@ class TaskScheduler:
         """Call a short function in a thread. No outcome is delivered in the meantime."""
         self._calls += 1
         try:
-            return await self.protect(call_in_thread(function))
+            return await call_in_thread(function)
         finally:
             self._calls -= 1
             self._wake()
 
-    async def protect(self, awaitable: Awaitable[T]) -> T:
-        """Await something that a task group must not cancel while the job compensates."""
-        if not (self._waits.loaded and self._compensation.has_started):
-            return await awaitable
-        future, task = asyncio.ensure_future(awaitable), _current_task()
-        while not future.done():
-            try:
-                await asyncio.wait([future])
-            except CancelledError:
-                if not self._ignores_cancellation(task):
-                    if not future.cancel():
-                        raise
-                    break
-        return await future
-
-    def _ignores_cancellation(self, task: Task[Any]) -> bool:
-        waits, compensation = self._waits, self._compensation
-        if self._is_stopped or waits.delivery.cancelled:
-            return False
-        return compensation.is_propagating and task in compensation.tasks
-
-    async def _block(self, future: Future[None], *, is_wait: bool = False) -> None:
+    async def _block(self, future: Future[None]) -> None:
         if self._is_stopped:
             raise CancelledError
         self._blocked.add(task := _current_task())
         self._wake()
         try:
-            while not future.done():
-                try:
-                    await asyncio.shield(future)
-                except CancelledError:
-                    if is_wait and self.is_cancelled_by_group():  # its next wait raises that
-                        self._compensation.cancelled_by_group.remove(task)
-                    elif not self._ignores_cancellation(task):
-                        raise
+            await asyncio.shield(future)
         finally:
             self._blocked.discard(task)
 
@@ -221,7 +200,7 @@ class TaskScheduler:
                     self.expect_cancellation()
                 self._awaited[key] = self.loop.create_future()
                 journal.turns.offer(key)
-                await self._block(self._awaited[key], is_wait=True)
+                await self._block(self._awaited[key])
         except CancelledError:
             if waits.ending is None:
                 journal.turns.withdraw(key, is_wait=True)
@@ -259,7 +238,7 @@ class TaskScheduler:
         self._poller.reset()
         self._waits.abandoned.discard(name)
         try:
-            await self._block(parked.future, is_wait=True)
+            await self._block(parked.future)
         finally:
             self._parked.pop(name, None)
 
@@ -274,11 +253,22 @@ class TaskScheduler:
         compensation = self._compensation
         if not compensation.has_started:
             compensation.start(asyncio.all_tasks(), includes_steps=by_step)
+            for each in self._tasks:
+                self._note_activity(each)
             for parked in list(self._parked.values()):
                 self._interrupt(parked)
             for each in self._to_interrupt:
                 compensation.add(each)
         compensation.add(task)
+
+    def _note_activity(self, task: Task[Any]) -> None:
+        if self._compensation.has_started and not self._is_stopped:
+            self._guard.note_activity(task)
+
+    def _postpones_cancel(self, task: Task[Any]) -> bool:
+        if self._is_stopped or self._waits.delivery.cancelled:
+            return False
+        return self._compensation.postpones_cancel(task, is_in_step=bool(self._steps[task]))
 
     def expect_cancellation(self, task: Task[Any] | None = None) -> None:
         """Record that the next outcome of a task, or of the caller, is the cancellation."""
@@ -489,6 +479,8 @@ class TaskScheduler:
         parked = [each for each in self._parked.values() if each.due is None or not each.outer]
         self._waits.parked = [each.to_open(self._waits) for each in parked]
         self._is_stopped = True
+        self._guard.discard(self._main)
+        self._guard.close()
         if self._finishing is None:
             # Before Python 3.13, a TaskGroup that has failed leaves its request behind.
             self._earlier_cancellations = self._main.cancelling()
@@ -508,6 +500,7 @@ class TaskScheduler:
             JobSuspended: `error` is the cancellation with which the scheduler has stopped the run.
         """
         waits = self._waits
+        self._guard.discard(self._main)
         earlier = self._earlier_cancellations
         is_own = earlier is not None and self._main.uncancel() <= earlier
         is_own &= isinstance(error, CancelledError)
@@ -517,6 +510,7 @@ class TaskScheduler:
                 await self._finish_tasks()
         finally:
             self._is_stopped, self._finishing = True, None
+            self._guard.close()
             self._decide()
         if is_own:
             raise JobSuspended from None

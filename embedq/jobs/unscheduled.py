@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import TypeVar
@@ -37,10 +37,6 @@ class Unscheduled:
     async def call(self, function: Callable[[], T]) -> T:
         """Call a function in a thread."""
         return await call_in_thread(function)
-
-    async def protect(self, awaitable: Awaitable[T]) -> T:
-        """Await something."""
-        return await awaitable
 
     def is_ordered(self, _step: RunningStep) -> bool:
         """Return False, because no outcome takes a turn."""

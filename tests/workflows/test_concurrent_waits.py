@@ -330,6 +330,79 @@ def test_step_that_a_task_group_interrupts_raises_the_cancellation(app, box, whe
     assert (handle.status().state, log) == ("cancelled", ["book", "release"])
 
 
+@pytest.mark.parametrize(
+    "combine", [asyncio.gather, lambda *each: by_wait(each)], ids=["gather", "wait"]
+)
+def test_task_group_lets_a_branch_await_other_tasks_during_the_cleanup(app, box, combine):
+    log = []
+
+    async def book(name):
+        try:
+            await await_for(name)
+        except JobCancelled:
+            await asleep(f"{name}-pause", 1)
+            await astep(f"{name}-release", log.append, name)
+            raise
+
+    async def branch():
+        await astep("charge", int)
+        try:
+            await combine(book("seat"))
+        except JobCancelled:
+            await combine(asleep("a", 1), asleep("b", 2))
+            await astep("refund", log.append, "refund")
+            raise
+
+    async def slower():
+        try:
+            await await_for("other")
+        finally:
+            await asleep("slower", 1.5)
+
+    @app.job
+    async def job():
+        async with asyncio.TaskGroup() as group:
+            for each in (await_for("stop"), branch(), slower()):
+                group.create_task(each)
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    handle.cancel(cleanup=True)
+    box.advance(100)
+    assert (handle.status().state, log) == ("cancelled", ["seat", "refund"])
+
+
+@pytest.mark.parametrize("suspends", [False, True])
+def test_task_that_only_its_group_can_stop_is_cancelled(app, box, monkeypatch, suspends):
+    monkeypatch.setattr(turns, "UNREACHED_S", 0.05)
+    tasks = []
+
+    async def consume():
+        await astep("connect", int)
+        await asyncio.Queue().get()
+
+    async def compensate():
+        try:
+            await await_for("other")
+        except JobCancelled:
+            await asleep("pause", 1)
+
+    @app.job
+    async def job():
+        async with asyncio.TaskGroup() as group:
+            tasks.append(group.create_task(consume()))
+            group.create_task(await_for("stop"))
+            if suspends:
+                group.create_task(compensate())
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    handle.cancel(cleanup=True)
+    box.advance(100)
+    assert handle.status().state == "cancelled"
+    assert all(task.cancelled() and task.cancel.__self__ is task for task in tasks)
+
+
 @pytest.mark.parametrize("combine", ["gather", "group"])
 def test_task_whose_wait_ends_during_the_cancellation_receives_it_later(
     app, box, monkeypatch, combine
