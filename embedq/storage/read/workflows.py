@@ -275,19 +275,21 @@ def child_seqs(db: Connection, seq: int, limit: int) -> list[int]:
     return [child for (child,) in db.execute(f"{query} LIMIT ?", (seq, limit))]
 
 
+# These queries return one row each, because sqlite3 releases the GIL for every row.
+_CHILD_SIZES: Final = f"SELECT {json_list('length(result)')} {_CHILD_RANGE}"
+_FAILED_CHILDREN: Final = json_list("position", "seq", where="coalesce(state,'')<>'succeeded'")
+_CHILD_RESULTS: Final = (
+    f"SELECT {joined_blobs('result')},{json_list('crc')},{_FAILED_CHILDREN},max(position) "
+    f"{_CHILD_RANGE}"
+)
+
+
 def child_page(db: Connection, wait: int, start: int) -> ChildPage:
     """Return results from position `start` on. Raises InvalidPayload if one is damaged."""
-    # The queries return one row each, because sqlite3 releases the GIL for every row.
-    query = f"SELECT {json_list('length(result)')} {_CHILD_RANGE}"
-    (sizes,) = db.execute(query, (wait, start, _PAGE_CHILDREN)).fetchone()
+    (sizes,) = db.execute(_CHILD_SIZES, (wait, start, _PAGE_CHILDREN)).fetchone()
     ends = list(accumulate(msgspec.json.decode(sizes)))
     ends = ends[: max(1, bisect_right(ends, _PAGE_BYTES))]
-    failures = json_list("position", "seq", where="coalesce(state,'')<>'succeeded'")
-    data, crcs, failed, last = db.execute(
-        f"SELECT {joined_blobs('result')},{json_list('crc')},{failures},max(position) "
-        f"{_CHILD_RANGE}",
-        (wait, start, len(ends)),
-    ).fetchone()
+    data, crcs, failed, last = db.execute(_CHILD_RESULTS, (wait, start, len(ends))).fetchone()
     results = [(data or b"")[low:high] for low, high in zip([0, *ends], ends, strict=False)]
     if last != start + len(ends) - 1 or list(map(crc32, results)) != msgspec.json.decode(crcs):
         raise InvalidPayload(
