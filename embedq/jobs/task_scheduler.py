@@ -51,7 +51,8 @@ class TaskScheduler:
         #: The tasks that have used a step or wait, and those that are in one now.
         self._tasks: WeakSet[Task[Any]] = WeakSet()
         self._active: Counter[Task[Any]] = Counter()
-        self._steps: Counter[Task[Any]] = Counter()
+        #: For each step that a task is in, the task's cancellation requests when it started.
+        self._steps: dict[Task[Any], list[int]] = {}
         #: The tasks that only the scheduler can wake.
         self._blocked: set[Task[Any]] = set()
         self._parked: dict[str, Parked] = {}
@@ -83,7 +84,8 @@ class TaskScheduler:
             raise CancelledError
         self._tasks.add(task)
         self._active[task] += 1
-        self._steps[task] += is_step
+        if is_step:
+            self._steps.setdefault(task, []).append(task.cancelling())
         self._compensation.note_start(task)
         self._note_activity(task)
         try:
@@ -106,12 +108,17 @@ class TaskScheduler:
             raise
         finally:
             self._compensation.note_outcome(task)
-            self._active[task] -= 1
-            self._steps[task] -= is_step
-            if not self._active[task]:
-                del self._active[task], self._steps[task]
-            self._note_activity(task)
-            self._wake()
+            self._leave(task, is_step=is_step)
+
+    def _leave(self, task: Task[Any], *, is_step: bool) -> None:
+        self._active[task] -= 1
+        if is_step:
+            self._steps[task].pop()
+        if not self._active[task]:
+            del self._active[task]
+            self._steps.pop(task, None)
+        self._note_activity(task)
+        self._wake()
 
     async def _load(self, loading: Future[object]) -> None:
         try:
@@ -268,7 +275,7 @@ class TaskScheduler:
     def _postpones_cancel(self, task: Task[Any]) -> bool:
         if self._is_stopped or self._waits.delivery.cancelled:
             return False
-        return self._compensation.postpones_cancel(task, is_in_step=bool(self._steps[task]))
+        return self._compensation.postpones_cancel(task, is_in_step=bool(self._steps.get(task)))
 
     def expect_cancellation(self, task: Task[Any] | None = None) -> None:
         """Record that the next outcome of a task, or of the caller, is the cancellation."""
@@ -365,13 +372,18 @@ class TaskScheduler:
         return False
 
     def _deliver(self) -> bool:
-        if (key := self._waits.journal.turns.next()) is None:
+        if self._has_unwinding_step() or (key := self._waits.journal.turns.next()) is None:
             return False
         self._awaited.pop(key).set_result(None)
         self._waits.journal.awaited.discard(key[0])
         self._skip_at = None
         self._idle.restart()
         return True
+
+    def _has_unwinding_step(self) -> bool:
+        """Return whether a cancelled step is still running. In a replay, it stops at once."""
+        running = self._steps.keys() - self._blocked
+        return any(task.cancelling() > n for task in running for n in self._steps[task][:1])
 
     def _awaits_replay(self, *, has_steps: bool) -> bool:
         """Give the tasks time to reach the next stored entry, and then skip that entry."""

@@ -219,7 +219,7 @@ def arguments_of(engine):
         "queue_by_name.name": ["work", "plain"], "job_rows.name": [None, "Leaf"],
         "staged.name": [None, "a"], "tally.groups": [groups],
         "last_unsuccessful_wait.state": ["done", "timeout"],
-        "accepts_correction.wait": waits, "plan.wait": waits,
+        "accepts_correction.wait": waits, "plan.wait": waits, "has_winner.wait": waits,
         **{
             f"{name}.after": [(0, 0)] for name in ("delayed", "retrying", "expired", "window_end")
         },

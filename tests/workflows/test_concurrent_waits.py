@@ -372,6 +372,41 @@ def test_task_group_lets_a_branch_await_other_tasks_during_the_cleanup(app, box,
     assert (handle.status().state, log) == ("cancelled", ["seat", "refund"])
 
 
+def test_no_outcome_is_delivered_while_a_cancelled_step_unwinds(app, box):
+    runs = []
+
+    async def slow_to_stop(started):
+        try:
+            started.set()
+            await asyncio.Future()
+        finally:
+            await asyncio.sleep(0.1)
+
+    async def helper(started, seen):
+        seen.append(await astep("helper", started.wait))
+
+    async def loser(started, seen):
+        task = asyncio.create_task(helper(stopped := asyncio.Event(), seen))
+        seen.append(stopped)
+        try:
+            await astep("slow", slow_to_stop, started)
+        finally:
+            task.cancel()
+
+    @app.job
+    async def job():
+        runs.append(seen := [])
+        task = asyncio.create_task(loser(started := asyncio.Event(), seen))
+        await astep("winner", started.wait)
+        task.cancel()
+        seen.pop().set()
+        await asyncio.wait([task])
+        await asleep("replay", 1)
+
+    job.enqueue().result()
+    assert runs == [[], []]
+
+
 @pytest.mark.parametrize("suspends", [False, True])
 def test_task_that_only_its_group_can_stop_is_cancelled(app, box, monkeypatch, suspends):
     monkeypatch.setattr(turns, "UNREACHED_S", 0.05)
