@@ -463,6 +463,7 @@ class TaskScheduler:
             return
         for wait in ended.waits:
             parked, key = self._parked.get(wait.name), (wait.name, 0)
+            self._has_interruption |= wait.state == "interrupted"  # its task may have ended
             if parked is None or parked.due is not None:
                 continue
             journal.note_end(wait)

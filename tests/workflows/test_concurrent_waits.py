@@ -7,7 +7,17 @@ from itertools import permutations
 
 import pytest
 
-from embedq import JobCancelled, RetryPolicy, agather, asleep, astep, await_for, current_job, sleep
+from embedq import (
+    JobCancelled,
+    RetryPolicy,
+    afirst,
+    agather,
+    asleep,
+    astep,
+    await_for,
+    current_job,
+    sleep,
+)
 from embedq.jobs import parked_waits, turns
 from embedq.testing import Crash
 from tests.polling import wait_until
@@ -370,6 +380,48 @@ def test_task_group_lets_a_branch_await_other_tasks_during_the_cleanup(app, box,
     handle.cancel(cleanup=True)
     box.advance(100)
     assert (handle.status().state, log) == ("cancelled", ["seat", "refund"])
+
+
+@pytest.mark.parametrize("wait", [agather, afirst])
+def test_cancellation_for_a_task_that_has_just_lost_reaches_the_others(
+    app, box, monkeypatch, wait
+):
+    child, log = app.job(lambda: sleep("work", "1d"), name="child"), []
+    open_waits = parked_waits.open_waits
+    opened, interrupted, lost = (threading.Event() for _ in range(3))
+
+    def cancel_and_open(waits, openings, *args, **kwargs):
+        if is_last := any(each.request.name == "loser" for each in openings):
+            handle.cancel(cleanup=True)
+        open_waits(waits, openings, *args, **kwargs)
+        opened.set()
+        if is_last:
+            interrupted.set()
+            lost.wait(TIMEOUT_S)
+
+    async def branch():
+        try:
+            await wait("children", calls=[child.call()])
+        except JobCancelled as error:
+            await astep("refund", log.append, error.details["id"])
+            raise
+
+    async def race():
+        await astep("open", asyncio.to_thread, opened.wait, TIMEOUT_S)
+        loser = asyncio.create_task(await_for("loser"))
+        await astep("winner", asyncio.to_thread, interrupted.wait, TIMEOUT_S)
+        loser.cancel()
+        await asyncio.wait([loser])
+        lost.set()
+
+    @app.job
+    async def job():
+        await asyncio.gather(branch(), race())
+
+    monkeypatch.setattr(parked_waits, "open_waits", cancel_and_open)
+    handle = job.enqueue()
+    box.advance(100)
+    assert (handle.status().state, log) == ("cancelled", [handle.id])
 
 
 def test_no_outcome_is_delivered_while_a_cancelled_step_unwinds(app, box):
