@@ -21,6 +21,7 @@ from embedq.broker.dispositions import (
     parse_disposition,
 )
 from embedq.broker.state import Lease
+from embedq.broker.store_waits import StoreWaits
 from embedq.clock import from_ms, parse_duration
 from embedq.decisions import DeliveryOutcome, Reject, Retry
 from embedq.errors import InvalidOption, StaleLease, short_repr
@@ -107,6 +108,7 @@ class Delivery(Generic[T]):
         "lease",
         "progress",
         "retry",
+        "store_waits",
     )
 
     def __init__(
@@ -126,6 +128,8 @@ class Delivery(Generic[T]):
         self.cancelled = cancel or CancelToken()
         self.disposition: Disposition | None = None
         self.progress: tuple[int, int] | None = None
+        #: Set by the first call that embedq makes for a job. It is not a public API.
+        self.store_waits: StoreWaits | None = None
 
     @property
     def backend(self) -> Backend:

@@ -1,18 +1,25 @@
-"""Writes that are valid only for a job's latest attempt."""
+"""The calls that embedq makes for a running job, which last as long as its attempt."""
 
 from __future__ import annotations
 
+import logging
 import threading
+import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from embedq.broker.delivery import Delivery
-from embedq.errors import StaleLease
+from embedq.broker.store_waits import StoreWaits
+from embedq.errors import StaleLease, StorageError
 
 if TYPE_CHECKING:
     from asyncio import Task
 
 R = TypeVar("R")
+
+_log = logging.getLogger("embedq.jobs")
+
+_RETRY_S: Final = 0.25
 
 
 def check_running(delivery: Delivery[Any]) -> None:
@@ -47,13 +54,40 @@ def _attempt_ended(delivery: Delivery[Any]) -> StaleLease:
     )
 
 
+def call_store(delivery: Delivery[Any], method: Callable[..., R], *args: object) -> R:
+    """Call an idempotent RPC method, and repeat it while the store is unavailable.
+
+    Raises:
+        StaleLease: The attempt has ended in the meantime.
+    """
+    if (waits := delivery.store_waits) is None:
+        waits = delivery.store_waits = StoreWaits()
+    monotonic, is_reported = delivery.backend.monotonic, False
+    waits.start(started := monotonic())
+    try:
+        while True:
+            try:
+                return method(*args)
+            except StorageError as error:
+                if not error.retryable:
+                    raise
+                if not delivery.lease.is_held:
+                    raise _attempt_ended(delivery) from error
+                if not is_reported:
+                    _log.warning("job %s waits for the database: %s", delivery.id, error)
+            is_reported = True
+            time.sleep(_RETRY_S)
+    finally:
+        waits.finish(started, monotonic())
+
+
 def write_fenced(delivery: Delivery[Any], method: Callable[..., R], *args: object) -> R:
     """Call an RPC method that is fenced by the delivery's lease."""
     lease = delivery.lease
     while True:
         token = lease.counter
         try:
-            return method(delivery.queue, lease.seq, token, *args)
+            return call_store(delivery, method, delivery.queue, lease.seq, token, *args)
         except StaleLease:
             if lease.counter == token:  # otherwise a new host has reissued the lease
                 raise

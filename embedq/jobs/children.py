@@ -17,6 +17,7 @@ from embedq.errors import (
     LimitExceeded,
     short_repr,
 )
+from embedq.jobs.attempt import call_store
 from embedq.jobs.call import JobCall, Producer
 from embedq.jobs.failures import job_error, redrive_command
 from embedq.jobs.handle import JobHandle
@@ -107,7 +108,7 @@ def child_results(
             page = (
                 ChildPage(loaded, {})
                 if loaded
-                else backend.admin.job_child_results(wait.id, start)
+                else call_store(waits.delivery, backend.admin.job_child_results, wait.id, start)
             )
             for index, data in enumerate(page.results[: positions.stop - start]):
                 job = calls[start + index].job

@@ -17,7 +17,7 @@ from embedq.broker.features import Feature
 from embedq.broker.jobs.schedules import TICK_HEADER
 from embedq.clock import SystemClock
 from embedq.errors import InvalidOption, StaleLease, short_repr
-from embedq.jobs.attempt import write_fenced
+from embedq.jobs.attempt import call_store, write_fenced
 from embedq.jobs.status import to_datetime
 from embedq.jobs.steps import MISSING, StepCall, check_result, replay_step
 from embedq.jobs.values import step_codec
@@ -142,7 +142,7 @@ class JobContext:
         if self._id is None and delivery is not None:
             backend, seq = delivery.backend, delivery.seq
             if REDRIVEN_FROM in delivery.headers and backend.supports(Feature.JOURNAL):
-                seq = backend.admin.job_first_seq(seq)
+                seq = call_store(delivery, backend.admin.job_first_seq, seq)
             self._id = backend.ids.encode(seq)
         return self._id
 

@@ -6,13 +6,14 @@ import logging
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
 from embedq.broker.delivery import Delivery
 from embedq.broker.features import Feature
 from embedq.clock import SystemClock, to_ms
 from embedq.decisions import Retry
-from embedq.jobs.attempt import write_fenced
+from embedq.jobs.attempt import call_store, write_fenced
 from embedq.jobs.concurrency import RunningStep, error_identity
 from embedq.jobs.omitted import OmittedError
 from embedq.jobs.stored_errors import encode_error
@@ -58,9 +59,10 @@ class Journal:
         self.has_turns = backend.supports(Feature.TURNS)
         if self.is_supported:
             with_order = is_async and self.has_turns
-            stored = backend.admin.job_journal(delivery.seq, with_order=with_order)
+            load = partial(backend.admin.job_journal, with_order=with_order)
+            stored = call_store(delivery, load, delivery.seq)
         else:
-            names = backend.admin.job_steps(delivery.seq)
+            names = call_store(delivery, backend.admin.job_steps, delivery.seq)
             stored = StoredJournal(backend.now_ms(), steps=names, results=[b""] * len(names))
         self._clock_offset = stored.now - backend.now_ms()
         self.state = stored.state
@@ -130,7 +132,8 @@ class Journal:
     def is_cleanup_requested(self) -> bool:
         """Ask the host whether the next wait raises the job's cancellation."""
         delivery = self._delivery
-        return delivery.backend.admin.job_journal(delivery.seq).state.cleanup == "requested"
+        stored = call_store(delivery, delivery.backend.admin.job_journal, delivery.seq)
+        return stored.state.cleanup == "requested"
 
     def next_number(self, name: str) -> int:
         """Return the number for a new error of a step."""

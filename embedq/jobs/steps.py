@@ -18,7 +18,13 @@ from embedq.broker.redaction import safe_redactor
 from embedq.clock import to_ms
 from embedq.decisions import Reject, Retry
 from embedq.errors import EmbedqError, InvalidPayload, StaleLease, UsageError
-from embedq.jobs.attempt import check_running, check_timeout, check_uninterrupted, write_fenced
+from embedq.jobs.attempt import (
+    call_store,
+    check_running,
+    check_timeout,
+    check_uninterrupted,
+    write_fenced,
+)
 from embedq.jobs.concurrency import RunningStep, finish_steps
 from embedq.jobs.omitted import Reader
 from embedq.jobs.stored_errors import decode_error, encode_error
@@ -183,7 +189,9 @@ class StepCall:
             return StoredError(stored, self._decode_error(stored))
         if name in journal.results:
             try:
-                data = journal.results[name] or admin.job_step_result(delivery.seq, name)
+                data = journal.results[name] or call_store(
+                    delivery, admin.job_step_result, delivery.seq, name
+                )
             except InvalidPayload as error:
                 self._waits.refuse(error)
             return self._decode(data)
@@ -207,8 +215,8 @@ class StepCall:
             return None
         data = stored.error
         if stored.is_omitted:
-            admin = self._delivery.backend.admin
-            data = admin.job_step_error(self._delivery.seq, stored.name, stored.number)
+            delivery, read = self._delivery, self._delivery.backend.admin.job_step_error
+            data = call_store(delivery, read, delivery.seq, stored.name, stored.number)
         try:
             return decode_error(data, Reader(self._refuse_error, lambda: self._waits.has_exited))
         except (ValueError, LookupError, TypeError):
@@ -416,8 +424,7 @@ class StepCall:
             has_failed = self._waits.has_failed or delivery.cancelled.reason == "timeout"
             if has_failed and backend.supports(Feature.LATE_STEPS):
                 continuations = self._waits.journal.state.continuations
-                backend.admin.job_save_late_step(
-                    delivery.seq, delivery.attempt, self._name, result, continuations, turn
-                )
+                late = (delivery.seq, delivery.attempt, self._name, result, continuations, turn)
+                call_store(delivery, backend.admin.job_save_late_step, *late)
             raise
         check_timeout(delivery)

@@ -68,6 +68,15 @@ class Invocation:
         """Whether `take` has been called."""
         return not self._once
 
+    def is_overdue(self, now: float) -> bool:
+        """Return whether the deadline has passed, after moving it by any wait for the store."""
+        if self.deadline is None or self.deadline > now:
+            return False
+        for delivery in self.deliveries if self.cancel_reason is None else ():
+            if delivery.store_waits is not None:
+                self.deadline += delivery.store_waits.take(now)
+        return self.deadline <= now
+
     def cancel(self, cancel_reason: CancelReason) -> None:
         """Ask the handler to stop. The reason determines how a later exception is settled."""
         self.cancel_reason = cancel_reason

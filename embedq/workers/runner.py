@@ -287,7 +287,7 @@ class Runner:
         """Whether a strict timeout has passed, even if the pool has not noticed it yet."""
         if not invocation.route.strict_timeout or invocation.deadline is None:
             return False
-        if invocation.cancel_reason is None and self.backend.monotonic() > invocation.deadline:
+        if invocation.cancel_reason is None and invocation.is_overdue(self.backend.monotonic()):
             invocation.cancel_reason = "timeout"
             self.report_timeout(invocation)
         return invocation.cancel_reason == "timeout"

@@ -365,6 +365,11 @@ class TaskPool:
         task = self._tasks.get(invocation)
         if task is None or invocation.cancel_reason is not None:
             return
+        deadline = invocation.deadline or 0.0
+        now = max(self.backend.monotonic(), deadline)  # a timer can be early
+        if not invocation.is_overdue(now):
+            self._loop.call_later((invocation.deadline or now) - now, self._time_out, invocation)
+            return
         self.runner.report_timeout(invocation)
         invocation.cancel("timeout")
         invocation.note_interruption(task)

@@ -260,7 +260,7 @@ class ThreadPool:
             if invocation is None:
                 continue
             self.runner.check_leases(invocation)
-            if invocation.deadline is None or invocation.deadline > now:
+            if not invocation.is_overdue(now):
                 continue
             if invocation.cancel_reason is None:
                 self.runner.report_timeout(invocation)
@@ -272,7 +272,7 @@ class ThreadPool:
                     else invocation.cancel_grace_s
                 )
                 invocation.deadline = now + (cancel_grace_s if cooperative else 0.0)
-            if invocation.deadline <= now:
+            if invocation.is_overdue(now):
                 self._abandon_slot(slot, invocation, "timeout")
 
     def _abandon_slot(

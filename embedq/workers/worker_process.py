@@ -532,8 +532,10 @@ class SerialExecutor:
             or invocation.deadline is None
         ):
             return
-        if self.backend.monotonic() < invocation.deadline:
-            return  # The signal was meant for the previous message.
+        # The signal may be meant for the previous message, or the store may have been away.
+        if not invocation.is_overdue(self.backend.monotonic()):
+            self._status.deadline = invocation.deadline
+            return
         self.runner.report_timeout(invocation)
         invocation.cancel("timeout")
         self._terminate_subprocesses()

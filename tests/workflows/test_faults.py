@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from embedq import LIMITS, Broker, RetryPolicy, StoreBusy, gather, sleep, wait_for
+from embedq import LIMITS, Broker, RetryPolicy, StorageError, StoreBusy, gather, sleep, wait_for
 from embedq.storage.workflow_tracker import WorkflowTracker
 from tests.processes import TIMEOUT_S
 
@@ -32,7 +32,7 @@ def test_failed_suspension_stores_no_child(app, box, monkeypatch):
     child = app.job(lambda: 1, name="child")
     handle = app.job(lambda: gather("all", [child.call()]), name="parent").enqueue()
     tracker = app.backend.store.workflows
-    fail_once(monkeypatch, WorkflowTracker, "flush", StoreBusy("busy"), lambda: tracker.queues)
+    fail_once(monkeypatch, WorkflowTracker, "flush", StorageError("bug"), lambda: tracker.queues)
     assert [each.outcome for each in box.run_until_idle()] == ["retry"]
     assert app.jobs.list(name="child") == []
     assert (handle.result(), len(app.jobs.list(name="child"))) == ([1], 1)
