@@ -232,11 +232,11 @@ class SqlStore(ABC):
 
     def _reload(self) -> None:
         """Reload cached state that a rolled-back operation may have changed."""
+        self.workflows.reload()
         self._reserved = self._meta("seq_reserved") or 0
         self._exact = bool(self._meta("clean"))
         self._ceiling = 0 if self._exact else self._reserved
         self._tx.catalogue = Catalogue(*self.catalogue())
-        self.workflows.reload()
 
     @property
     def stopped(self) -> EmbedqError | None:

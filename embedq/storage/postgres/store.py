@@ -39,7 +39,7 @@ from embedq.storage.postgres import election, lost_ids, schema
 from embedq.storage.postgres.connection import PostgresConnection
 from embedq.storage.postgres.readers import BEGIN_SNAPSHOT, ConnectionPool
 from embedq.storage.read import queries
-from embedq.storage.rows import SESSION_ENDED, CrashReport, Tally
+from embedq.storage.rows import SESSION_ENDED, CrashReport, GroupRow, Tally
 from embedq.storage.schema import TABLES
 from embedq.storage.sql_store import SqlStore
 from embedq.support.fork import on_fork
@@ -109,6 +109,8 @@ class PostgresStore(SqlStore):
         self._mutex = new_rlock()
         self._readers = ConnectionPool(self.path)
         self._is_closed = False
+        #: Why the cached state could not be reloaded after a rollback, or None.
+        self._reload_error: StoreBusy | None = None
         self._full_durability = self._set_durability(connection, durability)
         super().__init__(connection, self.path)
         connection.epoch = self.epoch
@@ -180,9 +182,12 @@ class PostgresStore(SqlStore):
         if level is not None and any(isinstance(op, _ISSUE_IDS) for op in batch):
             batch = [_MakeDurable(level), *batch]
         with self._mutex:
-            if self._stopped is not None:
+            if self._reload_error is not None and self._stopped is None:
+                with suppress(EmbedqError):  # this stops the store
+                    self._query_writer(lambda _: self._reload())
+            if refusal := self._stopped or self._reload_error:
                 self.refused += 1
-                raise self._stopped
+                raise refusal
             postponed = self._tx.postponed = []
             try:
                 self._commit_group(batch)
@@ -192,6 +197,23 @@ class PostgresStore(SqlStore):
                 raise self._abort(error) from error
             for receive in postponed:
                 receive()
+
+    def _reload(self) -> None:
+        """If a table is locked, leave the reload to the next commit. The rollback still counts."""
+        try:
+            super()._reload()
+        except (ServerError, StoreBusy) as error:
+            failure = error.translated if isinstance(error, ServerError) else error
+            if self.connection.failure is not None or not isinstance(failure, StoreBusy):
+                raise
+            self._reload_error = failure
+        else:
+            self._reload_error = None
+
+    def _group(self, group: int) -> GroupRow:
+        if self._reload_error is not None and group not in self._tx.catalogue.groups:
+            raise self._reload_error  # its deletion may have been rolled back
+        return super()._group(group)
 
     def put(self, op: PutPlain) -> bool:
         """Commit one plain put."""
