@@ -68,6 +68,32 @@ def test_role_without_access_to_the_schema(postgres_url, role_url, role):
         assert "permission denied" in error_of(StoreFailed, url, role=role).message
 
 
+def test_role_at_its_connection_limit(postgres):
+    url = postgres.url("postgres")
+    execute(url, "CREATE ROLE crowded LOGIN CONNECTION LIMIT 0")
+    assert "connection limit" in error_of(StoreBusy, url.replace("test@", "crowded@")).hint
+
+
+@pytest.mark.parametrize(
+    ("reason", "kind", "hint"),
+    [
+        ('root certificate file "/x" does not exist', InvalidOption, "sslrootcert"),
+        ("SSL error: certificate verify failed", StoreBusy, "sslrootcert"),
+        ("FATAL:  the database system is starting up", StoreBusy, "until the server"),
+        ("FATAL:  Passwort-Authentifizierung fehlgeschlagen", StoreBusy, "server is running"),
+        ("Connection refused\n\tIs the server running?", StoreBusy, "that PostgreSQL is running"),
+    ],
+)
+def test_connection_error_has_the_hint_for_its_cause(monkeypatch, reason, kind, hint):
+    psycopg = pytest.importorskip("psycopg")
+
+    def refuse(**_):
+        raise psycopg.OperationalError(f"connection to server failed: {reason}")
+
+    monkeypatch.setattr(psycopg, "connect", refuse)
+    assert hint in error_of(kind, "postgresql://127.0.0.1/shop").hint
+
+
 def test_schema_of_another_application(postgres):
     url = f"{postgres.url('postgres')}&schema=taken"
     execute(url, "CREATE SCHEMA taken; CREATE TABLE host (name TEXT)")

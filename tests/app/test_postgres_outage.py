@@ -59,7 +59,7 @@ def test_long_outage_is_logged_once_and_work_continues(server, monkeypatch, capl
     monkeypatch.setattr(client, "_POSTGRES_HOST_TIMEOUT_S", 0.5)
     monkeypatch.setattr(failover, "_RETRY_S", 0.0)
     attempts, connect = [], driver.connect
-    monkeypatch.setattr(driver, "connect", lambda url: attempts.append(1) or connect(url))
+    monkeypatch.setattr(driver, "connect", lambda *a, **k: attempts.append(1) or connect(*a, **k))
     broker, received = application(server.new_schema())
     with broker:
         with outage(server):

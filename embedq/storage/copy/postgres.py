@@ -189,10 +189,10 @@ class PostgresDatabase:
 
 
 @contextmanager
-def _locked(url: str) -> Iterator[PostgresDatabase]:
+def _locked(url: str, *, writes: bool = True) -> Iterator[PostgresDatabase]:
     try:
         with (
-            closing(election.acquire(url)) as connection,
+            closing(election.acquire(url, writes=writes)) as connection,
             closing(PostgresDatabase(connection)) as database,
         ):
             yield database
@@ -203,7 +203,7 @@ def _locked(url: str) -> Iterator[PostgresDatabase]:
 @contextmanager
 def open_source(url: str) -> Iterator[PostgresDatabase]:
     """Lock an existing schema, and start a read-only snapshot."""
-    with _locked(url) as source:
+    with _locked(url, writes=False) as source:
         if not source.version():
             raise InvalidOption(
                 f"the source {url} has no embedq tables",

@@ -47,6 +47,7 @@ _SETTINGS: Final = {
     "standard_conforming_strings": "on",
     "client_min_messages": "error",
 }
+_TRANSACTION_TIMEOUT_SINCE: Final = 170_000
 _MAX_PREPARED: Final = 400
 _POLL_MS: Final = 250
 #: After this many polls without data, check whether the server hangs with its connections open.
@@ -205,14 +206,16 @@ class PostgresConnection:
     The constructor raises the errors of `driver.connect`. `settings` are set for the session.
     """
 
-    def __init__(self, url: str, settings: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self, url: str, settings: Mapping[str, str] | None = None, *, writes: bool = False
+    ) -> None:
         parsed = parse_url(url)
         self.url, self.schema = parsed.public, parsed.schema
         #: Why the connection can no longer be used, or None.
         self.failure: ServerError | None = None
         #: If set, a transaction commits only while the database has this epoch.
         self.epoch: int | None = None
-        self._driver = driver.connect(parsed)
+        self._driver = driver.connect(parsed, writes=writes)
         self._pg = self._driver.pgconn
         self._server_id: str | None = None
         self._socket = self._pg.socket
@@ -227,6 +230,8 @@ class PostgresConnection:
         try:
             self._pg.enter_pipeline_mode()
             values = {"search_path": f'"{self.schema}"', **_SETTINGS, **(settings or {})}
+            if self._pg.server_version >= _TRANSACTION_TIMEOUT_SINCE:
+                values["transaction_timeout"] = "0"
             calls = ",".join(["set_config(?,?,FALSE)"] * len(values))
             arguments = [each for pair in values.items() for each in pair]
             cursor = self.execute(f"SELECT {driver.SERVER_ID},{calls}", arguments)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -19,6 +20,7 @@ from embedq.errors import (
 from embedq.platform.shell import quote
 from embedq.platform.sockets import READABLE, new_poller
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
+from embedq.storage.postgres import connection_errors
 from embedq.support.database_url import DatabaseUrl, parse_url
 from embedq.support.extras import install_hint
 
@@ -32,7 +34,7 @@ SILENCE_S: Final = 7
 RESPONSE_S: Final = 3
 #: An expression that differs between servers, and between runs of a server.
 SERVER_ID: Final = "CAST(extract(epoch FROM pg_postmaster_start_time()) AS TEXT)"
-#: The URL can override these.
+#: The URL, libpq's environment variables and a service file can override these.
 _DEFAULTS: Final = {
     "connect_timeout": str(RESPONSE_S),
     "fallback_application_name": "embedq",
@@ -42,18 +44,8 @@ _DEFAULTS: Final = {
     "tcp_user_timeout": str(SILENCE_S * 1000),
     "target_session_attrs": "read-write",
 }
-_LOGIN_HINT: Final = "check the role, and its password in the URL, PGPASSWORD or the pgpass file"
-#: The hint by a part of the message, because libpq reports no error code for a failed connection.
-_PERMANENT_FAILURES: Final = {
-    "authentication failed": _LOGIN_HINT,
-    "no password supplied": _LOGIN_HINT,
-    "does not exist": "correct the URL, or create what is missing with createdb or createuser",
-    "does not support SSL": "enable ssl on the server, or change sslmode in the URL",
-    "pg_hba.conf": "allow this role and address in the server's pg_hba.conf",
-    "permission denied for database": "use GRANT CONNECT ON DATABASE name TO role",
-}
-#: A server that refuses a connection for one of these reasons is running.
-_REFUSALS: Final = (*_PERMANENT_FAILURES, "too many", "slots are reserved")
+#: With other traffic, a transaction pooler keeps a connection in its session by chance.
+_POOLER_PROBES: Final = 10
 NO_RESPONSE: Final = "the server does not respond, or has been replaced"
 #: The exception class and hint by SQLSTATE, or by its first two characters.
 _ERRORS: Final[dict[str, tuple[type[StorageError], str]]] = {
@@ -79,14 +71,14 @@ _session_proxies: set[str] = set()
 _latest_servers: dict[str, tuple[str, str]] = {}
 
 
-def connect(url: DatabaseUrl) -> psycopg.Connection[Any]:
-    """Open a connection in autocommit mode.
+def connect(url: DatabaseUrl, *, writes: bool = False) -> psycopg.Connection[Any]:
+    """Open a connection in autocommit mode. Unless it `writes`, the database can be read-only.
 
     Raises:
         StoreBusy: The server cannot be reached.
         UsageError: The URL, the server or the installed packages are unsuitable.
     """
-    connection = _connect(url)
+    connection = _connect(url, writes=writes)
     try:
         _check_server(connection, url)
     except BaseException:
@@ -95,7 +87,35 @@ def connect(url: DatabaseUrl) -> psycopg.Connection[Any]:
     return connection
 
 
-def _connect(url: DatabaseUrl) -> psycopg.Connection[Any]:
+def _connect(url: DatabaseUrl, *, writes: bool = False) -> psycopg.Connection[Any]:
+    try:
+        return _connect_with(url, _DEFAULTS)
+    except StoreBusy as error:
+        if writes or error.hint != connection_errors.READ_ONLY.hint:
+            raise
+    # A server that accepts writes is preferred, because a former primary can be read-only.
+    return _connect_with(url, _DEFAULTS | {"target_session_attrs": "primary"})
+
+
+def _configured(address: str) -> dict[str, str]:
+    """Return the values that the URL, the environment or a service file have for `_DEFAULTS`."""
+    import psycopg  # noqa: PLC0415
+
+    # libpq resolves the options before it rejects the port, so this opens no connection.
+    conninfo = psycopg.conninfo.make_conninfo(address, port="0")
+    probe = psycopg.pq.PGconn.connect_start(conninfo.encode())
+    try:
+        return {
+            each.keyword.decode(): each.val.decode()
+            for each in probe.info
+            if each.val and each.keyword.decode() in _DEFAULTS
+            if each.val != each.compiled or (each.envvar or b"").decode() in os.environ
+        }
+    finally:
+        probe.finish()
+
+
+def _connect_with(url: DatabaseUrl, defaults: dict[str, str]) -> psycopg.Connection[Any]:
     try:
         import psycopg  # noqa: PLC0415  # optional, and slow to import
     except ImportError as error:
@@ -108,22 +128,19 @@ def _connect(url: DatabaseUrl) -> psycopg.Connection[Any]:
     reserve_standard_descriptors()
     try:
         given = psycopg.conninfo.conninfo_to_dict(url.address)
-        options: dict[str, Any] = {**_DEFAULTS, **given, **url.secrets, "client_encoding": "UTF8"}
+        options: dict[str, Any] = defaults | _configured(url.address)
+        options |= {**given, **url.secrets, "client_encoding": "UTF8"}
         options |= _server_order(options, _latest_servers.get(url.address))
         connection = psycopg.connect(autocommit=True, prepare_threshold=None, **options)
     except psycopg.Error as error:
-        reason = " ".join(str(error).split())
-        is_temporary = isinstance(error, psycopg.OperationalError)
+        message, cause = str(error), connection_errors.INVALID_URL
+        if isinstance(error, psycopg.OperationalError):
+            cause = connection_errors.cause_of(message)
     else:
         _latest_servers[url.address] = connection.info.host, str(connection.info.port)
         return connection
     # Raised here, because psycopg's exception refers to the connection and its password.
-    message = f"cannot connect to {url.public}: {reason}"
-    hint = next((hint for text, hint in _PERMANENT_FAILURES.items() if text in reason), None)
-    if is_temporary and hint is None:
-        raise StoreBusy(message, hint="check that PostgreSQL is running at this address")
-    hint = hint or "correct the URL; it accepts libpq's parameters and schema="
-    raise InvalidOption(message, hint=hint, argument="path")
+    raise cause.error(url.public, message)
 
 
 def _server_order(options: dict[str, Any], first: tuple[str, str] | None) -> dict[str, str]:
@@ -167,7 +184,7 @@ def is_current(url: DatabaseUrl, server_id: str | None) -> bool:
         with closing(_connect(url)) as connection:
             return _select(connection, url, SERVER_ID) == server_id
     except EmbedqError as error:
-        return any(each in error.message for each in _REFUSALS)
+        return connection_errors.is_running(error)
 
 
 def _check_server(connection: psycopg.Connection[Any], url: DatabaseUrl) -> None:
@@ -200,8 +217,9 @@ def _shares_sessions(connection: psycopg.Connection[Any], url: DatabaseUrl) -> b
     if first == str(connection.info.backend_pid):  # a proxy reports a pid of its own
         return False
     with closing(_connect(url)) as other:
-        if session(connection) != first or session(other) == first:
-            return True
+        for _ in range(_POOLER_PROBES):
+            if session(connection) != first or session(other) == first:
+                return True
     if session(connection) != first:
         return True
     _session_proxies.add(url.address)

@@ -26,8 +26,9 @@ _HOST_SETTINGS: Final = {
     "idle_session_timeout": f"{SILENCE_S}s",
     "idle_in_transaction_session_timeout": f"{SILENCE_S}s",
     "tcp_user_timeout": f"{SILENCE_S}s",
-    "client_connection_check_interval": "1s",
 }
+#: How often the server checks for a lost host during a statement. Windows does not support that.
+_CONNECTION_CHECK: Final = "1s"
 #: The session that holds the lock, and for how many milliseconds it has waited for its client.
 #: Only the same role can see that time.
 _HOLDER: Final = """
@@ -94,12 +95,15 @@ def _lock_key(db: PostgresConnection) -> tuple[int, int]:
     return APPLICATION_ID, crc32(db.schema.encode()) >> 1
 
 
-def acquire(url: str, limits: Limits = LIMITS) -> PostgresConnection:
+def acquire(url: str, limits: Limits = LIMITS, *, writes: bool = True) -> PostgresConnection:
     """Return a new connection that holds the lock. Raises StoreInUse if the lock is held."""
     timeout = {"lock_timeout": f"{limits.busy_timeout_s * 1000:.0f}"}
-    db = PostgresConnection(url, _HOST_SETTINGS | timeout)
+    db = PostgresConnection(url, _HOST_SETTINGS | timeout, writes=writes)
     query = "SELECT pg_try_advisory_lock(CAST(? AS INTEGER),CAST(? AS INTEGER))"
     try:
+        with suppress(ServerError):
+            setting = ("client_connection_check_interval", _CONNECTION_CHECK)
+            db.execute("SELECT set_config(?,?,FALSE)", setting).fetchone()
         if db.execute(query, _lock_key(db)).fetchone()[0]:
             return db
         host = current_host(db) or PublishedHost(0)

@@ -73,8 +73,7 @@ def skip(db: PostgresConnection) -> None:
 
 
 def _advance(db: PostgresConnection, table: str, step: int) -> int:
-    query = f"SELECT setval('{table}_id_seq',last_value+?) FROM {table}_id_seq"
-    last: int = db.execute(query, (step,)).fetchone()[0]
+    last: int = db.execute("SELECT skip_ids(CAST(? AS regclass),?)", (table, step)).fetchone()[0]
     return last
 
 

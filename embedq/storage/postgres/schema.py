@@ -43,6 +43,21 @@ FROM unnest(string_to_array(?,',')) name JOIN pg_class ON oid=to_regclass(name)
 WHERE NOT pg_has_role(relowner,'USAGE') LIMIT 1
 """
 
+#: `setval` needs a privilege that roles usually lack. This function has the owner's privileges,
+#: and does only what the caller could do with many inserts.
+_SKIP_IDS: Final = """
+CREATE FUNCTION skip_ids(target regclass, step BIGINT) RETURNS BIGINT
+LANGUAGE plpgsql SECURITY DEFINER SET search_path=pg_catalog,pg_temp AS $$
+DECLARE
+  caller name = coalesce(nullif(current_setting('role'),'none'),session_user);
+  ids regclass = pg_get_serial_sequence(CAST(target AS TEXT),'id');
+BEGIN
+  IF step<0 OR NOT has_table_privilege(caller,target,'INSERT') THEN
+    RAISE insufficient_privilege;
+  END IF;
+  RETURN setval(ids,coalesce(pg_sequence_last_value(ids),1)+step);
+END $$"""
+
 _ADDITIONS: Final = (
     # A column of SQLite can have values of any type. See `dialect.META_BLOB`.
     "ALTER TABLE meta ADD COLUMN data BYTEA, ADD COLUMN document TEXT",
@@ -217,7 +232,7 @@ def create(db: PostgresConnection) -> None:
         for table in file_schema.TABLES:
             for _, statement in _statements(file, table):
                 db.execute(statement)
-    for statement in _ADDITIONS:
+    for statement in (*_ADDITIONS, _SKIP_IDS):
         db.execute(statement)
     values = (file_schema.VERSION, os.urandom(_SECRET_BYTES))
     db.execute("INSERT INTO host(format,client_secret) VALUES (?,?)", values)
@@ -266,6 +281,8 @@ def migrate(db: PostgresConnection) -> None:
         _require_ownership(db, missing)
         for statement in _migration(missing):
             db.execute(statement)
+    if db.execute("SELECT to_regprocedure('skip_ids(regclass,bigint)') IS NULL").fetchone()[0]:
+        db.execute(_SKIP_IDS)
     db.execute(
         "UPDATE host SET format=:format WHERE format<:format", {"format": file_schema.VERSION}
     )
