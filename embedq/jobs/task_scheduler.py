@@ -89,7 +89,8 @@ class TaskScheduler:
         self._compensation.note_start(task)
         self._note_activity(task)
         try:
-            if waits.loaded is None:
+            # A task must not overtake those that are still waiting for the journal.
+            if waits.loaded is None or (self._loading and not self._loading.done()):
                 self._loading = self._loading or self.loop.run_in_executor(
                     None, copy_context().run, lambda: waits.journal
                 )
