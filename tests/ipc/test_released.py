@@ -10,6 +10,7 @@ from contextlib import ExitStack
 import pytest
 
 from embedq.broker.host import open_engine
+from embedq.storage.schema import VERSION
 from tests.polling import wait_until
 from tests.processes import PYTHONPATH, line_of
 from tests.released import COMMITS, since
@@ -182,7 +183,7 @@ def await_refused_takeover(process, host, number=signal.SIGKILL):
     """Kill the host, and wait until the released process has tried to replace it."""
     process("broker.on('not_hosted', events.put)")
     host.send_signal(number)
-    assert "schema version 4" in process("events.get(timeout=60).fields['detail']")
+    assert f"schema version {VERSION}" in process("events.get(timeout=60).fields['detail']")
 
 
 def test_refused_takeover_keeps_leases_and_messages(start):

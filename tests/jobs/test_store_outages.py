@@ -74,7 +74,8 @@ def test_step_is_stored_after_a_lock_that_outlasts_the_timeout(job_location, sto
         wait_until((folder() / "charges").exists)
         with locked(storage, job_location):
             (folder() / "locked").touch()
-            time.sleep(JOB_TIMEOUT_S + 1.5)
+            after_the_timeout = time.monotonic() + JOB_TIMEOUT_S + 1.5
+            wait_until(lambda: time.monotonic() > after_the_timeout)
         assert (handle.result(TIMEOUT_S), (folder() / "charges").read_text()) == ("card", "x")
 
 

@@ -114,6 +114,8 @@ def perform_actions(client, ids, letters):
     confirm("/job/cancel", id=ids.delayed[0])
     confirm("/jobs/redrive", id=ids.failed)
     confirm("/jobs/run", id=ids.delayed[1])
+    confirm("/job/cleanup", id=ids.delayed[1])
+    confirm("/jobs/cleanup", all=1, name="unknown")
     confirm("/jobs/cancel", all=1, name="unknown")
     assert client.post("/job/run", id=ids.delayed[1]).status_code == 200
     confirm("/schedule/run", name="nightly")

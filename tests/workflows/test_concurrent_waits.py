@@ -427,12 +427,14 @@ def test_cancellation_for_a_task_that_has_just_lost_reaches_the_others(
 def test_no_outcome_is_delivered_while_a_cancelled_step_unwinds(app, box):
     runs = []
 
-    async def slow_to_stop(started):
+    async def slow_to_stop(started, seen):
         try:
             started.set()
             await asyncio.Future()
         finally:
-            await asyncio.sleep(0.1)
+            awaited = current_job().scheduler()._awaited
+            while not (seen or ("helper", 0) in awaited):  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
 
     async def helper(started, seen):
         seen.append(await astep("helper", started.wait))
@@ -441,7 +443,7 @@ def test_no_outcome_is_delivered_while_a_cancelled_step_unwinds(app, box):
         task = asyncio.create_task(helper(stopped := asyncio.Event(), seen))
         seen.append(stopped)
         try:
-            await astep("slow", slow_to_stop, started)
+            await astep("slow", slow_to_stop, started, seen)
         finally:
             task.cancel()
 
