@@ -85,7 +85,7 @@ def test_urllib_error_is_readable_in_both_runs(framing, size, client_context):
     with serving(framed(framing, body)) as (url, _), fetch(url, client_context) as error:
         start = error.read(2)  # the step has read this
         assert b"secret" not in encode_error(error)
-        for each in (again(error), again(again(error)), error):
+        for each in (once := again(error), again(once), error):
             with each:
                 assert (each.code, each.status, each.reason) == (429, 429, "Slow Down")
                 assert (each.url, each.geturl(), str(each)) == (url, url, str(error))
