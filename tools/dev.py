@@ -56,6 +56,9 @@ COMMANDS = {
     "bench": Command(
         "run the benchmarks; see --help", ("bench",), ("tools/benchmarks",), ("web",)
     ),
+    "docs": Command(
+        "build the documentation site; --serve also serves it", ("docs",), ("tools/docsite.py",)
+    ),
     "lock": Command(
         "refresh the constraints files; --upgrade takes the newest versions",
         program=("tools/lock.py",),
@@ -173,7 +176,7 @@ def run_command(name: str, arguments: Sequence[str]) -> int:
             [sys.executable, str(ROOT / command.program[0]), *arguments], dict(os.environ)
         )
     folder = Path(os.environ.get("EMBEDQ_VENV") or ".venv")
-    environment = Environment(ROOT / folder, log)
+    environment = Environment(ROOT / (f"{folder}-docs" if name == "docs" else folder), log)
     extras = extras_from(arguments) if name == "env" else command.extras
     groups = command.groups
     if name == "test" and "--lowest" in arguments:

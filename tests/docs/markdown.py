@@ -25,7 +25,8 @@ class Block(NamedTuple):
 def pages() -> list[Path]:
     """List every page of the project."""
     tops = [path for path in ROOT.glob("*.md") if path.is_file()]
-    return sorted([*tops, *(ROOT / "docs").rglob("*.md"), ROOT / "transports" / "README.md"])
+    readmes = [ROOT / folder / "README.md" for folder in ("examples", "transports")]
+    return sorted([*tops, *(ROOT / "docs").rglob("*.md"), *readmes])
 
 
 def blocks(page: str) -> Iterator[Block]:
