@@ -21,6 +21,7 @@ _BIND_TIMEOUT_S: Final = 30.0
 #: Hints by errno. ListenFailed's default hint covers an address in use.
 _HINTS: Final = {
     errno.ENOENT: "create the socket's directory first, or choose another path",
+    errno.ENAMETOOLONG: "choose a shorter path for the socket",
     errno.EACCES: "choose another port above 1023, or a directory that this user can write to",
     errno.EADDRNOTAVAIL: "use 127.0.0.1 or another address of this machine",
     errno.EAFNOSUPPORT: "use an IPv4 address such as 127.0.0.1",

@@ -11,13 +11,14 @@ from pathlib import Path
 from typing import Any, Final
 
 from embedq.net.config import Endpoint
+from embedq.platform.endpoint import MAX_SOCKET_PATH
 from embedq.platform.permissions import restrict
 from embedq.platform.sockets import allow_rebinding, reset_at_close, unix_family
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 
 BACKLOG: Final = 512
-#: The limit of 107 bytes, minus the temporary suffix used while binding.
-_MAX_PATH_BYTES: Final = 98
+#: The system's limit, minus the temporary suffix used while binding.
+_MAX_PATH_BYTES: Final = MAX_SOCKET_PATH - 9
 #: Attempts to find a port that is free on all addresses of a host.
 _BIND_ATTEMPTS: Final = 20
 _UNAVAILABLE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
