@@ -6,6 +6,7 @@ under `-W error`, so that such a program reports every resource that it has left
 
 import atexit
 import gc
+import os
 import sys
 
 if "error" not in sys.warnoptions:
@@ -15,3 +16,7 @@ if sys.platform == "win32":
     import windows_signals
 
     windows_signals.install()
+elif os.environ.get("TESTS_EMULATE_MACOS"):
+    import macos_emulation
+
+    macos_emulation.install()

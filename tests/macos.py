@@ -1,0 +1,77 @@
+"""A pytest plugin that runs the platform-sensitive tests under an emulation of macOS.
+
+Run `python3 tools/dev.py test --all -p tests.macos`. Paths on the command line replace the
+selection. docs/internals/platforms.md describes what is emulated.
+"""
+
+import errno
+import os
+import resource
+import shutil
+import tempfile
+from pathlib import Path
+
+import pytest
+import zmq
+
+from tests.startup import macos_emulation
+
+# embedq and the tests inspect the platform when they are imported, which is before any hook runs.
+macos_emulation.install()
+# For sitecustomize. Some tests remove the variables that start with EMBEDQ_.
+os.environ["TESTS_EMULATE_MACOS"] = "1"
+
+#: The default soft limit of open files.
+MAX_DESCRIPTORS = 256
+#: TMPDIR has this form. /var is a link to /private/var.
+EXAMPLE_TMPDIR = "/var/folders/36/tjdph2t965j8snz9_vkdnw0r0000gn/T/"
+
+#: Files and folders under tests/.
+SELECTION = """
+    architecture/test_macos_emulation.py
+""".split()
+
+
+def pytest_configure(config):
+    if config.args_source is not pytest.Config.ArgsSource.ARGS:
+        config.args = [str(config.rootpath / "tests" / each) for each in SELECTION]
+    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (MAX_DESCRIPTORS, hard))
+    _use_long_tmpdir(config)
+    for name in ("bind", "connect"):
+        _limit_ipc_paths(name)
+
+
+def pytest_collection_modifyitems(config, items):
+    """Deselect the tests that run system packages or a JVM, which the emulation cannot affect."""
+    excluded = {each for each in items if {"system", "spark"} & _mark_names(each)}
+    config.hook.pytest_deselected(items=list(excluded))
+    items[:] = [each for each in items if each not in excluded]
+
+
+def _mark_names(item):
+    return {mark.name for mark in item.iter_markers()}
+
+
+def _use_long_tmpdir(config):
+    root = Path(tempfile.mkdtemp(prefix="embedq-", dir="/tmp"))
+    config.add_cleanup(lambda: shutil.rmtree(root, ignore_errors=True))
+    name = "T" * (len(EXAMPLE_TMPDIR) - len(f"{root}/var//"))
+    (root / "private" / "var" / name).mkdir(parents=True, mode=0o700)
+    (root / "var").symlink_to("private/var")
+    os.environ["TMPDIR"] = f"{root}/var/{name}/"
+    os.environ.pop("XDG_RUNTIME_DIR", None)
+    tempfile.tempdir = None
+
+
+def _limit_ipc_paths(name):
+    """Apply the limit on socket paths to a method of ZeroMQ, which raises no audit event."""
+    method = getattr(zmq.Socket, name)
+
+    def checked(self, address):
+        path = os.fsencode(address).partition(b"ipc://")[2]
+        if len(path) > macos_emulation.MAX_SOCKET_PATH:
+            raise zmq.ZMQError(errno.ENAMETOOLONG)
+        return method(self, address)
+
+    setattr(zmq.Socket, name, checked)
