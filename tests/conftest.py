@@ -6,7 +6,9 @@ import os
 import shutil
 import signal
 import sys
+import tempfile
 from contextlib import closing
+from pathlib import Path
 
 import hypothesis
 import pytest
@@ -20,7 +22,7 @@ from embedq.clock import VirtualClock
 from embedq.ipc.rpc import method_specs
 from embedq.platform.processes import python_command
 from tests import processes, released
-from tests.platforms import WINDOWS, needs
+from tests.platforms import MACOS, WINDOWS, needs
 from tests.postgres import Server, find_programs
 from tests.storages import NAMES, SQLITE, Postgres
 
@@ -216,6 +218,16 @@ def release_envs(tmp_path_factory):
 def released_env(release_envs):
     """The environment of release 0.1.0."""
     return release_envs["0.1.0"]
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config: pytest.Config) -> None:
+    """Put `tmp_path` under /tmp on macOS, where the default is too long for a socket's path."""
+    if MACOS and not config.option.basetemp:
+        # /tmp is a link to /private/tmp. The longer prefix gives the emulation the same length.
+        prefix = "embedq-" if Path("/tmp").is_symlink() else "embedq-private-"
+        folder = config.option.basetemp = tempfile.mkdtemp(prefix=prefix, dir="/tmp")
+        config.add_cleanup(lambda: shutil.rmtree(folder, ignore_errors=True))
 
 
 @pytest.hookimpl(trylast=True)

@@ -2,16 +2,34 @@
 
 import ctypes
 import sys
+from contextlib import contextmanager
 
 import pytest
 
+LINUX = sys.platform == "linux"
+MACOS = sys.platform == "darwin"
 WINDOWS = sys.platform == "win32"
 WINE = WINDOWS and hasattr(ctypes.WinDLL("ntdll"), "wine_get_version")
 
+#: The features that macOS lacks too. Every other feature is missing only on Windows.
+LINUX_FEATURES = {
+    "/proc",
+    "file names that are bytes",
+    "libstdc++",
+    "network namespaces",
+    "posix_fallocate",
+    "the mount command",
+}
+
+
+def lacks(feature):
+    """Return whether this platform lacks a POSIX feature, such as "fork", or one of Linux."""
+    return not LINUX if feature in LINUX_FEATURES else WINDOWS
+
 
 def needs(feature):
-    """Return a mark that skips a test on Windows, which lacks `feature`, such as "fork"."""
-    return pytest.mark.skipif(WINDOWS, reason=f"only on systems with {feature}")
+    """Return a mark that skips a test if this platform lacks `feature`."""
+    return pytest.mark.skipif(lacks(feature), reason=f"only on systems with {feature}")
 
 
 def wine_lacks(function):
@@ -22,8 +40,24 @@ def wine_lacks(function):
 def require(feature):
     """Like `needs`, for a fixture, or for a module before its imports."""
     __tracebackhide__ = True  # report the location of the caller
-    if WINDOWS:
+    if lacks(feature):
         pytest.skip(f"only on systems with {feature}", allow_module_level=True)
+
+
+@contextmanager
+def raised_descriptor_limit():
+    """Allow at least 2,048 open files. The default soft limit of macOS is 256."""
+    if WINDOWS:
+        yield
+        return
+    import resource
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(max(soft, 2048), hard), hard))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
 windows_only = pytest.mark.skipif(not WINDOWS, reason="only on Windows")

@@ -24,6 +24,7 @@ from embedq.workers import task_pool
 from tests.app.harness import wait_until
 from tests.conformance.transport_suite import dial, is_disconnected
 from tests.net.lines import LINES
+from tests.platforms import MACOS
 from tests.processes import TIMEOUT_S
 
 
@@ -165,11 +166,19 @@ def change(scenario: Scenario) -> None:
     scenario.broker.queue("orders", max_attempts=9)
 
 
+def deny_access(*_arguments: object) -> int:
+    raise PermissionError
+
+
 def watch(scenario: Scenario) -> None:
     """Watch a missing folder, and a folder with an unreadable file."""
     emitted = {name: threading.Event() for name in CATALOGUE if name.startswith(("fold", "file_"))}
     scenario.broker.on("*", lambda notice: emitted.get(notice.name, threading.Event()).set())
-    (scenario.path.parent / os.fsdecode(b"\xff.txt")).write_text("x")
+    if MACOS:  # APFS refuses a name that is not UTF-8.
+        (scenario.path.parent / "a.txt").write_text("x")
+        scenario.patch.setattr("embedq.app.folder_watch.open_descriptor", deny_access)
+    else:
+        (scenario.path.parent / os.fsdecode(b"\xff.txt")).write_text("x")
     scenario.orders.watch_folder(scenario.path.parent, "*.txt")
     scenario.orders.watch_folder(scenario.path.parent / "nowhere")
     with scenario.broker:

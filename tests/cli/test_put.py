@@ -12,7 +12,7 @@ from embedq.cli.line_input import BATCH_LINES, Input, batched
 from embedq.errors import LimitExceeded
 from embedq.limits import LIMITS
 from embedq.policy import QueuePolicy
-from tests.platforms import WINDOWS, needs
+from tests.platforms import WINDOWS, needs, raised_descriptor_limit
 
 #: The size of a sparse file that is too large to read. On Windows, `truncate` writes the zeros.
 HUGE = LIMITS.body_bytes * (2 if WINDOWS else 1000)
@@ -212,16 +212,10 @@ def test_oversized_line_is_identified_by_number(monkeypatch):
 @needs("resource limits")
 def test_lines_are_read_from_a_descriptor_above_1023(tmp_path):
     import fcntl
-    import resource
 
     (tmp_path / "lines").write_bytes(b"a\nb\n")
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 2048), hard))
-    try:
-        with (tmp_path / "lines").open("rb") as file:
-            descriptor = fcntl.fcntl(file, fcntl.F_DUPFD, 1024)
-    finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    with raised_descriptor_limit(), (tmp_path / "lines").open("rb") as file:
+        descriptor = fcntl.fcntl(file, fcntl.F_DUPFD, 1024)
     with os.fdopen(descriptor, "rb") as stream:
         assert [each.lines for each in line_batches(stream)] == [[(1, b"a"), (2, b"b")]]
 

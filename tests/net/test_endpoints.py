@@ -30,7 +30,9 @@ from embedq.net.config import AllowList, Endpoint, is_loopback, parse_url
 from tests.conformance.transport_suite import dial, is_disconnected
 from tests.net.client import Client
 from tests.net.lines import LINES
-from tests.platforms import needs, windows_only, wine_lacks
+from tests.platforms import MACOS, needs, windows_only, wine_lacks
+
+LONGEST_PATH = 94 if MACOS else 98
 
 
 def test_url_is_parsed_into_protocol_host_port_and_options():
@@ -241,7 +243,7 @@ def test_only_a_stale_unix_socket_is_replaced(listen, tmp_path):
     (tmp_path / "file").write_text("mine")
     with pytest.raises(ListenFailed):
         listen(f"lines+unix://{tmp_path}/file")
-    with pytest.raises(ListenFailed, match="98 bytes"):
+    with pytest.raises(ListenFailed, match=f"{LONGEST_PATH} bytes"):
         listen(f"lines+unix://{tmp_path}/{'x' * 120}")
 
 
@@ -288,8 +290,9 @@ def test_client_process_can_listen(broker, path):
 def test_overlong_socket_path_is_rejected(listen, tmp_path):
     folder = tmp_path / ("d" * 50) / ("e" * 50)
     folder.mkdir(parents=True)
-    with pytest.raises(ListenFailed, match="98 bytes"):
+    with pytest.raises(ListenFailed, match=f"{LONGEST_PATH} bytes") as caught:
         listen(f"lines+unix://{folder}/s")
+    assert "shorter" in caught.value.hint
     assert list(folder.iterdir()) == []
 
 
@@ -300,7 +303,7 @@ def test_longest_socket_path_works(listen, monkeypatch, tmp_path):
     patched_os = SimpleNamespace(**vars(os) | {"getpid": lambda: 4_194_303})
     monkeypatch.setattr("embedq.net.sockets.os", patched_os)
     try:
-        path = str(short / "s").ljust(98, "s")
+        path = str(short / "s").ljust(LONGEST_PATH, "s")
         with dial(listen(f"lines+unix://{path}")) as sock:
             sock.sendall(b"PUT q x\n")
             assert sock.recv(6) == b"STORED"
@@ -335,7 +338,7 @@ def test_unavailable_address_is_skipped_if_another_works(monkeypatch):
 
 
 def test_port_zero_picks_one_port_for_all_addresses(monkeypatch):
-    found = addrinfo("127.0.0.1", "127.0.0.2")
+    found = addrinfo("127.0.0.1", "::1" if MACOS else "127.0.0.2")
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
     real = sockets._bind_one
     taken: list[int] = []

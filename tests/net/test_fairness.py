@@ -14,6 +14,7 @@ import pytest
 from embedq.net.stream import MAX_READ_BYTES, Stream
 from tests.net.client import Client
 from tests.net.lines import LinesSession
+from tests.platforms import raised_descriptor_limit
 
 #: Maximum frames in a connection's first reads, and in later ones.
 FIRST, LATER = 512, 130
@@ -163,28 +164,29 @@ def test_shutdown_after_a_client_reset_aborts_quietly():
     assert reader.transport.done == ["aborted"]
 
 
+@raised_descriptor_limit()
 def test_connection_burst_is_accepted_over_many_iterations(listen):
+    burst = 120  # More than asyncio's default backlog of 100, and less than macOS's limit of 128.
     listener = listen()
     network, free = listener.inner._network, threading.Event()
     accepted = [0]
 
     def count() -> None:
         accepted.append(listener.stats.accepted)
-        if accepted[-1] < 200:
+        if accepted[-1] < burst:
             network.loop.call_soon(count)
 
     network.post(lambda: free.wait(60))
     network.post(count)
     clients = []
     try:
-        # More than asyncio's default backlog of 100.
-        for _ in range(200):
+        for _ in range(burst):
             clients.append(socket.create_connection(listener.address, 30))  # noqa: PERF401
     finally:
         free.set()
     clients[-1].sendall(b"PUT q x\n")
     assert clients[-1].recv(100).startswith(b"STORED ")
-    assert listener.stats.accepted == 200
+    assert listener.stats.accepted == burst
     assert max(later - earlier for earlier, later in pairwise(accepted)) <= 4
     for client in clients:
         client.close()

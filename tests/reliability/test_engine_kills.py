@@ -22,12 +22,13 @@ CHAINS, KILLS = 8 if os.environ.get("EMBEDQ_TEST_LONG") else 2, 13
 
 #: Runs the fork server so that it is not scheduled until each child has exited.
 LATE = """
-import os
+import os, time
+from embedq.platform.processes import process_table
 fork = os.fork
 def late():
     pid = fork()
-    if pid:
-        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+    while pid and any(each.pid == pid for each in process_table()):  # it omits zombies
+        time.sleep(0.01)
     return pid
 os.fork = late
 from tests.reliability.harness.fork_server import main

@@ -11,7 +11,7 @@ import pytest
 
 from embedq.broker.host import open_engine
 from tests.platforms import needs
-from tests.processes import line_of
+from tests.processes import TIMEOUT_S, line_of
 from tests.storage.lock_contenders import program, read_json, run
 
 pytestmark = [pytest.mark.reliability, pytest.mark.slow, needs("fork")]
@@ -103,7 +103,7 @@ def test_child_that_outlives_its_host_does_not_block_the_next_host(tmp_path):
     path = tmp_path / "q.db"
     with program(_HOST + _OUTLIVES, path) as host:
         assert read_json(host)["child"]
-        os.waitid(os.P_PID, host.pid, os.WEXITED | os.WNOWAIT)
+        assert host.wait(TIMEOUT_S) == -9
         with open_engine(path, maintenance=False) as engine:
             queue = engine.queue("orders")
             group = engine.group(queue)

@@ -35,8 +35,7 @@ def suspend_and_resume(path: Path, *more: str) -> dict[str, Any]:
     ) as host:
         try:
             assert line_of(host) == b"ready\n"
-            host.send_signal(signal.SIGSTOP)
-            os.waitid(os.P_PID, host.pid, os.WSTOPPED | os.WNOWAIT)
+            stop(host)
             threading.Event().wait(3 * LEASE_S)
             host.send_signal(signal.SIGCONT)
             out, _ = host.communicate(b"go\n", timeout=60)
@@ -136,10 +135,10 @@ def go_on(process: subprocess.Popen[str]) -> str:
     return line_of(process)
 
 
-def stop(process: subprocess.Popen[str]) -> None:
+def stop(process: subprocess.Popen[Any]) -> None:
     """Suspend a process and wait until it has stopped."""
     process.send_signal(signal.SIGSTOP)
-    os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WNOWAIT)
+    assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1])
 
 
 def test_suspended_client_gets_stale_lease(

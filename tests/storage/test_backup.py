@@ -338,7 +338,7 @@ def test_a_failing_sync_fails_the_backup_and_keeps_the_older_one(source, tmp_pat
     def fsync(fd):
         raise OSError(5, "Input/output error")
 
-    monkeypatch.setattr(os, "fsync", fsync)
+    monkeypatch.setattr("embedq.storage.backup.sync_descriptor", fsync)
     with pytest.raises(StoreFailed, match="Input/output error"):
         backup(source.connection, source.lock, target, overwrite=True)
     assert target.read_bytes() == b"older"

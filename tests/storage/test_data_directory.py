@@ -24,10 +24,6 @@ from tests.storage.lock_contenders import OWNER, program, read_json, try_lock_in
 
 fcntl = None if WINDOWS else importlib.import_module("fcntl")
 
-requires_ofd = pytest.mark.skipif(
-    not (WINDOWS or hasattr(fcntl, "F_OFD_SETLK")), reason="only on systems with OFD locks"
-)
-
 SELECT = """
 import sqlite3, sys
 connection = sqlite3.connect(sys.argv[1])
@@ -63,7 +59,6 @@ def receive_all(path):
         return sorted(each.body for each in broker.queue("q", bytes).get_many(1000, timeout=5))
 
 
-@requires_ofd
 @needs("POSIX record locks")
 def test_external_reader_keeps_the_wal_after_the_host_read_its_files(engine, path, tmp_path):
     queue = engine.queue("q")
@@ -101,7 +96,6 @@ def test_clean_close_removes_the_wal(engine, path):
     assert check(path).findings == []
 
 
-@requires_ofd
 def test_close_keeps_the_locks_of_an_application_connection(engine, path):
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("SELECT * FROM meta").fetchall()
@@ -111,7 +105,6 @@ def test_close_keeps_the_locks_of_an_application_connection(engine, path):
     open_store(path).close(clean=True)  # closes the deferred descriptors
 
 
-@requires_ofd
 @pytest.mark.usefixtures("engine")
 @pytest.mark.parametrize(
     "delete_lock_file", [False, pytest.param(True, marks=needs("deletion of open files"))]
@@ -137,7 +130,6 @@ else:
 """
 
 
-@requires_ofd
 @pytest.mark.slow
 @pytest.mark.usefixtures("engine")
 def test_released_version_cannot_become_a_second_host(path, released_env):

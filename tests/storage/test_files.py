@@ -286,7 +286,7 @@ def test_prepare_ignores_only_unsupported_directory_sync(tmp_path, monkeypatch, 
     def refuse(_):
         raise OSError(number, os.strerror(number))
 
-    monkeypatch.setattr(os, "fsync", refuse)
+    monkeypatch.setattr(posix_files, "sync_descriptor", refuse)
     if fails:
         with pytest.raises(StoreFailed):
             prepare(tmp_path / "shop.db")
@@ -539,7 +539,7 @@ def test_sync_folder_ignores_only_unsupported_sync(tmp_path, monkeypatch, number
         raise OSError(number, os.strerror(number))
 
     before = len(list(Path("/dev/fd").iterdir()))
-    monkeypatch.setattr(os, "fsync", fsync)
+    monkeypatch.setattr(posix_files, "sync_descriptor", fsync)
     if passes:
         platform_files.sync_folder(tmp_path)
     else:
@@ -552,6 +552,7 @@ def test_sync_folder_ignores_only_unsupported_sync(tmp_path, monkeypatch, number
 def test_sync_calls_fsync_on_file_and_folder(opened, monkeypatch):
     path, _ = opened
     synced = []
+    monkeypatch.delattr("fcntl.F_FULLFSYNC", raising=False)  # macOS
     monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.fstat(fd).st_ino))
     platform_files.sync_file(path)
     platform_files.sync_folder(path.parent)

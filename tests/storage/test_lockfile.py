@@ -21,12 +21,12 @@ from embedq.storage.disk.lockfile import (
     exclude_owners,
     owner_of,
 )
-from tests.platforms import WINDOWS, needs, require, windows_only
+from tests.platforms import LINUX, WINDOWS, needs, require, windows_only
 from tests.storage.file_modes import mode
 from tests.storage.lock_contenders import OWNER, program, read_json, run, try_lock_in_subprocess
 
-#: Windows has no boot id.
-SAME_BOOT = None if WINDOWS else True
+#: Only Linux has a boot id.
+SAME_BOOT = True if LINUX else None
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ import pytest
 from embedq.broker.host import open_engine
 from embedq.limits import LIMITS
 from embedq.platform.locks import readers_of
-from tests.platforms import WINDOWS, needs
+from tests.platforms import LINUX, needs
 from tests.processes import line_of
 
 READER = """
@@ -55,9 +55,9 @@ def test_blocking_reader_is_reported_and_the_wal_recovers(
                 engine.maintenance.run_once()
             health = engine.store.wal
             assert health.oversize
-            assert readers_of(str(path)) == ([] if WINDOWS else [pid]) == health.readers
+            assert readers_of(str(path)) == ([pid] if LINUX else []) == health.readers
             assert len(caplog.records) == 1, "expected a single warning"
-            assert ("none found" if WINDOWS else str(pid)) in caplog.text
+            assert (str(pid) if LINUX else "none found") in caplog.text
         with engine.writer.lock:
             assert engine.store.checkpoint()
         engine.maintenance.run_once()
@@ -75,6 +75,6 @@ def test_own_process_is_not_reported(tmp_path: Path) -> None:
         own.close()
 
 
-@needs("/proc")
+@needs("POSIX record locks")
 def test_no_readers_are_reported_without_proc_locks(tmp_path: Path) -> None:
     assert readers_of(str(tmp_path / "q.db"), tmp_path / "absent") == []

@@ -19,6 +19,7 @@ from typing import Any, Self
 from embedq import Broker, Queue
 from embedq.catalogue import CATALOGUE
 from embedq.events import Notice
+from embedq.platform.processes import process_table
 from embedq.workers.process_pool import ProcessPool
 
 TIMEOUT_S = 60.0
@@ -55,6 +56,8 @@ def until(condition: Callable[[], object], what: str = "", timeout: float = TIME
 
 def is_running(pid: int) -> bool:
     """Whether a process exists and is not a zombie."""
+    if sys.platform == "darwin":
+        return any(each.pid == pid for each in process_table())
     try:
         os.kill(pid, 0)
         stat = Path(f"/proc/{pid}/stat").read_text("ascii", "replace")

@@ -1,6 +1,7 @@
 """The error recorded for an attempt whose host process died."""
 
 import os
+import signal
 import sys
 from pathlib import Path
 
@@ -18,6 +19,11 @@ pytestmark = pytest.mark.reliability
 SILENT = "SIGKILL"
 SEGFAULT, ABORTED = (0xC0000005, 3) if WINDOWS else (-11, -6)
 SEGFAULT_TEXT = "access violation" if WINDOWS else "Segmentation fault"
+
+
+def killed_by(name):
+    """Return the exit code for a signal whose number differs on macOS, and that Windows lacks."""
+    return None if WINDOWS else -signal.Signals[name]
 
 
 def posix(feature, *values):
@@ -73,7 +79,7 @@ CRASHES = [
     ("thread", "abort", ABORTED, "SIGABRT", "crashed: Aborted"),
     posix("libstdc++", "thread", "terminate", -6, "SIGABRT", "crashed: Aborted"),
     ("thread", "SIGFPE", ABORTED if WINDOWS else -8, "SIGFPE", "crashed: Floating"),
-    posix("SIGBUS", "thread", "SIGBUS", -7, "SIGBUS", "crashed: Bus error"),
+    posix("SIGBUS", "thread", "SIGBUS", killed_by("SIGBUS"), "SIGBUS", "crashed: Bus error"),
     ("thread", "SIGILL", ABORTED if WINDOWS else -4, "SIGILL", "crashed: Illegal instruction"),
     ("async", "null pointer", SEGFAULT, "SIGSEGV", f"crashed: {SEGFAULT_TEXT}"),
     posix(
@@ -99,7 +105,7 @@ def test_crash_records_the_signal_and_traceback(tmp_path, kind, how, code, name,
         ("SIGKILL", -9),
         ("exit", 7),
         ("SIGTERM", -15),
-        posix("SIGUSR1", "unhandled", -10),
+        posix("SIGUSR1", "unhandled", killed_by("SIGUSR1")),
         pytest.param(
             "stack overflow",
             -11,
