@@ -17,6 +17,7 @@ sys.path.insert(0, str(ROOT))
 
 import click  # noqa: E402
 
+from docs_signatures import fields_of, property_of, signature_of  # noqa: E402
 from embedq import catalogue, decisions, errors, lifecycle, limits  # noqa: E402
 from embedq.cli import exits, program  # noqa: E402
 from embedq.net import limits as net_limits  # noqa: E402
@@ -300,13 +301,8 @@ def render_cli() -> str:
     )
 
 
-def _signature(function: Callable[..., object]) -> str:
-    parameters = [
-        parameter.replace(annotation=parameter.empty)
-        for parameter in inspect.signature(function).parameters.values()
-        if parameter.name not in {"self", "cls"}
-    ]
-    return re.sub(r"=(<[^>]*>|\w+\([^)]*\))", "=...", str(inspect.Signature(parameters)))
+def _code(text: str) -> str:
+    return f"```python no-run\n{text}\n```"
 
 
 def _markdown(member: object) -> str:
@@ -330,11 +326,10 @@ def _api_entry(target: Callable[..., object]) -> Iterable[str]:
     yield f"## {name}"
     # Classes that users do not construct have no Args section.
     if "Args:" in text or not inspect.isclass(target):
-        yield f"`{name}{_signature(target)}`"
+        yield _code(signature_of(target.__name__, target))
+    elif fields := fields_of(target, omit=frozenset({"origin"})):
+        yield _code(fields)
     yield text
-    fields = getattr(target, "__struct_fields__", ())
-    if fields and not all(f"`{field}`" in text for field in fields):
-        yield "Fields: " + ", ".join(f"`{field}`" for field in fields if field != "origin")
     members = dict(inspect.getmembers(target))
     for attribute, member in members.items():
         function = member.fget if isinstance(member, property) else member
@@ -346,12 +341,12 @@ def _api_entry(target: Callable[..., object]) -> Iterable[str]:
         if attribute.startswith("_") or is_internal or is_async_variant or is_alias:
             continue
         if inspect.isfunction(function) and function.__doc__:
-            call = _signature(function) if function is member else ""
-            variant = f" (async: `a{attribute}`)" if f"a{attribute}" in members else ""
+            describe = signature_of if function is member else property_of
             yield f"### {name}.{attribute}"
-            if call:
-                yield f"`{attribute}{call}`{variant}"
+            yield _code(describe(attribute, function))
             yield _markdown(function)
+            if f"a{attribute}" in members:
+                yield f"Async variant: `a{attribute}`."
 
 
 def render_api() -> str:
@@ -359,7 +354,9 @@ def render_api() -> str:
     return _page(
         "Python API",
         "embedq/",
-        'A duration is a number of seconds, a `timedelta`, or text such as `"30s"` or `"1h 30m"`. '
+        'A `Duration` is a number of seconds, a `timedelta`, or text such as `"30s"` or '
+        '`"1h 30m"`. `T` is the type of a body or value, and `P` and `R` are the parameters and '
+        "the result of a function. "
         "See also [errors](errors.md), [limits](limits.md) and the [engine API](engine.md).",
         *(part for name in API for part in _api_entry(pkgutil.resolve_name(name))),
     )
