@@ -1,6 +1,8 @@
 """Put throughput, compared with raw sqlite3 and other SQLite queues."""
 
 import multiprocessing
+import os
+import sys
 import threading
 from functools import partial
 from queue import SimpleQueue
@@ -17,6 +19,22 @@ def put(library: Library, run: Run, threads: int = 1) -> float:
     """Put one message per call."""
     with library(run) as operations:
         return rate(operations.put, run.count(2000 if threads == 1 else 400), threads)
+
+
+def sync_ms(run: Run) -> float:
+    """Return the mean time to overwrite 4 KB of a file and sync it, as a commit does."""
+    from embedq.platform.files import sync_descriptor  # noqa: PLC0415  # older baselines lack it
+
+    block = 4 * BODY
+    with (run.folder / "log").open("wb", buffering=0) as file:
+
+        def commit() -> None:
+            file.seek(0)
+            file.write(block)
+            # SQLite uses fdatasync() on Linux, which omits the modification time.
+            (os.fdatasync if sys.platform == "linux" else sync_descriptor)(file.fileno())
+
+        return 1000 / rate(commit, run.count(500))
 
 
 def put_many(library: Library, size: int, run: Run) -> float:
@@ -97,6 +115,7 @@ BULK_PEERS: dict[str, Library] = {
 PEERS = {**BULK_PEERS, "persist-queue": libraries.persist_queue}
 
 CASES: dict[str, Case] = {
+    "disk sync ms": sync_ms,
     "put": partial(put, libraries.embedq),
     **{f"{name} put": partial(put, library) for name, library in PEERS.items()},
     "put over IPC": partial(put, partial(libraries.embedq, sidecar=True)),
