@@ -30,6 +30,7 @@ from embedq.support.database_url import is_postgres_url
 from tests.cli.harness import mode_of
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S, run
+from tests.released import since
 from tests.storage.test_file_compatibility import DUMP
 
 ON_SERVER = [pytest.mark.slow, pytest.mark.system]
@@ -263,7 +264,7 @@ with broker:
 """
 
 
-@pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])
+@pytest.mark.parametrize("version", since("0.2.0"))
 def test_file_of_a_release_is_copied_whole(embedq, new, release_envs, postgres_url, version):
     old = new("file")
     run([sys.executable, "-c", RELEASED_APPLICATION, old], env=release_envs[version], check=True)

@@ -14,3 +14,9 @@ def old_file(tmp_path_factory, release_envs):
     first = released.environment(tmp_path_factory.mktemp("released"), released.FORMAT_1_COMMIT)
     environments = {**release_envs, "format 1": first}
     return cache(lambda kind: old_files.write(tmp_path_factory.mktemp("old"), kind, environments))
+
+
+@pytest.fixture
+def location(request, store, path):
+    """The path or URL of a store that does not exist yet, so that a release can create it."""
+    return request.getfixturevalue("postgres_url") if store == "postgres" else path

@@ -1,4 +1,7 @@
-"""Programs with jobs that work on 0.2.0. The script runs them all and prints their results."""
+"""Programs with jobs that work on 0.2.0. The script runs them all and prints their results.
+
+Its arguments are the paths or URLs of two stores that do not exist yet.
+"""
 
 from __future__ import annotations
 
@@ -200,7 +203,7 @@ def redrive_command_with_a_held_unique_key(broker):
         "-m",
         "embedq",
         "--db",
-        "q.db",
+        sys.argv[1],
         "dead",
         "redrive",
         "report",
@@ -211,9 +214,9 @@ def redrive_command_with_a_held_unique_key(broker):
 
 @program
 def backlog_metric_without_a_running_application(_broker):
-    with Broker("stopped.db") as application:
+    with Broker(sys.argv[2]) as application:
         application.queue("orders").put("a")
-    observer = Broker("stopped.db")
+    observer = Broker(sys.argv[2])
     metrics = {metric.name: metric for metric in Collector(observer).collect()}
     observer.stop()
     return metrics["embedq_backlog_messages"].samples[0].value
@@ -224,7 +227,7 @@ def main():
         pathlib.Path(name).write_text(source)
     sys.path.insert(0, str(pathlib.Path.cwd()))
     results = {}
-    with Broker("q.db", durability="normal") as broker:
+    with Broker(sys.argv[1], durability="normal") as broker:
         for name, function in PROGRAMS.items():
             try:
                 results[name] = {"result": repr(function(broker))}

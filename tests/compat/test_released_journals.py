@@ -24,17 +24,14 @@ from tests.cli.conftest import Command
 from tests.compat import journal_programs
 from tests.compat.journal_programs import ONCE, WORKFLOWS, Application
 from tests.compat.old_files import dump
+from tests.compat.stores import stores_since
 from tests.ipc.test_released import start  # noqa: F401
 from tests.processes import TIMEOUT_S
 from tests.web.harness import TOKEN, Client
 
 pytestmark = pytest.mark.slow
 
-#: Release 0.4.0 is the first with PostgreSQL.
-STORES = [
-    *((release, "sqlite") for release in WORKFLOWS),
-    pytest.param("0.4.0", "postgres", marks=pytest.mark.system),
-]
+STORES = stores_since("0.3.0")
 
 
 @pytest.fixture(scope="module")
@@ -62,11 +59,6 @@ def suspended_file(tmp_path_factory, run_release):
         return output
 
     return copy
-
-
-@pytest.fixture
-def location(request, store, path):
-    return request.getfixturevalue("postgres_url") if store == "postgres" else path
 
 
 @pytest.fixture
@@ -168,23 +160,29 @@ def test_released_worker_runs_workflows_with_the_current_host(release, location,
     assert_outcomes(release, **output)
 
 
-def test_current_worker_finishes_the_workflows_of_a_released_worker(path, run_release):
-    with Broker(path, role="host", durability="normal") as host:
+@pytest.mark.parametrize(("release", "store"), stores_since("0.4.0"))
+def test_current_worker_finishes_the_workflows_of_a_released_worker(
+    release, location, run_release
+):
+    with Broker(location, role="host", durability="normal") as host:
         host.stats()
-        suspended = run_release("0.4.0", path, "client", "suspend")
-    assert_finish("0.4.0", path, suspended)
+        suspended = run_release(release, location, "client", "suspend")
+    assert_finish(release, location, suspended)
 
 
-def test_released_worker_finishes_the_workflows_of_a_current_worker(path, run_release):
-    broker = Broker(path, durability="normal")
-    application = Application(broker, WORKFLOWS["0.4.0"], 0.01)
+@pytest.mark.parametrize(("release", "store"), stores_since("0.4.0"))
+def test_released_worker_finishes_the_workflows_of_a_current_worker(
+    release, location, run_release
+):
+    broker = Broker(location, durability="normal")
+    application = Application(broker, WORKFLOWS[release], 0.01)
     with broker:
         ids = application.suspend()
-    with Broker(path, role="host", durability="normal") as host:
+    with Broker(location, role="host", durability="normal") as host:
         host.stats()
         earlier = json.dumps([ids, application.effects])
-        output = run_release("0.4.0", path, "client", "finish", earlier)
-    assert_outcomes("0.4.0", **output)
+        output = run_release(release, location, "client", "finish", earlier)
+    assert_outcomes(release, **output)
 
 
 @pytest.mark.parametrize(

@@ -4,13 +4,14 @@ import sys
 
 import pytest
 
-from tests import processes, released
+from tests import processes
+from tests.compat.stores import stores_since
 
 pytestmark = pytest.mark.slow
 
 APPLICATION = """
-import sqlite3, embedq
-broker = embedq.Broker("q.db", durability="normal")
+import sqlite3, sys, embedq
+broker = embedq.Broker(sys.argv[1], durability="normal")
 outbox = broker.outbox(lambda: sqlite3.connect("shop.db"))
 events, double = broker.queue("events"), broker.job(lambda n: 2 * n, name="double")
 db = sqlite3.connect("shop.db")
@@ -35,12 +36,12 @@ with broker:
 """
 
 
-@pytest.mark.parametrize("version", released.since("0.3.0"))
+@pytest.mark.parametrize(("version", "store"), stores_since("0.3.0"))
 @pytest.mark.parametrize("released_program", [PRODUCER, RELAY], ids=["producer", "relay"])
-def test_rows_and_job_ids_are_shared(tmp_path, release_envs, version, released_program):
+def test_rows_and_job_ids_are_shared(tmp_path, location, release_envs, version, released_program):
     def run(program, job_id=""):
         done = processes.run(
-            [sys.executable, "-c", APPLICATION + program],
+            [sys.executable, "-c", APPLICATION + program, location],
             env=release_envs[version] if program == released_program else None,
             cwd=tmp_path,
             input=job_id,

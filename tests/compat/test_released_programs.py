@@ -3,34 +3,32 @@
 import json
 import subprocess
 import sys
+from functools import cache
 
 import pytest
 
-from tests import released
 from tests.compat import job_programs
-
-VERSIONS = released.since("0.2.0")
+from tests.compat.stores import stores_since
 
 
 @pytest.fixture(scope="module")
-def results(tmp_path_factory, release_envs):
-    """The results of all programs, by release, and under None for the current code."""
-    command = [sys.executable, job_programs.__file__]
-    return {
-        version: json.loads(
-            subprocess.check_output(
-                command,
-                cwd=tmp_path_factory.mktemp("programs"),
-                env=release_envs.get(version),
-                timeout=300,
-            )
-        )
-        for version in (*VERSIONS, None)
-    }
+def results(request, tmp_path_factory, release_envs):
+    """A function that runs all programs. The version None is the current code."""
+
+    @cache
+    def run(version, store):
+        locations = ["q.db", "stopped.db"]
+        if store == "postgres":
+            locations = [request.getfixturevalue("postgres").new_schema() for _ in locations]
+        command = [sys.executable, job_programs.__file__, *locations]
+        folder, env = tmp_path_factory.mktemp("programs"), release_envs.get(version)
+        return json.loads(subprocess.check_output(command, cwd=folder, env=env, timeout=300))
+
+    return run
 
 
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize(("version", "store"), stores_since("0.2.0"))
 @pytest.mark.parametrize("name", job_programs.PROGRAMS)
-def test_program_gives_the_released_result(results, name, version):
-    assert "result" in results[version][name]
-    assert results[None][name] == results[version][name]
+def test_program_gives_the_released_result(results, name, version, store):
+    assert "result" in results(version, store)[name]
+    assert results(None, store)[name] == results(version, store)[name]

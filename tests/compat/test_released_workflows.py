@@ -23,9 +23,11 @@ from embedq.web.security import AccessPolicy
 from embedq.web.source import FileSource
 from tests.cli.conftest import Command
 from tests.compat import workflow_programs
-from tests.compat.old_files import dump
+from tests.compat.old_files import KINDS, dump
+from tests.compat.stores import POSTGRES_RELEASES
 from tests.compat.workflow_programs import FAILED, SUSPENDED, Application
 from tests.processes import TIMEOUT_S
+from tests.released import since
 from tests.web.harness import TOKEN, Client, text_of
 
 pytestmark = pytest.mark.slow
@@ -38,28 +40,33 @@ class Stored(NamedTuple):
     ids: dict[str, str]
 
 
-def run_release(path, env, role):
+def run_release(path, env, role, folder=None):
     command = [sys.executable, workflow_programs.__file__, path, role]
-    output = subprocess.check_output(command, cwd=path.parent, env=env, timeout=120)
+    output = subprocess.check_output(command, cwd=folder or path.parent, env=env, timeout=120)
     return Stored(path, json.loads(output))
 
 
-@pytest.fixture(scope="module")
-def released_file(tmp_path_factory, release_envs):
-    return run_release(tmp_path_factory.mktemp("old") / "q.db", release_envs["0.3.0"], "host")
+@pytest.fixture(scope="module", params=since("0.3.0"))
+def release(request):
+    return request.param
 
 
 @pytest.fixture(scope="module")
-def released_worker(tmp_path_factory, release_envs):
+def released_file(tmp_path_factory, release_envs, release):
+    return run_release(tmp_path_factory.mktemp("old") / "q.db", release_envs[release], "host")
+
+
+@pytest.fixture(scope="module")
+def released_worker(tmp_path_factory, release_envs, release):
     """The same workflows, which the release has run as a client of the current host."""
     path = tmp_path_factory.mktemp("mixed") / "q.db"
     with Broker(path, role="host", durability="normal") as host:
         host.stats()
-        return run_release(path, release_envs["0.3.0"], "client")
+        return run_release(path, release_envs[release], "client")
 
 
 @pytest.fixture(params=["released_file", "released_worker"])
-def stored(request, path):
+def stored(request, path, release):
     source = request.getfixturevalue(request.param)
     return source._replace(path=shutil.copy(source.path, path))
 
@@ -93,11 +100,12 @@ def assert_finish(path, ids):
     return effects
 
 
-def test_suspended_workflows_finish(stored):
+def test_suspended_workflows_finish(stored, release):
     effects = assert_finish(*stored)
     (redriven_id,) = (each for each in effects if isinstance(each, str) and len(each) > 10)
-    # The release did not store the error of the card, so that step runs once more.
-    expected = [CHILD, CHILD, "after", "card", 1, 2, 3, 1, 2, 3, redriven_id]
+    expected = [CHILD, CHILD, "after", 1, 2, 3, 1, 2, 3, redriven_id]
+    if release == "0.3.0":  # it did not store the error of the card, so that step runs once more
+        expected.append("card")
     assert sorted(effects, key=str) == sorted(expected, key=str)
     history = Command(stored.path).ok("export", "retained", "--history").splitlines()
     assert [json.loads(row)["attempt"] for row in history] == [1, 2, 1, 2, 3]
@@ -112,18 +120,18 @@ def test_salvaged_workflows_finish(stored, path, has_header):
     assert "before" not in assert_finish(path.with_name("salvaged.db"), stored.ids)
 
 
-@pytest.mark.parametrize(
-    ("name", "result", "effects"),
-    [
-        ("handled_timeout", "timed out", []),
-        ("handled_timeout_before_its_own", "timed out", []),
-        ("unhandled_timeout", "went", []),
-        ("handled_failure", "refunded", []),
-        ("unhandled_failure", ["packed", "shipped"], ["shipped"]),
-        ("unhandled_nested_failure", [["packed", "shipped"]], ["shipped"]),
-        ("unhandled_after_handled", ["by sea"], ["by sea"]),
-    ],
-)
+REDRIVES = [
+    ("handled_timeout", "timed out", []),
+    ("handled_timeout_before_its_own", "timed out", []),
+    ("unhandled_timeout", "went", []),
+    ("handled_failure", "refunded", []),
+    ("unhandled_failure", ["packed", "shipped"], ["shipped"]),
+    ("unhandled_nested_failure", [["packed", "shipped"]], ["shipped"]),
+    ("unhandled_after_handled", ["by sea"], ["by sea"]),
+]
+
+
+@pytest.mark.parametrize(("name", "result", "effects"), REDRIVES)
 def test_redrive_reopens_only_the_failure_that_ended_the_job(stored, name, result, effects):
     with upgraded(stored.path) as (broker, found):
         broker.join(TIMEOUT_S)
@@ -138,6 +146,13 @@ def test_redrive_reopens_only_the_failure_that_ended_the_job(stored, name, resul
         ] == effects
 
 
+@pytest.mark.parametrize("version", POSTGRES_RELEASES)
+def test_redrives_in_postgres(release_envs, version, postgres_url, tmp_path):
+    stored = run_release(postgres_url, release_envs[version], "host", tmp_path)
+    for case in REDRIVES:
+        test_redrive_reopens_only_the_failure_that_ended_the_job(stored, *case)
+
+
 @pytest.mark.parametrize("arguments", [[2, CHILD], [CHILD, 1], [1, {"b": [2, 4]}]], ids=str)
 def test_changed_gather_is_refused(stored, arguments):
     with (
@@ -147,7 +162,7 @@ def test_changed_gather_is_refused(stored, arguments):
         broker.get_job(stored.ids["in_a_gather"]).result(TIMEOUT_S)
 
 
-def test_commands_and_dashboard_read_an_unmigrated_file(released_file, path):
+def test_commands_and_dashboard_read_an_unmigrated_file(released_file, release, path):
     ids, run = released_file.ids, Command(shutil.copy(released_file.path, path))
     before = dump(path)
     shown = {name: run.json("jobs", "show", id_) for name, id_ in ids.items()}
@@ -185,4 +200,4 @@ def test_commands_and_dashboard_read_an_unmigrated_file(released_file, path):
         client.page("/message", id=ids["retained"])
         assert "go" in text_of(client.page("/job", id=ids["for_a_signal"])).split()
     assert dump(path) == dump(path.with_name("backup.db")) == before
-    assert before["format"] == 3
+    assert before["format"] == KINDS[release][1]
