@@ -71,7 +71,8 @@ def stored_children(waits: Waits, name: str, calls: list[JobCall[Any]]) -> Child
         by_queue.setdefault((call.job.producer, call.job.queue), []).append(call)
     children = Children(bodies=[call.body for call in calls])
     for (producer, queue), examples in by_queue.items():
-        drafts = producer.child_drafts(backend, queue, [call.options for call in examples])
+        options = [call.options for call in examples]
+        drafts = call_store(waits.delivery, producer.child_drafts, backend, queue, options)
         for call, draft in zip(examples, drafts, strict=True):
             indexes[id(call.job), id(call.options)] = len(children.templates)
             children.templates.append((queue, draft))

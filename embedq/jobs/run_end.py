@@ -12,7 +12,7 @@ from embedq.broker.dispositions import RELEASED, Suspended
 from embedq.broker.jobs.suspension import Opening
 from embedq.decisions import Reject
 from embedq.errors import EmbedqError, QueueNotFound, StaleLease, UsageError
-from embedq.jobs.attempt import check_timeout, write_fenced
+from embedq.jobs.attempt import call_store, check_timeout, write_fenced
 from embedq.jobs.concurrency import error_identity
 from embedq.jobs.journal import Journal
 from embedq.jobs.waits import JobSuspended, Waits
@@ -126,7 +126,9 @@ def end_delivery(waits: Waits) -> None:
             raise
         raise PermanentFailure("the children of a gather could never run") from error
     if backend.local_engine is None or delivery.lease.is_held:
-        backend.settle([(delivery.lease, RELEASED)])  # a client's session forgets the lease
+        # A client's session forgets the lease.
+        with suppress(StaleLease):
+            call_store(delivery, backend.settle, [(delivery.lease, RELEASED)])
     delivery.disposition = Suspended(outcome=outcome)
 
 

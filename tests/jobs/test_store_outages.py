@@ -9,10 +9,12 @@ from functools import partial
 
 import pytest
 
-from embedq import LIMITS, Broker, RetryPolicy, astep, current_job, gather, sleep, step
+from embedq import LIMITS, Broker, RetryPolicy, agather, astep, current_job, gather, sleep, step
 from embedq.broker.admin import Admin
+from embedq.broker.dispositions import RELEASED
 from embedq.broker.store_waits import StoreWaits
 from embedq.errors import HostGone, NoHost, StaleLease, StoreBusy, StoreFull
+from embedq.ipc.client.engine import RemoteEngine
 from embedq.jobs import attempt
 from embedq.testing import Sandbox
 from tests.jobs.deploy import declare_in_worker, deploy, folder
@@ -115,6 +117,52 @@ def test_job_sees_no_temporary_error_of_any_request(path, monkeypatch, error):
     with Sandbox():
         assert (job.enqueue().result(), effects) == (100_000, ["charge"])
     assert refused == set(METHODS)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_gather_waits_until_it_can_look_up_the_queue_of_its_children(path, monkeypatch, is_async):
+    app, errors, info = Broker(path), [], Admin.info
+    child = app.job(lambda: 1, name="child")
+
+    def refuse_once(*args):
+        if current_job().id and not errors:
+            errors.append(StoreBusy("refused"))
+            raise errors[0]
+        return info(*args)
+
+    def parent():
+        return gather("children", [child.call()])
+
+    async def async_parent():
+        return await agather("children", [child.call()])
+
+    job = app.job(async_parent if is_async else parent, name="parent", retry=ONCE)
+    monkeypatch.setattr(attempt, "_RETRY_S", 0)
+    monkeypatch.setattr(Admin, "info", refuse_once)
+    with Sandbox():
+        assert (job.enqueue().result(), len(errors)) == ([1], 1)
+
+
+@pytest.mark.slow
+def test_suspension_in_a_client_is_no_failure_if_its_release_is_refused(path, monkeypatch):
+    client, failures, releases = Broker(path, role="client"), [], []
+    job = client.job(lambda: sleep("pause", 0.01), name="job")
+    client.on("handler_failed", failures.append)
+
+    def refuse_one_release(self, pairs, settle=RemoteEngine.settle):
+        if [disposition for _, disposition in pairs] == [RELEASED]:
+            releases.append(pairs)
+            if len(releases) == 1:
+                raise StoreBusy("refused")
+        return settle(self, pairs)
+
+    monkeypatch.setattr(attempt, "_RETRY_S", 0)
+    monkeypatch.setattr(RemoteEngine, "settle", refuse_one_release)
+    with Broker(path, role="host") as host:
+        host.stats()
+        with client:
+            job.enqueue().result(TIMEOUT_S)
+    assert (failures, releases[1:2]) == ([], releases[:1])
 
 
 def test_wait_ends_with_the_attempt(path, monkeypatch):
