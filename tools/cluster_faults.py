@@ -1,7 +1,8 @@
 """Run the PostgreSQL fault tests at full size, and print the pause after each kind of fault.
 
 Each cluster is three application machines and two database machines in Linux namespaces.
-A fault takes about ten seconds, most of which is waiting, so several clusters run at once.
+A fault takes between ten seconds and two minutes, most of which is waiting, so several
+clusters run at once.
 """
 
 from __future__ import annotations
@@ -51,6 +52,8 @@ def main() -> int:
             )
     print(sum(report.confirmed for report in reports), "confirmed puts")
     print(sum(report.retryable_errors for report in reports), "puts raised a retryable error")
+    print(sum(report.steps for report in reports), "steps")
+    print(sum(report.repeated_steps for report in reports), "repetitions of a step")
     for folder, report in zip(folders, reports, strict=True):
         for problem in report.problems:
             print(f"{folder}: {problem}")

@@ -1,6 +1,6 @@
 """Three machines share a PostgreSQL store while they, the network and the database fail.
 
-EMBEDQ_TEST_LONG=1 injects 200 faults. `tools/cluster_faults.py` also reports the pauses.
+EMBEDQ_TEST_LONG=1 injects 200 more faults. `tools/cluster_faults.py` also reports the pauses.
 """
 
 import os
@@ -19,6 +19,12 @@ from tests.spark import machines  # noqa: E402
 pytestmark = [pytest.mark.reliability, pytest.mark.system, pytest.mark.slow]
 LONG = bool(os.environ.get("EMBEDQ_TEST_LONG"))
 FAULTS_PER_SEED = 10
+#: The cheapest case is first.
+CASES = {
+    "short": ["kill-host", "lock-steps", "crash-postgres"],
+    "failovers": ["isolate-host", "freeze-primary", "short-outage", "use-wildcard"],
+    "long": ["long-outage", "lock-queues", "lock-groups", "lock-any-table"],
+}
 
 
 @pytest.fixture(scope="module")
@@ -33,16 +39,23 @@ def faults():
     return faults
 
 
-@pytest.mark.parametrize("seed", range(20 if LONG else 1))
-def test_guarantees_hold_through_faults(faults, tmp_path, seed):
-    steps = ["kill-host", "isolate-host", "crash-postgres", "freeze-primary"]
-    if LONG:
-        first = seed * FAULTS_PER_SEED
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("case", [*CASES, *range(20 if LONG else 0)])
+def test_guarantees_hold_through_faults(faults, tmp_path, case):
+    if (steps := CASES.get(case)) is None:
+        first = case * FAULTS_PER_SEED
         steps = list(islice(cycle(faults.FAULTS), first, first + FAULTS_PER_SEED))
-        random.Random(seed).shuffle(steps)
-    report = faults.run_faults(tmp_path, [*steps, faults.USE_WILDCARD])
+        random.Random(case).shuffle(steps)
+    report = faults.run_faults(tmp_path, steps)
     assert report.problems == []
-    assert [each.fault for each in report.outcomes] == steps
+    assert [each.fault for each in report.outcomes] == [x for x in steps if x in faults.FAULTS]
+    assert report.steps
+
+
+def test_step_is_repeated_if_its_job_does_not_wait_for_the_store(faults, tmp_path):
+    report = faults.run_faults(tmp_path, [faults.REMOVE_STORE_WAIT, "lock-steps"])
+    found = {each.partition(":")[0] for each in report.problems}
+    assert found >= {"step was repeated", "job saw an error"}
 
 
 def test_only_the_epoch_check_stops_a_host_that_has_lost_its_lock(faults, tmp_path):

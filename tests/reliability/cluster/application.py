@@ -1,76 +1,194 @@
 """The application that runs on every machine. EMBEDQ_PATH is its only setting.
 
 It appends its calls to the file `journal`, and produces jobs until the file `finish` exists.
+While the file `hold` exists, its jobs stop just before a write to the store.
 """
 
+import asyncio
 import json
 import logging
 import os
+import random
 import signal
 import socket
 import threading
 import time
-from itertools import count
+import uuid
+from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import count, cycle
+from pathlib import Path
 
 import embedq
+from embedq.jobs import attempt
 
 PUT_INTERVAL_S = 0.25
-PUTS_PER_WORKFLOW = 12
+PUTS_PER_WORKFLOW = 10
+#: Shorter than an outage, which must not count towards it.
+TIMEOUT = "30s"
+
+if Path("no-store-wait").exists():  # a planted bug, which the checks must detect
+    attempt.call_store = lambda _, method, *args: method(*args)
 
 broker = embedq.Broker()
+job = partial(broker.job, timeout=TIMEOUT)
 stopping = threading.Event()
 
 
-def record(event, kind, tag, job_id=""):
-    line = json.dumps([time.monotonic(), socket.gethostname(), event, kind, tag, job_id])
-    with open("journal", "ab", buffering=0) as journal:  # noqa: PTH123
+def record(event, kind, tag, detail="", started=0.0):
+    line = json.dumps([time.monotonic(), socket.gethostname(), event, kind, tag, detail, started])
+    with Path("journal").open("ab", buffering=0) as journal:
         journal.write(f"{line}\n".encode())
 
 
-def work(kind, tag):
-    time.sleep(0.05)  # so that faults interrupt running jobs
-    record("ran", kind, tag, embedq.current_job().id)
-    return tag
+class Run:
+    """One call of a job's function."""
+
+    def __init__(self, kind, tag):
+        self.tag, self.is_replay = tag, True
+        self.record = partial(record, kind=kind, tag=tag, started=time.monotonic())
+
+    def hold(self, place, probability=0.5):
+        """Wait for the next fault. The probability spreads the jobs over all places."""
+        if Path("hold").exists() and random.random() < probability:
+            self.record("held", detail=place)
+            while Path("hold").exists():
+                time.sleep(0.05)
+
+    def effect(self, name):
+        """The function of a step. Its result identifies this execution."""
+        self.is_replay = False
+        self.record("effect", tag=f"{self.tag}:{name}", detail=(token := uuid.uuid4().hex))
+        time.sleep(0.05)  # so that faults interrupt running steps
+        self.hold("step")
+        return token
+
+    def step(self, name):
+        token = embedq.step(name, self.effect, name)
+        self.record("returned", tag=f"{self.tag}:{name}", detail=token)
+
+    async def astep(self, name):
+        token = await embedq.astep(name, asyncio.to_thread, self.effect, name)
+        self.record("returned", tag=f"{self.tag}:{name}", detail=token)
+
+    def finish(self):
+        self.hold("result", probability=1)
+        self.record("ran", detail=embedq.current_job().id)
+        return self.tag
+
+    def children(self):
+        return [each.call(f"{self.tag}/{each.name}") for each in LEAVES]
+
+    def check_children(self, results):
+        assert results == [f"{self.tag}/{each.name}" for each in LEAVES], results
 
 
-@broker.job(name="thread", concurrency=2)
+@contextmanager
+def running(kind, tag):
+    """Record each error that reaches the job's code."""
+    run = Run(kind, tag)
+    try:
+        yield run
+    except (Exception, asyncio.CancelledError) as error:
+        run.record("raised", detail=f"{type(error).__name__}: {error}")
+        raise
+
+
+def leaf(kind, tag):
+    with running(kind, tag) as run:
+        run.step("charge")
+        return run.finish()
+
+
+@job(name="thread", concurrency=2)
 def in_thread(tag):
-    return work("thread", tag)
+    return leaf("thread", tag)
 
 
-@broker.job(name="process", pool="process", concurrency=1)
+@job(name="process", pool="process", concurrency=1)
 def in_process(tag):
-    return work("process", tag)
+    return leaf("process", tag)
 
 
-@broker.job(name="workflow")
-def workflow(tag):
-    calls = [in_thread.call(f"{tag}/a"), in_process.call(f"{tag}/b")]
-    results = embedq.gather("children", calls)
-    embedq.sleep("rest", "500ms")
-    return work("workflow", tag if results == [f"{tag}/a", f"{tag}/b"] else repr(results))
+@job(name="async", concurrency=2)
+async def in_task(tag):
+    with running("async", tag) as run:
+        await run.astep("charge")
+        return await asyncio.to_thread(run.finish)
+
+
+def workflow(kind, tag):
+    with running(kind, tag) as run:
+        run.step("reserve")
+        run.hold("gather", not run.is_replay)
+        run.check_children(embedq.gather("children", run.children()))
+        embedq.current_job().progress(1)
+        with suppress(TimeoutError):  # the producer was killed, or its signal has failed
+            embedq.wait_for("approval", bool, timeout="1s")
+        run.step("ship")
+        run.hold("sleep")
+        embedq.sleep("rest", "500ms")
+        return run.finish()
+
+
+@job(name="thread-workflow", concurrency=2)
+def thread_workflow(tag):
+    return workflow("thread-workflow", tag)
+
+
+@job(name="process-workflow", pool="process", concurrency=1)
+def process_workflow(tag):
+    return workflow("process-workflow", tag)
+
+
+@job(name="async-workflow", concurrency=2)
+async def async_workflow(tag):
+    with running("async-workflow", tag) as run:
+        await run.astep("reserve")
+        await asyncio.to_thread(run.hold, "gather", not run.is_replay)
+        run.check_children(await embedq.agather("children", run.children()))
+        await embedq.current_job().aprogress(1)
+        with suppress(TimeoutError):
+            await embedq.await_for("approval", bool, timeout="1s")
+        await run.astep("ship")
+        await asyncio.to_thread(run.hold, "sleep")
+        await embedq.asleep("rest", "500ms")
+        return await asyncio.to_thread(run.finish)
 
 
 @broker.schedule(every="1s", catch_up="all")
-@broker.job(name="tick")
+@job(name="tick")
 def tick():
-    work("tick", str(round(embedq.current_job().scheduled_at.timestamp())))
+    current = embedq.current_job()
+    with running("tick", str(round(current.scheduled_at.timestamp()))) as run:
+        run.record("ran", detail=current.id)
+
+
+LEAVES = (in_thread, in_process, in_task)
+WORKFLOWS = (thread_workflow, process_workflow, async_workflow)
 
 
 def produce():
+    leaves, workflows = cycle(LEAVES), cycle(random.sample(WORKFLOWS, len(WORKFLOWS)))
+    unsignalled = []
     for number in count(1):
-        if os.path.exists("finish"):  # noqa: PTH110
+        if Path("finish").exists():
             record("finished", "", "")
             return
-        job = (in_thread, in_process)[number % 2] if number % PUTS_PER_WORKFLOW else workflow
+        chosen = next(leaves if number % PUTS_PER_WORKFLOW else workflows)
         tag = f"{os.getpid()}-{number}"
-        record("putting", job.name, tag)
+        record("putting", chosen.name, tag)
         try:
-            record("confirmed", job.name, tag, job.enqueue(tag).id)
+            handle = chosen.enqueue(tag)
+            record("confirmed", chosen.name, tag, handle.id)
+            if chosen in WORKFLOWS:
+                unsignalled.append(handle)
+            elif unsignalled:
+                unsignalled.pop().signal("approval", True)
         except embedq.StoreClosed:
             return
         except embedq.EmbedqError as error:
-            record("retryable" if error.retryable else "failed", job.name, tag, repr(error))
+            record("retryable" if error.retryable else "failed", chosen.name, tag, repr(error))
         if stopping.wait(PUT_INTERVAL_S):
             return
 

@@ -2,9 +2,11 @@
 
 import json
 from collections import Counter, defaultdict
-from itertools import pairwise
+from itertools import pairwise, product
 from pathlib import Path
 from typing import NamedTuple
+
+from tests.reliability.cluster import repeats
 
 #: Triggers record each stored message and each host in the transaction that writes it.
 #: While `audit.unlock` names a session, its next put loses the lock and waits for another host.
@@ -37,7 +39,7 @@ CREATE TRIGGER audit AFTER INSERT ON embedq.msg FOR EACH ROW EXECUTE FUNCTION au
 CREATE TRIGGER audit AFTER UPDATE OF backend ON embedq.host
 FOR EACH ROW EXECUTE FUNCTION audit.on_host();
 """
-POOLS = ("thread", "process")
+POOLS = ("thread", "process", "async")
 
 
 class Entry(NamedTuple):
@@ -46,7 +48,10 @@ class Entry(NamedTuple):
     event: str
     kind: str
     tag: str
-    id: str
+    #: The job id, the result of a step, an error, or the place where a job is held.
+    detail: str
+    #: When the job's function was called, if a job has written the entry.
+    started: float = 0.0
 
 
 class Journal:
@@ -70,6 +75,13 @@ class Journal:
         expected = {(name, kind) for name in machines for kind in ("producer", *POOLS)}
         return sorted((expected | {("any", "tick")}) - active)
 
+    def is_holding(self, machines, start):
+        """Return whether a step, a gather and a job in each pool wait for the next fault."""
+        held = [each for each in self.since(start) if each.event == "held"]
+        pools = {(each.machine, each.kind) for each in held}
+        places = {each.detail for each in held}
+        return pools >= set(product(machines, POOLS)) and places >= {"step", "gather"}
+
     def pause(self, machines, start, end):
         """Return the longest time without a put on one of `machines` or a job in one pool."""
         times = defaultdict(list)
@@ -87,8 +99,9 @@ class Journal:
     def unfinished(self):
         """Return the confirmed jobs that have not run."""
         entries = self.since()
-        ran = {each[3:] for each in entries if each.event == "ran"}
-        return [each for each in entries if each.event == "confirmed" and each[3:] not in ran]
+        ran = {(each.tag, each.detail) for each in entries if each.event == "ran"}
+        confirmed = [each for each in entries if each.event == "confirmed"]
+        return [each for each in confirmed if (each.tag, each.detail) not in ran]
 
     def missed_ticks(self):
         ticks = {int(each.tag) for each in self.since() if each.kind == "tick"}
@@ -100,10 +113,15 @@ def deposed_commits(query):
     return [f"a deposed host committed in epoch {epoch}" for (epoch,) in rows]
 
 
-def problems(journal, query):
+def open_deliveries(query):
+    return set(query("SELECT seq,attempt,epoch FROM embedq.delivery WHERE ended IS NULL"))
+
+
+def problems(journal, query, interruptions):
     """Yield each violated guarantee. The producers must have finished."""
     entries = journal.since()
     yield from deposed_commits(query)
+    yield from repeats.problems(entries, interruptions)
     yield from (f"lost: {each}" for each in journal.unfinished())
     yield from (f"tick {each} did not fire" for each in journal.missed_ticks())
     yield from (f"permanent error: {each}" for each in entries if each.event == "failed")
@@ -120,7 +138,7 @@ def problems(journal, query):
     ids = defaultdict(set)
     for each in entries:
         if each.event in {"confirmed", "ran"}:
-            ids[each.kind, each.tag].add(each.id)
+            ids[each.kind, each.tag].add(each.detail)
             if each.kind != "tick" and not (stored[each.tag] and each.tag.split("/")[0] in put):
                 yield f"not stored, or never put: {each}"
     yield from (f"{key} has the ids {found}" for key, found in ids.items() if len(found) > 1)

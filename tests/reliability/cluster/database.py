@@ -25,6 +25,7 @@ local all admin trust
 host replication admin 192.0.2.0/24 trust
 host shop shop 192.0.2.0/24 scram-sha-256
 """
+#: Every password starts with this text.
 PASSWORD = "harness-password"
 
 
@@ -75,9 +76,12 @@ class Server:
         self.machine.signal_all(signal.SIGKILL)
         self._process.wait(TIMEOUT_S)
 
-    def query(self, statement, database="shop"):
+    def connect(self, database="shop"):
         place = {"host": self._sockets, "port": self._port, "dbname": database}
-        with psycopg.connect(user="admin", autocommit=True, **place) as connection:
+        return psycopg.connect(user="admin", autocommit=True, **place)
+
+    def query(self, statement, database="shop"):
+        with self.connect(database) as connection:
             cursor = connection.execute(statement)
             return cursor.fetchall() if cursor.description else None
 
@@ -87,18 +91,27 @@ class Server:
 
 
 class Database:
-    """Its `url` names both servers, and a role that can only create a schema."""
+    """Two servers, and a role that can only create a schema."""
 
     def __init__(self):
         self.primary, self.standby = Server("db1", 1), Server("db2", 2)
         self.machines = [self.primary.machine, self.standby.machine]
-        self.url = f"postgresql://shop:{PASSWORD}@{self.primary.place},{self.standby.place}/shop"
+        self.password = PASSWORD
+        self._places = f"{self.primary.place},{self.standby.place}"
         self.primary.create()
         self.primary.start()
         self.primary.query("CREATE DATABASE shop", database="postgres")
         self.primary.query(f"CREATE ROLE shop LOGIN PASSWORD '{PASSWORD}'")
         self.primary.query("GRANT CREATE ON DATABASE shop TO shop")
         self.replace_standby()
+
+    def url(self, *, with_password=True):
+        login = f"shop:{self.password}" if with_password else "shop"
+        return f"postgresql://{login}@{self._places}/shop"
+
+    def rotate_password(self):
+        self.password += "1"
+        self.primary.query(f"ALTER ROLE shop PASSWORD '{self.password}'")
 
     def replace_standby(self):
         self.standby.copy(self.primary)

@@ -5,10 +5,12 @@
 
 import json
 import os
+import random
 import signal
 import sys
 import time
-from contextlib import suppress
+from collections import Counter
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -16,14 +18,23 @@ from typing import NamedTuple
 from embedq import Broker
 from tests.polling import wait_until
 from tests.processes import PYTHONPATH, TIMEOUT_S, run
-from tests.reliability.cluster import checker
+from tests.reliability.cluster import checker, repeats
 from tests.reliability.cluster.database import PASSWORD, Database
 from tests.reliability.cluster.network import Machine, create_bridge
+from tests.reliability.cluster.repeats import Interruption
 from tests.spark.machines import ISOLATED
 
 APPLICATION = Path(__file__).with_name("application.py")
 #: Long enough for a host and a client to give each other up.
 DISCONNECTED_S = 6.0
+#: The short outage exceeds the 30 seconds for which a call waits for a host.
+SHORT_OUTAGE_S, LONG_OUTAGE_S = 35.0, 120.0
+#: The tables that the workload uses.
+TABLES = (
+    *("queue", "consumer_group", "msg", "delivery", "session", "request_log", "meta", "host"),
+    *("job", "job_step", "job_progress", "job_wait", "job_child", "job_signal", "schedule"),
+)
+HOLD = Path("hold")
 poll = partial(wait_until, interval=0.1)
 
 
@@ -38,17 +49,24 @@ class Report(NamedTuple):
     problems: list[str]
     confirmed: int
     retryable_errors: int
+    steps: int
+    repeated_steps: int
 
 
 class Cluster:
-    def __init__(self):
+    """The first machine has the password in a pgpass file, and the others have it in the URL."""
+
+    def __init__(self, seed):
         create_bridge()
         self.database = Database()
         self.machines = [Machine(f"app{n}", 10 + n) for n in (1, 2, 3)]
         self.journal = checker.Journal()
         self.processes = {}
+        self.interruptions = []
+        self.random = random.Random(seed)
+        self._write_pgpass()
         create = [sys.executable, "-m", __spec__.name, "--create"]
-        assert self.machines[0].start(create, EMBEDQ_PATH=self.database.url).wait(TIMEOUT_S) == 0
+        assert self.machines[0].start(create, EMBEDQ_PATH=self.database.url()).wait(TIMEOUT_S) == 0
         self.query(checker.AUDIT)
         for machine in self.machines:
             self.start(machine)
@@ -60,14 +78,54 @@ class Cluster:
         return self.database.primary.query(statement)
 
     def start(self, machine, **env):
-        command = [sys.executable, APPLICATION]
-        self.processes[machine] = machine.start(command, EMBEDQ_PATH=self.database.url, **env)
+        env["EMBEDQ_PATH"] = self.database.url(with_password=machine is not self.machines[0])
+        if machine is self.machines[0]:
+            env["PGPASSFILE"] = str(Path("pgpass").resolve())
+        self.processes[machine] = machine.start([sys.executable, APPLICATION], **env)
 
     def stop(self, machine, number):
         process = self.processes.pop(machine)
         process.send_signal(number)
+        self.release_jobs()
         code = process.wait(TIMEOUT_S)
         assert number == signal.SIGKILL or code == 0, f"{machine.name} exited with {code}"
+
+    def _write_pgpass(self):
+        file = Path("pgpass.new")
+        file.touch(0o600)
+        file.write_text(f"*:*:shop:shop:{self.database.password}\n")
+        file.replace("pgpass")
+
+    def deploy_password(self, machine):
+        if machine is self.machines[0]:
+            self._write_pgpass()
+        else:
+            self.stop(machine, signal.SIGTERM)
+            self.start(machine)
+
+    def hold_jobs(self, machines):
+        """Stop jobs just before a write, so that they make it during the next fault."""
+        start = time.monotonic()
+        HOLD.touch()
+        poll(lambda: self.journal.is_holding([each.name for each in machines], start))
+
+    def release_jobs(self):
+        HOLD.unlink(missing_ok=True)
+
+    def keep_fault(self, seconds):
+        """Let the jobs run while the current fault lasts for `seconds`."""
+        self.release_jobs()
+        time.sleep(seconds)
+
+    @contextmanager
+    def interrupting(self, machines, *, died=False):
+        """Permit the jobs of `machines` to lose their leases, until they have noticed that."""
+        start = time.monotonic()
+        yield
+        if not died:
+            self.wait_for_work(machines)
+        end = time.monotonic()
+        self.interruptions += [Interruption(each.name, start, end, died) for each in machines]
 
     def host(self):
         [(name,)] = self.query("SELECT machine FROM embedq.host")
@@ -81,6 +139,7 @@ class Cluster:
 
     def wait_for_work(self, machines, after_s=0.0):
         """Wait until every producer and consumer of `machines` has worked from now on."""
+        self.release_jobs()
         idle = partial(self.journal.idle, [m.name for m in machines], time.monotonic() + after_s)
 
         def has_resumed():
@@ -93,14 +152,28 @@ class Cluster:
         except AssertionError as error:
             raise AssertionError(f"did not resume: {idle()}: {error}") from None
 
+    def wait_for_settlements(self):
+        """Wait until every delivery that is open now has ended."""
+        remaining = checker.open_deliveries(self.query)
+
+        def have_ended():
+            remaining.intersection_update(checker.open_deliveries(self.query))
+            return not remaining
+
+        with suppress(AssertionError):
+            poll(have_ended)
+        assert not remaining, f"jobs stay running (seq, attempt, epoch): {sorted(remaining)}"
+
     def inject(self, name):
         fault, target, new_hosts = FAULTS[name]
+        self.hold_jobs(self.machines)
         host, hosts = self.host(), self.count_hosts()
         victim = host if target == "host" else self.others(host)[hosts % 2]
         start = time.monotonic()
         healthy = fault(self, victim)
         self.wait_for_work(self.machines)
         pause_s = self.journal.pause([each.name for each in healthy], start, time.monotonic())
+        self.wait_for_settlements()
         return Outcome(name, round(pause_s, 2), self.count_hosts() - hosts - new_hosts)
 
     def finish(self):
@@ -110,7 +183,8 @@ class Cluster:
         poll(lambda: sum(each.event == "finished" for each in journal.since()) == 3)
         with suppress(AssertionError):  # reported below
             poll(lambda: not (journal.unfinished() or journal.missed_ticks()))
-        found = list(checker.problems(journal, self.query))
+        self.wait_for_settlements()
+        found = list(checker.problems(journal, self.query, self.interruptions))
         for machine in self.machines:
             self.stop(machine, signal.SIGTERM)
             log = Path(f"{machine.name}.log").read_text()
@@ -122,8 +196,9 @@ class Cluster:
 
 
 def stop(cluster, victim, number):
-    cluster.stop(victim, number)
-    cluster.wait_for_work(cluster.others(victim))
+    with cluster.interrupting([victim] * (number == signal.SIGKILL), died=True):
+        cluster.stop(victim, number)
+        cluster.wait_for_work(cluster.others(victim))
     cluster.start(victim)
     return cluster.others(victim)
 
@@ -131,9 +206,10 @@ def stop(cluster, victim, number):
 def power_off(cluster, victim):
     """Kill all processes of a machine, which does not close their connections."""
     everything = [*cluster.others(victim), *cluster.database.machines]
-    victim.disconnect(everything)
-    victim.signal_all(signal.SIGKILL)
-    cluster.processes.pop(victim).wait(TIMEOUT_S)
+    with cluster.interrupting([victim], died=True):
+        victim.disconnect(everything)
+        victim.signal_all(signal.SIGKILL)
+        cluster.processes.pop(victim).wait(TIMEOUT_S)
     cluster.wait_for_work(cluster.others(victim), DISCONNECTED_S)
     victim.reconnect(everything)
     cluster.start(victim)
@@ -141,24 +217,27 @@ def power_off(cluster, victim):
 
 
 def freeze(cluster, victim):
-    victim.signal_all(signal.SIGSTOP)
-    cluster.wait_for_work(cluster.others(victim), DISCONNECTED_S)
-    victim.signal_all(signal.SIGCONT)
+    with cluster.interrupting([victim]):
+        victim.signal_all(signal.SIGSTOP)
+        cluster.wait_for_work(cluster.others(victim), DISCONNECTED_S)
+        victim.signal_all(signal.SIGCONT)
     return cluster.others(victim)
 
 
 def partition(cluster, victim, *, peers, postgres):
     unreachable = cluster.others(victim) * peers + cluster.database.machines * postgres
-    victim.disconnect(unreachable)
     # A host that still reaches PostgreSQL keeps its lock, so the others wait for the network.
     working = cluster.others(victim) if postgres else [victim]
-    cluster.wait_for_work(working, DISCONNECTED_S)
-    victim.reconnect(unreachable)
+    with cluster.interrupting([each for each in cluster.machines if each not in working]):
+        victim.disconnect(unreachable)
+        cluster.wait_for_work(working, DISCONNECTED_S)
+        victim.reconnect(unreachable)
     return cluster.others(victim)
 
 
-def restart_postgres(cluster, _, number):
+def restart_postgres(cluster, _, number, outage_s=0.0):
     cluster.database.primary.stop(number)
+    cluster.keep_fault(outage_s)
     cluster.database.primary.start()
     cluster.database.wait_for_standby()
     return cluster.machines
@@ -185,10 +264,48 @@ def lose_lock(cluster, victim):
     cluster.query("INSERT INTO audit.unlock SELECT backend FROM embedq.host")
     poll(lambda: not cluster.query("SELECT 1 FROM pg_locks WHERE locktype='advisory'"))
     cluster.query("DELETE FROM audit.unlock")
-    victim.signal_all(signal.SIGSTOP)  # clients look for a host only when theirs is silent
-    poll(lambda: cluster.count_hosts() > hosts)
-    victim.signal_all(signal.SIGCONT)
+    with cluster.interrupting([victim]):
+        victim.signal_all(signal.SIGSTOP)  # clients look for a host only when theirs is silent
+        cluster.release_jobs()
+        poll(lambda: cluster.count_hosts() > hosts)
+        victim.signal_all(signal.SIGCONT)
     return cluster.others(victim)
+
+
+def lock_table(cluster, _, table=None, seconds=None):
+    """Hold an ACCESS EXCLUSIVE lock for longer than the 5 seconds that a statement waits."""
+    table = table or cluster.random.choice(TABLES)
+    seconds = seconds or cluster.random.randint(6, 30)
+    sys.stderr.write(f"locking {table} for {seconds} s\n")
+    with cluster.database.primary.connect() as connection, connection.transaction():
+        connection.execute(f"LOCK TABLE embedq.{table} IN ACCESS EXCLUSIVE MODE")
+        cluster.keep_fault(seconds)
+    return cluster.machines
+
+
+def rotate_password(cluster, victim):
+    """Change the password, and give it to the host only after the host has been replaced."""
+    others, hosts = cluster.others(victim), cluster.count_hosts()
+    # Without the password, a process that has stepped down cannot find the next host.
+    with cluster.interrupting([victim]):
+        cluster.database.rotate_password()
+        for machine in others:
+            cluster.deploy_password(machine)
+        cluster.wait_for_work(others)
+        cluster.hold_jobs(others)
+        cluster.query(_END_READERS.format(victim.address))
+        cluster.wait_for_work(others)
+        poll(lambda: cluster.count_hosts() > hosts)
+        cluster.deploy_password(victim)
+    return others
+
+
+#: Makes the host need a new session, as more concurrent reads would. It keeps its lock.
+_END_READERS = """
+SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+WHERE client_addr='{}' AND pid NOT IN (SELECT backend FROM embedq.host)
+"""
+_outage = partial(restart_postgres, number=signal.SIGINT)
 
 
 #: The function, the machine that it receives, and the expected number of new hosts.
@@ -209,11 +326,20 @@ FAULTS = {
     "power-off-primary": (partial(promote, number=signal.SIGKILL, power_off=True), "host", 1),
     "freeze-primary": (partial(promote, number=signal.SIGSTOP), "host", 1),
     "lose-lock": (lose_lock, "host", 1),
+    "short-outage": (partial(_outage, outage_s=SHORT_OUTAGE_S), "host", 1),
+    "long-outage": (partial(_outage, outage_s=LONG_OUTAGE_S), "host", 1),
+    "lock-steps": (partial(lock_table, table="job_step", seconds=8), "host", 0),
+    "lock-queues": (partial(lock_table, table="queue", seconds=30), "host", 0),
+    "lock-groups": (partial(lock_table, table="consumer_group", seconds=20), "host", 0),
+    "lock-any-table": (lock_table, "host", 0),
+    "rotate-password": (rotate_password, "host", 1),
 }
 #: This step moves the host to a wildcard endpoint, which a test may bind only in a namespace.
 USE_WILDCARD = "use-wildcard"
 #: This step plants a bug, which the checks must detect.
 REMOVE_EPOCH_CHECK = "remove-epoch-check"
+#: This step plants a bug for the whole run: the writes of a job do not wait for the store.
+REMOVE_STORE_WAIT = "remove-store-wait"
 _NO_CHECK = """
 CREATE OR REPLACE FUNCTION embedq.check_epoch(expected BIGINT) RETURNS void
 LANGUAGE plpgsql AS 'BEGIN END'
@@ -234,7 +360,10 @@ def _use_wildcard(cluster):
 
 
 def _run(steps):
-    cluster = Cluster()
+    if REMOVE_STORE_WAIT in steps:
+        steps.remove(REMOVE_STORE_WAIT)
+        Path("no-store-wait").touch()
+    cluster = Cluster(seed=" ".join(steps))
     outcomes, problems = [], []
     try:
         for step in steps:
@@ -253,8 +382,11 @@ def _run(steps):
             problems = cluster.finish()
     except AssertionError as error:
         problems.append(f"after {len(outcomes)} faults: {error}")
-    events = [each.event for each in cluster.journal.since()]
-    return Report(outcomes, problems, events.count("confirmed"), events.count("retryable"))
+        problems += repeats.problems(cluster.journal.since(), cluster.interruptions)
+    events = Counter(each.event for each in cluster.journal.since())
+    ran = len({each.tag for each in cluster.journal.since() if each.event == "effect"})
+    counts = events["confirmed"], events["retryable"], ran, events["effect"] - ran
+    return Report(outcomes, problems, *counts)
 
 
 def run_faults(folder, steps):
@@ -263,7 +395,7 @@ def run_faults(folder, steps):
     env = {**os.environ, "PYTHONPATH": PYTHONPATH}
     log = folder / "faults.log"
     with log.open("w") as errors:
-        timeout = TIMEOUT_S * (3 + len(steps))
+        timeout = TIMEOUT_S * (3 + len(steps)) + LONG_OUTAGE_S * steps.count("long-outage")
         done = run(command, cwd=folder, env=env, stdout=-1, stderr=errors, timeout=timeout)
     assert done.returncode == 0, log.read_text()
     outcomes, *rest = json.loads(done.stdout)
