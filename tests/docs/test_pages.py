@@ -93,7 +93,7 @@ def stale_figures(readme: str) -> list[str]:
     """List the figures in the README's Performance section that no linked page contains."""
     _, _, section = readme.partition("\n## Performance\n")
     section = section.partition("\n## ")[0]
-    pages = [ROOT / link for link in links(section)]
+    pages = [ROOT / link.partition("#")[0] for link in links(section)]
     known = set(FIGURE.findall(" ".join(page.read_text("utf-8") for page in pages)))
     return [figure for figure in FIGURE.findall(section) if figure not in known]
 
