@@ -7,17 +7,18 @@ from unittest.mock import ANY
 import pytest
 
 from embedq import Broker
-from tests import released
+from tests.compat.stores import stores_since
 from tests.spark import attached
 
 RELEASED = """
+import sys
 from embedq import Broker
 from embedq.spark import register, session
 from embedq.spark.pipelines import archive, replay
 
 spark = session()
 register(spark)  # the JVM has discovered the current data source
-with Broker("q.db") as broker:
+with Broker(sys.argv[1]) as broker:
     orders = broker.queue("orders", bytes, retain="1d")
     orders.put_many([b"1", b"2"])
     orders.get(60).ack()
@@ -30,16 +31,21 @@ print(*task.map(lambda name: __import__(name).__file__).collect())
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("release", released.COMMITS)
-def test_released_archive_resumes_and_replays(spark, release_envs, release, tmp_path):
+@pytest.mark.parametrize(("release", "store"), stores_since("0.1.0"))
+def test_released_archive_resumes_and_replays(
+    request, spark, release_envs, *, release, store, tmp_path
+):
     from pyarrow import parquet
 
     from embedq.spark.pipelines import archive, replay, report
 
+    location = (
+        request.getfixturevalue("postgres_url") if store == "postgres" else tmp_path / "q.db"
+    )
     (tmp_path / "program.py").write_text(RELEASED)
     done = attached.run(
         spark,
-        ["program.py"],
+        ["program.py", str(location)],
         env=release_envs[release],
         cwd=tmp_path,
         capture_output=True,
@@ -52,7 +58,7 @@ def test_released_archive_resumes_and_replays(spark, release_envs, release, tmp_
     folder = tmp_path / "archive"
     offset = (folder / "_checkpoint/messages/offsets/0").read_text().splitlines()[-1]
     assert json.loads(offset) == {"v": 1, "seq": 2, **({"db": ANY} if release > "0.1.0" else {})}
-    with Broker(tmp_path / "q.db") as broker:
+    with Broker(location) as broker:
         orders, copies = broker.queue("orders", bytes), broker.queue("copies")
         orders.put(b"3")
         orders.get(60).ack()
@@ -65,7 +71,7 @@ def test_released_archive_resumes_and_replays(spark, release_envs, release, tmp_
         assert [message.body for message in copies.peek(9)] == [b"1", b"2", b"3"]
     files = (folder / "history").rglob("*.parquet")
     assert len({tuple(parquet.read_schema(file).names) for file in files}) == 1
-    with Broker(tmp_path / "q.db") as broker:
+    with Broker(location) as broker:
         orders = broker.queue("orders", bytes)
         orders.get(60).ack()
         assert archive(spark, orders.spark_options(jobColumns=True), folder).rows == 1
