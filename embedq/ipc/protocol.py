@@ -10,7 +10,9 @@ the same `n`. The host uses the number to deduplicate requests that are resent a
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import cache
 from typing import Any, Final, TypeVar, assert_never
 
@@ -44,6 +46,8 @@ VERSIONS: Final = (2, 1)
 
 #: Bytes allowed in a ZeroMQ message in addition to the batch size limit.
 OVERHEAD: Final = 4 << 20
+#: The size of the parts of a message over TCP. Heartbeats can pass only between parts.
+PART_BYTES: Final = 256 << 10
 #: Free file descriptors needed to start a client or a server. libzmq aborts the process if it
 #: cannot open one.
 REQUIRED_DESCRIPTORS: Final = 24
@@ -61,6 +65,7 @@ _REMOTE_HINT: Final = (
     "check that the host is running with this endpoint, that no firewall blocks it, and that "
     "host.public matches the host's key"
 )
+_ARRAY_HEADER_BYTES: Final = 5
 _KINDS: Final = 1 << 16
 _CRCS: Final = 1 << 32
 _MAX_TIME_MS: Final = 1 << 53
@@ -169,6 +174,7 @@ class Hello(Request, frozen=True, tag=1):
         epoch: The epoch of the host that issued the leases in `held`.
         marks: The path of the client's progress table, if it has one.
         boss: The session token of the supervisor that will report this process's exit.
+        parts: The client accepts messages in several parts.
     """
 
     versions: list[int]
@@ -179,6 +185,7 @@ class Hello(Request, frozen=True, tag=1):
     held: list[HeldLease] = []
     marks: str | None = None
     boss: bytes | None = None
+    parts: bool = False
 
 
 class Put(Request, frozen=True, tag=2):
@@ -298,6 +305,8 @@ class Welcome(Response, frozen=True, tag=1):
         tokens: (index in `Hello.held`, current counter) for each lease that is still valid.
         marks: The number of progress table slots that the session may use.
         features: The names of the host's features. Releases before 0.3.0 omit the field.
+        max_bytes: The size limit of a message. If it is 0, the limit is unknown, and the host
+            accepts no message in several parts.
     """
 
     version: int
@@ -309,6 +318,7 @@ class Welcome(Response, frozen=True, tag=1):
     tokens: list[tuple[int, int]] = []
     marks: int = 0
     features: list[str] | None = None
+    max_bytes: int = 0
 
 
 class PutResult(Response, frozen=True, tag=2):
@@ -421,21 +431,44 @@ def encode(frames: Sequence[Request] | Sequence[Response]) -> bytes:
     return _encode(frames)
 
 
-def encode_valid(frames: Sequence[_F], on_error: Callable[[_F, Exception], object]) -> bytes:
-    """Encode one message, omitting frames that cannot be encoded and reporting them to `on_error`.
+def encode_valid(
+    frames: Sequence[_F], on_error: Callable[[_F, Exception], object], max_bytes: float = math.inf
+) -> bytes:
+    """Encode one message, omitting frames that cannot be sent and reporting them to `on_error`.
 
-    MessagePack cannot represent, for example, lone surrogates or integers beyond 64 bits.
+    MessagePack cannot represent, for example, lone surrogates or integers beyond 64 bits. The host
+    would close the connection after a message of more than `max_bytes`.
     """
-    try:
-        return _encode(frames)
-    except _ENCODE_ERRORS:
-        valid = []
+    with suppress(*_ENCODE_ERRORS):
+        if len(data := _encode(frames)) <= max_bytes:
+            return data
+    valid, remaining = [], max_bytes - _ARRAY_HEADER_BYTES
     for frame in frames:
         try:
-            valid.append(msgspec.Raw(_encode(frame)))
+            data = _encode(frame)
         except _ENCODE_ERRORS as error:
             on_error(frame, error)
+            continue
+        if len(data) > remaining:
+            on_error(frame, _request_too_large(len(data), max_bytes))
+        else:
+            remaining -= len(data)
+            valid.append(msgspec.Raw(data))
     return _encode(valid)
+
+
+def _request_too_large(size: int, max_bytes: float) -> LimitExceeded:
+    return LimitExceeded(
+        f"the request has {size:,} bytes, but the host accepts at most {max_bytes:,} at a time",
+        hint="send less in one call, or raise Limits(batch_bytes=) in every process",
+        limit="batch_bytes",
+    )
+
+
+def split(data: bytes) -> list[memoryview]:
+    """Return the parts of a message."""
+    view = memoryview(data)
+    return [view[at : at + PART_BYTES] for at in range(0, len(data), PART_BYTES)]
 
 
 def decode_requests(data: bytes | memoryview) -> list[AnyRequest]:

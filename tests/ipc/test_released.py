@@ -214,3 +214,16 @@ def test_refused_takeover_hides_neither_the_crash_nor_a_reboot(start, keeps_boot
         # If the attempt replaced the boot id in the lock file, a power loss cannot be ruled out.
         assert (engine.maintenance.verifier is None) == keeps_boot_id
         assert engine.store.previous.pid == (host.pid if keeps_boot_id else None)
+
+
+@pytest.mark.parametrize("start", since("0.4.0"), indirect=True)
+@BOTH_WAYS
+def test_result_above_the_limit_of_a_released_client(start, first, second):
+    host, client = start(first, "host"), start(second, "client")
+    host("[broker.queue('scans', bytes).put(bytes(15_000_000)) for _ in range(5)]")
+    client("(pool := __import__('concurrent.futures').futures.ThreadPoolExecutor())")
+    client("(call := pool.submit(broker.queue('scans', bytes).peek))")
+    if second == "new":
+        assert client("len(call.result())") == 5
+    else:
+        assert "has 75,000," in client("call.exception()")

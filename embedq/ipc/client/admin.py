@@ -47,7 +47,7 @@ def connect_admin(
         keys: For TCP, the client's secret key file, a folder that contains one, or `env:NAME`.
         host_timeout: Seconds to wait for a host, initially and during a failover.
         name: The client name shown in the host's events.
-        limits: Determines the maximum response size.
+        limits: Determines the size limit of a request to a host of release 0.4.0 or earlier.
 
     Raises:
         NoHost: No host responded in time.
@@ -64,7 +64,7 @@ def connect_admin(
         check_user(endpoint)
     token = os.urandom(16)
     client_name = name or f"admin-{os.getpid()}@{socket.gethostname()}"
-    hello = protocol.Hello(list(protocol.VERSIONS), token, client_name, os.getpid())
+    hello = protocol.Hello(list(protocol.VERSIONS), token, client_name, os.getpid(), parts=True)
     connection = Connection(
         (lambda: remote) if remote is not None else (lambda: find_host(endpoint)),
         lambda: hello,

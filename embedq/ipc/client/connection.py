@@ -198,9 +198,12 @@ class RequestTable:
         message: list[Request] = []
         size = 0
         while self.outbox and len(message) < _MESSAGE_FRAMES and size < _MESSAGE_BYTES:
+            frame_size = _size_of(self.outbox[0])
+            if message and frame_size > _MESSAGE_BYTES:
+                break  # alone, it may use the whole size limit
             frame = self.outbox.popleft()
             message.append(frame)
-            size += _size_of(frame)
+            size += frame_size
             pending = self._pending.get(getattr(frame, "n", 0))
             if pending is not None:
                 pending.sent = True
@@ -315,6 +318,7 @@ class Connection:
         find: Returns the current host, or None.
         hello: Builds the Hello frame for each connection attempt.
         host_timeout: Seconds without a host until requests raise NoHost, or None for no limit.
+        max_bytes: The size limit of a request, for a host that does not state its own.
         on_welcome: Called after each handshake, before requests are resent.
         on_push: Called with each Event, LeasesLost and Shutdown frame.
         on_late_claim: Called with the group ID and the leases if the host responds to a claim
@@ -350,7 +354,7 @@ class Connection:
         self._find = find
         self._hello = hello
         self._host_timeout = host_timeout
-        self._max_bytes = max_bytes
+        self._default_max_bytes = self._max_bytes = max_bytes
         self._monotonic = (clock or SystemClock()).monotonic
         self._on_welcome = on_welcome
         self._on_push = on_push
@@ -565,9 +569,11 @@ class Connection:
             return False
         self._inline = pending
         borrowing.begin()
-        if not dealer.can_send:
-            return False
         data = protocol.encode([pending.frame])
+        # An interruption between two parts would leave the socket in the middle of a message.
+        limit = protocol.PART_BYTES if dealer.sends_parts else self._max_bytes
+        if len(data) > limit or not dealer.can_send:
+            return False
         pending.sent = True
         dealer.send(data)
         outbox.clear()  # done last, so that an interrupted send is repeated
@@ -580,7 +586,8 @@ class Connection:
                 dealer.receive()
             except BaseException:
                 # pyzmq runs signal handlers after it dequeues a message, so one may be lost.
-                if len(self._requests) == 1 and not self._requests.abandoned:
+                is_alone = len(self._requests) == 1 and not self._requests.abandoned
+                if is_alone and not dealer.is_remote:  # or the socket may have further parts
                     self._requests.outbox.appendleft(pending.frame)
                 else:
                     dealer.disconnected = True  # the reconnect recovers any lost response
@@ -674,9 +681,7 @@ class Connection:
         if host is None:
             self._on_missing()
             return False
-        with DealerSocket(
-            host.endpoint, self._max_bytes, self._wakeup.reader, host.keys
-        ) as dealer:
+        with DealerSocket(host.endpoint, self._wakeup.reader, host.keys) as dealer:
             accepted = self._run_session(dealer)
             self._diagnosis = dealer.diagnosis
             if dealer.refusal is not None:
@@ -767,6 +772,8 @@ class Connection:
                         dealer.send(protocol.encode([PROBE]))
             if welcome is not None and (features := host_features(welcome, later)) is not None:
                 self.features = features
+                self._max_bytes = welcome.max_bytes or self._default_max_bytes
+                dealer.sends_parts = dealer.is_remote and welcome.max_bytes > 0
                 self._handle_welcome(welcome)
                 for response in later:
                     self._dispatch(response)
@@ -864,7 +871,7 @@ class Connection:
         while dealer.can_send and self._requests.outbox:
             with self._lock:
                 message = self._requests.next_message()
-            dealer.send(protocol.encode_valid(message, self._fail_unencodable))
+            dealer.send(protocol.encode_valid(message, self._fail_unencodable, self._max_bytes))
 
     def _fail_unencodable(self, frame: Request, error: Exception) -> None:
         def remove() -> list[PendingRequest]:

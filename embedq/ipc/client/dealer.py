@@ -12,6 +12,7 @@ import zmq
 from embedq.errors import KeyRefused
 from embedq.ipc.client.wakeup import WakeupSocket
 from embedq.ipc.keys import ClientKeys
+from embedq.ipc.protocol import PART_BYTES, split
 from embedq.platform.endpoint import locate
 from embedq.platform.sockets import READABLE, new_poll_set, new_poller
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
@@ -111,12 +112,11 @@ class DealerSocket:
     """
 
     def __init__(
-        self,
-        address: str,
-        max_bytes: int,
-        wakeup: socket.socket,
-        keys: ClientKeys | None = None,
+        self, address: str, wakeup: socket.socket, keys: ClientKeys | None = None
     ) -> None:
+        self.is_remote = keys is not None
+        #: Whether a large message is sent in parts.
+        self.sends_parts = False
         self.disconnected = False
         self.handshake_failed = False
         self.refusal: KeyRefused | None = None
@@ -127,7 +127,6 @@ class DealerSocket:
         dealer: zmq.Socket[bytes] = self._socket
         dealer.setsockopt(zmq.LINGER, _LINGER_MS)
         dealer.setsockopt(zmq.IDENTITY, secrets.token_bytes(16))
-        dealer.setsockopt(zmq.MAXMSGSIZE, max_bytes)
         dealer.setsockopt(zmq.RECONNECT_IVL, -1)
         dealer.setsockopt(zmq.HEARTBEAT_IVL, HEARTBEAT_MS)
         dealer.setsockopt(zmq.HEARTBEAT_TIMEOUT, HEARTBEAT_TIMEOUT_MS)
@@ -187,7 +186,10 @@ class DealerSocket:
         If the host has disconnected since then, the message is dropped and `disconnected` is set.
         """
         try:
-            self._socket.send(data, zmq.NOBLOCK, len(data) < _ZERO_COPY_BYTES)
+            if self.sends_parts and len(data) > PART_BYTES:
+                self._socket.send_multipart(split(data), zmq.NOBLOCK)
+            else:
+                self._socket.send(data, zmq.NOBLOCK, len(data) < _ZERO_COPY_BYTES)
         except zmq.Again:
             self.disconnected = True
             self.read_monitor()  # records the reason for the disconnect
@@ -246,7 +248,10 @@ class DealerSocket:
 
     def receive(self) -> None:
         """Move one message to `inbox`. Check `is_ready` first."""
-        self.inbox.append(self._socket.recv(zmq.NOBLOCK))
+        data = self._socket.recv(zmq.NOBLOCK)
+        if self.is_remote and len(data) == PART_BYTES and self._socket.getsockopt(zmq.RCVMORE):
+            data = b"".join([data, *self._socket.recv_multipart(zmq.NOBLOCK)])
+        self.inbox.append(data)
 
 
 def _events(sock: zmq.Socket[bytes]) -> int:

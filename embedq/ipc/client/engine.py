@@ -299,6 +299,7 @@ class RemoteEngine:
             held=self.held_leases.present(),
             marks=None if self._progress is None else str(self._progress.path),
             boss=self._supervisor,
+            parts=True,
         )
 
     def _on_welcome(self, welcome: protocol.Welcome) -> None:

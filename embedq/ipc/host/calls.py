@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING, Final, Protocol, cast
 import msgspec
 
 from embedq.broker.jobs.declarations import call_as
-from embedq.errors import EmbedqError, InvalidPayload
+from embedq.errors import EmbedqError, InvalidPayload, LimitExceeded
 from embedq.events import FAILURE_RECORDS, Notice
 from embedq.ipc import protocol
+from embedq.ipc.host.session import BACKPRESSURE_BYTES, Session
 from embedq.ipc.protocol import WORKER_DIED, WorkerExit
 from embedq.ipc.rpc import Handler, OnProgress, unsupported_method
 from embedq.support.log_entries import LogEntry
 
 if TYPE_CHECKING:
     from embedq.broker.engine import Engine
-    from embedq.ipc.host.session import Session
 
 _log = logging.getLogger("embedq.ipc")
 
@@ -30,6 +30,10 @@ _CALL_THREADS: Final = 4
 
 #: Larger results are cached for resent requests only if the call is non-idempotent.
 _MAX_CACHED_BYTES: Final = 4 << 10
+
+#: A call fails if its client asks again for a large result that was sent this often.
+_MAX_SENDS: Final = 2
+_MAX_LARGE_RESULTS: Final = 1_024
 
 _NIL: Final = msgspec.msgpack.encode(None)
 
@@ -70,6 +74,9 @@ class CallHandler:
     async def call(self, session: Session, request: protocol.Call) -> None:
         """Run a call and send its result."""
         n = request.n
+        sends, size = session.large_results.get(n, (0, 0))
+        if sends >= _MAX_SENDS:
+            raise _undeliverable(request.verb, size)
         cached = session.cached_result(n)
         response = cached if isinstance(cached, bytes) else None
         if response is None:
@@ -85,7 +92,14 @@ class CallHandler:
                 await self._keep_job_queue(session, request)
             if len(response) <= _MAX_CACHED_BYTES or not is_idempotent(handler):
                 session.cache_result(n, response)
-        self._respond(session, protocol.CallResult(n, msgspec.Raw(response)), 64 + len(response))
+        if len(response) > protocol.OVERHEAD:  # which every client accepts
+            await session.wait_writable()
+            session.large_results[n] = sends + 1, len(response)
+            if len(session.large_results) > _MAX_LARGE_RESULTS:
+                del session.large_results[next(iter(session.large_results))]
+        # A result of any size causes backpressure, but does not make the host drop the session.
+        size = 64 + min(len(response), BACKPRESSURE_BYTES)
+        self._respond(session, protocol.CallResult(n, msgspec.Raw(response)), size)
 
     async def _keep_job_queue(self, session: Session, request: protocol.Call) -> None:
         """Mark a job queue again when a client recreates it. Release 0.2.0 registers only once."""
@@ -175,6 +189,16 @@ def is_idempotent(handler: Handler) -> bool:
 def is_serialized(handler: Handler) -> bool:
     """Return whether a call must run on the single-threaded executor."""
     return bool(getattr(handler, "serialized", False))
+
+
+def _undeliverable(method: str, size: int) -> LimitExceeded:
+    return LimitExceeded(
+        f"the result of {method} has {size:,} bytes, and the connection ended each time that the "
+        "host sent it",
+        hint="ask for fewer items with limit=, or upgrade embedq in this process; release 0.4.0 "
+        "and earlier accept a result of about 68 MiB",
+        limit="batch_bytes",
+    )
 
 
 def _return_nil(_: bytes, __: OnProgress) -> bytes:

@@ -16,6 +16,7 @@ import zmq
 from embedq.errors import EmbedqError
 from embedq.ipc import keys
 from embedq.ipc.keys import HostKeys, KeyPair
+from embedq.ipc.protocol import PART_BYTES, split
 from embedq.ipc.runtime_dir import socket_of
 from embedq.platform.endpoint import allowed_user, bind_address, publish
 from embedq.platform.types import Location
@@ -154,14 +155,17 @@ class RouterSocket:
             parts.append(recv(_NOBLOCK, copy=False))
         return self.prefix + address, parts
 
-    def send(self, address: bytes, data: bytes) -> bool:
+    def send(self, address: bytes, data: bytes, *, in_parts: bool = False) -> bool:
         """Send a message without blocking. Return False if the client's queue is full."""
         if self._socket.closed:
             return True
         copy = len(data) < _ZERO_COPY_BYTES
         try:
             self._socket.send(address[1:], _NOBLOCK_MORE)
-            self._socket.send(data, _NOBLOCK, copy)
+            if in_parts and len(data) > PART_BYTES:
+                self._socket.send_multipart(split(data), _NOBLOCK)
+            else:
+                self._socket.send(data, _NOBLOCK, copy)
         except zmq.Again:
             return False
         except zmq.ZMQError as error:

@@ -154,6 +154,7 @@ class Server:
         self._grace_s = grace_s
         self._socket_path = runtime_dir.socket_path(self._folder, engine.store.epoch)
         self.endpoint = runtime_dir.endpoint_of(self._socket_path)
+        self._max_bytes = engine.limits.batch_bytes + protocol.OVERHEAD
         self._tcp_config = tcp
         self._on_empty = on_empty
         self._tcp: TcpEndpoint | None = None
@@ -332,7 +333,7 @@ class Server:
     def _bind(self, context: Any) -> None:  # noqa: ANN401  # a zmq.Context
         from embedq.ipc.host.router import TcpEndpoint, local_router  # noqa: PLC0415
 
-        limit = self._engine.limits.batch_bytes + protocol.OVERHEAD
+        limit = self._max_bytes
         router = local_router(context, limit)
         self._routers[router.prefix] = router
         router.open(self.endpoint, self._read, self._read_monitor)
@@ -392,7 +393,7 @@ class Server:
         sessions = self._sessions
         session = sessions.by_address.get(address)
         try:
-            requests = _decode(parts)
+            requests = _decode(parts, self._max_bytes)
         except ProtocolError as error:
             self._reject(address, session, error.code, error.message)
             return
@@ -425,7 +426,7 @@ class Server:
             # A client in another container may know the runtime directory by another path.
             table = str(runtime_dir.progress_path(self._progress_dirs, hello.session))
             marks = table if hello.marks and os.path.exists(table) else hello.marks  # noqa: PTH110
-            hello = msgspec.structs.replace(hello, marks=marks, name=name)
+            hello = msgspec.structs.replace(hello, marks=marks, name=name, parts=False)
         self._sessions.on_hello(
             address, source_fd(part), hello, lambda s: self._on_session_open(address, s)
         )
@@ -474,18 +475,18 @@ class Server:
                 if not message:
                     return
                 data = protocol.encode_valid(message, partial(_fail_unencodable, session))
-            if not self._send(session.address, data):
+            if not self._send(session.address, data, in_parts=session.accepts_parts):
                 self._blocked[session] = data
-                if session.unsent_bytes + len(data) > self.max_unsent_bytes:
+                if session.unsent_bytes > self.max_unsent_bytes:
                     self._sessions.drop(session, "too_slow", "the client is not reading responses")
                 self._retry_later()
                 return
             data = None
 
-    def _send(self, address: bytes, data: bytes) -> bool:
+    def _send(self, address: bytes, data: bytes, *, in_parts: bool = False) -> bool:
         if self._engine.store.is_lost:
             return True  # the last commit may have succeeded, which only the next host can tell
-        return self._routers[address[:1]].send(address, data)
+        return self._routers[address[:1]].send(address, data, in_parts=in_parts)
 
     def _send_one(self, address: bytes, response: protocol.Response) -> None:
         """Send a frame outside any session, dropping it if the socket is full."""
@@ -512,7 +513,9 @@ def _fail_unencodable(session: Session, frame: protocol.Response, error: Excepti
         session.enqueue(error_to_wire(n, error))
 
 
-def _decode(parts: list[Any]) -> list[protocol.AnyRequest]:
-    if len(parts) != 1:
-        raise ProtocolError(f"expected a single-part message, got {len(parts)} parts")
-    return protocol.decode_requests(parts[0].buffer)
+def _decode(parts: list[Any], max_bytes: int) -> list[protocol.AnyRequest]:
+    if len(parts) == 1:
+        return protocol.decode_requests(parts[0].buffer)
+    if (size := sum(map(len, parts))) > max_bytes:
+        raise ProtocolError(f"expected a message of at most {max_bytes:,} bytes, got {size:,}")
+    return protocol.decode_requests(b"".join(part.buffer for part in parts))

@@ -90,6 +90,8 @@ class Session:
         self.committing: set[int] = set()
         self._in_flight_at_reconnect: set[int] = set()
         self._cached_results: OrderedDict[int, object] = OrderedDict()
+        #: For the latest calls with a large result: how often it was sent, and its size.
+        self.large_results: dict[int, tuple[int, int]] = {}
         self._watermark = 0
         #: Request numbers of the latest settlements recorded in `request_log`.
         self.recorded: deque[int] = deque()
@@ -107,6 +109,7 @@ class Session:
         self.pid = hello.pid
         self.table_path = hello.marks
         self.supervisor = hello.boss
+        self.accepts_parts = hello.parts
 
     def __str__(self) -> str:
         return f"{self.name} (process {self.pid})" if self.pid else self.name

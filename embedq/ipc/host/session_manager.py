@@ -206,6 +206,7 @@ class SessionManager:
             tokens=tokens,
             marks=session.slots,
             features=[feature.name for feature in Feature],
+            max_bytes=engine.limits.batch_bytes + protocol.OVERHEAD,
         )
 
     def _stop_timer(self, session: Session) -> None:

@@ -30,7 +30,7 @@ def disconnected(dealer: DealerSocket) -> bool:
 
 
 def test_send_and_receive(tmp_path: Path, wakeup: SocketPair) -> None:
-    with ScriptedHost(tmp_path) as host, DealerSocket(host.endpoint, 1 << 20, wakeup[1]) as dealer:
+    with ScriptedHost(tmp_path) as host, DealerSocket(host.endpoint, wakeup[1]) as dealer:
         dealer.send(protocol.encode([hello()]))
         host.welcome()
         while not (messages := dealer.receive_all()):
@@ -41,14 +41,14 @@ def test_send_and_receive(tmp_path: Path, wakeup: SocketPair) -> None:
 
 
 def test_wakeup_ends_the_poll(tmp_path: Path, wakeup: SocketPair) -> None:
-    with ScriptedHost(tmp_path) as host, DealerSocket(host.endpoint, 1 << 20, wakeup[1]) as dealer:
+    with ScriptedHost(tmp_path) as host, DealerSocket(host.endpoint, wakeup[1]) as dealer:
         assert dealer.poll(0.01) is False
         wakeup[0].send(b"\0")
         assert dealer.poll(10) is True
 
 
 def test_host_exit_is_detected(tmp_path: Path, wakeup: SocketPair) -> None:
-    with ScriptedHost(tmp_path) as host, DealerSocket(host.endpoint, 1 << 20, wakeup[1]) as dealer:
+    with ScriptedHost(tmp_path) as host, DealerSocket(host.endpoint, wakeup[1]) as dealer:
         dealer.send(protocol.encode([hello()]))
         host.welcome()
         assert not disconnected(dealer)
@@ -57,21 +57,12 @@ def test_host_exit_is_detected(tmp_path: Path, wakeup: SocketPair) -> None:
 
 
 def test_missing_socket_is_detected(tmp_path: Path, wakeup: SocketPair) -> None:
-    with DealerSocket(f"ipc://{tmp_path}/nobody", 1 << 20, wakeup[1]) as dealer:
+    with DealerSocket(f"ipc://{tmp_path}/nobody", wakeup[1]) as dealer:
         wait_until(lambda: disconnected(dealer))
-
-
-def test_oversized_message_closes_the_connection(tmp_path: Path, wakeup: SocketPair) -> None:
-    with ScriptedHost(tmp_path) as host, DealerSocket(host.endpoint, 1_000, wakeup[1]) as dealer:
-        dealer.send(protocol.encode([hello()]))
-        host.get(protocol.Hello)
-        host.raw(bytes(2_000))
-        wait_until(lambda: disconnected(dealer))
-        assert dealer.receive_all() == []
 
 
 def test_send_detects_a_disconnect_without_blocking(tmp_path: Path, wakeup: SocketPair) -> None:
-    with ScriptedHost(tmp_path) as host, DealerSocket(host.endpoint, 1 << 20, wakeup[1]) as dealer:
+    with ScriptedHost(tmp_path) as host, DealerSocket(host.endpoint, wakeup[1]) as dealer:
         dealer.send(protocol.encode([hello()]))
         host.welcome()
         assert dealer.can_send
@@ -85,7 +76,7 @@ def test_send_detects_a_disconnect_without_blocking(tmp_path: Path, wakeup: Sock
 
 
 def test_send_to_a_missing_host_does_not_block(tmp_path: Path, wakeup: SocketPair) -> None:
-    with DealerSocket(f"ipc://{tmp_path}/nobody", 1 << 20, wakeup[1]) as dealer:
+    with DealerSocket(f"ipc://{tmp_path}/nobody", wakeup[1]) as dealer:
         wait_until(lambda: dealer.disconnected or dealer._monitor.poll(0))
         dealer.send(protocol.encode([hello()]))
         wait_until(lambda: disconnected(dealer))

@@ -24,7 +24,9 @@ def test_claims_pause_under_backpressure(host: Host, monkeypatch) -> None:
     slow_session = host.server._sessions.by_token[slow.token]
     # Simulate a full socket, because the capacity of a real one depends on timing.
     send, full = host.server._send, {slow_session.address}
-    monkeypatch.setattr(host.server, "_send", lambda to, data: to not in full and send(to, data))
+    monkeypatch.setattr(
+        host.server, "_send", lambda to, data, **_: to not in full and send(to, data)
+    )
 
     def claim() -> None:
         slow.send(protocol.SettleAndClaim(slow.n(), [], host.group_id, 1, 0))

@@ -207,7 +207,7 @@ def test_handshake_failure_is_diagnosed_when_send_detects_the_disconnect(
     ada = keys.client_keys(tcp_host.keys / "ada.secret")
     wrong = replace(ada, host=ada.pair.public)
     ours, theirs = socket.socketpair()
-    with ours, theirs, DealerSocket(tcp_host.endpoint, 1_000, ours, wrong) as dealer:
+    with ours, theirs, DealerSocket(tcp_host.endpoint, ours, wrong) as dealer:
         wait_until(lambda: not dealer.can_send)  # disconnected, but the monitor has not been read
         dealer.send(b"hello")
         assert dealer.disconnected
