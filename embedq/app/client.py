@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from embedq.events import Events
     from embedq.ipc.client.engine import RemoteEngine
     from embedq.ipc.keys import ClientKeys
-    from embedq.ipc.protocol import Request, Response, WorkerExit
+    from embedq.ipc.protocol import BusyWorkers, Request, Response, WorkerExit
     from embedq.ipc.runtime_dir import HostInfo
 
 #: Seconds for which a call waits for a host. A failover of PostgreSQL takes longer.
@@ -194,6 +194,10 @@ class Client:
 
     def wait_until_served(self) -> None:
         """Return immediately, because the host has already accepted this connection."""
+
+    def supervise(self, busy_workers: BusyWorkers) -> None:
+        """Have the host keep the leases of this process's busy workers."""
+        self.backend.supervise(busy_workers)
 
     def report_worker_exit(self, worker_exit: WorkerExit) -> None:
         """Report the exit of one of this process's workers to the host."""

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from embedq.broker.state import Lease
     from embedq.ipc.host.router import TcpConfig
     from embedq.ipc.host.server import Server
-    from embedq.ipc.protocol import Request, Response, WorkerExit
+    from embedq.ipc.protocol import BusyWorkers, Request, Response, WorkerExit
     from embedq.ipc.runtime_dir import HostInfo
     from embedq.storage.postgres.store import PostgresStore
     from embedq.storage.retained_memory import RetainedMemoryStore
@@ -137,6 +137,7 @@ class Host:
 
     def __init__(self, settings: Settings, clock: Clock | None, limits: Limits) -> None:
         self._server: Server | None = None
+        self._busy_workers: BusyWorkers = frozenset
         #: The store of an in-memory broker, which stays readable after `close`.
         self.memory: RetainedMemoryStore | None = None
         if settings.path == MEMORY:
@@ -197,6 +198,7 @@ class Host:
 
                 self._server = Server(self.backend, self._path)
             if self._server is not None:
+                self._server.busy_workers = lambda: self._busy_workers()  # noqa: PLW0108
                 self._server.start()
                 self._is_served = True
         except EmbedqError as error:
@@ -229,6 +231,10 @@ class Host:
             self.serve_now()
         if self._startup is not None:
             self._startup.join()
+
+    def supervise(self, busy_workers: BusyWorkers) -> None:
+        """Keep the leases of this process's busy workers while they are disconnected."""
+        self._busy_workers = busy_workers
 
     def report_worker_exit(self, worker_exit: WorkerExit) -> None:
         """Report the exit of one of this process's workers."""

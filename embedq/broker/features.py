@@ -43,6 +43,7 @@ class Feature(Enum):
     SPARK_QUERIES = "start offsets and query ids of Spark streams"
     STEP_HISTORY = "recording the history of steps"
     SUCCESSORS = "claiming several messages of an ordering key"
+    SUPERVISION = "keeping the leases of a busy worker process for its supervisor"
     TURNS = "first(), several open waits and the order of outcomes"
     UNIQUE_UNTIL_START = "unique keys that are released when a job starts"
     WORKFLOWS = "gather(), wait_for(), sleep() and signals"

@@ -53,6 +53,8 @@ PART_BYTES: Final = 256 << 10
 REQUIRED_DESCRIPTORS: Final = 24
 #: The RPC method with which a supervisor reports the exit of a worker process.
 WORKER_DIED: Final = "worker_died"
+#: The RPC method with which a supervisor lists the sessions of its workers that run a handler.
+WORKERS_BUSY: Final = "workers_busy"
 #: The RPC method whose argument is a `PutBatches`.
 PUT_BATCHES: Final = "put_batches"
 #: Values of `WorkerExit.killed_for`.
@@ -160,6 +162,11 @@ class WorkerExit(msgspec.Struct, frozen=True, array_like=True):
     timeout_s: float = 0.0
     delays_s: tuple[float, ...] = ()
     in_order: bool = False
+
+
+#: Returns the session tokens of the worker processes that a process supervises and that are
+#: running a handler.
+BusyWorkers = Callable[[], frozenset[bytes]]
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -24,7 +24,7 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from embedq.errors import EmbedqError
-from embedq.ipc.protocol import WorkerExit
+from embedq.ipc.protocol import BusyWorkers, WorkerExit
 from embedq.ipc.runtime_dir import find_host
 from embedq.platform.interpreter import python_executable
 from embedq.platform.pipes import wait_for_any
@@ -52,6 +52,7 @@ from embedq.workers.worker_process import WorkerConfig
 from embedq.workers.worker_status import HaltFlag, Notification
 
 _spawn_lock = new_lock()
+_pools_lock = new_lock()
 
 #: The longest interval between checks of the workers.
 _POLL_S: Final = 5.0
@@ -78,6 +79,10 @@ class Application(Protocol):
     @property
     def token(self) -> bytes:
         """The session token of this process."""
+        ...
+
+    def supervise(self, busy_workers: BusyWorkers) -> None:
+        """Have the host keep the leases of busy workers while they are disconnected."""
         ...
 
     def report_worker_exit(self, worker_exit: WorkerExit) -> None:
@@ -165,6 +170,10 @@ class ProcessPool:
         """The number of messages released unfinished."""
         return self._released + sum(worker.status.released for worker in list(self._workers))
 
+    def busy_sessions(self) -> list[bytes]:
+        """Return the session tokens of the workers whose handler is running."""
+        return [worker.session for worker in list(self._workers) if worker.runs_handler]
+
     @property
     def pids(self) -> list[int]:
         """The ids of the current worker processes."""
@@ -172,7 +181,9 @@ class ProcessPool:
 
     def start(self) -> None:
         """Start the workers, in the background."""
-        _pools.add(self)
+        with _pools_lock:
+            _pools.add(self)
+        self._application.supervise(_busy_workers)
         on_fork(self)
         # A multiprocessing child joins its own children before, or without, running atexit hooks.
         multiprocessing.util.Finalize(
@@ -459,6 +470,13 @@ def _allow_children() -> Iterator[None]:
 
 
 _pools: weakref.WeakSet[ProcessPool] = weakref.WeakSet()
+
+
+def _busy_workers() -> frozenset[bytes]:
+    """Return the busy workers of all pools. A host ignores the sessions of other databases."""
+    with _pools_lock:
+        pools = [pool for pool in _pools if not pool.ended]
+    return frozenset(token for pool in pools for token in pool.busy_sessions())
 
 
 @atexit.register

@@ -82,6 +82,7 @@ class WorkerHandle:
         self.started_at = self.changed_at = monotonic()
         self.status = WorkerStatus([0.0] * CELLS)
         self.pid = 0
+        self.session = config.session
         self.was_ready = False
         self.startup_error = ""
         self.recycle_reason = ""
@@ -166,7 +167,7 @@ class WorkerHandle:
             self._enter(State.LINGERING)
 
     def _enter_shutdown(self) -> None:
-        if self.status.busy and not is_suspended(self.pid):
+        if self.runs_handler:
             self._enter(State.STOPPING)
         elif self.state is not State.LINGERING:
             self._enter(State.EXITING)
@@ -218,6 +219,11 @@ class WorkerHandle:
         return self._ignored_timeout or bool(self.startup_error)
 
     # The process
+
+    @property
+    def runs_handler(self) -> bool:
+        """Whether a handler has started and can make progress. Any thread may read this."""
+        return bool(self.status.busy) and not is_suspended(self.pid)
 
     @property
     def in_service(self) -> bool:

@@ -22,7 +22,14 @@ from embedq.broker.settle import SettlePairs
 from embedq.broker.state import Lease, LivenessCheck, Waiter
 from embedq.catalogue import CATALOGUE
 from embedq.clock import Clock, SystemClock
-from embedq.errors import GroupNotFound, StaleLease, StoreBusy, StoreFailed, UnsupportedOption
+from embedq.errors import (
+    GroupNotFound,
+    StaleLease,
+    StoreBusy,
+    StoreClosed,
+    StoreFailed,
+    UnsupportedOption,
+)
 from embedq.events import FAILURE_RECORDS, Events, Listener, Notice
 from embedq.ids import MessageIds
 from embedq.ipc import protocol
@@ -41,6 +48,7 @@ from embedq.ipc.progress.table import DONE, FAILED, STARTED, Progress, ProgressT
 from embedq.ipc.protocol import (
     REQUIRED_DESCRIPTORS,
     WORKER_DIED,
+    WORKERS_BUSY,
     LeaseToken,
     SettleAndClaim,
     WorkerExit,
@@ -207,6 +215,8 @@ class RemoteEngine:
         self.local_engine = None
         #: Set if the host can be in this process, where a plain put bypasses the socket.
         self.put_directly: RunDirectly | None = None
+        self._busy_workers: protocol.BusyWorkers | None = None
+        self._reported_workers: frozenset[bytes] | None = None
         self.session = 0
         self.listener_session = 0
         #: Set when an internal thread of this process has failed; see `abort`.
@@ -319,6 +329,8 @@ class RemoteEngine:
         if self.events.names or self.events.runs_consumers:
             self._subscribe(self.events.names)
         self._resend_renewals()
+        self._reported_workers = None
+        self._report_busy_workers()
 
     def _resend_renewals(self) -> None:
         """Tell the host which leases to renew, because a disconnect discards notifications."""
@@ -364,7 +376,21 @@ class RemoteEngine:
         self._releases.retry()
         for lease in self.held_leases.pop_abandoned():
             self._stop_renewal_at_host(lease)
-        return TICK_S if self.held_leases.any_unfinished else _IDLE_TICK_S
+        self._report_busy_workers()
+        return TICK_S if self._busy_workers or self.held_leases.any_unfinished else _IDLE_TICK_S
+
+    def supervise(self, busy_workers: protocol.BusyWorkers) -> None:
+        """Keep the host informed of the busy workers of this process, whose leases it keeps."""
+        self._busy_workers = busy_workers
+
+    def _report_busy_workers(self) -> None:
+        if self._busy_workers is None or not self.supports(Feature.SUPERVISION):
+            return
+        if (tokens := self._busy_workers()) != self._reported_workers:
+            self._reported_workers = tokens
+            build = _call(WORKERS_BUSY, msgspec.msgpack.encode(tokens))
+            with suppress(StoreClosed):
+                self._connection.send(build, _ignore_response)
 
     def _invoke(
         self,

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol, cast
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar, cast
 
 import msgspec
 
@@ -16,7 +16,7 @@ from embedq.errors import EmbedqError, InvalidPayload, LimitExceeded
 from embedq.events import FAILURE_RECORDS, Notice
 from embedq.ipc import protocol
 from embedq.ipc.host.session import BACKPRESSURE_BYTES, Session
-from embedq.ipc.protocol import WORKER_DIED, WorkerExit
+from embedq.ipc.protocol import WORKER_DIED, WORKERS_BUSY, WorkerExit
 from embedq.ipc.rpc import Handler, OnProgress, unsupported_method
 from embedq.support.log_entries import LogEntry
 
@@ -38,6 +38,7 @@ _MAX_LARGE_RESULTS: Final = 1_024
 _NIL: Final = msgspec.msgpack.encode(None)
 
 
+T = TypeVar("T")
 OnWorkerExit = Callable[[WorkerExit], object]
 
 
@@ -80,7 +81,7 @@ class CallHandler:
         cached = session.cached_result(n)
         response = cached if isinstance(cached, bytes) else None
         if response is None:
-            handler = self._handler(request)
+            handler = self._handler(session, request)
             loop = self._loop
 
             def progress(done: int, total: int) -> None:
@@ -121,9 +122,14 @@ class CallHandler:
             executor, call_as, session, handler, args, progress
         )
 
-    def _handler(self, request: protocol.Call) -> Handler:
+    def _handler(self, session: Session, request: protocol.Call) -> Handler:
         if request.verb == WORKER_DIED:
-            self._report_exit(request)
+            self._on_worker_exit(_argument(request, WorkerExit))
+            return _return_nil
+        if request.verb == WORKERS_BUSY:
+            if request.n > session.busy_report:  # a resent report follows a newer one
+                session.busy_workers = _argument(request, frozenset[bytes])
+                session.busy_report = request.n
             return _return_nil
         handler = self._handlers.get(request.verb)
         if handler is None:
@@ -132,13 +138,6 @@ class CallHandler:
 
     def _executor_for(self, handler: Handler) -> ThreadPoolExecutor:
         return self._serial_executor if is_serialized(handler) else self._executor
-
-    def _report_exit(self, request: protocol.Call) -> None:
-        try:
-            report = msgspec.msgpack.decode(request.args, type=WorkerExit)
-        except msgspec.MsgspecError as error:
-            raise InvalidPayload(f"invalid arguments for {WORKER_DIED}: {error}") from error
-        self._on_worker_exit(report)
 
     def subscribe(self, session: Session, request: protocol.Subscribe) -> None:
         """Replace a session's event subscriptions."""
@@ -189,6 +188,13 @@ def is_idempotent(handler: Handler) -> bool:
 def is_serialized(handler: Handler) -> bool:
     """Return whether a call must run on the single-threaded executor."""
     return bool(getattr(handler, "serialized", False))
+
+
+def _argument(request: protocol.Call, kind: type[T]) -> T:
+    try:
+        return msgspec.msgpack.decode(request.args, type=kind)
+    except msgspec.MsgspecError as error:
+        raise InvalidPayload(f"invalid arguments for {request.verb}: {error}") from error
 
 
 def _undeliverable(method: str, size: int) -> LimitExceeded:

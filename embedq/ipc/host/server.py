@@ -171,6 +171,8 @@ class Server:
         #: A client with more unread response data than this is dropped.
         self.max_unsent_bytes = MAX_UNSENT_BYTES
         self.messages = self.frames = 0
+        #: Lists the busy workers of this process, if it has no session that could report them.
+        self.busy_workers: protocol.BusyWorkers = frozenset
         self._blocked: dict[Session, bytes] = {}
         self._flushing: dict[Session, None] = {}
         self._flush_scheduled = False
@@ -301,6 +303,7 @@ class Server:
             folder=self._folder,
             grace_s=self._grace_s,
             on_empty=self._on_empty,
+            busy_workers=lambda: self.busy_workers(),  # noqa: PLW0108  # it is set later
         )
         by_token = self._sessions.by_token
         self._engine.process_registry.client_sessions = lambda: list(by_token.values())

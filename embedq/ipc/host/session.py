@@ -96,6 +96,10 @@ class Session:
         #: Request numbers of the latest settlements recorded in `request_log`.
         self.recorded: deque[int] = deque()
         self.subscriptions: dict[str, Callable[[], None]] = {}
+        #: The session tokens of the client's worker processes that are running a handler, and the
+        #: number of the request that reported them.
+        self.busy_workers: frozenset[bytes] = frozenset()
+        self.busy_report = 0
         #: The queues that the client has registered as job queues.
         self.job_queues: set[str] = set()
         self._outbox: deque[tuple[Response, int]] = deque()

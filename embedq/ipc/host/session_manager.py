@@ -20,7 +20,7 @@ from embedq.ipc.host.recovery import RecoveredSessions, SessionCleanup
 from embedq.ipc.host.session import Session
 from embedq.ipc.liveness import ConnectionTable, connected_before
 from embedq.ipc.progress.table import is_alive, owner_pid, read_slots
-from embedq.ipc.protocol import WorkerExit
+from embedq.ipc.protocol import BusyWorkers, WorkerExit
 from embedq.platform.processes import has_ended, watch_process
 from embedq.platform.sockets import peer_pid
 from embedq.storage.ops import CloseSession, OpenSession, decode_put_results
@@ -62,7 +62,9 @@ class SessionManager:
         folder: Path,
         grace_s: float = RECONNECT_GRACE_S,
         on_empty: OnEmpty = lambda _: None,
+        busy_workers: BusyWorkers = frozenset,
     ) -> None:
+        self._own_busy_workers = busy_workers
         self._engine = engine
         self._send = send
         self._flush = flush
@@ -242,14 +244,29 @@ class SessionManager:
             self._timers[session] = self._loop.call_later(seconds, check)
 
         def check() -> None:
+            nonlocal deadline
             if self._is_dead(session):
                 self._on_client_exit(session)
+            elif self._is_busy_worker(session):
+                deadline = self._loop.time() + grace_s
+                for counter in session.recovered:  # the worker would ask for this in its Hello
+                    self._engine.auto_renew(session.leases[counter].lease, session.is_alive)
+                schedule()
             elif self._loop.time() < deadline:
                 schedule()
             else:
                 self._on_grace_expired(session, grace_s)
 
         schedule()
+
+    def _is_busy_worker(self, session: Session) -> bool:
+        """Return whether a supervisor says that this client is running a handler.
+
+        A handler that holds the GIL keeps its process from reconnecting.
+        """
+        return session.token in self._own_busy_workers() or any(
+            session.token in each.busy_workers for each in self.by_token.values()
+        )
 
     def _watch(self, session: Session, fd: int) -> None:
         """Watch for the exit of the client's process."""
