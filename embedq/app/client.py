@@ -180,6 +180,7 @@ class Client:
     def _announce(self, host: HostHandle | None) -> None:
         """Give this process the events of its PostgreSQL host, which the host of a file has."""
         if isinstance(host, Host) and is_postgres_url(self.path):
+            self.backend.events.own_host = host.backend.events
             host.backend.events.on("stopped", self.backend.events.dispatch_from_host)
             host.backend.announce(self.backend.events)
 

@@ -124,6 +124,7 @@ def _published_tcp_config(
         endpoint or published_host.default_endpoint(store.local_address),
         keys.HostKeys(pair, clients, keys.pair_of(store.client_secret).public),
         partial(published_host.published_endpoint, local_address=store.local_address),
+        partial(store.step_down, hint=published_host.BIND_HINT),
     )
 
 

@@ -31,6 +31,8 @@ OPEN_ATTEMPTS: Final = 100
 #: How long to wait for a host that is suspended, or that listens but does not respond.
 SUSPENDED_TIMEOUT_S: Final = 2.0
 UNRESPONSIVE_TIMEOUT_S: Final = 20.0
+#: The advantage in a failover over a process that cannot listen on its TCP endpoint.
+UNBOUND_DELAY_S: Final = 2.0
 _BACKOFF_STEP_S: Final = 0.05
 _BACKOFF_MAX_S: Final = 0.2
 
@@ -168,6 +170,15 @@ def _connect_to_postgres(settings: Settings, clock: Clock | None, limits: Limits
 
         connect = SidecarClient.connect
     start_host = partial(_start_host, settings, clock, limits)
+
+    def take_over() -> HostHandle:
+        from embedq.ipc.host.router import can_bind  # noqa: PLC0415
+
+        # If no other process takes over, this one can still serve its own machine.
+        if settings.endpoint is not None and not can_bind(settings.endpoint):
+            time.sleep(UNBOUND_DELAY_S)
+        return start_host()
+
     monotonic = SystemClock().monotonic
     deadline = monotonic() + UNRESPONSIVE_TIMEOUT_S
     while True:
@@ -183,7 +194,7 @@ def _connect_to_postgres(settings: Settings, clock: Clock | None, limits: Limits
                 limits,
                 CONNECT_TIMEOUT_S,
                 clock=clock,
-                start_host=start_host,
+                start_host=take_over,
                 host=host,
             )
         except NoHost as error:

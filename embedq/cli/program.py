@@ -263,6 +263,7 @@ keys = LazyGroup(
         "new": _command("keys.new", "Create a key pair for a host or a client."),
         "allow": _command("keys.allow", "Authorize a remote client."),
         "list": _command("keys.list_keys", "List the authorized clients."),
+        "rotate": _command("keys.rotate", "Replace the client secret of a PostgreSQL store."),
     },
     name="keys",
     help="Manage keys for remote clients.",

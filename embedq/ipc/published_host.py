@@ -16,6 +16,10 @@ from embedq.storage.postgres.election import PublishedHost, find_host
 
 #: A running host uses its database connection every second.
 _SILENT_S: Final = 2.5
+BIND_HINT: Final = (
+    "free the port, or give that process an endpoint= with a free port and an address of its own "
+    "machine or container; if it cannot accept connections, give it role='client'"
+)
 
 
 def reachable_host(url: str, folder: Path) -> tuple[PublishedHost, ClientKeys | None] | None:
@@ -47,7 +51,8 @@ def _listens_in(host: PublishedHost, folder: Path) -> bool:
 def why_no_host(url: str) -> NoHost:
     """Return the error for a client that has not reached a host.
 
-    Its detail `transient` is true if waiting for longer can help.
+    Its detail `transient` is true if waiting for longer can help, and `unbound` if the host
+    cannot serve any other machine.
     """
     try:
         host = find_host(url)
@@ -56,10 +61,17 @@ def why_no_host(url: str) -> NoHost:
     if host is None:
         hint = "start a process that has role='auto', which is the default"
         return NoHost(f"no process is hosting {url}", hint=hint, transient=True)
+    return _why_unreachable(url, host)
+
+
+def _why_unreachable(url: str, host: PublishedHost) -> NoHost:
     subject = f"the host of {url}, {host.name},"
     if host.silent_s > _SILENT_S:
         hint = "retry; PostgreSQL soon releases its lock, and another process takes over"
         return NoHost(f"{subject} does not respond", hint=hint, transient=True)
+    if host.socket and not host.endpoint:
+        text = f"{subject} cannot listen on its TCP endpoint, and will give up the lock"
+        return NoHost(text, hint=f"see its log; {BIND_HINT}", transient=True, unbound=True)
     if not host.endpoint:
         hint = "retry; if this persists, see its log, or wait for a database copy to finish"
         return NoHost(f"{subject} does not accept connections yet", hint=hint, transient=True)
@@ -72,8 +84,8 @@ def why_no_host(url: str) -> NoHost:
     return NoHost(
         f"{subject} is running, but cannot be reached at {host.endpoint}",
         hint="allow connections to that address; to use a fixed port or another interface, give "
-        "that process endpoint='tcp://ADDRESS:5555', and if it cannot accept connections, "
-        "role='client'",
+        "that process endpoint='tcp://ADDRESS:5555' with one of its own addresses; if it is "
+        "behind a port mapping, or cannot accept connections, give it role='client'",
     )
 
 

@@ -17,6 +17,8 @@ from embedq.errors import (
     StoreBusy,
     StoreFailed,
 )
+from embedq.ipc import published_host
+from embedq.ipc.keys import pair_of
 from tests.app.postgres_cluster import execute, on_another_machine
 from tests.ipc.tcp import free_port
 
@@ -163,7 +165,7 @@ def test_client_without_a_host(postgres_url, monkeypatch):
     assert "role='auto'" in error_of(NoHost, postgres_url, role="client").hint
 
 
-def test_wrong_key(postgres_url):
+def test_wrong_key(postgres_url, monkeypatch):
     with Broker(postgres_url):
-        execute(postgres_url, "UPDATE host SET client_secret=sha256(client_secret)")
+        monkeypatch.setattr(published_host, "pair_of", lambda _: pair_of(bytes(range(32))))
         error_of(KeyRefused, on_another_machine(postgres_url))

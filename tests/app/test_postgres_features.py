@@ -17,7 +17,7 @@ from shutil import which
 
 import pytest
 
-from embedq import Broker
+from embedq import Broker, RetryPolicy
 from embedq.errors import JobCancelled, JobFailed
 from embedq.storage.postgres.election import find_host
 from embedq.support.database_url import hide_password
@@ -367,3 +367,20 @@ def test_tests_need_neither_postgresql_nor_psycopg(isolation, tmp_path, monkeypa
         assert double.enqueue(2).result(TIMEOUT_S) == 4
         broker.queue("q").put(1)
         assert [each.queue("q").stats().length for each in (same, other)] == [1, 0]
+
+
+def test_statistics_count_the_same_events_as_for_a_file(location):
+    broker = Broker(location)
+    queue = broker.queue("q", retry=RetryPolicy(max_attempts=2, base=0, cap=0))
+
+    @queue.consumer
+    def fail(body: bytes):
+        raise ValueError(body)
+
+    with broker:
+        queue.put(b"1")
+        queue.join(TIMEOUT_S)
+        names = ("consumer_registered", "handler_failed", "dead", "started")
+        wait_until(lambda: broker.stats().events.get("dead"))
+        assert [broker.stats().events.get(name) for name in names] == [1, 2, 1, 1]
+        assert queue.stats().events["handler_failed"] == 2

@@ -8,6 +8,7 @@ import pytest
 from embedq import Broker, StoreBusy
 from embedq.storage.postgres import driver, election
 from embedq.storage.postgres.connection import PostgresConnection
+from embedq.storage.postgres.store import open_postgres_store
 from embedq.support.database_url import parse_url
 from tests.app.postgres_cluster import execute
 from tests.processes import run
@@ -88,3 +89,27 @@ def test_settings_of_libpq_override_the_defaults(postgres_url, tmp_path, monkeyp
         found = connection.info.get_parameters()
     assert found["connect_timeout"] == ("3" if source == "default" else "9")
     assert found["keepalives_idle"] == "2"
+
+
+@pytest.mark.parametrize(
+    "privilege",
+    ["DELETE ON job_step", "ALL ON request_log_id_seq", "EXECUTE ON FUNCTION skip_ids"],
+)
+def test_first_start_names_a_privilege_that_is_needed_later(postgres_url, caplog, privilege):
+    put(postgres_url)
+    schema = parse_url(postgres_url).schema
+    role = f"app_{schema}"
+    execute(
+        postgres_url,
+        f"CREATE ROLE {role} LOGIN; GRANT USAGE ON SCHEMA {schema} TO {role};"
+        f"GRANT ALL ON ALL TABLES IN SCHEMA {schema} TO {role};"
+        f"GRANT ALL ON ALL SEQUENCES IN SCHEMA {schema} TO {role};"
+        f"REVOKE {privilege} FROM {role}, PUBLIC",
+    )
+    url = postgres_url.replace("test@", f"{role}@")
+    open_postgres_store(url).close(clean=True)
+    [warning] = caplog.messages
+    assert privilege.split()[-1] in warning
+    execute(postgres_url, warning.partition("run: ")[2])
+    put(url)
+    assert caplog.messages == [warning]

@@ -85,6 +85,7 @@ WRITES = {
     "schedules resume weekly": "weekly",
     "schedules remove weekly": "removed",
     "redaction clear": "deleted",
+    "keys rotate": "rotated",
 }
 REFUSED = {"check": "pg_amcheck", "backup q.dump": "pg_dump", "salvage {url} q.db": "pg_restore"}
 WITHOUT_DATABASE = {

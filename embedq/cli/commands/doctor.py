@@ -80,7 +80,8 @@ def doctor(common: GlobalOptions, *, skip_check: bool) -> int:
     5), a warning (needs attention) or a note. Use `embedq check` to verify every row of a file.
 
     For PostgreSQL, it checks the server's settings, old transactions, replication and the
-    connection to the host. An unreachable server or a transaction pooler is an error.
+    connection to the host. An unreachable server, a transaction pooler or a host that cannot
+    listen on its TCP endpoint is an error.
     """
     path = database.existing_path(common)
     facts: Facts = [

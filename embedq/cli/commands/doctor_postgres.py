@@ -24,6 +24,8 @@ def check_postgres(
     yield from report.findings
     if not has_host:
         return
+    if (problem := why_no_host(view.path)).details.get("unbound"):
+        raise problem
     try:
         with database.observed_host(view) as backend:
             host = None if backend is None else find_host(view.path)

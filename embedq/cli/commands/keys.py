@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from embedq.cli import output
+from embedq.cli import database, output
 from embedq.cli.formatting import table
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
-from embedq.errors import EmbedqError, StoreFailed
+from embedq.errors import EmbedqError, InvalidOption, StoreFailed
+from embedq.support.database_url import is_postgres_url
 from embedq.support.printable import escape_controls
 from embedq.support.textfile import expand_path, read_text
 
@@ -139,3 +140,29 @@ def list_keys(common: GlobalOptions, folder: str | None) -> None:
         output.print_json({"folder": str(directory), "clients": dict(found)})
         return
     output.echo(table(("CLIENT", "PUBLIC KEY"), found) if found else "no authorized clients")
+
+
+@click.command()
+@global_options
+@pass_global_options
+def rotate(common: GlobalOptions) -> None:
+    """Replace the secret with which the processes of a PostgreSQL store connect to their host.
+
+    The secret is stored in the schema, so every dump and copy of the database contains it. The
+    host restarts, which closes the connections that used the old secret. Running processes read
+    the new one and continue.
+    """
+    from embedq.storage.postgres.client_secret import rotate_secret  # noqa: PLC0415
+
+    path = database.load_settings(common).path
+    if not is_postgres_url(path):
+        raise InvalidOption(
+            f"only a PostgreSQL store has a client secret, got {path}",
+            hint="to replace the key of a client, use `embedq keys new` and `embedq keys allow`",
+            argument="path",
+        )
+    rotate_secret(database.existing_path(common))
+    if common.json:
+        output.print_json({"path": path, "rotated": True})
+        return
+    output.echo(f"rotated the client secret of {escape_controls(path)}")

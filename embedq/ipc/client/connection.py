@@ -684,7 +684,8 @@ class Connection:
         with DealerSocket(host.endpoint, self._wakeup.reader, host.keys) as dealer:
             accepted = self._run_session(dealer)
             self._diagnosis = dealer.diagnosis
-            if dealer.refusal is not None:
+            # The secret in PostgreSQL may have been rotated since the lookup.
+            if dealer.refusal is not None and not (self._url and self._connected.is_set()):
                 self._fatal_error, self._closing = dealer.refusal, True
         return accepted
 

@@ -99,6 +99,14 @@ class RemoteEvents(Events):
     def __init__(self, clock: Clock, subscribe: Callable[[list[str]], object]) -> None:
         super().__init__(clock)
         self._subscribe = subscribe
+        #: The events of a host in this process, whose statistics count this process's events.
+        self.own_host: Events | None = None
+
+    def add(self, name: str, queue: str | None, times: int = 1) -> None:
+        """Count an event without dispatching it."""
+        super().add(name, queue, times)
+        if (host := self.own_host) is not None:
+            host.add(name, queue, times)
 
     @property
     def names(self) -> list[str]:

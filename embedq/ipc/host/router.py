@@ -16,10 +16,11 @@ import zmq
 from embedq.errors import EmbedqError
 from embedq.ipc import keys
 from embedq.ipc.keys import HostKeys, KeyPair
-from embedq.ipc.protocol import PART_BYTES, split
+from embedq.ipc.protocol import PART_BYTES, REQUIRED_DESCRIPTORS, split
 from embedq.ipc.runtime_dir import socket_of
 from embedq.platform.endpoint import allowed_user, bind_address, publish
 from embedq.platform.types import Location
+from embedq.storage.disk import descriptors
 
 if TYPE_CHECKING:
     from embedq.broker.engine import Engine
@@ -61,6 +62,8 @@ _ZAP_FIELDS: Final = 7  # version, request, domain, address, identity, mechanism
 _REPORT_INTERVAL_S: Final = 1.0
 OnRefused = Callable[[str, str, int], object]
 _BIND_RETRY_S: Final = 1.0
+#: Failed binds after which `TcpConfig.on_unavailable` is called.
+_MAX_BINDS: Final = 10
 
 
 class MonitorEvent(NamedTuple):
@@ -377,11 +380,27 @@ class TcpConfig(NamedTuple):
     """The address and keys of the host's TCP endpoint.
 
     `published` converts the bound address for a store that tells clients where to connect.
+    `on_unavailable` is called with the reason if the address cannot be bound for some seconds.
     """
 
     endpoint: str
     keys: HostKeys
     published: Callable[[str], str] | None = None
+    on_unavailable: Callable[[str], object] = lambda _: None
+
+
+def can_bind(endpoint: str) -> bool:
+    """Return whether a host in this process could listen on a TCP address now."""
+    if not descriptors.are_free(REQUIRED_DESCRIPTORS):
+        return False
+    with zmq.Context() as context, context.socket(zmq.ROUTER) as socket:
+        socket.setsockopt(zmq.LINGER, 0)
+        socket.setsockopt(zmq.IPV6, int("[" in endpoint))
+        try:
+            socket.bind(endpoint)
+        except zmq.ZMQError:
+            return False
+    return True
 
 
 class TcpEndpoint:
@@ -402,6 +421,7 @@ class TcpEndpoint:
         self._engine = engine
         self._retry: asyncio.TimerHandle | None = None
         self._last_error = ""
+        self._failed_binds = 0
         #: The actual port, once bound.
         self.port: int | None = None
         self.authenticator = ZapAuthenticator(
@@ -434,6 +454,9 @@ class TcpEndpoint:
                 self._last_error = str(error)
                 detail = f"cannot listen on {endpoint}, retrying: {error}"
                 self._engine.events.emit("not_served", path=self._engine.path, detail=detail)
+            self._failed_binds += 1
+            if self._failed_binds == _MAX_BINDS:
+                self._config.on_unavailable(f"it cannot listen on {endpoint}: {error}")
             loop = asyncio.get_running_loop()
             self._retry = loop.call_later(_BIND_RETRY_S, self._bind, read, read_monitor)
             return

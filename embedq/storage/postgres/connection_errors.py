@@ -43,6 +43,7 @@ _LIMIT: Final = Cause(
 _CAUSES: Final = {
     "authentication failed": _LOGIN,
     "no password supplied": _LOGIN,
+    "not permitted to log in": Cause("use ALTER ROLE name LOGIN", is_temporary=True),
     "certificate file": Cause(_CERTIFICATE_HINT),
     "does not exist": Cause(
         "correct the URL, or create what is missing with createdb or createuser"
@@ -53,6 +54,7 @@ _CAUSES: Final = {
     "certificate": Cause(_CERTIFICATE_HINT, is_temporary=True),
     "too many": _LIMIT,
     "slots are reserved": _LIMIT,
+    "no more connections": _LIMIT,
     "session is read-only": READ_ONLY,
     "hot standby mode": READ_ONLY,
     "the database system is": Cause(
@@ -78,3 +80,8 @@ def cause_of(message: str) -> Cause:
 def is_running(error: EmbedqError) -> bool:
     """Return whether the error of a connection shows that its server is running."""
     return any(error.hint == cause.hint for cause in _CAUSES.values() if cause.is_running)
+
+
+def is_refusal(error: EmbedqError) -> bool:
+    """Return whether the server has refused this process, but may accept another one."""
+    return is_running(error) and error.hint != _LIMIT.hint

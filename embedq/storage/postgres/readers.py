@@ -19,8 +19,8 @@ _MAX_IDLE: Final = 4
 class ConnectionPool:
     """A thread-safe pool of connections. Methods raise the errors of `PostgresConnection`."""
 
-    def __init__(self, url: str) -> None:
-        self._url = url
+    def __init__(self, connect: Callable[[], PostgresConnection]) -> None:
+        self._connect = connect
         # deque.append and deque.pop are atomic, so no lock is needed.
         self._idle: deque[PostgresConnection] = deque()
         self._busy: set[PostgresConnection] = set()
@@ -49,7 +49,7 @@ class ConnectionPool:
             except ServerError as error:
                 if error is not connection.failure or self._closed:
                     raise
-        return self._run_on(PostgresConnection(self._url), work)
+        return self._run_on(self._connect(), work)
 
     def _run_on(
         self, connection: PostgresConnection, work: Callable[[PostgresConnection], T]

@@ -38,7 +38,7 @@ class _SharedPool:
     """The connections of all readers of a URL, which are closed when the last one is collected."""
 
     def __init__(self, url: str) -> None:
-        self._pool = ConnectionPool(url)
+        self._pool = ConnectionPool(lambda: PostgresConnection(url))
         weakref.finalize(self, self._pool.close)
 
     def read(self, query: Callable[[Any], T]) -> T:

@@ -30,7 +30,7 @@ _FLAGS: Final = frozenset(
 )
 #: Most rows are deleted soon, so vacuuming must not wait for a large part of a large table.
 _STORAGE: Final = "autovacuum_vacuum_scale_factor=0.02, autovacuum_vacuum_cost_delay=0"
-_SECRET_BYTES: Final = 32
+SECRET_BYTES: Final = 32
 REQUEST_LOG_ROWS: Final = 1_000
 #: The columns of those of the listed tables and indexes that exist.
 _COLUMNS: Final = """
@@ -234,7 +234,7 @@ def create(db: PostgresConnection) -> None:
                 db.execute(statement)
     for statement in (*_ADDITIONS, _SKIP_IDS):
         db.execute(statement)
-    values = (file_schema.VERSION, os.urandom(_SECRET_BYTES))
+    values = (file_schema.VERSION, os.urandom(SECRET_BYTES))
     db.execute("INSERT INTO host(format,client_secret) VALUES (?,?)", values)
 
 

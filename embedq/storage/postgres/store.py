@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from embedq.clock import SystemClock
 from embedq.errors import (
     EmbedqError,
     ForkedBroker,
@@ -35,8 +36,9 @@ from embedq.storage.ops import (
     PutPlain,
     Transaction,
 )
-from embedq.storage.postgres import election, lost_ids, schema
+from embedq.storage.postgres import connection_errors, election, lost_ids, schema
 from embedq.storage.postgres.connection import PostgresConnection
+from embedq.storage.postgres.privileges import warn_of_missing_privileges
 from embedq.storage.postgres.readers import BEGIN_SNAPSHOT, ConnectionPool
 from embedq.storage.read import queries
 from embedq.storage.rows import SESSION_ENDED, CrashReport, GroupRow, Tally
@@ -51,6 +53,12 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _SET_DURABILITY: Final = "SELECT set_config('synchronous_commit',?,TRUE)"
+#: Seconds of refused connections after which a host steps down, if their cause may be temporary.
+_REFUSED_S: Final = 5.0
+_TAKEOVER_HINT: Final = (
+    "no action is needed; a process becomes the host once PostgreSQL is available"
+)
+_STILL_CURRENT: Final = "SELECT (SELECT value FROM meta WHERE key='epoch'),client_secret FROM host"
 #: These are always synced. Clients keep their ids, which a crash must not make available again.
 _ISSUE_IDS: Final = (DeclareQueue, DeclareGroup, MoveToDead, Expire, AddDeadLetters)
 #: The tables that have outgrown their statistics, which autovacuum updates only once a minute.
@@ -74,6 +82,7 @@ def open_postgres_store(
         connection = election.acquire(url, limits)
         try:
             schema.ensure(connection)
+            warn_of_missing_privileges(connection)
             lost_ids.skip(connection)
             return PostgresStore(connection, durability)
         except BaseException:
@@ -107,7 +116,10 @@ class PostgresStore(SqlStore):
         self.on_lost: Callable[[], object] = lambda: None
         #: Keeps the heartbeat out of the transactions.
         self._mutex = new_rlock()
-        self._readers = ConnectionPool(self.path)
+        self._readers = ConnectionPool(self._connect)
+        #: Since when the server has refused every new connection, or None.
+        self._refused_since: float | None = None
+        self._step_down_error: StoreFailed | None = None
         self._is_closed = False
         #: Why the cached state could not be reloaded after a rollback, or None.
         self._reload_error: StoreBusy | None = None
@@ -157,12 +169,15 @@ class PostgresStore(SqlStore):
 
     def announce(self, endpoint: str, tcp: str | None = None) -> None:
         """Publish the host's local and TCP endpoints. An empty `endpoint` clears both."""
-        values = (endpoint, (endpoint and tcp) or "", self.public_key)
+        values = (endpoint, (endpoint and tcp) or "", self.public_key, self.client_secret)
 
         def publish(db: Connection) -> None:
             try:
                 db.execute(sql.BEGIN)
-                db.execute("UPDATE host SET socket=?,endpoint=?,public_key=?", values)
+                db.execute(
+                    "UPDATE host SET socket=?,endpoint=?,public_key=? WHERE client_secret=?",
+                    values,
+                )
                 db.execute(sql.COMMIT)
             finally:
                 if db.in_transaction:
@@ -241,10 +256,30 @@ class PostgresStore(SqlStore):
             super().stop(reason)
             return
         self.is_lost = True
-        hint = "no action is needed; a process becomes the host once PostgreSQL is available"
-        super().stop(StoreFailed(str(failure), hint=hint))
+        super().stop(self._step_down_error or StoreFailed(str(failure), hint=_TAKEOVER_HINT))
         self._readers.close()
         self.on_lost()
+
+    def step_down(self, reason: str, hint: str | None) -> None:
+        """Stop as if the connection had been lost, so that another process becomes the host."""
+        text = f"this process gives up the host's lock, because {reason}"
+        self._step_down_error = error = StoreFailed(text, hint=hint)
+        self.connection.abandon(text)
+        self.stop(error)
+
+    def _connect(self) -> PostgresConnection:
+        """Open a connection. The session with the lock can outlive the login that opened it."""
+        try:
+            connection = PostgresConnection(self.path)
+        except EmbedqError as error:
+            if self._stopped is None and connection_errors.is_refusal(error):
+                now = SystemClock.monotonic()
+                since = self._refused_since = self._refused_since or now
+                if not error.retryable or now - since >= _REFUSED_S:
+                    self.step_down(f"it {error.message}", error.hint)
+            raise self._stopped or error from None
+        self._refused_since = None
+        return connection
 
     def _translate(self, error: Exception) -> StorageError:
         if self.connection.failure is None:
@@ -256,10 +291,13 @@ class PostgresStore(SqlStore):
         """Keep the session from timing out, and notice its end. A stopped store times out."""
 
         def check(db: Connection) -> None:
-            if not db.in_transaction and db.execute(sql.META_GET, ("epoch",)).fetchone() != (
-                self.epoch,
-            ):
+            if db.in_transaction:
+                return
+            epoch, secret = db.execute(_STILL_CURRENT).fetchone() or (None, None)
+            if epoch != self.epoch:
                 raise self.connection.abandon("another process has become the host")
+            if secret != self.client_secret:
+                self.step_down("the client secret was rotated", "no action is needed")
 
         if self._stopped is None:
             with suppress(EmbedqError):
@@ -310,7 +348,7 @@ class PostgresStore(SqlStore):
 
     def begin_tally(self) -> Callable[[], Tally]:
         """Implement `Store.begin_tally`."""
-        snapshot = self._guard_read(lambda: PostgresConnection(self.path))
+        snapshot = self._guard_read(self._connect)
 
         def begin() -> None:
             snapshot.execute(BEGIN_SNAPSHOT)
