@@ -12,20 +12,21 @@ from tests.docs import transcript
 
 pytestmark = pytest.mark.slow
 NAMES = ["fanout", "folder", "processes", "quickstart", "retry", "sidecar", "web"]
-#: Correct output that the transcripts lack: a sidecar example counts the messages before its last
-#: ack, and quickstart can kill itself during the last attempt of a file that cannot be parsed.
-OWN_RACES = re.compile(r"^left: [1-8]$|^ +HostDied: ", re.MULTILINE)
 
 
-def run_steps(steps, folder, tmp_path):
-    """Return the output of each step. Run them again, at most twice, after one of `OWN_RACES`."""
-    for number in range(3):
-        directory = tmp_path / f"run{number}" if number else tmp_path
-        transcript.make_sample(directory / "sample")
-        printed = [transcript.run(step.command, folder, directory) for step in steps]
-        if not any(map(OWN_RACES.search, printed)):
-            break
-    return printed
+def is_correct(expected, printed):
+    """Compare with a transcript, and accept two correct results that the transcripts lack."""
+    # The sidecar example of 0.1.0 can count the messages before their acks are committed.
+    printed = re.sub(r"(?m)^left: [1-8]$", "left: 0", printed)
+    # Quickstart can kill itself during the last attempt of a file that it cannot parse. The next
+    # run reports the crash instead of the SyntaxError, and has no traceback for it.
+    if "and counted once" in expected:
+        for name in re.findall(r"(\S+\.py)\n    HostDied: ", printed):
+            error = rf"(?<={re.escape(name)}\n    )SyntaxError: .*"
+            expected = re.sub(error, "HostDied: ...", expected)
+        if re.search(r"HostDied: .*\n.*traceback", printed):
+            expected = expected.partition('  File "')[0]
+    return transcript.fits(expected, printed)
 
 
 @pytest.fixture(scope="module")
@@ -42,6 +43,18 @@ def test_example(name, version, tmp_path, outputs):
     steps = transcript.steps(folder / f"{name}.txt")
     files = tuple(path.read_bytes() for path in sorted(folder.glob(f"{name}*.*")))
     if files not in outputs:
-        outputs[files] = run_steps(steps, folder, tmp_path)
+        transcript.make_sample(tmp_path / "sample")
+        outputs[files] = [transcript.run(step.command, folder, tmp_path) for step in steps]
     for step, printed in zip(steps, outputs[files], strict=True):
-        assert transcript.fits(step.output, printed), printed
+        assert is_correct(step.output, printed), printed
+
+
+@pytest.mark.parametrize("version", released.COMMITS)
+def test_only_a_resumed_quickstart_may_report_a_crash(version, tmp_path):
+    _, resumed, fresh = transcript.steps(released.examples(tmp_path, version) / "quickstart.txt")
+    for step in (resumed, fresh):
+        first = re.sub("SyntaxError: Missing.*", "HostDied: killed", step.output)
+        last = re.sub("SyntaxError: unknown.*", "HostDied: killed", step.output)
+        for printed in (first, last.partition('  File "')[0]):
+            assert is_correct(step.output, printed) == (step is resumed)
+            assert not is_correct(step.output, printed.replace("0 lost", "1 lost"))

@@ -14,15 +14,35 @@ from embedq import Broker, RetryPolicy, StaleLease, astep, current_job, step
 from embedq.broker.jobs.suspension import WaitRequest
 from embedq.jobs.context import JobContext
 from embedq.jobs.run_end import end_delivery
+from embedq.workers.invocation import Invocation
 from tests.jobs.deploy import declare_in_worker, deploy, folder
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
+
+IS_OVERDUE = Invocation.is_overdue
+
+
+def allow_timeout():
+    (folder() / current_job().id).touch()
+
+
+def is_overdue_once_allowed(invocation, now):
+    """Move the deadline until the step has started, which can take long on a busy machine."""
+    is_allowed = any((folder() / each.id).exists() for each in invocation.deliveries)
+    if not is_allowed and invocation.deadline is not None and invocation.deadline <= now:
+        invocation.deadline = now + LIMIT_S
+    return IS_OVERDUE(invocation, now)
+
+
+@pytest.fixture
+def timeouts_in_steps(job_folder, monkeypatch):
+    monkeypatch.setattr(Invocation, "is_overdue", is_overdue_once_allowed)
 
 
 def pay():
     """Return after the timeout, as a function that knows nothing about it would."""
     delivery = current_job()._delivery
-    (folder() / delivery.id).touch()
+    allow_timeout()
     deadline = delivery.backend.monotonic() + LIMIT_S
     wait_until(lambda: delivery.cancelled or delivery.backend.monotonic() > deadline)
     return "receipt"
@@ -65,6 +85,7 @@ async def in_a_shielded_task():
 
 async def withdraw_cancellation():
     try:
+        allow_timeout()
         await asyncio.Event().wait()
     except asyncio.CancelledError:
         asyncio.current_task().uncancel()
@@ -76,6 +97,7 @@ async def uncancels():
 
 async def ignore_cancellation():
     with suppress(asyncio.CancelledError):
+        allow_timeout()
         await asyncio.Event().wait()
 
 
@@ -85,6 +107,7 @@ async def falls_back_in_a_child_task():
 
 def catch_exception():
     with suppress(TimeoutError):
+        allow_timeout()
         threading.Event().wait(TIMEOUT_S)
 
 
@@ -92,9 +115,15 @@ def catches_the_timeout():
     step("fallback", catch_exception)
 
 
-async def loses_its_subprocess():
+def wait_for_a_subprocess():
     command = [sys.executable, "-Sc", f"import time; time.sleep({TIMEOUT_S})"]
-    done = asyncio.ensure_future(asyncio.to_thread(step, "fallback", subprocess.call, command))
+    with subprocess.Popen(command) as process:
+        allow_timeout()
+        return process.wait()
+
+
+async def loses_its_subprocess():
+    done = asyncio.ensure_future(asyncio.to_thread(step, "fallback", wait_for_a_subprocess))
     try:
         await asyncio.shield(done)
     finally:
@@ -132,21 +161,16 @@ def time_out(job):
     return handle
 
 
-def time_out_in_a_step(job):
-    """On a busy machine, an attempt can time out before its step starts."""
-    handles = (time_out(job) for _ in range(10))
-    return next(handle for handle in handles if (folder() / handle.id).exists())
-
-
 @pytest.mark.slow
+@pytest.mark.usefixtures("timeouts_in_steps")
 @pytest.mark.parametrize("pool", POOLS)
-def test_every_pool_stores_finished_steps_and_no_fallbacks(job_folder, pool):
+def test_every_pool_stores_finished_steps_and_no_fallbacks(pool):
     broker, jobs = deploy(declare, pool)
     finished, interrupted = POOLS[pool]
     with broker:
         handles = {function: time_out(jobs[function]) for function in interrupted}
         for function in finished:
-            handle = time_out_in_a_step(jobs[function])
+            handle = time_out(jobs[function])
             wait_until(lambda: handle.status().steps)  # noqa: B023
         assert [each for each in interrupted if handles[each].status().steps] == []
 
@@ -164,13 +188,13 @@ def worker(request, path):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("job_folder")
+@pytest.mark.usefixtures("timeouts_in_steps")
 @pytest.mark.parametrize("attempts", [1, 2])
 def test_abandoned_thread_stores_its_step_for_a_redrive_or_a_retry(worker, attempts):
     payments, abandoned = [], threading.Event()
 
     def pay_once():
-        (folder() / current_job().id).touch()
+        allow_timeout()
         abandoned.wait(TIMEOUT_S)
         payments.append(1)
         return "receipt"
@@ -180,7 +204,7 @@ def test_abandoned_thread_stores_its_step_for_a_redrive_or_a_retry(worker, attem
         return step("pay", pay_once)
 
     worker.start()
-    handle = time_out_in_a_step(checkout)
+    handle = time_out(checkout)
     abandoned.set()
     wait_until(lambda: handle.status().steps)
     assert handle.run_now() or worker.jobs.redrive([handle.id])
@@ -259,3 +283,5 @@ def test_step_that_notices_the_timeout_is_not_stored(worker, notice):
 
 
 WORKER = declare_in_worker()
+if WORKER:
+    Invocation.is_overdue = is_overdue_once_allowed
