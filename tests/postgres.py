@@ -16,6 +16,8 @@ from tests.processes import TIMEOUT_S, run
 
 def find_programs():
     """Return the directory of the server programs, or None. Debian keeps them outside PATH."""
+    if chosen := os.environ.get("EMBEDQ_TEST_POSTGRES"):
+        return Path(chosen)
     if initdb := shutil.which("initdb"):
         return Path(initdb).resolve().parent
     found = Path("/usr/lib/postgresql").glob("*/bin/initdb")
@@ -47,6 +49,7 @@ class Server:
             done = run([*command, *options], capture_output=True, text=True, **self._options)
             assert done.returncode == 0, done.stderr
             self.start()
+            self._check_version()
         except BaseException:
             self.__exit__()
             raise
@@ -63,6 +66,17 @@ class Server:
         with (self.folder / "log").open("a") as log:
             self._process = subprocess.Popen([*command, "-p", "5432"], stderr=log, **self._options)
         wait_until(lambda: self._accepts_connections(self._process, self.url("postgres")))
+
+    def _check_version(self):
+        import psycopg
+
+        if expected := os.environ.get("EMBEDQ_TEST_POSTGRES_VERSION"):
+            with psycopg.connect(self.url("postgres")) as connection:
+                major = connection.info.server_version // 10_000
+            assert major == int(expected), (
+                f"{self._programs} has PostgreSQL {major}; expected {expected}. "
+                "Set EMBEDQ_TEST_POSTGRES to the directory of that version's programs"
+            )
 
     def _accepts_connections(self, process, url):
         import psycopg
