@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import stat
 import subprocess
 import sys
 import time
@@ -274,7 +275,28 @@ class Environment:
         variables["VIRTUAL_ENV"] = str(self.folder)
         path = variables.get("PATH", os.defpath)
         variables["PATH"] = str(self.python.parent) + os.pathsep + path
+        if paths := self.hidden_import_paths():
+            inherited = filter(None, [variables.get("PYTHONPATH")])
+            variables["PYTHONPATH"] = os.pathsep.join([*inherited, *paths])
         return variables
+
+    def hidden_import_paths(self) -> list[str]:
+        """Return the folders of the editable installation if Python would ignore them.
+
+        Python skips hidden .pth files, and iCloud Drive hides all files in `.venv`. PYTHONPATH is
+        not set otherwise, because the tests of the wheel must not import from the checkout.
+        """
+        return [
+            line
+            for file in self.folder.glob("lib/*/site-packages/*embedq*.pth")
+            if is_hidden(file)
+            for line in file.read_text(encoding="utf-8").splitlines()
+        ]
+
+
+def is_hidden(file: Path) -> bool:
+    """Return whether a file has the hidden flag of macOS."""
+    return bool(getattr(file.stat(), "st_flags", 0) & stat.UF_HIDDEN)
 
 
 def run(command: Sequence[str], *, quiet: bool = False) -> int:
