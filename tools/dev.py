@@ -23,7 +23,10 @@ CANDIDATES = (*(f"python3.{minor}" for minor in (15, 14, 13, 12, 11)), "python3"
 #: The arguments for pytest that replace an option of `test`. See tests/tiers.py.
 TIERS = {
     "--all": ("--tier=all",),
+    "--slow": ("--tier=slow",),
     "--remaining": ("--tier=remaining",),
+    "--measure": ("--tier=unmeasured",),
+    "--budgets": ("--check-budgets", "-n0", "-q"),
     "--fast": ("--tier=fast", "--ignore=tests/spark"),
 }
 
@@ -44,7 +47,7 @@ COMMANDS = {
         ("examples/quickstart.py",),
     ),
     "test": Command(
-        "run the default tests (--all, --remaining, --fast; --lowest: on the oldest versions)",
+        "run the default tests (--all: every test; CONTRIBUTING.md has the other options)",
         program=("-m", "pytest", "-p", "tests.tiers", "--tier=default"),
         extras=() if sys.platform == "win32" else ("spark",),
     ),
@@ -52,6 +55,9 @@ COMMANDS = {
         "run ruff, mypy, the import checks and the default tests (--fast: no tests)",
         program=("tools/check.py",),
         extras=("spark",),
+    ),
+    "durations": Command(
+        "record the test durations that the last runs measured", (), ("-m", "tests.durations")
     ),
     "bench": Command(
         "run the benchmarks; see --help", ("bench",), ("tools/benchmarks",), ("web",)
@@ -119,8 +125,8 @@ def pytest_arguments(arguments: Sequence[str]) -> list[str]:
     ):
         return list(arguments)
     workers = "auto"
-    if {"--tier=all", "--tier=remaining"} & set(arguments):
-        # The slower tests spend much of their time waiting for timeouts.
+    if {"--tier=all", "--tier=slow", "--tier=remaining"} & set(arguments):
+        # Some of the slower tests wait for timeouts, but most keep a core busy.
         workers = str(usable_cores() + 1)
     return ["-n", workers, "--dist", "worksteal", *arguments]
 

@@ -4,6 +4,9 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -13,9 +16,13 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [default, static, remaining, newest, lowest, windows]
+        # The nightly and manual runs test everything. Other runs have a job for each stage.
+        stage: >-
+          ${{ fromJSON((github.event_name == 'schedule' || github.event_name == 'workflow_dispatch')
+          && '["full"]'
+          || '["default", "static", "macos", "windows", "newest", "lowest", "slow"]') }}
     runs-on: ubuntu-latest
-    timeout-minutes: 45
+    timeout-minutes: ${{ matrix.stage == 'full' && 120 || 45 }}
     # The stages install Debian packages, and some tests need root, mounts and namespaces.
     container:
       image: python:3.11-bookworm

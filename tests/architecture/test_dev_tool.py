@@ -266,6 +266,17 @@ def test_pip_compiles_only_if_bytecode_caching_is_disabled(
     assert ("--no-compile" in ran[-1]) is (compiles == "later")
 
 
+@pytest.mark.parametrize("is_hidden", [False, True])
+def test_pythonpath_replaces_a_hidden_pth_file(tmp_path: Path, monkeypatch, is_hidden) -> None:
+    packages = tmp_path / "lib" / "python3.13" / "site-packages"
+    packages.mkdir(parents=True)
+    (packages / "_embedq.pth").write_text("checkout\ntransports")
+    monkeypatch.setattr(environment, "is_hidden", lambda _: is_hidden)
+    monkeypatch.setenv("PYTHONPATH", "mine")
+    paths = Environment(tmp_path, print).variables()["PYTHONPATH"].split(os.pathsep)
+    assert paths == (["mine", "checkout", "transports"] if is_hidden else ["mine"])
+
+
 def test_existing_folder_is_never_cleared(tmp_path: Path) -> None:
     (tmp_path / "work.txt").write_text("mine")
     with pytest.raises(SetupError, match="remove it yourself"):
@@ -287,7 +298,7 @@ def test_tests_are_spread_over_the_cores(arguments: list[str]) -> None:
     assert dev.pytest_arguments(arguments) == ["-n", "auto", "--dist", "worksteal", *arguments]
 
 
-@pytest.mark.parametrize("option", ["--all", "--remaining"])
+@pytest.mark.parametrize("option", ["--all", "--slow", "--remaining"])
 def test_slower_tests_get_an_additional_worker(option: str, monkeypatch) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1}, raising=False)
     assert dev.pytest_arguments(dev.TIERS[option])[:2] == ["-n", "3"]
