@@ -1,6 +1,6 @@
 """Runs the unmodified zbuspy client and curl against a zbus listener.
 
-EMBEDQ_ZBUSPY is a colon-separated list of directories with other zbuspy versions.
+See `zbuspy_versions.py` for the versions of zbuspy.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import pytest
 from embedq import Broker
 from embedq.net import TokenFile, pacing
 from embedq.platform.permissions import restrict
+from tests.interop.zbuspy_versions import FOLDERS
 from tests.platforms import wine_lacks
 
 pytestmark = pytest.mark.slow
@@ -32,8 +33,6 @@ BODIES: list[Any] = [
     5,
     None,
 ]
-OTHER_VERSIONS = filter(None, os.environ.get("EMBEDQ_ZBUSPY", "").split(":"))
-FOLDERS = ["", *(pytest.param(each, marks=pytest.mark.system) for each in OTHER_VERSIONS)]
 OK = {"status": 200}
 
 

@@ -15,14 +15,13 @@ import pytest
 
 from tests.interop.host import hosting
 from tests.interop.zbus_client import ZbusClient
+from tests.interop.zbuspy_versions import FOLDERS
 from tests.platforms import MACOS
 from tests.processes import TIMEOUT_S, line_of
 
 pytestmark = pytest.mark.slow
 
 PROGRAM = Path(__file__).with_name("zbuspy_reconnect.py")
-OTHER_VERSIONS = filter(None, os.environ.get("EMBEDQ_ZBUSPY", "").split(":"))
-FOLDERS = ["", *(pytest.param(each, marks=pytest.mark.system) for each in OTHER_VERSIONS)]
 #: A loopback address unique to this process, so that no other test takes the port meanwhile.
 #: macOS has only one.
 ADDRESS = "127.0.0.1" if MACOS else f"127.77.{os.getpid() // 250 % 250}.{1 + os.getpid() % 250}"
