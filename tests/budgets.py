@@ -16,8 +16,8 @@ MARGIN = 1.1
 PLANTED = re.compile("plant|mutant|detect")
 #: The default tier leaves those that take longer to the slow tier, unless they are essential.
 PLANTED_SECONDS = 4
-#: The check fails if more cases than this have no recorded duration.
-MAX_UNMEASURED = 500
+#: The check fails if more test functions than this lack a duration for some case.
+MAX_UNMEASURED = 200
 
 
 @dataclass(frozen=True)
@@ -185,11 +185,11 @@ def check(cases):
             )
     seconds = DEFAULT.estimate(default) + SHORT_STAGES_SECONDS + SLOW.estimate(slow)
     lines.append(f".ci/run: {seconds / 60:.1f} minutes (budget: {CI_SECONDS // 60})")
-    unmeasured = sum(each.source != "measured" for each in cases)
-    lines.append(f"{unmeasured} cases have no recorded duration")
+    unmeasured = len({each.function for each in cases if each.source != "measured"})
+    lines.append(f"{unmeasured} test functions lack durations")
     if unmeasured > MAX_UNMEASURED:
         problems.append(
-            f"{unmeasured} cases have no recorded duration; expected at most {MAX_UNMEASURED}. "
+            f"{unmeasured} test functions lack durations; expected at most {MAX_UNMEASURED}. "
             "Run: python3 tools/dev.py test --measure"
         )
     return lines, problems

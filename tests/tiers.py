@@ -142,7 +142,9 @@ class Selection:
         if WINDOWS:
             pytest.exit("the budgets are not checked on Windows, which collects fewer tests", 0)
         lines, problems = budgets.check(cases_of(self.functions, self.config.rootpath))
-        pytest.exit("\n".join(["budgets", *lines, *problems]), int(bool(problems)))
+        self.summary = []
+        self.config.get_terminal_writer().line("\n".join(lines + problems))
+        pytest.exit(f"{len(problems)} problems with the budgets", int(bool(problems)))
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_testnodedown(self, node):

@@ -90,6 +90,7 @@ def test_slow_tier_keeps_a_case_on_each_store_even_beyond_its_budget():
 
 
 @pytest.mark.parametrize("excess", [0, 1])
-def test_check_limits_the_cases_without_a_duration(excess):
-    suite = cases("it", *[0.01] * (budgets.MAX_UNMEASURED + excess), source="estimated")
+def test_check_limits_the_functions_without_a_duration(excess):
+    names = range(budgets.MAX_UNMEASURED + excess)
+    suite = [case for name in names for case in cases(name, 0.01, 0.01, source="estimated")]
     assert ["--measure" in each for each in budgets.check(suite)[1]] == [True] * excess
