@@ -92,7 +92,8 @@ def cases_of(functions, root):
             if seconds is None:
                 seconds = NEW_SLOW_SECONDS if "slow" in marks else NEW_SECONDS
             if WINDOWS:
-                seconds = emulated[index][0] or seconds * WINE_FACTOR
+                under_wine = emulated[index][0]
+                seconds = seconds * WINE_FACTOR if under_wine is None else under_wine
             items[budgets.Case(name, index, seconds, source, marks)] = item
     return items
 

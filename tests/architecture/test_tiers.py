@@ -107,8 +107,9 @@ def test_three_tiers_run_every_test_once_and_measure_it(run, tmp_path, recorded)
 
 
 def test_windows_runs_its_own_tests_and_uses_its_own_durations(run, tmp_path):
-    write(tmp_path / "tests" / durations.WINDOWS_FILE, {"cheap": [LONG], "expensive": [1, 1, 1]})
-    write(tmp_path / "tests" / durations.FILE, {**SECONDS, "own": [0]})
+    under_wine = {"cheap": [LONG], "expensive": [1, 1, 1], "essential": [0, 0]}
+    write(tmp_path / "tests" / durations.WINDOWS_FILE, under_wine)
+    write(tmp_path / "tests" / durations.FILE, {**SECONDS, "own": [0], "essential": [LONG] * 2})
     assert run("--tier=default", windows=True)[0] == {"new", "essential[0]", "expensive[0]", "own"}
 
 
