@@ -31,11 +31,11 @@ from embedq.storage import ops
 fatal_type = [""]
 send = RouterSocket.send
 
-def sends(self, address, data):
+def sends(self, address, data, **options):
     kinds = {type(response).__name__ for response in protocol.decode_responses(data)}
     if fatal_type[0] in kinds:
         os.kill(os.getpid(), signal.SIGKILL)
-    return send(self, address, data)
+    return send(self, address, data, **options)
 
 RouterSocket.send = sends
 if sys.argv[2] == "forgetful":

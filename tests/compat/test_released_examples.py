@@ -15,18 +15,10 @@ NAMES = ["fanout", "folder", "processes", "quickstart", "retry", "sidecar", "web
 
 
 def is_correct(expected, printed):
-    """Compare with a transcript, and accept two correct results that the transcripts lack."""
+    """Compare with a transcript, and accept a correct result that the one of 0.1.0 lacks."""
     # The sidecar example of 0.1.0 can count the messages before their acks are committed.
     printed = re.sub(r"(?m)^left: [1-8]$", "left: 0", printed)
-    # Quickstart can kill itself during the last attempt of a file that it cannot parse. The next
-    # run reports the crash instead of the SyntaxError, and has no traceback for it.
-    if "and counted once" in expected:
-        for name in re.findall(r"(\S+\.py)\n    HostDied: ", printed):
-            error = rf"(?<={re.escape(name)}\n    )SyntaxError: .*"
-            expected = re.sub(error, "HostDied: ...", expected)
-        if re.search(r"HostDied: .*\n.*traceback", printed):
-            expected = expected.partition('  File "')[0]
-    return transcript.fits(expected, printed)
+    return transcript.is_correct(expected, printed)
 
 
 @pytest.fixture(scope="module")

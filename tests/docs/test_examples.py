@@ -31,7 +31,7 @@ def test_example_prints_its_expected_output(path: Path, tmp_path: Path) -> None:
     transcript.make_sample(tmp_path / "sample")
     for step in transcript.steps(path.with_suffix(".txt")):
         printed = transcript.run(step.command, FOLDER, tmp_path)
-        assert transcript.fits(step.output, printed), printed
+        assert transcript.is_correct(step.output, printed), printed
 
 
 def test_every_example_has_an_expected_output_and_uses_its_helpers() -> None:

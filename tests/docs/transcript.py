@@ -2,6 +2,7 @@
 
 import doctest
 import os
+import re
 import signal
 import sys
 from pathlib import Path
@@ -56,6 +57,19 @@ def run(command: str, examples: Path, folder: Path) -> str:
 def fits(expected: str, printed: str) -> bool:
     """Return whether the output matches the expected text."""
     return doctest.OutputChecker().check_output(expected, printed, doctest.ELLIPSIS)
+
+
+def is_correct(expected: str, printed: str) -> bool:
+    """Like `fits`, but accept every correct result of a resumed quickstart."""
+    # Quickstart can kill itself during the last attempt of a file that it cannot parse. The next
+    # run reports the crash instead of the SyntaxError, and has no traceback for it.
+    if "and counted once" in expected:
+        for name in re.findall(r"(\S+\.py)\n    HostDied: ", printed):
+            error = rf"(?<={re.escape(name)}\n    )SyntaxError: .*"
+            expected = re.sub(error, "HostDied: ...", expected)
+        if re.search(r"HostDied: .*\n.*traceback", printed):
+            expected = expected.partition('  File "')[0]
+    return fits(expected, printed)
 
 
 def make_sample(folder: Path) -> None:
