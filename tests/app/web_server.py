@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from embedq import Broker
+from embedq.platform.processes import process_table
 from embedq.storage.disk.lockfile import owner_of
 from tests.app.harness import all_messages, wait_until
 from tests.processes import PYTHONPATH, TIMEOUT_S
@@ -179,11 +180,10 @@ def slow_handlers_started(path: Path) -> int:
 def session_pids(session: int) -> list[int]:
     """Return the pids of the live processes in a session."""
     found = []
-    for entry in Path("/proc").iterdir():
-        with suppress(OSError, ValueError):
-            stat = (entry / "stat").read_text("ascii", "replace").rpartition(")")[2].split()
-            if int(stat[3]) == session and stat[0] != "Z":
-                found.append(int(entry.name))
+    for each in process_table():
+        with suppress(OSError):
+            if os.getsid(each.pid) == session:
+                found.append(each.pid)
     return found
 
 

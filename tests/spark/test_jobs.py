@@ -13,6 +13,7 @@ from embedq import Broker, Delivery, Queue, RetryPolicy
 from embedq.catalogue import CATALOGUE
 from embedq.events import Notice
 from embedq.spark import cancel_job, register, running_jobs
+from tests.workers.process_app import is_running
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -118,13 +119,7 @@ def test_other_thread_can_write_after_register(spark: SparkSession, app: App) ->
 def workers_left(marks: Path) -> list[int]:
     """List the Python workers that left a mark and have not ended."""
     written = marks.read_text().splitlines() if marks.exists() else []
-    stats = {int(line.split()[1]): Path("/proc", line.split()[1], "stat") for line in written}
-    # State Z is a zombie, which has already exited.
-    return [
-        pid
-        for pid, stat in stats.items()
-        if stat.exists() and stat.read_text().rpartition(")")[2].split()[0] != "Z"
-    ]
+    return sorted(filter(is_running, {int(line.split()[1]) for line in written}))
 
 
 def has_started(marks: Path) -> bool:

@@ -18,10 +18,7 @@ from types import ModuleType
 MAX_SOCKET_PATH = 103
 
 #: These see "darwin" in `sys.platform`. Other libraries would load frameworks that Linux lacks.
-_DARWIN_MODULES = (
-    *("embedq", "tests.", "__main__", "__mp_main__"),
-    "multiprocessing.context",  # chooses the default start method
-)
+_DARWIN_MODULES = ("embedq", "tests.", "multiprocessing.", "__main__", "__mp_main__")
 _MISSING_PATHS = ("/proc/", "/sys/", "/dev/shm/", "/dev/full/")
 #: Prefixes of the names that Python 3.11 lacks on macOS, by module. `O_TMPFILE`, `listxattr` and
 #: `copy_file_range` remain, because `tempfile` and `shutil` may already have detected them.
