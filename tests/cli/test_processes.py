@@ -17,7 +17,7 @@ from embedq.storage.disk.lockfile import owner_of
 from tests import processes
 from tests.app.harness import ROOT, wait_until
 from tests.cli.harness import EMBEDQ
-from tests.platforms import needs
+from tests.platforms import LINUX, needs
 from tests.processes import TIMEOUT_S, kill_after, line_of
 
 pytestmark = pytest.mark.slow
@@ -184,7 +184,8 @@ def test_commands_with_a_serverless_host_before_and_after_it_is_killed(embedq, e
     group = embedq.json("stats")["queues"][0]["groups"][0]
     assert (group["waiting"], group["leased"], group["interrupted"]) == (1, 0, 1)
     text = embedq.ok("doctor")
-    assert f"(process {host.pid})" in text
+    # Only Linux has a boot id, which shows that the pid is from this boot.
+    assert (f"(process {host.pid})" if LINUX else "may have rebooted") in text
     assert "1 delivery interrupted" in text
     assert embedq.ok("get", "q") == "of the host"
 
