@@ -26,10 +26,32 @@ MAX_DESCRIPTORS = 256
 #: TMPDIR has this form. /var is a link to /private/var.
 EXAMPLE_TMPDIR = "/var/folders/36/tjdph2t965j8snz9_vkdnw0r0000gn/T/"
 
-#: Files and folders under tests/.
-SELECTION = """
-    architecture/test_macos_emulation.py
-""".split()
+#: The files under tests/ that run by default, in about 45 s on two cores.
+SELECTION = (
+    "app/test_events.py",
+    "app/test_failover.py",
+    "app/test_roles.py",
+    "architecture/test_macos_emulation.py",
+    "ipc/client/test_connection.py",
+    "ipc/host/test_client_exit.py",
+    "ipc/host/test_router.py",
+    "ipc/host/test_socket_file.py",
+    "ipc/test_liveness.py",
+    "ipc/test_progress.py",
+    "ipc/test_runtime_dir.py",
+    "net/test_endpoints.py",
+    "net/test_fairness.py",
+    "net/test_recovery.py",
+    "reliability/test_fork_engine.py",
+    "storage/test_backup.py",
+    "storage/test_data_directory.py",
+    "storage/test_files.py",
+    "storage/test_lockfile.py",
+    "storage/test_space.py",
+    "storage/test_wal_readers.py",
+    "transports/mmqp/test_closing.py",
+    "workers/test_process_environment.py",
+)
 
 
 def pytest_configure(config):

@@ -143,6 +143,7 @@ def install():
             module.__all__ = [name for name in module.__all__ if not name.startswith(missing)]
     if selectors := sys.modules.get("selectors"):
         selectors.DefaultSelector = selectors.PollSelector
+        del selectors.EpollSelector
     fcntl.F_FULLFSYNC, fcntl.fcntl, resource.getrusage = _F_FULLFSYNC, _fcntl, _getrusage
     for function in (os.stat, os.lstat, os.readlink, os.access):
         _hide_paths(function)
