@@ -48,6 +48,7 @@ SELECTION = (
     "storage/test_files.py",
     "storage/test_lockfile.py",
     "storage/test_space.py",
+    "storage/test_sqlite_crash_reports.py",
     "storage/test_wal_readers.py",
     "transports/mmqp/test_closing.py",
     "workers/test_process_environment.py",

@@ -14,12 +14,12 @@ from embedq.storage.disk.files import prepare
 from embedq.storage.disk.lockfile import OwnerLock
 from embedq.storage.rows import CrashReport
 from embedq.storage.sqlite import CRASH_REPORTS_KEPT
-from tests.platforms import WINDOWS
+from tests.platforms import LINUX
 from tests.storage.crash_files import CRASH, FRAMES, simulate_kill
 from tests.storage.faults import opened
 from tests.storage.lock_contenders import run
 
-HERE = CrashReport(pid=os.getpid(), same_boot=None if WINDOWS else True, record=RECORDING)
+HERE = CrashReport(pid=os.getpid(), same_boot=True if LINUX else None, record=RECORDING)
 
 
 def die(path: Path, **left: str) -> None:
@@ -48,7 +48,7 @@ def test_reports_are_stored_by_epoch(path: Path) -> None:
             1: HERE._replace(fatal="Segmentation fault", frames=FRAMES),
             2: HERE,
             3: HERE._replace(record=USED_BY_APPLICATION),
-            5: HERE._replace(same_boot=None if WINDOWS else False),
+            5: HERE._replace(same_boot=False if LINUX else None),
         }
         assert not store.files.crash_log_path.exists()
         store.close(clean=True)

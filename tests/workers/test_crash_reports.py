@@ -17,6 +17,7 @@ PROGRAM = Path(__file__).with_name("crash_report_program.py")
 pytestmark = pytest.mark.reliability
 
 SILENT = "SIGKILL"
+OVERFLOW = "SIGSEGV for a stack overflow"
 SEGFAULT, ABORTED = (0xC0000005, 3) if WINDOWS else (-11, -6)
 SEGFAULT_TEXT = "access violation" if WINDOWS else "Segmentation fault"
 
@@ -82,9 +83,7 @@ CRASHES = [
     posix("SIGBUS", "thread", "SIGBUS", killed_by("SIGBUS"), "SIGBUS", "crashed: Bus error"),
     ("thread", "SIGILL", ABORTED if WINDOWS else -4, "SIGILL", "crashed: Illegal instruction"),
     ("async", "null pointer", SEGFAULT, "SIGSEGV", f"crashed: {SEGFAULT_TEXT}"),
-    posix(
-        "resource limits", "async", "stack overflow", -11, "SIGSEGV", "crashed: Segmentation fault"
-    ),
+    posix(OVERFLOW, "async", "stack overflow", -11, "SIGSEGV", "crashed: Segmentation fault"),
 ]
 
 
@@ -110,7 +109,7 @@ def test_crash_records_the_signal_and_traceback(tmp_path, kind, how, code, name,
             "stack overflow",
             -11,
             marks=[
-                needs("resource limits"),
+                needs(OVERFLOW),
                 pytest.mark.skipif(
                     sys.version_info >= (3, 14),
                     reason="only on Python before 3.14, which lets a thread overflow its stack",
