@@ -4,6 +4,7 @@ Run `python3 tools/dev.py test --all -p tests.macos`. Paths on the command line 
 selection. docs/internals/platforms.md describes what is emulated.
 """
 
+import atexit
 import errno
 import os
 import resource
@@ -15,11 +16,6 @@ import pytest
 import zmq
 
 from tests.startup import macos_emulation
-
-# embedq and the tests inspect the platform when they are imported, which is before any hook runs.
-macos_emulation.install()
-# For sitecustomize. Some tests remove the variables that start with EMBEDQ_.
-os.environ["TESTS_EMULATE_MACOS"] = "1"
 
 #: The default soft limit of open files.
 MAX_DESCRIPTORS = 256
@@ -60,7 +56,6 @@ def pytest_configure(config):
         config.args = [str(config.rootpath / "tests" / each) for each in SELECTION]
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (MAX_DESCRIPTORS, hard))
-    _use_long_tmpdir(config)
     for name in ("bind", "connect"):
         _limit_ipc_paths(name)
 
@@ -76,9 +71,10 @@ def _mark_names(item):
     return {mark.name for mark in item.iter_markers()}
 
 
-def _use_long_tmpdir(config):
+def _use_long_tmpdir():
     root = Path(tempfile.mkdtemp(prefix="embedq-", dir="/tmp"))
-    config.add_cleanup(lambda: shutil.rmtree(root, ignore_errors=True))
+    # Registered early, so it runs after `multiprocessing` has removed its own folder.
+    atexit.register(shutil.rmtree, root, ignore_errors=True)
     name = "T" * (len(EXAMPLE_TMPDIR) - len(f"{root}/var//"))
     (root / "private" / "var" / name).mkdir(parents=True, mode=0o700)
     (root / "var").symlink_to("private/var")
@@ -98,3 +94,10 @@ def _limit_ipc_paths(name):
         return method(self, address)
 
     setattr(zmq.Socket, name, checked)
+
+
+# embedq and the tests inspect the platform when they are imported, which is before any hook runs.
+macos_emulation.install()
+# For sitecustomize. Some tests remove the variables that start with EMBEDQ_.
+os.environ["TESTS_EMULATE_MACOS"] = "1"
+_use_long_tmpdir()

@@ -15,6 +15,7 @@ WINE = WINDOWS and hasattr(ctypes.WinDLL("ntdll"), "wine_get_version")
 LINUX_FEATURES = {
     "/proc",
     "SIGSEGV for a stack overflow",  # macOS can send SIGBUS
+    "a start method other than spawn by default",
     "file names that are bytes",
     "libstdc++",
     "network namespaces",

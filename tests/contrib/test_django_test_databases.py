@@ -6,6 +6,7 @@ from contextlib import closing
 
 import pytest
 
+from tests.platforms import needs
 from tests.processes import TIMEOUT_S, run
 
 pytestmark = pytest.mark.slow
@@ -139,6 +140,8 @@ def test_pool_of_a_project_without_the_embedq_application(project):
     run_tests("shop.tests.Pool")
 
 
+# Django itself cannot open a SQLite test database file in a spawned test process.
+@needs("a start method other than spawn by default")
 def test_parallel_tests_have_their_own_databases_and_queues(project):
     run_tests(RUNNER, "--parallel=2", "shop.tests.First", "shop.tests.Second")
     assert len({each.read_text() for each in project.glob("*.queues")}) == 2
