@@ -286,12 +286,13 @@ def lock_table(cluster, _, table=None, seconds=None):
 def rotate_password(cluster, victim):
     """Change the password, and give it to the host only after the host has been replaced."""
     others, hosts = cluster.others(victim), cluster.count_hosts()
-    # Without the password, a process that has stepped down cannot find the next host.
+    # Until a process has the new password, it cannot find the next host.
     with cluster.interrupting([victim]):
-        cluster.database.rotate_password()
-        for machine in others:
-            cluster.deploy_password(machine)
-        cluster.wait_for_work(others)
+        with cluster.interrupting(others[1:]):
+            with cluster.interrupting(others[:1]):
+                cluster.database.rotate_password()
+                cluster.deploy_password(others[0])
+            cluster.deploy_password(others[1])
         cluster.hold_jobs(others)
         cluster.query(_END_READERS.format(victim.address))
         cluster.wait_for_work(others)
