@@ -21,8 +21,14 @@ LONG = bool(os.environ.get("EMBEDQ_TEST_LONG"))
 FAULTS_PER_SEED = 10
 #: The cheapest case is first.
 CASES = {
-    "short": ["kill-host", "lock-steps", "crash-postgres"],
-    "failovers": ["isolate-host", "freeze-primary", "short-outage", "use-wildcard"],
+    "short": ["kill-host", "lock-steps", "rotate-password"],
+    "failovers": [
+        "isolate-host",
+        "crash-postgres",
+        "freeze-primary",
+        "short-outage",
+        "use-wildcard",
+    ],
     "long": ["long-outage", "lock-queues", "lock-groups", "lock-any-table"],
 }
 

@@ -96,11 +96,11 @@ class Cluster:
         file.write_text(f"*:*:shop:shop:{self.database.password}\n")
         file.replace("pgpass")
 
-    def deploy_password(self, machine):
+    def deploy_password(self, machine, number=signal.SIGTERM):
         if machine is self.machines[0]:
             self._write_pgpass()
         else:
-            self.stop(machine, signal.SIGTERM)
+            self.stop(machine, number)
             self.start(machine)
 
     def hold_jobs(self, machines):
@@ -297,7 +297,7 @@ def rotate_password(cluster, victim):
         cluster.query(_END_READERS.format(victim.address))
         cluster.wait_for_work(others)
         poll(lambda: cluster.count_hosts() > hosts)
-        cluster.deploy_password(victim)
+        cluster.deploy_password(victim, signal.SIGKILL)  # without a host, a drain takes 30 s
     return others
 
 
