@@ -55,7 +55,7 @@ def why_no_host(url: str) -> NoHost:
     cannot serve any other machine.
     """
     try:
-        host = find_host(url)
+        host = find_host(url) or find_host(url, writes=True)  # fails if the database is read-only
     except EmbedqError as error:
         return NoHost(error.message, hint=error.hint)
     if host is None:
@@ -71,7 +71,12 @@ def _why_unreachable(url: str, host: PublishedHost) -> NoHost:
         return NoHost(f"{subject} does not respond", hint=hint, transient=True)
     if host.socket and not host.endpoint:
         text = f"{subject} cannot listen on its TCP endpoint, and will give up the lock"
-        return NoHost(text, hint=f"see its log; {BIND_HINT}", transient=True, unbound=True)
+        return NoHost(
+            text,
+            hint=f"its log has the address and the reason; {BIND_HINT}",
+            transient=True,
+            unbound=True,
+        )
     if not host.endpoint:
         hint = "retry; if this persists, see its log, or wait for a database copy to finish"
         return NoHost(f"{subject} does not accept connections yet", hint=hint, transient=True)

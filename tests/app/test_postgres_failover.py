@@ -120,7 +120,7 @@ def test_put_is_stored_once_if_the_connection_ends_in_its_commit(
 
 
 def test_host_continues_if_its_process_cannot_look_it_up(postgres_url, stack, monkeypatch):
-    def refuse(_url):
+    def refuse(_url, **_):
         raise StoreBusy("too many clients")
 
     broker = stack.enter_context(Broker(postgres_url))

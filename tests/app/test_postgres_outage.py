@@ -10,11 +10,15 @@ from queue import SimpleQueue
 
 import pytest
 
-from embedq import Broker
+from embedq import Broker, RetryPolicy
 from embedq.app import client, failover
-from embedq.errors import NoHost
+from embedq.errors import NoHost, StoreBusy
+from embedq.ipc import published_host
 from embedq.ipc.client import connection
+from embedq.ipc.host import session_manager
 from embedq.storage.postgres import driver
+from embedq.storage.postgres.store import PostgresStore
+from embedq.support.database_url import parse_url
 from tests.app.postgres_cluster import epoch_of, execute, on_another_machine
 from tests.polling import wait_until
 from tests.postgres import Server, find_programs
@@ -167,3 +171,46 @@ def test_queue_ids_are_not_reused_after_a_crash_with_normal_durability(server):
         broker.queue("second").put(b"second")
         first.put(b"first")
         assert [each.body for each in broker.queue("second").peek(5)] == [b"second"]
+
+
+def test_job_runs_once_while_its_process_gets_no_connection_to_find_the_host(
+    postgres_url, monkeypatch
+):
+    schema = parse_url(postgres_url).schema
+    execute(postgres_url, f"CREATE ROLE {schema} LOGIN; CREATE SCHEMA AUTHORIZATION {schema}")
+    url = postgres_url.replace("test@", f"{schema}@")
+    worker, runs, probes = Broker(on_another_machine(url), role="client"), [], []
+    is_limited, finish = threading.Event(), threading.Event()
+    admits_clients, find_host = PostgresStore.admits_clients, published_host.find_host
+
+    def find_unless_limited(*args, **options):  # it could win the connection by chance
+        if is_limited.is_set():
+            raise StoreBusy("too many connections")
+        return find_host(*args, **options)
+
+    def probe(store):
+        if not probes:
+            execute(postgres_url, f"ALTER ROLE {schema} CONNECTION LIMIT 1")
+        probes.append(admits_clients(store))
+        return probes[-1]
+
+    @worker.job(retry=RetryPolicy(max_attempts=1))
+    def work():
+        runs.append(1)
+        return finish.wait(TIMEOUT_S)
+
+    monkeypatch.setattr(session_manager, "AWAITED_GRACE_S", 0)
+    monkeypatch.setattr(published_host, "find_host", find_unless_limited)
+    monkeypatch.setattr(PostgresStore, "admits_clients", probe)
+    with Broker(url) as first, worker:
+        handle = work.enqueue()
+        wait_until(lambda: runs)
+        is_limited.set()
+        first.stop()
+        with Broker(url):
+            wait_until(lambda: probes[:2] == [False, False])
+            execute(postgres_url, f"ALTER ROLE {schema} CONNECTION LIMIT -1")
+            is_limited.clear()
+            finish.set()
+            assert (handle.result(TIMEOUT_S), runs) == (True, [1])
+            worker.stop()

@@ -5,7 +5,8 @@ from contextlib import closing
 
 import pytest
 
-from embedq import Broker, StoreBusy
+from embedq import Broker, StoreBusy, StoreFailed
+from embedq.ipc.published_host import why_no_host
 from embedq.storage.postgres import driver, election
 from embedq.storage.postgres.connection import PostgresConnection
 from embedq.storage.postgres.store import open_postgres_store
@@ -32,7 +33,8 @@ def test_commands_read_a_database_that_is_read_only(postgres, path):
     name = url.partition("?")[0].rpartition("/")[2]
     execute(url, f"ALTER DATABASE {name} SET default_transaction_read_only=on")
     assert "orders" in embedq("stats", "--db", url)
-    embedq("doctor", "--db", url)
+    assert "the database is read-only" in embedq("doctor", "--db", url)
+    assert "default_transaction_read_only" in why_no_host(url).hint
     embedq("copy", url, str(path))
     assert "orders" in embedq("stats", "--db", str(path))
     with pytest.raises(StoreBusy) as caught:
@@ -95,6 +97,7 @@ def test_settings_of_libpq_override_the_defaults(postgres_url, tmp_path, monkeyp
     "privilege",
     ["DELETE ON job_step", "ALL ON request_log_id_seq", "EXECUTE ON FUNCTION skip_ids"],
 )
+@pytest.mark.slow
 def test_first_start_names_a_privilege_that_is_needed_later(postgres_url, caplog, privilege):
     put(postgres_url)
     schema = parse_url(postgres_url).schema
@@ -110,6 +113,18 @@ def test_first_start_names_a_privilege_that_is_needed_later(postgres_url, caplog
     open_postgres_store(url).close(clean=True)
     [warning] = caplog.messages
     assert privilege.split()[-1] in warning
+    assert warning.partition("run: ")[2] in embedq("doctor", "--db", url)
     execute(postgres_url, warning.partition("run: ")[2])
     put(url)
     assert caplog.messages == [warning]
+
+
+def test_hint_for_a_role_without_grants_can_be_run(postgres_url):
+    put(postgres_url)
+    role = f"app_{parse_url(postgres_url).schema}"
+    execute(postgres_url, f"CREATE ROLE {role} LOGIN")
+    url = postgres_url.replace("test@", f"{role}@")
+    with pytest.raises(StoreFailed) as caught:
+        put(url)
+    execute(postgres_url, caught.value.hint.partition(" run ")[2].partition("; otherwise")[0])
+    assert put(url)

@@ -163,7 +163,9 @@ def test_doctor_fails_for_a_host_that_cannot_bind(postgres_url, taken_endpoint, 
     assert "cannot listen on its TCP endpoint" in done.stderr
 
 
-def test_rotation_refuses_the_old_secret_and_keeps_running_jobs(postgres_url, stack, tmp_path):
+def test_rotation_refuses_the_old_secret_and_keeps_running_jobs(
+    postgres_url, stack, tmp_path, caplog
+):
     endpoint = f"tcp://127.0.0.1:{free_port()}"
     keys = make_keys(tmp_path / "keys")  # so that only the client's secret changes
     stack.enter_context(Broker(postgres_url, endpoint=endpoint, keys=keys))
@@ -186,6 +188,7 @@ def test_rotation_refuses_the_old_secret_and_keeps_running_jobs(postgres_url, st
     with pytest.raises(KeyRefused):
         connected.admin.queues()
     assert (handle.result(TIMEOUT_S), runs) == (True, [1])
+    assert "not closed cleanly" not in caplog.text
 
 
 def test_rotation_needs_the_current_format(postgres_url):

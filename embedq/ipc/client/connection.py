@@ -729,6 +729,8 @@ class Connection:
             self._is_server_down = self._url is not None
             return None
         self._is_server_down = False
+        if host is None and self.is_stopping and self._url is not None:  # it can be read-only
+            self._is_server_down = not self._no_host().details.get("transient")
         return host
 
     def _no_host(self, suffix: str = "") -> NoHost:

@@ -143,7 +143,7 @@ class RouterSocket:
 
     def monitor_events(self) -> Iterator[MonitorEvent]:
         """Yield the pending monitor events."""
-        while _is_readable(self._monitor):
+        while not self._monitor.closed and _is_readable(self._monitor):
             event, value = _EVENT.unpack(self._monitor.recv_multipart(zmq.NOBLOCK)[0])
             yield MonitorEvent(_event_kind(event), value)
 
@@ -488,7 +488,7 @@ class TcpEndpoint:
         self.authenticator.refuse("", reason)
 
     def _serve_zap(self) -> None:
-        while _is_readable(self._zap):
+        while not self._zap.closed and _is_readable(self._zap):
             parts = self._zap.recv_multipart(zmq.NOBLOCK)
             if b"" in parts:
                 self._zap.send_multipart(self.authenticator.reply(parts), zmq.NOBLOCK)

@@ -323,6 +323,7 @@ class Server:
             self._started.set()
             await self._stopped
         finally:
+            self._stopped.cancel()  # after a failed start, reads may still be scheduled
             if self._watchdog is not None:
                 self._watchdog.stop()
             if self._tcp is not None:

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -64,8 +65,9 @@ class SessionManager:
         on_empty: OnEmpty = lambda _: None,
         busy_workers: BusyWorkers = frozenset,
     ) -> None:
-        self._own_busy_workers = busy_workers
         self._engine = engine
+        self._own_busy_workers = busy_workers
+        self._admits_clients = getattr(engine.store, "admits_clients", None)
         self._send = send
         self._flush = flush
         self.cleanup = SessionCleanup(engine, folder)
@@ -228,7 +230,7 @@ class SessionManager:
                 self._watch_pid(session, session.pid or None)
         self._recovered.subscribe()
 
-    def _start_grace_period(self, session: Session) -> None:
+    def _start_grace_period(self, session: Session, *, was_refused: bool = False) -> None:
         """Wait for a session's client to reconnect, unless it already has."""
         if session.address is not None:
             return
@@ -249,15 +251,41 @@ class SessionManager:
                 self._on_client_exit(session)
             elif self._is_busy_worker(session):
                 deadline = self._loop.time() + grace_s
-                for counter in session.recovered:  # the worker would ask for this in its Hello
-                    self._engine.auto_renew(session.leases[counter].lease, session.is_alive)
+                self._renew_recovered(session)
                 schedule()
             elif self._loop.time() < deadline:
                 schedule()
-            else:
+            elif self._admits_clients is None:
                 self._on_grace_expired(session, grace_s)
+            else:
+                self.cleanup.spawn(expire(self._admits_clients, self._timers[session]))
 
+        expire = partial(self._expire_unless_refused, session, grace_s, was_refused=was_refused)
         schedule()
+
+    async def _expire_unless_refused(
+        self,
+        session: Session,
+        grace_s: float,
+        admits_clients: Callable[[], bool],
+        timer: asyncio.TimerHandle,
+        *,
+        was_refused: bool,
+    ) -> None:
+        """End a grace period, unless PostgreSQL may have kept the client from finding the host."""
+        is_refused = not await self._loop.run_in_executor(None, admits_clients)
+        if self._timers.get(session) is not timer:
+            return  # the client has reconnected or exited
+        if is_refused or was_refused:
+            self._renew_recovered(session)
+            self._start_grace_period(session, was_refused=is_refused)
+        else:
+            self._on_grace_expired(session, grace_s)
+
+    def _renew_recovered(self, session: Session) -> None:
+        """Renew the leases of earlier hosts, which the client would request in its Hello."""
+        for counter in session.recovered:
+            self._engine.auto_renew(session.leases[counter].lease, session.is_alive)
 
     def _is_busy_worker(self, session: Session) -> bool:
         """Return whether a supervisor says that this client is running a handler.

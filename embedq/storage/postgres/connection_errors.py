@@ -58,7 +58,7 @@ _CAUSES: Final = {
     "session is read-only": READ_ONLY,
     "hot standby mode": READ_ONLY,
     "the database system is": Cause(
-        "wait until the server has started", is_temporary=True, is_running=False
+        "wait until the server accepts connections", is_temporary=True, is_running=False
     ),
     # libpq puts two spaces after the severity of a server's message, which can be translated.
     ":  ": Cause(

@@ -57,8 +57,11 @@ _ERRORS: Final[dict[str, tuple[type[StorageError], str]]] = {
     "42501": (
         StoreFailed,
         (
-            "connect as the schema's owner; if it is missing, have the database's owner run "
-            "CREATE SCHEMA {schema} AUTHORIZATION {role}"
+            "if the schema exists, have its owner run GRANT USAGE ON SCHEMA {schema} TO {role}; "
+            "GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {schema} TO {role}; "
+            "GRANT USAGE, SELECT ON ALL SEQUENCES IN SCHEMA {schema} TO {role}; "
+            "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA {schema} TO {role}; otherwise, have the "
+            "database's owner run CREATE SCHEMA {schema} AUTHORIZATION {role}"
         ),
     ),
     "42P01": (StoreFailed, "restore the schema, or check the URL"),

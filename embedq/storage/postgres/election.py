@@ -135,10 +135,10 @@ def current_host(db: PostgresConnection) -> PublishedHost | None:
     return PublishedHost(silent_s, *db.execute(_PUBLISHED, (backend,)).fetchone() or ())
 
 
-def find_host(url: str) -> PublishedHost | None:
+def find_host(url: str, *, writes: bool = False) -> PublishedHost | None:
     """Like `current_host`, on a new connection. Raises EmbedqError."""
     try:
-        with closing(PostgresConnection(url)) as db:
+        with closing(PostgresConnection(url, writes=writes)) as db:
             return current_host(db)
     except ServerError as error:
         raise error.translated from None

@@ -7,6 +7,8 @@ from typing import Final, NamedTuple
 
 from embedq.storage.database import Connection
 from embedq.storage.inspect import Finding, Severity
+from embedq.storage.postgres.connection_errors import READ_ONLY
+from embedq.storage.postgres.privileges import missing_privileges
 
 #: A transaction is old after this many seconds, or this many later transactions.
 OLD_S: Final = 300
@@ -70,6 +72,14 @@ def _findings(db: Connection) -> Iterator[Finding]:
     for name, finding in _SETTINGS.items():
         if db.execute("SELECT current_setting(?)", (name,)).fetchone()[0] == "off":
             yield finding
+    if db.execute("SELECT current_setting('default_transaction_read_only')").fetchone()[0] == "on":
+        yield Finding(
+            Severity.WARNING,
+            "the database is read-only, so no host can start and no job runs",
+            READ_ONLY.hint,
+        )
+    elif (missing := missing_privileges(db)) is not None:
+        yield missing
     for pid, role in db.execute(_OLDEST, (OLD_TRANSACTIONS, OLD_S)):
         yield Finding(
             Severity.WARNING,

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Final
 
-from embedq.storage.postgres.connection import PostgresConnection
+from embedq.storage.database import Connection
+from embedq.storage.inspect import Finding, Severity
 from embedq.storage.schema import TABLES
-
-_log = logging.getLogger("embedq")
 
 #: Each privilege that the role lacks, and the kind and name of one object on which it does.
 _MISSING: Final = """
-SELECT quote_ident(current_user),privilege,kind,min(name) FROM (
+SELECT privilege,kind,min(name) FROM (
   SELECT privilege,'TABLE' AS kind,name
   FROM unnest(string_to_array(?,',')) name,
     unnest(ARRAY['SELECT','INSERT','UPDATE','DELETE']) privilege
@@ -26,18 +24,20 @@ SELECT quote_ident(current_user),privilege,kind,min(name) FROM (
 """
 
 
-def warn_of_missing_privileges(db: PostgresConnection) -> None:
-    """Log the grants that the role lacks. An application that needs none of them still works."""
+def missing_privileges(db: Connection) -> Finding | None:
+    """Return a warning with the grants that the role lacks, if there are any."""
     missing = db.execute(_MISSING, (",".join([*TABLES, "host", "request_log"]),)).fetchall()
     if not missing:
-        return
-    _log.warning(
-        "%s: the role lacks %s, so the store will fail when it first needs that; have the owner "
-        "run: %s",
-        db.url,
-        ", ".join(f"{privilege} on {name}" for _, privilege, _, name in missing),
-        " ".join(
-            f'GRANT {privilege} ON ALL {kind}S IN SCHEMA "{db.schema}" TO {role};'
-            for role, privilege, kind, _ in missing
-        ),
+        return None
+    names = "SELECT quote_ident(current_schema()),quote_ident(current_user)"
+    schema, role = db.execute(names).fetchone()
+    lacks = ", ".join(f"{privilege} on {name}" for privilege, _, name in missing)
+    grants = " ".join(
+        f"GRANT {privilege} ON ALL {kind}S IN SCHEMA {schema} TO {role};"
+        for privilege, kind, _ in missing
+    )
+    return Finding(
+        Severity.WARNING,
+        f"the role {role} lacks {lacks}, so a host with it fails when it first needs that",
+        f"have the owner run: {grants}",
     )

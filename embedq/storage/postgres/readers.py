@@ -66,6 +66,10 @@ class ConnectionPool:
         self._keep(0 if self._closed else _MAX_IDLE)
         return result
 
+    def close_idle(self) -> None:
+        """Close the connections that are not in use."""
+        self._keep(0)
+
     def _keep(self, count: int) -> None:
         with suppress(IndexError):
             while len(self._idle) > count:

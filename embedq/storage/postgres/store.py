@@ -6,6 +6,7 @@ Once it is lost, the store stops, and the host must behave like a process that w
 
 from __future__ import annotations
 
+import logging
 import os
 import socket
 from collections.abc import Callable, Sequence
@@ -38,19 +39,20 @@ from embedq.storage.ops import (
 )
 from embedq.storage.postgres import connection_errors, election, lost_ids, schema
 from embedq.storage.postgres.connection import PostgresConnection
-from embedq.storage.postgres.privileges import warn_of_missing_privileges
+from embedq.storage.postgres.privileges import missing_privileges
 from embedq.storage.postgres.readers import BEGIN_SNAPSHOT, ConnectionPool
 from embedq.storage.read import queries
 from embedq.storage.rows import SESSION_ENDED, CrashReport, GroupRow, Tally
 from embedq.storage.schema import TABLES
 from embedq.storage.sql_store import SqlStore
 from embedq.support.fork import on_fork
-from embedq.support.locks import new_rlock
+from embedq.support.locks import new_lock, new_rlock
 
 if TYPE_CHECKING:
     from embedq.storage.backup import BackupReport, Lock
 
 T = TypeVar("T")
+_log = logging.getLogger("embedq")
 
 _SET_DURABILITY: Final = "SELECT set_config('synchronous_commit',?,TRUE)"
 #: Seconds of refused connections after which a host steps down, if their cause may be temporary.
@@ -82,7 +84,9 @@ def open_postgres_store(
         connection = election.acquire(url, limits)
         try:
             schema.ensure(connection)
-            warn_of_missing_privileges(connection)
+            # An application that needs none of them still works.
+            if (finding := missing_privileges(connection)) is not None:
+                _log.warning("%s: %s; %s", connection.url, finding.what, finding.hint)
             lost_ids.skip(connection)
             return PostgresStore(connection, durability)
         except BaseException:
@@ -120,6 +124,7 @@ class PostgresStore(SqlStore):
         #: Since when the server has refused every new connection, or None.
         self._refused_since: float | None = None
         self._step_down_error: StoreFailed | None = None
+        self._probe_lock = new_lock()
         self._is_closed = False
         #: Why the cached state could not be reloaded after a rollback, or None.
         self._reload_error: StoreBusy | None = None
@@ -264,6 +269,10 @@ class PostgresStore(SqlStore):
         """Stop as if the connection had been lost, so that another process becomes the host."""
         text = f"this process gives up the host's lock, because {reason}"
         self._step_down_error = error = StoreFailed(text, hint=hint)
+        with suppress(EmbedqError):
+            self._query_writer(
+                lambda db: None if db.in_transaction else self._record_clean_close()
+            )
         self.connection.abandon(text)
         self.stop(error)
 
@@ -280,6 +289,17 @@ class PostgresStore(SqlStore):
             raise self._stopped or error from None
         self._refused_since = None
         return connection
+
+    def admits_clients(self) -> bool:
+        """Return false if the server refuses new connections, and then give up the idle ones."""
+        try:
+            with self._probe_lock:
+                self._connect().close()
+        except (EmbedqError, ServerError) as error:
+            if isinstance(error, EmbedqError) and connection_errors.is_running(error):
+                self._readers.close_idle()
+                return False
+        return self._stopped is None
 
     def _translate(self, error: Exception) -> StorageError:
         if self.connection.failure is None:
@@ -381,6 +401,10 @@ class PostgresStore(SqlStore):
             f"the store {self.path} belongs to the parent process and cannot be used after fork"
         )
 
+    def _record_clean_close(self) -> None:
+        for statement in (sql.BEGIN, "UPDATE host SET pid=NULL", sql.COMMIT):
+            self._execute(statement)
+
     def close(self, *, clean: bool) -> None:
         """Release the lock and close the connections."""
         if isinstance(self._stopped, ForkedBroker) or self._is_closed:
@@ -391,7 +415,6 @@ class PostgresStore(SqlStore):
         with self._mutex, closing(self.connection), suppress(ServerError):
             self.connection.reset()
             if clean:
-                for statement in (sql.BEGIN, "UPDATE host SET pid=NULL", sql.COMMIT):
-                    self._execute(statement)
+                self._record_clean_close()
             election.release(self.connection)
         self._heartbeat.stop()

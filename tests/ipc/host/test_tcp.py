@@ -16,10 +16,12 @@ from typing import Any
 import pytest
 import zmq
 
+from embedq.errors import StoreBusy, StoreFailed
 from embedq.events import Notice
 from embedq.ipc import keys, protocol
 from embedq.ipc.client.dealer import DealerSocket
 from embedq.ipc.host.router import TcpConfig
+from embedq.ipc.host.session_manager import SessionManager
 from tests.ipc.conftest import Host
 from tests.ipc.peer import Peer, done
 from tests.ipc.tcp import free_port, make_keys
@@ -338,3 +340,13 @@ def test_claim_of_a_closed_connection_costs_no_attempt(
     wait_until(lambda: not tcp_host.server.stats.connections)
     tcp_host.engine.put(tcp_host.queue, b"x")
     assert [lease.attempt for lease in tcp_host.engine.wait_claim(group, 1, 10)] == [1]
+
+
+def test_failed_start_logs_no_traceback(unstarted_tcp, monkeypatch, caplog):
+    def refuse(_):
+        raise StoreBusy("too many connections")
+
+    monkeypatch.setattr(SessionManager, "recover", refuse)
+    with pytest.raises(StoreFailed, match="too many connections"):
+        unstarted_tcp.serve()
+    assert not [each for each in caplog.records if each.name == "asyncio"]
