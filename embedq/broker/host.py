@@ -92,15 +92,16 @@ def _open_file(
 ) -> Engine:
     store = open_store(path, durability=durability, clock=clock, limits=limits)
     try:
+        verifier = None
+        if not (store.files.created or store.previous.clean or store.previous.same_boot):
+            # After a reboot, a power loss may have corrupted the file. Within the same boot the
+            # kernel has all writes, so SQLite's WAL recovery is sufficient.
+            from embedq.storage.verify import Verifier  # noqa: PLC0415  # lazy import
+
+            verifier = Verifier(store)
         engine = Engine(store, clock=clock, limits=limits)
     except BaseException:
         store.close(clean=False)
         raise
-    previous = store.previous
-    if not (store.files.created or previous.clean or previous.same_boot):
-        # After a reboot, a power loss may have corrupted the file. Within the same boot the kernel
-        # has all writes, so SQLite's WAL recovery is sufficient.
-        from embedq.storage.verify import Verifier  # noqa: PLC0415  # lazy import
-
-        engine.maintenance.verifier = Verifier(store)
+    engine.maintenance.verifier = verifier
     return engine

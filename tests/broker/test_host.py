@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sqlite3
+import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -170,6 +171,18 @@ def test_failed_start_releases_the_file(path: Path, monkeypatch: pytest.MonkeyPa
             opened(path)
     with opened(path) as engine:
         assert engine.store.epoch == 2
+
+
+def test_failed_import_of_the_verifier_releases_the_file(path: Path, monkeypatch) -> None:
+    die(opened(path))
+    restart_machine(path, None)
+    with monkeypatch.context() as patched:
+        # In practice, the import fails because no descriptor is free.
+        patched.setitem(sys.modules, "embedq.storage.verify", None)
+        with pytest.raises(ImportError):
+            opened(path)
+    with opened(path) as engine:
+        assert engine.store.epoch == 3
 
 
 @pytest.mark.parametrize("option", ["maintenance", "upkeep"])
