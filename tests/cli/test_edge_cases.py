@@ -60,6 +60,8 @@ def test_argument_table_covers_every_command():
     others = {"dev", "run", "worker", "serve", "web", "users add"}
     # These need an application with jobs.
     others |= {name for name in names if name.startswith(("jobs ", "schedules "))}
+    # This needs PostgreSQL.
+    others.add("keys rotate")
     # These need Spark.
     others |= {f"pipeline {name}" for name in "archive report triage redrive replay".split()}
     assert set(ARGUMENTS) == names - others
