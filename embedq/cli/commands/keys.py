@@ -158,7 +158,8 @@ def rotate(common: GlobalOptions) -> None:
     if not is_postgres_url(path):
         raise InvalidOption(
             f"only a PostgreSQL store has a client secret, got {path}",
-            hint="to replace the key of a client, use `embedq keys new` and `embedq keys allow`",
+            hint="to replace the key of a client, use `embedq keys new NAME` and "
+            "`embedq keys allow NAME KEY`",
             argument="path",
         )
     rotate_secret(database.existing_path(common))
