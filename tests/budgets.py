@@ -42,10 +42,11 @@ FAST = Budget(180, overhead=30)
 #: All of `.ci/run`, without installation.
 CI_SECONDS = 20 * 60
 #: Its stages static, macos, windows, newest and lowest.
-SHORT_STAGES_SECONDS = 50 + 45 + 35 + 35 + 35
+SHORT_STAGES_SECONDS = 40 + 40 + 30 + 35 + 30
 SLOW = Budget(CI_SECONDS - DEFAULT.seconds - SHORT_STAGES_SECONDS, overhead=35)
-#: One case of every function takes longer than CI_SECONDS. The check tolerates this much more.
-CI_EXCESS_SECONDS = 13 * 60
+#: A function that is marked slow counts as slow if its fastest case takes longer than this.
+SLOW_FUNCTION_SECONDS = 0.3
+SPARK_CLUSTER = "tests/spark/test_cluster.py::"
 
 
 @dataclass(frozen=True)
@@ -147,15 +148,26 @@ def windows_tier(cases):
     return fill(required, [each for each in portable(cases) if each.index == 0], DEFAULT)
 
 
+def without_spark(cases):
+    return {each for each in cases if "spark" not in each.marks}
+
+
 def slow_required(cases, default):
-    """Return a case of each function. One that runs on both stores keeps a case on each."""
-    system = {each for each in cases if "system" in each.marks}
-    return one_case_of_each(system, set()) | one_case_of_each(set(cases) - system, default)
+    """Return a case of each slow or new function, and of the Spark cluster."""
+    return {
+        each
+        for each in one_case_of_each(cases, default)
+        if each.source == "new"
+        or each.function.startswith(SPARK_CLUSTER)
+        or (each.marks & {"slow", "spark"} == {"slow"} and each.seconds > SLOW_FUNCTION_SECONDS)
+    }
 
 
 def slow_tier(cases, default):
-    """Return the cases that `.ci/run` adds to the default tier."""
-    return fill(slow_required(cases, default), set(cases) - default, SLOW)
+    """Return the cases that `.ci/run` adds to the default tier: first those of other functions."""
+    others = without_spark(cases)
+    selected = fill(slow_required(cases, default), one_case_of_each(others, default), SLOW)
+    return fill(selected, others - default, SLOW)
 
 
 def fast_tier(cases):
@@ -167,20 +179,20 @@ def check(cases):
     default = default_tier(cases)
     slow = slow_tier(cases, default)
     lines, problems = [], []
-    for name, budget, excess, required, selected in (
-        ("default", DEFAULT, 0, default_required(cases), default),
-        ("slow", SLOW, CI_EXCESS_SECONDS, slow_required(cases, default), slow),
+    for name, budget, required, selected in (
+        ("default", DEFAULT, default_required(cases), default),
+        ("slow", SLOW, slow_required(cases, default), slow),
     ):
         lines.append(
             f"{name} tier: {len(selected)} of {len(cases)} cases, "
             f"{budget.estimate(selected):.0f} s (budget: {budget.seconds} s); "
             f"its {len(required)} required cases need {budget.estimate(required):.0f} s"
         )
-        if budget.estimate(required) > (limit := budget.seconds + excess):
+        if budget.estimate(required) > budget.seconds:
             slowest = sorted(required, key=lambda each: (-each.seconds, each.function))[:5]
             problems.append(
                 f"the required cases of the {name} tier need {budget.estimate(required):.0f} s; "
-                f"expected at most {limit} s. Make some of them faster, such as:"
+                f"expected at most {budget.seconds} s. Make some of them faster, such as:"
                 + "".join(f"\n  {each.function} ({each.seconds:g} s)" for each in slowest)
             )
     seconds = DEFAULT.estimate(default) + SHORT_STAGES_SECONDS + SLOW.estimate(slow)

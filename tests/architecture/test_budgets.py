@@ -2,7 +2,6 @@
 
 import random
 from collections import Counter
-from dataclasses import replace
 
 import pytest
 
@@ -77,16 +76,25 @@ def test_default_tier_keeps_essential_new_and_planted_fault_tests():
 
 
 def test_skipped_case_does_not_stand_for_its_function():
-    skipped, slower, faster = suite = cases("it", 0, SLOW.capacity + 2, SLOW.capacity + 1)
+    skipped, slower, faster = suite = cases(
+        "it", 0, SLOW.capacity + 2, SLOW.capacity + 1, marks={"slow"}
+    )
     assert budgets.default_tier(suite) == {skipped}
     assert budgets.slow_tier([skipped, slower, faster], {skipped}) == {faster}
 
 
-def test_slow_tier_keeps_a_case_on_each_store_even_beyond_its_budget():
-    [sqlite] = cases("it", SLOW.capacity)
-    postgres = replace(sqlite, index=1, marks=frozenset({"system"}))
-    other = replace(postgres, index=2)
-    assert budgets.slow_tier([sqlite, postgres, other], set()) == {sqlite, postgres}
+def test_slow_tier_keeps_slow_and_new_functions_and_the_spark_cluster():
+    spark = {"slow", "spark"}
+    slow, slower = cases("slow", SLOW.capacity, SLOW.capacity + 1, marks={"slow"})
+    kept = [
+        slow,
+        Case(f"{budgets.SPARK_CLUSTER}test_it", 0, 100, marks=frozenset(spark)),
+        *cases("new", 1, source="new", marks=spark),
+    ]
+    left_out = [*cases("spark", 1, marks=spark), *cases("fast", 0.1, marks={"slow", "system"})]
+    assert budgets.slow_tier([*kept, slower, *left_out], set()) == set(kept)
+    [problem] = budgets.check([*kept, *left_out])[1]
+    assert "slow tier" in problem
 
 
 @pytest.mark.parametrize("excess", [0, 1])

@@ -25,9 +25,11 @@ def test_essential(seed): ...
 @pytest.mark.system
 def test_system(): ...
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_expensive(seed): ...
 
+@pytest.mark.slow
 @pytest.mark.skipif(False, reason="only on Windows")
 def test_own(): ...
 """
@@ -43,8 +45,8 @@ SECONDS = {
     "deleted": [1],
 }
 DEFAULT = {"new", "cheap", "essential[0]"}
-SLOW = {"system", "expensive[1]", "own"}
-REMAINING = {"essential[1]", "expensive[0]", "expensive[2]"}
+SLOW = {"expensive[1]", "own"}
+REMAINING = {"system", "essential[1]", "expensive[0]", "expensive[2]"}
 ALL = DEFAULT | SLOW | REMAINING
 
 pytestmark = pytest.mark.slow

@@ -58,13 +58,24 @@ def test_guarantees_hold_through_faults(faults, tmp_path, case):
     assert report.steps
 
 
-def test_step_is_repeated_if_its_job_does_not_wait_for_the_store(faults, tmp_path):
-    report = faults.run_faults(tmp_path, [faults.REMOVE_STORE_WAIT, "lock-steps"])
+def step_is_repeated_if_its_job_does_not_wait_for_the_store(faults, folder):
+    report = faults.run_faults(folder, [faults.REMOVE_STORE_WAIT, "lock-steps"])
     found = {each.partition(":")[0] for each in report.problems}
     assert found >= {"step was repeated", "job saw an error"}
 
 
-def test_only_the_epoch_check_stops_a_host_that_has_lost_its_lock(faults, tmp_path):
-    report = faults.run_faults(tmp_path, ["lose-lock", faults.REMOVE_EPOCH_CHECK, "lose-lock"])
+def only_the_epoch_check_stops_a_host_that_has_lost_its_lock(faults, folder):
+    report = faults.run_faults(folder, ["lose-lock", faults.REMOVE_EPOCH_CHECK, "lose-lock"])
     assert len(report.outcomes) == 2  # a problem after the first fault would have ended the run
     assert [each.split(" in ")[0] for each in report.problems] == ["a deposed host committed"]
+
+
+@pytest.mark.parametrize(
+    "check",
+    [
+        only_the_epoch_check_stops_a_host_that_has_lost_its_lock,
+        step_is_repeated_if_its_job_does_not_wait_for_the_store,
+    ],
+)
+def test_planted_fault_is_detected(faults, tmp_path, check):
+    check(faults, tmp_path)
