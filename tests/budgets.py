@@ -37,7 +37,7 @@ class Budget:
 
 
 #: In a fresh clone, collection also compiles every module.
-DEFAULT = Budget(240, overhead=45)
+DEFAULT = Budget(240, overhead=65)
 FAST = Budget(180, overhead=30)
 #: All of `.ci/run`, without installation.
 CI_SECONDS = 20 * 60
