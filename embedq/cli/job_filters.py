@@ -10,8 +10,8 @@ import click
 from embedq.cli import database, output
 from embedq.cli.values import parse_period
 from embedq.errors import InvalidOption, JobNotFound
-from embedq.jobs.search import jobs_with_short_id, make_filter
-from embedq.jobs.suggestions import name_hint, values_alone
+from embedq.jobs.inspection.search import jobs_with_short_id, make_filter
+from embedq.jobs.inspection.suggestions import name_hint, values_alone
 from embedq.storage.read.job_scan import JobFilter, is_short_id
 from embedq.storage.read.jobs import STATES
 

@@ -24,9 +24,9 @@ from embedq.contrib.django.task_values import TaskCodec, from_json, to_json
 from embedq.errors import InvalidOption, InvalidPayload, JobNotFound
 from embedq.ids import OUTBOX_ID_HEADER
 from embedq.jobs.context import current_job
+from embedq.jobs.encoding.values import UNTYPED
 from embedq.jobs.job import AnyJob, positional_names
 from embedq.jobs.status import to_datetime
-from embedq.jobs.values import UNTYPED
 from embedq.message import ErrorInfo
 from embedq.policy import RetryPolicy
 from embedq.support.imports import imported_module

@@ -11,8 +11,8 @@ import msgspec
 
 from embedq.broker.backend import Backend
 from embedq.errors import InvalidOption, LimitExceeded, short_repr
+from embedq.jobs.encoding.values import ValueCodec
 from embedq.jobs.handle import JobHandle
-from embedq.jobs.values import ValueCodec
 from embedq.limits import Limits
 from embedq.message import Draft
 

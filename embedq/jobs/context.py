@@ -18,10 +18,10 @@ from embedq.broker.jobs.schedules import TICK_HEADER
 from embedq.clock import SystemClock
 from embedq.errors import InvalidOption, StaleLease, short_repr
 from embedq.jobs.attempt import call_store, write_fenced
+from embedq.jobs.encoding.values import step_codec
 from embedq.jobs.status import to_datetime
-from embedq.jobs.steps import MISSING, StepCall, check_result, replay_step
-from embedq.jobs.values import step_codec
-from embedq.jobs.waits import Waits, reserve_name
+from embedq.jobs.workflows.steps import MISSING, StepCall, check_result, replay_step
+from embedq.jobs.workflows.waits import Waits, reserve_name
 from embedq.policy import RetryPolicy
 from embedq.storage.read.jobs import JobProgress
 from embedq.storage.rows import REDRIVEN_FROM
@@ -29,8 +29,8 @@ from embedq.storage.rows import REDRIVEN_FROM
 if TYPE_CHECKING:
     from asyncio import Task
 
-    from embedq.jobs.task_scheduler import TaskScheduler
-    from embedq.jobs.unscheduled import Unscheduled
+    from embedq.jobs.workflows.task_scheduler import TaskScheduler
+    from embedq.jobs.workflows.unscheduled import Unscheduled
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -122,7 +122,10 @@ class JobContext:
         """Return the scheduler for the running event loop. It is not a public API."""
         import asyncio  # noqa: PLC0415  # lazy import
 
-        from embedq.jobs import task_scheduler, unscheduled  # noqa: PLC0415  # they import asyncio
+        from embedq.jobs.workflows import (
+            task_scheduler,  # they import asyncio
+            unscheduled,  # they import asyncio
+        )
 
         if self.task is None or self.task.get_loop() is not asyncio.get_running_loop():
             return unscheduled.Unscheduled(self.waits)
@@ -231,7 +234,7 @@ async def _astep(
             value = replay_step(waits, name, function)
             if value is not MISSING:
                 return value
-        from embedq.jobs.async_steps import AsyncStepCall  # noqa: PLC0415  # it imports asyncio
+        from embedq.jobs.workflows.async_steps import AsyncStepCall  # noqa: PLC0415  # it imports asyncio
 
         call = AsyncStepCall(waits, context.scheduler(), name, function, policy)
         return await call.arun(args, kwargs)

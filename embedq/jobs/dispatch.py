@@ -10,11 +10,11 @@ from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import AckWithResult
 from embedq.decisions import DeliveryOutcome, Reject, Retry
 from embedq.errors import InvalidPayload, StaleLease, UnknownJob, short_repr
-from embedq.jobs import run_end
-from embedq.jobs.codec import Call, parse_call
 from embedq.jobs.context import CURRENT_JOB, JobContext, Redactor
+from embedq.jobs.encoding.codec import Call, parse_call
 from embedq.jobs.job import AnyJob
 from embedq.jobs.naming import is_same_function
+from embedq.jobs.workflows import run_end
 from embedq.workers.outcomes import PermanentFailure
 
 #: The delay before an unknown job is tried again, which gives a deploy time to finish.

@@ -29,10 +29,10 @@ from embedq.errors import (
 )
 from embedq.ids import MessageIds, is_outbox_id
 from embedq.jobs.context import CURRENT_JOB, current_job
+from embedq.jobs.encoding.values import UNTYPED, ValueCodec
 from embedq.jobs.failures import job_error
 from embedq.jobs.host import JobBroker
 from embedq.jobs.status import JobStatus, job_status
-from embedq.jobs.values import UNTYPED, ValueCodec
 from embedq.message import Receipt
 from embedq.policy import Duration
 from embedq.storage.read.jobs import FINAL_STATES, JobRecord
@@ -111,7 +111,7 @@ class JobHandle(Serializable, Generic[R]):
         Returns:
             The sentence, or None if the job is running or has finished.
         """
-        from embedq.jobs import explanation  # noqa: PLC0415  # lazy import
+        from embedq.jobs.inspection import explanation  # noqa: PLC0415  # lazy import
 
         holder, record = self._broker.holder, self._record()
         if not record.seq:

@@ -28,10 +28,10 @@ from embedq.broker.limits.options import JOB_HEADER, KEY_HEADER, parse_limits
 from embedq.clock import parse_duration, to_ms
 from embedq.errors import InvalidOption, short_repr
 from embedq.jobs.call import JobCall, Producer
-from embedq.jobs.codec import CallCodec
+from embedq.jobs.encoding.codec import CallCodec
+from embedq.jobs.encoding.values import UNTYPED, ValueCodec
 from embedq.jobs.handle import JobHandle
 from embedq.jobs.naming import default_name, name_when_imported
-from embedq.jobs.values import UNTYPED, ValueCodec
 from embedq.message import UniqueKey, draft
 from embedq.names import check_key
 from embedq.policy import Duration, RetryPolicy

@@ -9,7 +9,7 @@ from typing import Final
 
 from embedq.broker.backend import Backend
 from embedq.errors import EmbedqError
-from embedq.jobs.codec import parse_call
+from embedq.jobs.encoding.codec import parse_call
 from embedq.jobs.job import AnyJob
 from embedq.storage.read.jobs import JOB_GROUP
 from embedq.workers.services import ServiceFactory, ServiceThread

@@ -20,23 +20,23 @@ from embedq.broker.redactor import Redactor
 from embedq.clock import parse_duration
 from embedq.errors import EmbedqError, InvalidOption, StorageError, UnsupportedOption, short_repr
 from embedq.ids import is_outbox_id
-from embedq.jobs import actions
 from embedq.jobs.aliases import ScriptAliases
 from embedq.jobs.call import CallBatch, JobCall
 from embedq.jobs.consumer import consumer_spec, queue_options
 from embedq.jobs.context import CURRENT_JOB
+from embedq.jobs.encoding.values import UNTYPED, ValueCodec
 from embedq.jobs.foreign import job_of
 from embedq.jobs.handle import JobHandle, display_redactor, handles_for, job_seq
 from embedq.jobs.host import BatchProducer, JobBroker
+from embedq.jobs.inspection import actions
+from embedq.jobs.inspection.search import JobSearch, PastTime, as_listed, make_filter
+from embedq.jobs.inspection.unknown import UnknownCallCheck
 from embedq.jobs.job import AnyJob, Job, JobOptions, inherit_options
 from embedq.jobs.limit_keys import LimitKeyService
 from embedq.jobs.methods import MethodJob, class_suffix, is_unbound_method, number_instances
-from embedq.jobs.schedule_definition import Schedule, make_definition
-from embedq.jobs.scheduler import Scheduler, find_schedule
-from embedq.jobs.search import JobSearch, PastTime, as_listed, make_filter
+from embedq.jobs.schedules.schedule_definition import Schedule, make_definition
+from embedq.jobs.schedules.scheduler import Scheduler, find_schedule
 from embedq.jobs.status import JobPage, JobStatus, ScheduleStatus, job_status, schedule_status
-from embedq.jobs.unknown import UnknownCallCheck
-from embedq.jobs.values import UNTYPED, ValueCodec
 from embedq.message import Draft, Receipt
 from embedq.names import check_key
 from embedq.policy import Duration

@@ -13,13 +13,13 @@ from embedq.broker.jobs.suspension import Children, WaitRequest
 from embedq.clock import parse_duration, to_ms
 from embedq.errors import InvalidOption, InvalidPayload, JobError, UsageError, short_repr
 from embedq.jobs.call import JobCall
-from embedq.jobs.call_digest import calls_differ, digest_calls
-from embedq.jobs.children import checked_calls, child_results, stored_children
-from embedq.jobs.concurrency import finish_steps
 from embedq.jobs.context import CURRENT_JOB, current_job
-from embedq.jobs.continuation import continuation
-from embedq.jobs.values import ValueCodec, type_codec
-from embedq.jobs.waits import JobSuspended, Waits
+from embedq.jobs.encoding.values import ValueCodec, type_codec
+from embedq.jobs.workflows.call_digest import calls_differ, digest_calls
+from embedq.jobs.workflows.children import checked_calls, child_results, stored_children
+from embedq.jobs.workflows.concurrency import finish_steps
+from embedq.jobs.workflows.continuation import continuation
+from embedq.jobs.workflows.waits import JobSuspended, Waits
 from embedq.limits import LIMITS
 from embedq.names import check_key
 from embedq.policy import Duration

@@ -443,7 +443,7 @@ CREATE TABLE job_state (
 
 #: The additions of release 0.5.0. A file of version 4 or 5 gains all additions that it lacks.
 _VERSION_5 = """
--- The order in which an async job received its outcomes; see embedq.jobs.turns.
+-- The order in which an async job received its outcomes; see embedq.jobs.workflows.turns.
 ALTER TABLE job_step ADD COLUMN turn INTEGER;
 ALTER TABLE job_step_error ADD COLUMN turn INTEGER;
 ALTER TABLE job_wait ADD COLUMN turn INTEGER;

@@ -19,9 +19,9 @@ from embedq.app.queue import Queue, message_from_row
 from embedq.broker.jobs.resumption import run_due
 from embedq.clock import SystemClock, VirtualClock, from_ms, parse_duration, to_ms
 from embedq.errors import Empty, QueueNotFound, UsageError
-from embedq.jobs.codec import parse_call
+from embedq.jobs.encoding.codec import parse_call
 from embedq.jobs.foreign import job_of
-from embedq.jobs.scheduler import Scheduler
+from embedq.jobs.schedules.scheduler import Scheduler
 from embedq.message import Message
 from embedq.payload import decode
 from embedq.policy import Duration

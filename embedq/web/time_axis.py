@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import Final, NamedTuple
 
-from embedq.jobs.timeline import Entry
+from embedq.jobs.inspection.timeline import Entry
 
 #: The narrowest bar, in percent, so that a short step remains visible beside a long wait.
 _WIDTH_MIN: Final = 2.0

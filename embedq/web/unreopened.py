@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from embedq.broker.redactor import Redactor
-from embedq.jobs.actions import format_names
+from embedq.jobs.inspection.actions import format_names
 from embedq.storage.read import reopening
 from embedq.storage.read.reader import DatabaseReader
 

@@ -30,9 +30,9 @@ ALLOWED = {
     "embedq/support/lazy.py:paused_gc": "counts the modules",
     "embedq/support/lazy.py:lazy_getattr": "sets an attribute of the calling package",
     "embedq/app/host.py:_may_be_short_script": "tests names, and a running import counts",
-    "embedq/jobs/annotations.py:_import": "tests a name before a regular import",
-    "embedq/jobs/stored_errors.py:decode_error": "tests a name after a regular import",
-    "embedq/jobs/stored_errors.py:_classes": "finds classes that a running import has defined",
+    "embedq/jobs/encoding/annotations.py:_import": "tests a name before a regular import",
+    "embedq/jobs/step_errors/stored_errors.py:decode_error": "tests a name after a regular import",
+    "embedq/jobs/step_errors/stored_errors.py:_classes": "finds classes that a running import has defined",
     "embedq/spark/dependencies.py:is_installed": "tests a name, and a running import counts",
     "embedq/workers/main_module.py:load": "replaces the main module",
 }

@@ -13,7 +13,7 @@ import pytest
 from embedq import Broker, RetryPolicy, StaleLease, astep, current_job, step
 from embedq.broker.jobs.suspension import WaitRequest
 from embedq.jobs.context import JobContext
-from embedq.jobs.run_end import end_delivery
+from embedq.jobs.workflows.run_end import end_delivery
 from embedq.workers.invocation import Invocation
 from tests.jobs.deploy import declare_in_worker, deploy, folder
 from tests.polling import wait_until

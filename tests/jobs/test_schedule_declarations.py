@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from embedq import Broker
-from embedq.jobs import schedule_fallback
+from embedq.jobs.schedules import schedule_fallback
 from tests import processes
 from tests.polling import wait_until
 

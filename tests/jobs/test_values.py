@@ -20,8 +20,8 @@ import pytest
 from hypothesis import given, strategies as st
 
 from embedq import InvalidPayload, RetryPolicy, current_job, gather, step
-from embedq.jobs.codec import parse_call
-from embedq.jobs.values import result_codec
+from embedq.jobs.encoding.codec import parse_call
+from embedq.jobs.encoding.values import result_codec
 from tests.cli.conftest import Command
 from tests.processes import TIMEOUT_S
 

@@ -22,8 +22,8 @@ from zoneinfo import ZoneInfo
 import msgspec
 import pydantic
 
-from embedq.jobs.omitted import Reader
-from embedq.jobs.stored_errors import decode_error, encode_error
+from embedq.jobs.step_errors.omitted import Reader
+from embedq.jobs.step_errors.stored_errors import decode_error, encode_error
 
 MIB = 1 << 20
 

@@ -18,7 +18,7 @@ from embedq import (
     current_job,
     sleep,
 )
-from embedq.jobs import parked_waits, turns
+from embedq.jobs.workflows import parked_waits, turns
 from embedq.testing import Crash
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S

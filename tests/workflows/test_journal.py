@@ -24,7 +24,7 @@ from embedq import (
     step,
     wait_for,
 )
-from embedq.jobs import async_steps, concurrency, journal
+from embedq.jobs.workflows import async_steps, concurrency, journal
 from embedq.storage.read import journal as journal_queries
 from embedq.testing import Crash, Sandbox
 from tests.processes import TIMEOUT_S

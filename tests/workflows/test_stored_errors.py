@@ -25,8 +25,8 @@ import pytest
 import requests
 
 from embedq import JobFailed, Retry
-from embedq.jobs.omitted import Reader
-from embedq.jobs.stored_errors import decode_error, encode_error
+from embedq.jobs.step_errors.omitted import Reader
+from embedq.jobs.step_errors.stored_errors import decode_error, encode_error
 from tests.workflows.error_shapes import MIB, READER, Refused, again, refuse
 
 
@@ -363,7 +363,7 @@ def test_size_is_bounded():
 EXCHANGE = """
 import subprocess, sys, urllib.error, email, httpx, requests
 from collections import namedtuple
-from embedq.jobs.stored_errors import decode_error, encode_error
+from embedq.jobs.step_errors.stored_errors import decode_error, encode_error
 
 def errors():
     request = httpx.Request("GET", "http://localhost/")

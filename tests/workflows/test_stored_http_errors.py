@@ -12,8 +12,8 @@ import pytest
 import requests
 import trustme
 
-from embedq.jobs import error_encoder
-from embedq.jobs.stored_errors import decode_error, encode_error
+from embedq.jobs.step_errors import error_encoder
+from embedq.jobs.step_errors.stored_errors import decode_error, encode_error
 from tests.workflows.error_shapes import MIB, READER, Refused, again
 
 HEAD = (

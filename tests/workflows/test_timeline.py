@@ -8,7 +8,7 @@ import pytest
 import embedq
 import embedq.web
 from embedq import JobFailed, RetryPolicy, gather, step, wait_for
-from embedq.jobs.parameters import format_arguments
+from embedq.jobs.inspection.parameters import format_arguments
 from embedq.storage.read import timeline
 from embedq.storage.read.jobs import JobRecord
 from tests.cli.conftest import Command

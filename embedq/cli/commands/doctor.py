@@ -30,7 +30,7 @@ from embedq.errors import (
 )
 from embedq.ipc.diagnosis import responds, unresponsive_host
 from embedq.ipc.runtime_dir import find_host
-from embedq.jobs.unknown import describe_unknown, unknown_calls
+from embedq.jobs.inspection.unknown import describe_unknown, unknown_calls
 from embedq.limits import LIMITS
 from embedq.platform.files import free_bytes
 from embedq.platform.locks import readers_of

@@ -33,7 +33,7 @@ from embedq.cli.put_options import (
 )
 from embedq.cli.values import UserPath
 from embedq.errors import EmbedqError, InvalidOption, InvalidPayload, QueueNotFound, short_repr
-from embedq.jobs.codec import Call, parse_call
+from embedq.jobs.encoding.codec import Call, parse_call
 from embedq.jobs.job import key_digest
 from embedq.limits import LIMITS
 from embedq.message import UniqueKey

@@ -13,7 +13,7 @@ from embedq.cli.options import GlobalOptions, global_options, pass_global_option
 from embedq.errors import NoHost, StoreInUse
 from embedq.ipc.address import is_address
 from embedq.ipc.client.observer import observe_host
-from embedq.jobs.suggestions import name_hint
+from embedq.jobs.inspection.suggestions import name_hint
 from embedq.names import check_key, check_queue_name
 from embedq.storage.ownership import find_owner
 from embedq.storage.read.history import PERIODS

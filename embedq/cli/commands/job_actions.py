@@ -24,9 +24,9 @@ from embedq.cli.job_filters import (
 )
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
 from embedq.errors import InvalidOption, JobError, LimitExceeded
-from embedq.jobs import actions
 from embedq.jobs.handle import existing, job_seq
-from embedq.jobs.search import JobSearch
+from embedq.jobs.inspection import actions
+from embedq.jobs.inspection.search import JobSearch
 from embedq.limits import LIMITS
 from embedq.storage.read.job_scan import JobFilter
 from embedq.storage.read.jobs import FINAL_STATES, STATES

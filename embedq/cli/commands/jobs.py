@@ -41,12 +41,12 @@ from embedq.cli.options import (
 )
 from embedq.cli.remote_reader import RemoteReader
 from embedq.errors import UnsupportedOption
-from embedq.jobs.explanation import as_text, explain
 from embedq.jobs.handle import existing, job_seq
-from embedq.jobs.parameters import format_arguments
-from embedq.jobs.search import JobSearch, as_listed, observe_job
+from embedq.jobs.inspection.explanation import as_text, explain
+from embedq.jobs.inspection.parameters import format_arguments
+from embedq.jobs.inspection.search import JobSearch, as_listed, observe_job
+from embedq.jobs.inspection.timeline import Entry, Timeline, TimelineBuilder, failure_workers
 from embedq.jobs.status import ChildCounts, SignalStatus, WaitStatus, job_status
-from embedq.jobs.timeline import Entry, Timeline, TimelineBuilder, failure_workers
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.job_failures import FailureRecord
 from embedq.storage.read.jobs import JobProgress, JobRecord

@@ -18,7 +18,7 @@ from embedq.cli.options import (
     redaction_options,
 )
 from embedq.errors import InvalidOption, short_repr
-from embedq.jobs.schedule_definition import make_definition
+from embedq.jobs.schedules.schedule_definition import make_definition
 from embedq.jobs.status import ScheduleStatus, schedule_status
 from embedq.names import check_key
 from embedq.support.printable import escape_controls

@@ -11,7 +11,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from embedq.jobs.codec import Call, CallCodec
+from embedq.jobs.encoding.codec import Call, CallCodec
 
 _TAG: Final = "__embedq__"
 

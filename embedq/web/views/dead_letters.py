@@ -22,7 +22,7 @@ from embedq.broker.dead_letters import (
 )
 from embedq.broker.features import Feature
 from embedq.errors import EmbedqError, InvalidPayload, UniqueKeyHeld, UnknownMessage
-from embedq.jobs import actions
+from embedq.jobs.inspection import actions
 from embedq.message import ErrorInfo
 from embedq.storage.read import browse
 from embedq.storage.read.reader import StoredQueue

@@ -14,12 +14,12 @@ from starlette.responses import Response
 
 from embedq.broker.backend import Backend
 from embedq.errors import short_repr
-from embedq.jobs import actions
 from embedq.jobs.handle import job_seq
-from embedq.jobs.parameters import format_arguments
-from embedq.jobs.search import ERRORS, Count, JobSearch, Scan, as_listed, make_filter
+from embedq.jobs.inspection import actions
+from embedq.jobs.inspection.parameters import format_arguments
+from embedq.jobs.inspection.search import ERRORS, Count, JobSearch, Scan, as_listed, make_filter
+from embedq.jobs.inspection.suggestions import similar_names, values_alone
 from embedq.jobs.status import job_status
-from embedq.jobs.suggestions import similar_names, values_alone
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.job_scan import JobFilter
 from embedq.storage.read.jobs import FINAL_STATES, PAGE_MAX, STATES

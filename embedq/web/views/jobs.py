@@ -14,12 +14,12 @@ from embedq.broker.backend import Backend
 from embedq.broker.jobs.blockers import stored_blockers
 from embedq.errors import EmbedqError, JobNotFound, NoHost
 from embedq.ids import is_outbox_id
-from embedq.jobs import actions, search
-from embedq.jobs.explanation import explain
 from embedq.jobs.handle import existing, job_seq
-from embedq.jobs.parameters import named_arguments
+from embedq.jobs.inspection import actions, search
+from embedq.jobs.inspection.explanation import explain
+from embedq.jobs.inspection.parameters import named_arguments
+from embedq.jobs.inspection.timeline import TimelineBuilder, failure_workers
 from embedq.jobs.status import job_status, schedule_status
-from embedq.jobs.timeline import TimelineBuilder, failure_workers
 from embedq.storage.read import browse, jobs as job_queries
 from embedq.storage.read.jobs import JobRecord
 from embedq.web.context import PAGE_SIZE, Context

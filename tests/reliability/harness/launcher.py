@@ -42,7 +42,7 @@ BROKER_MODULES = (
     "embedq.ipc.host.router",
     "embedq.ipc.host.server",
     "embedq.jobs.registry",
-    "embedq.jobs.search",
+    "embedq.jobs.inspection.search",
     "embedq.workers.manager",
     "embedq.workers.process_pool",
     "tomllib",

@@ -11,9 +11,9 @@ from typing import NamedTuple
 import pytest
 
 from embedq import Reject
-from embedq.jobs import run_end
-from embedq.jobs.journal import Journal
-from embedq.jobs.steps import StepCall
+from embedq.jobs.workflows import run_end
+from embedq.jobs.workflows.journal import Journal
+from embedq.jobs.workflows.steps import StepCall
 from embedq.storage import descendants
 from embedq.storage.ops.journal import Continue
 from embedq.storage.read import jobs as job_queries

@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from embedq.jobs.journal import Journal
-from embedq.jobs.steps import StepCall
-from embedq.jobs.task_scheduler import TaskScheduler
-from embedq.jobs.turns import Turns
+from embedq.jobs.workflows.journal import Journal
+from embedq.jobs.workflows.steps import StepCall
+from embedq.jobs.workflows.task_scheduler import TaskScheduler
+from embedq.jobs.workflows.turns import Turns
 from embedq.storage import descendants
 from embedq.storage.read import journal
 from embedq.storage.read.workflows import Winner

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from embedq.jobs import turns
+from embedq.jobs.workflows import turns
 
 
 class CancelGuard:

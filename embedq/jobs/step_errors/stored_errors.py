@@ -24,8 +24,8 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from embedq.broker.redaction import HIDDEN
-from embedq.jobs.error_encoder import CONVERTED, UNSUPPORTED, Encoder
-from embedq.jobs.omitted import (
+from embedq.jobs.step_errors.error_encoder import CONVERTED, UNSUPPORTED, Encoder
+from embedq.jobs.step_errors.omitted import (
     CREDENTIAL,
     SUBSTITUTE,
     Arguments,
@@ -41,7 +41,7 @@ from embedq.jobs.omitted import (
     substitute_class,
     text_method,
 )
-from embedq.jobs.stored_objects import (
+from embedq.jobs.step_errors.stored_objects import (
     CONVERTERS,
     inherits,
     is_record,

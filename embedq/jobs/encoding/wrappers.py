@@ -15,7 +15,7 @@ from inspect import Parameter
 from types import FunctionType
 from typing import Any, Final, NamedTuple
 
-from embedq.jobs.annotations import closure_of, resolve
+from embedq.jobs.encoding.annotations import closure_of, resolve
 from embedq.workers.signature import inspect_signature
 
 POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)

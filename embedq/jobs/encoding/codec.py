@@ -13,8 +13,14 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from embedq.errors import InvalidPayload
-from embedq.jobs.values import UNTYPED, DeferredCodec, ValueCodec, annotation_codec, result_codec
-from embedq.jobs.wrappers import POSITIONAL, CallerView, caller_view
+from embedq.jobs.encoding.values import (
+    UNTYPED,
+    DeferredCodec,
+    ValueCodec,
+    annotation_codec,
+    result_codec,
+)
+from embedq.jobs.encoding.wrappers import POSITIONAL, CallerView, caller_view
 from embedq.workers.signature import inspect_signature
 
 _PLAIN_MAX: Final = 64

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Literal
 from weakref import WeakSet
 
-from embedq.jobs.waits import Waits
+from embedq.jobs.workflows.waits import Waits
 
 
 class Compensation:

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from embedq.broker.jobs.suspension import EndedWaits, Opening
 from embedq.errors import UsageError
-from embedq.jobs.concurrency import RunningStep
-from embedq.jobs.run_end import open_waits
-from embedq.jobs.waits import JobSuspended, Waits
+from embedq.jobs.workflows.concurrency import RunningStep
+from embedq.jobs.workflows.run_end import open_waits
+from embedq.jobs.workflows.waits import JobSuspended, Waits
 
 #: While steps are running, the pauses between requests for the waits that have ended.
 _FIRST_POLL_S: Final = 0.01

@@ -14,11 +14,11 @@ from msgspec.structs import replace
 
 from embedq.errors import UsageError
 from embedq.jobs.attempt import check_uninterrupted
-from embedq.jobs.steps import MISSING, StepCall, StoredError, check_result
-from embedq.jobs.task_scheduler import TaskScheduler
-from embedq.jobs.turns import Key
-from embedq.jobs.unscheduled import Unscheduled
-from embedq.jobs.waits import Waits
+from embedq.jobs.workflows.steps import MISSING, StepCall, StoredError, check_result
+from embedq.jobs.workflows.task_scheduler import TaskScheduler
+from embedq.jobs.workflows.turns import Key
+from embedq.jobs.workflows.unscheduled import Unscheduled
+from embedq.jobs.workflows.waits import Waits
 from embedq.policy import RetryPolicy
 from embedq.storage.read.journal import StepError
 

@@ -25,11 +25,11 @@ from embedq.jobs.attempt import (
     check_uninterrupted,
     write_fenced,
 )
-from embedq.jobs.concurrency import RunningStep, finish_steps
-from embedq.jobs.omitted import Reader
-from embedq.jobs.stored_errors import decode_error, encode_error
-from embedq.jobs.values import step_codec
-from embedq.jobs.waits import JobSuspended, Waits, reserve_name
+from embedq.jobs.encoding.values import step_codec
+from embedq.jobs.step_errors.omitted import Reader
+from embedq.jobs.step_errors.stored_errors import decode_error, encode_error
+from embedq.jobs.workflows.concurrency import RunningStep, finish_steps
+from embedq.jobs.workflows.waits import JobSuspended, Waits, reserve_name
 from embedq.policy import RetryPolicy
 from embedq.storage.read.journal import StepError, StepErrorState
 from embedq.support.humanize import truncate

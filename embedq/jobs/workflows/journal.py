@@ -14,10 +14,10 @@ from embedq.broker.features import Feature
 from embedq.clock import SystemClock, to_ms
 from embedq.decisions import Retry
 from embedq.jobs.attempt import call_store, write_fenced
-from embedq.jobs.concurrency import RunningStep, error_identity
-from embedq.jobs.omitted import OmittedError
-from embedq.jobs.stored_errors import encode_error
-from embedq.jobs.turns import Turns
+from embedq.jobs.step_errors.omitted import OmittedError
+from embedq.jobs.step_errors.stored_errors import encode_error
+from embedq.jobs.workflows.concurrency import RunningStep, error_identity
+from embedq.jobs.workflows.turns import Turns
 from embedq.storage.read.journal import Cause, StepError, StoredJournal
 from embedq.storage.read.workflows import WaitRecord
 from embedq.support.locks import new_lock

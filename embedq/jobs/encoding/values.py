@@ -14,8 +14,8 @@ from typing import Any, Final, Literal
 import msgspec
 
 from embedq.errors import InvalidOption, InvalidPayload, short_repr
-from embedq.jobs import marked_json
-from embedq.jobs.annotations import resolve
+from embedq.jobs.encoding import marked_json
+from embedq.jobs.encoding.annotations import resolve
 from embedq.payload import JSON, decode, encode, unsupported_type
 from embedq.support.roundtrip import MaskedSecretError, children, strip_metadata, union_members
 from embedq.workers.signature import inspect_signature

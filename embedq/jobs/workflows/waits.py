@@ -14,15 +14,15 @@ from embedq.broker.jobs.suspension import Children, Opening, WaitRequest
 from embedq.clock import SystemClock, VirtualClock
 from embedq.errors import JobCancelled, UsageError
 from embedq.jobs.attempt import check_running, write_fenced
-from embedq.jobs.concurrency import (
+from embedq.jobs.workflows.concurrency import (
     RunningStep,
     can_finish,
     enclosing_steps,
     error_identity,
     pauses_until,
 )
-from embedq.jobs.journal import Journal, related_errors
-from embedq.jobs.mismatches import changing_name, mismatch
+from embedq.jobs.workflows.journal import Journal, related_errors
+from embedq.jobs.workflows.mismatches import changing_name, mismatch
 from embedq.names import check_key
 from embedq.storage.read.workflows import WaitRecord
 from embedq.support.locks import new_lock

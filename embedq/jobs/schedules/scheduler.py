@@ -17,9 +17,9 @@ from typing import Final
 from embedq.broker.backend import Backend
 from embedq.broker.features import Feature
 from embedq.errors import EmbedqError, QueueFull, ScheduleNotFound
-from embedq.jobs import schedule_fallback
 from embedq.jobs.host import JobBroker
-from embedq.jobs.schedule_definition import Schedule
+from embedq.jobs.schedules import schedule_fallback
+from embedq.jobs.schedules.schedule_definition import Schedule
 from embedq.storage.read.jobs import ScheduleRecord
 from embedq.support.locks import new_lock
 from embedq.workers.services import ServiceFactory, ServiceThread

@@ -24,7 +24,7 @@ from uuid import UUID
 import msgspec
 
 from embedq.clock import SystemClock
-from embedq.jobs.omitted import (
+from embedq.jobs.step_errors.omitted import (
     CREDENTIAL,
     SUBSTITUTE,
     NotStoredError,
@@ -34,7 +34,7 @@ from embedq.jobs.omitted import (
     StoredObject,
     checked,
 )
-from embedq.jobs.stored_objects import (
+from embedq.jobs.step_errors.stored_objects import (
     CONVERTERS,
     attributes_of,
     builtin_base,
@@ -380,7 +380,7 @@ class Encoder:
         return self._typed("subclass", cls, plain, attributes=fields, omitted=omitted)
 
     def _body(self, response: Any) -> bytes | None:  # noqa: ANN401
-        from embedq.jobs.http_bodies import copy_body  # noqa: PLC0415  # imports ssl
+        from embedq.jobs.step_errors.http_bodies import copy_body  # noqa: PLC0415  # imports ssl
 
         if self._deadline is None:
             self._deadline = SystemClock.monotonic() + _body_timeout()

@@ -19,11 +19,11 @@ from embedq.errors import (
 )
 from embedq.jobs.attempt import call_store
 from embedq.jobs.call import JobCall, Producer
+from embedq.jobs.encoding.values import ValueCodec
 from embedq.jobs.failures import job_error, redrive_command
 from embedq.jobs.handle import JobHandle
-from embedq.jobs.mismatches import function_name
-from embedq.jobs.values import ValueCodec
-from embedq.jobs.waits import Waits
+from embedq.jobs.workflows.mismatches import function_name
+from embedq.jobs.workflows.waits import Waits
 from embedq.storage.read.workflows import ChildFailure, ChildPage, WaitRecord
 
 

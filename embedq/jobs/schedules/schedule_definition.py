@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from embedq.broker.backend import Backend
 from embedq.errors import InvalidOption, short_repr
-from embedq.jobs.codec import parse_call
+from embedq.jobs.encoding.codec import parse_call
 from embedq.limits import LIMITS, Limits, raised_only
 from embedq.message import draft
 from embedq.payload import JSON

@@ -13,7 +13,7 @@ from embedq.broker.jobs.blockers import Blocker, Blockers, is_waiting, record_bl
 from embedq.broker.limits.options import Rate
 from embedq.errors import HostGone, NoHost, StoreClosed, short_repr
 from embedq.ids import MessageIds
-from embedq.jobs.unknown import unknown_calls
+from embedq.jobs.inspection.unknown import unknown_calls
 from embedq.storage.read.jobs import JOB_GROUP, Backlog, JobRecord
 from embedq.storage.read.workflows import WaitRecord
 from embedq.support.humanize import age, iso, pluralize

@@ -17,7 +17,7 @@ from zlib import crc32
 
 import msgspec
 
-from embedq.jobs.codec import Call, parse_call
+from embedq.jobs.encoding.codec import Call, parse_call
 
 _split_items: Final = re.compile(rb"[][{},]").split
 #: A digest with more parameters has a single checksum.

@@ -9,9 +9,9 @@ from functools import partial
 from typing import TypeVar
 
 from embedq.broker.jobs.suspension import Children, WaitRequest
-from embedq.jobs.concurrency import RunningStep, call_in_thread, finish_steps
-from embedq.jobs.turns import Key
-from embedq.jobs.waits import JobSuspended, Waits
+from embedq.jobs.workflows.concurrency import RunningStep, call_in_thread, finish_steps
+from embedq.jobs.workflows.turns import Key
+from embedq.jobs.workflows.waits import JobSuspended, Waits
 from embedq.storage.read.workflows import WaitRecord
 
 T = TypeVar("T")

@@ -10,7 +10,7 @@ import msgspec
 
 from embedq.broker.redactor import Redactor
 from embedq.ids import MessageIds
-from embedq.jobs.parameters import format_arguments
+from embedq.jobs.inspection.parameters import format_arguments
 from embedq.jobs.status import ChildCounts, job_status, to_datetime
 from embedq.storage.read.jobs import FINAL_STATES, JobRecord
 from embedq.storage.read.timeline import ChildRecord, EntryRecord, TimelineRecord

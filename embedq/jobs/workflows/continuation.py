@@ -9,9 +9,9 @@ import msgspec
 from embedq.broker.delivery import Delivery
 from embedq.errors import InvalidOption, LimitExceeded, short_repr
 from embedq.jobs.call import JobCall
-from embedq.jobs.codec import parse_call
+from embedq.jobs.encoding.codec import parse_call
 from embedq.jobs.job import Job
-from embedq.jobs.waits import Continuation
+from embedq.jobs.workflows.waits import Continuation
 
 
 def continuation(delivery: Delivery[Any], running: object, call: object) -> Continuation:

@@ -20,16 +20,21 @@ from weakref import WeakSet
 from msgspec.structs import replace
 
 from embedq.broker.jobs.suspension import Children, EndedWaits, Opening, WaitRequest
-from embedq.jobs import concurrency, turns
-from embedq.jobs.compensation import Compensation
-from embedq.jobs.concurrency import RunningStep, abandon_steps, call_in_thread, enclosing_steps
-from embedq.jobs.idle_loop import IdleDetector
-from embedq.jobs.mismatches import mismatch
-from embedq.jobs.parked_waits import LONGEST_POLL_S, Parked, WaitPoller, check_new_waits
-from embedq.jobs.run_end import is_ending
-from embedq.jobs.task_groups import CancelGuard
-from embedq.jobs.turns import Key
-from embedq.jobs.waits import JobSuspended, Waits
+from embedq.jobs.workflows import concurrency, turns
+from embedq.jobs.workflows.compensation import Compensation
+from embedq.jobs.workflows.concurrency import (
+    RunningStep,
+    abandon_steps,
+    call_in_thread,
+    enclosing_steps,
+)
+from embedq.jobs.workflows.idle_loop import IdleDetector
+from embedq.jobs.workflows.mismatches import mismatch
+from embedq.jobs.workflows.parked_waits import LONGEST_POLL_S, Parked, WaitPoller, check_new_waits
+from embedq.jobs.workflows.run_end import is_ending
+from embedq.jobs.workflows.task_groups import CancelGuard
+from embedq.jobs.workflows.turns import Key
+from embedq.jobs.workflows.waits import JobSuspended, Waits
 from embedq.storage.read.workflows import WaitRecord
 
 T = TypeVar("T")

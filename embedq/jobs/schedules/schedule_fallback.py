@@ -16,7 +16,7 @@ from embedq.platform.processes import host_name
 
 if TYPE_CHECKING:
     from embedq.broker.monitoring.processes import ProcessInfo
-    from embedq.jobs.schedule_definition import Schedule
+    from embedq.jobs.schedules.schedule_definition import Schedule
     from embedq.storage.read.jobs import ScheduleDefinition
 
 #: The time that a process has, after it declares a schedule, to appear in the list of processes.

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from embedq.jobs.omitted import SUBSTITUTE
+from embedq.jobs.step_errors.omitted import SUBSTITUTE
 
 #: The classes whose subclasses are stored as their content and their attributes.
 _MUTABLE: Final = (OrderedDict, defaultdict, dict, list, set)

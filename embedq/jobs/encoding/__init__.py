@@ -1,0 +1,1 @@
+"""The JSON form of arguments and results, and their decoding by annotation."""

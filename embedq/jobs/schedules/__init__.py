@@ -1,0 +1,1 @@
+"""Schedule definitions, and the service that enqueues their ticks."""

@@ -1,0 +1,1 @@
+"""How the error of a step is stored, and rebuilt in a replay."""

@@ -1,0 +1,1 @@
+"""Steps and waits: how a run stores them, replays them and suspends its job."""
