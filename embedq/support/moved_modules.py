@@ -19,9 +19,7 @@ class MovedModules:
         """Become the last finder, which Python asks only for modules that do not exist."""
         sys.meta_path.append(self)
 
-    def find_spec(
-        self, name: str, path: object = None, target: object = None
-    ) -> ModuleSpec | None:
+    def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
         """Return a specification if `name` is an old path."""
         return ModuleSpec(name, self) if name in self.new_paths else None  # type: ignore[arg-type]
 

@@ -32,8 +32,9 @@ ALLOWED = {
     "embedq/app/host.py:_may_be_short_script": "tests names, and a running import counts",
     "embedq/jobs/encoding/annotations.py:_import": "tests a name before a regular import",
     "embedq/jobs/step_errors/stored_errors.py:decode_error": "tests a name after a regular import",
-    "embedq/jobs/step_errors/stored_errors.py:_classes": "finds classes that a running import has defined",
+    "embedq/jobs/step_errors/stored_errors.py:_classes": "includes a running import",
     "embedq/spark/dependencies.py:is_installed": "tests a name, and a running import counts",
+    "embedq/support/moved_modules.py:exec_module": "replaces the module that is being imported",
     "embedq/workers/main_module.py:load": "replaces the main module",
 }
 

@@ -1,19 +1,22 @@
 """The modules of the released `embedq.jobs` can be imported by their released paths."""
 
 import importlib
-import subprocess
-from pathlib import Path
 
 import pytest
 
+MODULES = """
+    actions aliases annotations attempt call call_digest codec concurrency consumer context
+    continuation dispatch explanation failures foreign handle host job journal limit_keys
+    marked_json methods naming parameters registry schedule_definition schedule_fallback
+    scheduler search status steps stored_errors stored_objects suggestions timeline unknown
+    values waits workflow wrappers
+"""
+
 
 def test_released_job_modules_are_importable():
-    command = ["git", "ls-tree", "--name-only", "cd9a76a8", "embedq/jobs/"]
-    files = subprocess.check_output(command, cwd=Path(__file__).parents[2], text=True).split()
-    names = {Path(each).stem for each in files} - {"__init__", "races"}
-    assert len(names) > 30
-    for name in names:
+    for name in MODULES.split():
         module = importlib.import_module(f"embedq.jobs.{name}")
+        assert module.__name__.endswith(f".{name}")
         assert importlib.import_module(module.__name__) is module
 
 
