@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import threading
+from functools import partial
 from itertools import permutations
 
 import pytest
@@ -18,7 +19,7 @@ from embedq import (
     current_job,
     sleep,
 )
-from embedq.jobs.workflows import parked_waits, turns
+from embedq.jobs.workflows import parked_waits, task_scheduler, turns
 from embedq.testing import Crash
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
@@ -310,6 +311,79 @@ def test_background_task_does_not_absorb_the_cancellation(app, box, background, 
     handle = job.enqueue()
     box.advance(100)
     assert (handle.status().state, log) == ("cancelled", ["release"])
+
+
+@pytest.fixture
+def cancel_in_delivery(monkeypatch):
+    """Return a function that cancels the task "loser" while a thread reads its outcome."""
+    entered, cancelled, left = (threading.Event() for _ in range(3))
+    call_in_thread = task_scheduler.call_in_thread
+
+    def pause(function):
+        entered.set()
+        cancelled.wait(TIMEOUT_S)
+        try:
+            return function()
+        finally:
+            left.set()
+
+    async def call(function):
+        is_paused = asyncio.current_task().get_name() == "loser" and not entered.is_set()
+        return await call_in_thread(partial(pause, function) if is_paused else function)
+
+    async def cancel(task):
+        assert await asyncio.to_thread(entered.wait, TIMEOUT_S)
+        task.cancel()
+        await asyncio.wait([task])
+        cancelled.set()
+        assert await asyncio.to_thread(left.wait, TIMEOUT_S)
+
+    monkeypatch.setattr(task_scheduler, "call_in_thread", call)
+    return cancel
+
+
+@pytest.mark.parametrize("then", ["wait", "tasks"])
+def test_task_that_is_cancelled_during_the_delivery_does_not_absorb_the_cancellation(
+    app, box, cancel_in_delivery, then
+):
+    log = []
+
+    async def reserve(other):
+        await asyncio.to_thread(app.get_job(current_job().id).cancel, cleanup=True)
+        await cancel_in_delivery(other)
+
+    @app.job
+    async def job():
+        other = asyncio.create_task(await_for("stop"), name="loser")
+        try:
+            await asyncio.gather(astep("reserve", reserve, other))
+            await (asleep("pause", 1) if then == "wait" else asyncio.gather(asleep("pause", 1)))
+            await astep("charge", log.append, "charge")
+        except JobCancelled:
+            await asleep("replay", 1)
+            await astep("release", log.append, "release")
+            raise
+
+    handle = job.enqueue()
+    box.advance(100)
+    assert (handle.status().state, log) == ("cancelled", ["release"])
+
+
+@pytest.mark.parametrize(
+    "wait", [await_for, lambda name: afirst("first", signals=[name])], ids=["wait_for", "first"]
+)
+def test_wait_that_is_cancelled_during_the_delivery_can_be_awaited_again(
+    app, box, cancel_in_delivery, wait
+):
+    @app.job
+    async def job():
+        other = asyncio.create_task(wait("go"), name="loser")
+        await astep("winner", cancel_in_delivery, other)
+        return await wait("go")
+
+    handle = job.enqueue()
+    handle.signal("go", 7)
+    assert handle.result() == (7 if wait is await_for else ["go", 7])
 
 
 @pytest.mark.parametrize("where", ["task", "body"])

@@ -92,7 +92,8 @@ class AsyncStepCall(StepCall):
     async def _interrupt(self) -> BaseException:
         """Store that the step raises the job's cancellation, and return that at its turn."""
         await self._astore_error(self._interruption())
-        return await self._scheduler.call(self._cancellation)
+        await self._scheduler.call(self._waits.journal.save_caught_errors)
+        return self._waits.cancelled()
 
     async def _aoutcome(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
         scheduler, waits = self._scheduler, self._waits

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 from weakref import WeakSet
 
 from msgspec.structs import replace
@@ -205,6 +205,11 @@ class TaskScheduler:
         waits, journal = self._waits, self._waits.journal
         request, key = waits.reserve(request), (request.name, 0)
         journal.turns.reach_wait(request.name)
+
+        def read() -> tuple[WaitRecord | None, T | None]:
+            wait = waits.resolve(request, children, differs)
+            return wait, None if wait is None else outcome(wait)
+
         try:
             if not journal.has_ended(request.name):
                 children = await self._park_wait(request, children, differs)
@@ -214,6 +219,7 @@ class TaskScheduler:
                 self._awaited[key] = self.loop.create_future()
                 journal.turns.offer(key)
                 await self._block(self._awaited[key])
+            wait, value = await self.call(read)
         except CancelledError:
             if waits.ending is None:
                 journal.turns.withdraw(key, is_wait=True)
@@ -222,7 +228,8 @@ class TaskScheduler:
             raise
         finally:
             self._awaited.pop(key, None)
-        return await self.call(lambda: outcome(waits.resolve(request, children, differs)))
+        waits.receive(wait)  # not in the thread, which continues if the task is cancelled
+        return cast("T", value)
 
     async def _park_wait(
         self,

@@ -208,7 +208,7 @@ class Waits:
 
         `differs` returns whether a stored digest belongs to other calls.
         """
-        return self.resolve(self.reserve(request), children, differs)
+        return self.receive(self.resolve(self.reserve(request), children, differs))
 
     def reserve(self, request: WaitRequest) -> WaitRequest:
         """Record that the job has reached a wait, and return the request with its position."""
@@ -242,12 +242,15 @@ class Waits:
         request: WaitRequest,
         children: Callable[[], Children],
         differs: Callable[[str], bool],
-    ) -> WaitRecord:
-        """The part of `enter` that follows `reserve`."""
+    ) -> WaitRecord | None:
+        """The part of `enter` that can block. It returns None if the wait was interrupted."""
         with self._entering:  # each of several concurrent waits must see what the others did
             self.check_active()
             journal, name = self.journal, request.name
-            wait = self._stored_wait(request)
+            wait = None if name in journal.interrupted else self._stored_wait(request)
+            if name in journal.interrupted or (wait is not None and wait.state == "interrupted"):
+                self.pass_wait(name)
+                return None
             error = mismatch(request, wait, differs) if wait else self.changing_name(request)
             if error is not None:
                 self.refuse(error)
@@ -257,9 +260,15 @@ class Waits:
             needs_replay = is_new and len(journal.unsaved) > 1
             if wait is None or wait.state not in {"done", "timeout"} or needs_replay:
                 self.end_run(Opening(request, children()))
-            self._signals.update(filter(None, [wait.signal]))
             self.pass_wait(name)
             return wait
+
+    def receive(self, wait: WaitRecord | None) -> WaitRecord:
+        """Record that the job receives the result of `resolve`, or raise its cancellation."""
+        if wait is None:
+            raise self.cancelled()
+        self._signals.update(filter(None, [wait.signal]))
+        return wait
 
     def pass_wait(self, name: str) -> None:
         """Make what the job has seen so far final, because it continues after a wait."""
@@ -271,7 +280,7 @@ class Waits:
             journal.sections.append(name)
 
     def _stored_wait(self, request: WaitRequest) -> WaitRecord | None:
-        """Return a wait from the journal or the host, or raise the job's cancellation."""
+        """Return a wait from the journal or the host."""
         journal, name = self.journal, request.name
         if name in journal.sleeps:
             return WaitRecord(0, name, "sleep", "done", 0, None, None, 0, 0, 0)
@@ -279,12 +288,7 @@ class Waits:
         # The journal omits a large value.
         if wait is not None and (wait.signal is None or wait.value is not None):
             return wait
-        if name not in journal.interrupted:
-            wait = write_fenced(self.delivery, self.delivery.backend.admin.job_enter_wait, request)
-            if wait is None or wait.state != "interrupted":
-                return wait
-        self.pass_wait(name)
-        raise self.cancelled()
+        return write_fenced(self.delivery, self.delivery.backend.admin.job_enter_wait, request)
 
     def changing_name(self, request: WaitRequest) -> UsageError | None:
         """Return an error if a new wait is a gather that earlier runs gave other names."""
@@ -293,15 +297,19 @@ class Waits:
         return changing_name(request, self.journal.waits.values(), self.used)
 
     def cancelled(self) -> JobCancelled:
-        """Return the error that a wait raises after `cancel(cleanup=True)`."""
+        """Return the error of `cancel(cleanup=True)`, and record that the job has received it.
+
+        The caller must raise it without an `await` in between, at which its task can be cancelled.
+        """
         if self.cancellation is None:
             id_ = self.job_id
             self.journal.note_cancellation()
-            self.cancellation = JobCancelled(
+            error = JobCancelled(
                 f"job {id_} was cancelled with cleanup",
                 hint="undo the job's work in steps, then raise this error again",
                 id=id_,
             )
+            self.cancellation = self.cancellation or error  # another thread may have been faster
         return self.cancellation
 
     def failure(self, wait: WaitRecord, error: E) -> E:
