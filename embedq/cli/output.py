@@ -19,7 +19,7 @@ from embedq.cli.passwords import mask_passwords
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError
 from embedq.platform.shell import is_closed_pipe, is_terminal
-from embedq.support.log_routing import TextHandler
+from embedq.support.log_routing import TextHandler, is_printed
 from embedq.support.printable import escape_controls, log_text
 
 _BAR_WIDTH: Final = 30
@@ -229,6 +229,8 @@ class _WarningHandler(TextHandler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Print a record, with a traceback only if it is that of a failed attempt."""
+        if not self._as_json and is_printed(record):
+            return
         text = record.getMessage()
         if record.name == "embedq.attempts" and record.exc_text:
             text += f"\n{record.exc_text}"
@@ -249,9 +251,10 @@ def show_warnings(*, as_json: bool) -> None:
 
 
 def restore_logging(*, always: bool = False) -> None:
-    """Undo `show_warnings` if the imported application has configured logging.
+    """Pass embedq's records to the application's handlers, including those that it adds later.
 
-    With `always`, undo it in any case, because the caller prints events itself.
+    The handler of `show_warnings` is removed if the application has configured logging, and with
+    `always`, because the caller then prints events itself.
     """
     logger = logging.getLogger("embedq")
     own_handlers = [handler for handler in logger.handlers if isinstance(handler, _WarningHandler)]
@@ -260,4 +263,4 @@ def restore_logging(*, always: bool = False) -> None:
     if logging.getLogger().handlers or len(logger.handlers) > len(own_handlers):
         for handler in own_handlers:
             logger.removeHandler(handler)
-        logger.propagate = True
+    logger.propagate = True

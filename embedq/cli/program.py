@@ -26,6 +26,7 @@ from embedq.cli.output import (
 )
 from embedq.errors import EmbedqError
 from embedq.platform.shell import syntax_problem
+from embedq.support.command_output import keep_loggers_enabled
 
 _WIDTH: Final = 100
 
@@ -102,7 +103,8 @@ class Program(LazyGroup):
             )
 
         as_json = wants_json(arguments)
-        code = _run_command(run, as_json=as_json)
+        with keep_loggers_enabled():
+            code = _run_command(run, as_json=as_json)
         if code in {Exit.NOT_FOUND, Exit.USAGE} and not as_json:
             _report_shell_syntax(arguments)
         sys.exit(code)

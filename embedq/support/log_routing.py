@@ -8,6 +8,7 @@ handler that does not receive `embedq.attempts` also needs the events.
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable
 
 from embedq.support.log_records import has_application_filters
@@ -42,6 +43,19 @@ def prints_attempts(handler: logging.Handler) -> bool:
         and attempts.isEnabledFor(logging.WARNING)
         and not has_application_filters(attempts)
         and handler in _handlers_of(attempts)
+    )
+
+
+def is_printed(record: logging.LogRecord) -> bool:
+    """Return whether a stream handler writes the record to standard output or standard error."""
+    console = (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
+    return any(
+        isinstance(handler, logging.StreamHandler)
+        and handler.stream is not None
+        and handler.stream in console
+        and record.levelno >= handler.level
+        and handler.filter(record)
+        for handler in _handlers_of(logging.getLogger(record.name))
     )
 
 

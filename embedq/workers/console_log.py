@@ -11,8 +11,9 @@ from datetime import datetime
 from typing import ClassVar, Final, Literal, NamedTuple
 
 from embedq.platform.shell import is_closed_pipe
+from embedq.support.command_output import keep_root_handler
 from embedq.support.log_records import LOGGERS, redact_before_escaping, traceback_text
-from embedq.support.log_routing import TextHandler
+from embedq.support.log_routing import TextHandler, is_printed
 from embedq.support.printable import escape_controls, log_text
 
 LEVELS: Final = ("debug", "info", "warning", "error", "critical")
@@ -61,7 +62,7 @@ class ConsoleHandler(TextHandler):
             root.setLevel(min(root.level, handler.level))
         for previous in [each for each in root.handlers if isinstance(each, cls)]:
             root.removeHandler(previous)
-        root.addHandler(handler)
+        keep_root_handler(handler)
         redact_before_escaping(hide)
         cls.installed = options
 
@@ -70,7 +71,7 @@ class ConsoleHandler(TextHandler):
         options = self._options
         if getattr(record, "event", "") in options.ignored:
             return
-        if not options.as_json and _is_printed(record):
+        if not options.as_json and is_printed(record):
             return
         try:
             text, _, detail = self._text(record).partition("\n")
@@ -112,21 +113,3 @@ def _json_line(record: logging.LogRecord, level: str, text: str, detail: str) ->
     at = _time(record).isoformat(timespec="milliseconds")
     data = {"event": level, "at": at, "logger": record.name, "text": text}
     return json.dumps(data | ({"detail": detail} if detail else {}))
-
-
-def _is_printed(record: logging.LogRecord) -> bool:
-    """Return whether another handler writes the record to standard output or standard error."""
-    console = (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
-    logger: logging.Logger | None = logging.getLogger(record.name)
-    while logger is not None:
-        for handler in logger.handlers:
-            if (
-                isinstance(handler, logging.StreamHandler)
-                and handler.stream is not None
-                and handler.stream in console
-                and record.levelno >= handler.level
-                and handler.filter(record)
-            ):
-                return True
-        logger = logger.parent
-    return False

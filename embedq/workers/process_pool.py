@@ -32,6 +32,7 @@ from embedq.platform.processes import valid_working_directory
 from embedq.platform.signals import block_interrupts_in_workers
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.platform.watchdog import Watchdog
+from embedq.support.command_output import are_loggers_kept_enabled
 from embedq.support.database_url import is_postgres_url, with_password
 from embedq.support.fork import on_fork
 from embedq.support.locks import new_lock
@@ -290,6 +291,7 @@ class ProcessPool:
             test_databases=django_databases.of_current_test(),
             logs_info=logs_info(),
             console=ConsoleHandler.installed,
+            keeps_loggers_enabled=are_loggers_kept_enabled(),
             group=self.runner.known_group,
         )
 

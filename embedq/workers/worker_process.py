@@ -22,7 +22,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, MutableSequence, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
@@ -39,6 +39,7 @@ from embedq.platform.pipes import PipeEnd, descriptor_of
 from embedq.platform.process_tree import SubprocessCleanup, descendants
 from embedq.platform.processes import resident_bytes
 from embedq.platform.signals import CANCEL, KILL, leave_interrupts_to_parent, send_signal
+from embedq.support.command_output import flush_printed_lines, keep_loggers_enabled
 from embedq.support.database_url import hide_password
 from embedq.workers import django_databases
 from embedq.workers.claims import Claimer
@@ -100,6 +101,7 @@ class WorkerConfig(NamedTuple):
     complete_url: str | None = None  # set if `path` is a PostgreSQL URL; has the password
     logs_info: bool = False
     console: ConsoleOptions | None = None
+    keeps_loggers_enabled: bool = False  # the application runs under a command of embedq
     factory: Origin | None = None
     hooks: tuple[HookReference, ...] = ()
     main: MainModule | None = None
@@ -132,7 +134,9 @@ def main(config: WorkerConfig, channels: WorkerChannels) -> None:
     leave_interrupts_to_parent(WorkerStatus(as_doubles(channels.cells)).has_timed_out)
     faulthandler.enable(descriptor_of(channels.crash_log), all_threads=False)  # as in CrashLog
     CURRENT_WORKER.has_channels.set()
-    Worker(config, channels).run()
+    loggers = keep_loggers_enabled() if config.keeps_loggers_enabled else nullcontext()
+    with loggers, flush_printed_lines():
+        Worker(config, channels).run()
 
 
 class Worker:

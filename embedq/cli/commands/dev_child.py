@@ -24,6 +24,7 @@ from embedq.net.shared_sockets import borrow_sockets
 from embedq.platform.pipes import has_input, inherited_descriptor
 from embedq.platform.signals import leave_interrupts_to_parent, signal_main_thread
 from embedq.platform.sockets import inherited_socket
+from embedq.support.command_output import flush_printed_lines, keep_loggers_enabled
 from embedq.support.database_url import with_password
 from embedq.support.locks import new_lock
 from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
@@ -79,6 +80,8 @@ def main() -> None:
     with (
         os.fdopen(inherited_descriptor(int(commands)), "rb", buffering=0) as reads,
         os.fdopen(inherited_descriptor(int(messages)), "w") as writes,
+        keep_loggers_enabled(),
+        flush_printed_lines(),
     ):
         borrow_sockets(inherited_socket(int(sockets), reads.fileno()))
         parent, pid = Parent(reads, writes), os.getpid()

@@ -20,6 +20,7 @@ from embedq.cli.options import (
 )
 from embedq.cli.output import restore_logging
 from embedq.errors import QueueNotFound
+from embedq.support.command_output import flush_printed_lines
 from embedq.support.database_url import is_postgres_url
 from embedq.support.printable import escape_controls
 from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
@@ -141,7 +142,8 @@ def _run(
         ConsoleHandler.install(options, broker.consumers.redact_line)
     broker.add_service(OnStart(lambda: _print_consumers(broker, as_json=common.json)))
     restore_sigterm()
-    report = broker.run(grace_s, burst=burst)
+    with flush_printed_lines():
+        report = broker.run(grace_s, burst=burst)
     if common.json:
         output.print_json_line({"event": "ended", **json_report(report)})
     else:

@@ -9,6 +9,7 @@ from embedq.app.broker import Broker
 from embedq.app.settings import parse_grace
 from embedq.contrib.django.conf import get_broker
 from embedq.errors import EmbedqError, InvalidOption
+from embedq.support.command_output import flush_printed_lines, keep_loggers_enabled
 from embedq.workers.console_log import LEVEL_HELP, LEVELS, ConsoleHandler, ConsoleOptions
 
 
@@ -26,6 +27,8 @@ class Command(BaseCommand):  # type: ignore[misc]
         add("--grace", metavar="DURATION", help="How long handlers may take at shutdown.")
         add("--log-level", metavar="LEVEL", type=str.lower, choices=LEVELS, help=LEVEL_HELP)
 
+    @keep_loggers_enabled()
+    @flush_printed_lines()
     def handle(self, *_args: str, **options: Any) -> None:  # noqa: ANN401
         """Run the broker."""
         broker = get_broker()
