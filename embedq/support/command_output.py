@@ -35,7 +35,7 @@ class _EnabledLogger(logging.Logger):
 
 
 @cache
-def _enabled_class(base: type[logging.Logger]) -> type[logging.Logger]:
+def _enabled_class(base: type) -> type[logging.Logger]:
     """Return a subclass that retains the behavior of a class from `logging.setLoggerClass`."""
     return type(base.__name__, (_EnabledLogger, base), {})
 
@@ -44,7 +44,9 @@ def _enabled_class(base: type[logging.Logger]) -> type[logging.Logger]:
 def keep_loggers_enabled() -> Iterator[None]:
     """Keep embedq's loggers enabled in the block. Their levels, filters and handlers apply."""
     loggers = [logging.getLogger(name) for name in LOGGERS]
-    classes = {each: type(each) for each in loggers if not isinstance(each, _EnabledLogger)}
+    classes: dict[logging.Logger, type] = {
+        each: type(each) for each in loggers if not isinstance(each, _EnabledLogger)
+    }
     for logger, base in classes.items():
         vars(logger).update(requested_disabled=logger.disabled, disabled=False)
         logger.__class__ = _enabled_class(base)
