@@ -34,12 +34,25 @@ def _spec(level: int, fields: str, text: str, note: str) -> EventSpec:
     return EventSpec(level, tuple(fields.split()), text, note)
 
 
+#: The singular of the phrases that contain a number, by the field of that number.
+_SINGULARS: Final = (
+    ("count", "{count} deliveries", "1 delivery"),
+    ("started", "{started} deliveries count", "1 delivery counts"),
+    ("started", "{started} deliveries", "1 delivery"),
+    ("released", "{released} were", "1 was"),
+    ("running", "{running} handlers have", "1 handler has"),
+)
+
+
 def log_template(name: str, fields: Mapping[str, object]) -> str:
     """Return the log template of an event, without the parts that its fields leave unknown."""
     text = CATALOGUE[name].text
     if name == "worker_died" and str(fields["cause"]).startswith("WorkerDied:"):
         # Without an exit status, the process may also have ended normally.
         text = text.replace("died: {cause}", "exited or was killed without closing its broker")
+    for field, plural, singular in _SINGULARS:
+        if fields.get(field) == 1:
+            text = text.replace(plural, singular)
     if not fields.get("pid"):
         text = text.replace(" (process {pid})", "")
     if not fields.get("address"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -32,7 +32,10 @@ if TYPE_CHECKING:
     from embedq.ipc.client.engine import RemoteEngine
     from embedq.net.listener import ListenerStats
     from embedq.workers.manager import ConsumerManager
+    from embedq.workers.process_pool import ProcessPool
     from embedq.workers.spec import ConsumerSpec
+    from embedq.workers.task_pool import TaskPool
+    from embedq.workers.thread_pool import ThreadPool
 
 #: Shutdown waits this long for the final report. If it is lost, the previous report expires.
 _STOP_TIMEOUT_S = 0.1
@@ -72,31 +75,17 @@ class ProcessReporter(ServiceFactory):
 
     def _describe(self) -> ProcessInfo:
         # A redefined consumer replaces the earlier pool, which stays in the manager's list.
-        pools = {
-            (pool.spec.queue, pool.spec.group, pool.spec.name, pool.spec.ordinal): pool
-            for pool in list(self._manager.pools)
-        }
+        pools: dict[object, list[ThreadPool | TaskPool | ProcessPool]] = {}
+        for pool in list(self._manager.pools):
+            spec = pool.spec
+            pools.setdefault((spec.queue, spec.group, spec.name, spec.ordinal), []).append(pool)
         return ProcessInfo(
             pid=os.getpid(),
             hostname=host_name(),
             program=_program(),
             version=__version__,
             started_ms=self._started_ms,
-            consumers=tuple(
-                ConsumerInfo(
-                    name=pool.spec.name,
-                    queue=pool.spec.queue,
-                    group=pool.spec.group,
-                    pool=_pool_kind(pool.spec),
-                    concurrency=pool.spec.concurrency,
-                    running=pool.running,
-                    stuck=pool.stuck,
-                    pids=tuple(getattr(pool, "pids", ())),
-                    jobs=pool.spec.jobs,
-                    calls=() if pool.spec.jobs is None else (*pool.running_calls()[:LISTED_MAX],),
-                )
-                for pool in pools.values()
-            ),
+            consumers=tuple(map(_consumer_info, pools.values())),
             listeners=tuple(
                 ListenerInfo(
                     url=stats.url,
@@ -121,6 +110,28 @@ class _Registration:
 
     def stop(self) -> None:
         self.registry.describe_host = None
+
+
+def _consumer_info(pools: Sequence[ThreadPool | TaskPool | ProcessPool]) -> ConsumerInfo:
+    """Describe the last pool of a consumer, and the stuck calls of all its pools."""
+    pool = pools[-1]
+    stuck = [call for each in pools for call in each.stuck_calls()]
+    errors: list[str] = getattr(pool, "start_errors", list)()
+    return ConsumerInfo(
+        name=pool.spec.name,
+        queue=pool.spec.queue,
+        group=pool.spec.group,
+        pool=_pool_kind(pool.spec),
+        concurrency=pool.spec.concurrency,
+        running=pool.running,
+        stuck=len(stuck),
+        pids=tuple(getattr(pool, "pids", ())),
+        jobs=pool.spec.jobs,
+        calls=() if pool.spec.jobs is None else (*pool.running_calls()[:LISTED_MAX],),
+        stuck_calls=tuple(stuck[:LISTED_MAX]),
+        failed_workers=len(errors),
+        start_error=errors[0] if errors else "",
+    )
 
 
 def _pool_kind(spec: ConsumerSpec) -> str:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from embedq.broker.features import Feature
-from embedq.broker.monitoring.running import ProcessActivity
+from embedq.broker.monitoring.running import ProcessActivity, RunningRecord
 from embedq.jobs.status import to_datetime
 from embedq.support.serializable import Serializable
 
@@ -42,6 +42,24 @@ class RunningJob(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     cancelled: bool = False
 
 
+class StartFailure(Serializable, msgspec.Struct, frozen=True, kw_only=True):
+    """A process pool whose worker processes cannot start.
+
+    Attributes:
+        consumer: The name of the job or consumer.
+        queue: The queue name.
+        failed: The number of worker processes whose latest start has failed.
+        concurrency: The number of worker processes that the pool should have.
+        error: The error of one of the failed starts.
+    """
+
+    consumer: str
+    queue: str
+    failed: int
+    concurrency: int
+    error: str
+
+
 class WorkerInfo(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     """A process that runs jobs or consumers, together with its process pools.
 
@@ -59,6 +77,12 @@ class WorkerInfo(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         running: The number of running jobs and messages. Prefetched ones are not running.
         jobs: Up to 100 of them as `RunningJob`, the longest-running first. None if the host runs
             embedq 0.3.0 or earlier.
+        stuck: The number of threads and tasks that were abandoned, for example after a timeout,
+            and have not returned. They do not count as running.
+        stuck_jobs: Up to 100 of them as `RunningJob`, the longest-running first.
+        start_failures: The `consumer`, `queue`, `failed`, `concurrency` and `error` of each
+            process pool whose worker processes cannot start. This and `stuck_jobs` are empty if
+            the process or the host runs embedq 0.4.0 or earlier.
     """
 
     pid: int
@@ -70,6 +94,9 @@ class WorkerInfo(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     concurrency: int
     running: int
     jobs: list[RunningJob] | None
+    stuck: int = 0
+    stuck_jobs: list[RunningJob] = []
+    start_failures: list[StartFailure] = []
 
 
 def activity_of(host: Backend) -> list[ProcessActivity]:
@@ -90,8 +117,9 @@ def list_workers(host: Backend) -> list[WorkerInfo]:
 
 def _worker(activity: ProcessActivity, host: Backend) -> WorkerInfo:
     process, now = activity.process, host.now_ms()
-    jobs = [
-        RunningJob(
+
+    def job(each: RunningRecord) -> RunningJob:
+        return RunningJob(
             id=host.ids.encode(each.seq),
             name=each.job,
             queue=each.queue,
@@ -102,8 +130,7 @@ def _worker(activity: ProcessActivity, host: Backend) -> WorkerInfo:
             running_s=max(0, now - each.started) / 1000,
             cancelled=each.cancelled,
         )
-        for each in activity.listed or ()
-    ]
+
     return WorkerInfo(
         pid=process.pid,
         hostname=process.hostname,
@@ -113,5 +140,18 @@ def _worker(activity: ProcessActivity, host: Backend) -> WorkerInfo:
         queues=sorted({each.queue for each in process.consumers}),
         concurrency=sum(each.concurrency for each in process.consumers),
         running=activity.running,
-        jobs=None if activity.listed is None else jobs,
+        jobs=None if activity.listed is None else list(map(job, activity.listed)),
+        stuck=sum(each.stuck for each in process.consumers),
+        stuck_jobs=list(map(job, activity.stuck)),
+        start_failures=[
+            StartFailure(
+                consumer=each.name,
+                queue=each.queue,
+                failed=each.failed_workers,
+                concurrency=each.concurrency,
+                error=each.start_error,
+            )
+            for each in process.consumers
+            if each.failed_workers
+        ],
     )

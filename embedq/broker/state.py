@@ -427,6 +427,7 @@ class GroupState(AttemptLimits):
     """A consumer group in the host's memory. `settled` counts stored messages it has settled."""
 
     __slots__ = (
+        "_failures",
         "_store",
         "_suspended",
         "acked",
@@ -476,6 +477,7 @@ class GroupState(AttemptLimits):
         self.last_put_commit = 0
         self.delivered = 0  # since the host opened
         self.acked = 0
+        self._failures = (0, row.failures)  # a value of `acked`, and the failures since then
         self.expired_claims = 0  # a hint for `settle_undeliverable`; needs no lock
         #: After a seek, a key may have unsettled messages before the one that is leased.
         self.rescan_keys = False
@@ -487,6 +489,16 @@ class GroupState(AttemptLimits):
             head_max=head_max,
             find_key=lambda key, after: store.next_of_key(row.id, key, after),
         )
+
+    @property
+    def consecutive_failures(self) -> int:
+        """The number of failed attempts since the last acknowledgement."""
+        acked, count = self._failures
+        return count if acked == self.acked else 0
+
+    def count_failure(self) -> None:
+        """Count a failed attempt. Requires the writer lock."""
+        self._failures = (self.acked, self.consecutive_failures + 1)
 
     @property
     def waiting(self) -> int:

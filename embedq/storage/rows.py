@@ -172,6 +172,7 @@ class GroupRow:
     """A consumer group. It has settled all messages up to seq `floor`.
 
     `hold_ms` is set only for offset groups; see `embedq.storage.ops.MarkOffsetGroup`.
+    `failures` is the number of failed attempts since the last acknowledgement, as last saved.
     """
 
     id: int
@@ -180,6 +181,7 @@ class GroupRow:
     floor: int
     settled: int
     hold_ms: int | None = None
+    failures: int = 0
 
 
 @dataclass(slots=True)

@@ -236,7 +236,13 @@ QUEUE_NAMES = "SELECT id,name,retained FROM queue"
 #: Prefix of the meta key that marks an offset group. The group id follows.
 HELD = "held:"
 _HOLD = f"(SELECT CAST(value AS BIGINT) FROM meta WHERE key='{HELD}'||consumer_group.id)"
-GROUPS = f"SELECT id,queue,name,floor,settled,{_HOLD} FROM consumer_group ORDER BY id"
+#: Prefix of the meta key that counts a group's failed attempts since its last acknowledgement.
+FAILURES = "failures:"
+_FAILURES = f"(SELECT CAST(value AS BIGINT) FROM meta WHERE key='{FAILURES}'||consumer_group.id)"
+GROUPS = (
+    f"SELECT id,queue,name,floor,settled,{_HOLD},coalesce({_FAILURES},0) "
+    "FROM consumer_group ORDER BY id"
+)
 SESSION_FIND = "SELECT id,requests FROM session WHERE token=?"
 SESSIONS_CLOSED = "SELECT id FROM session WHERE token IS NULL AND epoch<?"
 SESSIONS_NAMED = "SELECT DISTINCT session FROM delivery WHERE session IS NOT NULL"

@@ -202,7 +202,9 @@ class Monitor:
         if queue.max_length is not None and queue.length >= queue.max_length:
             text = f"The queue has reached its max_length of {queue.max_length:,}."
             alerts.append(Alert("danger", "Full", text))
-        if rate(history, "failed") > rate(history, "acked"):
+        if failing := [group for group in queue.groups if group.failing]:
+            alerts.append(Alert("danger", "Failing", _failure_text(queue, failing)))
+        elif rate(history, "failed") > rate(history, "acked"):
             alerts.append(Alert("danger", "Failing", "Most recent attempts have failed."))
         if queue.paused:
             text = "Messages are accepted, but not delivered until the queue is resumed."
@@ -223,6 +225,14 @@ def rate(history: Sequence[Sample], counter: str) -> float:
         if seconds >= _RATE_WINDOW_S:
             break
     return count / seconds if seconds else 0.0
+
+
+def _failure_text(queue: QueueStats, failing: Sequence[GroupStats]) -> str:
+    group = max(failing, key=lambda each: each.consecutive_failures)
+    count = group.consecutive_failures
+    attempts = "attempt" if count == 1 else f"{count:,} attempts"
+    where = f" in group {group.name}" if len(queue.groups) > 1 else ""
+    return f"The last {attempts}{where} failed."
 
 
 def _is_growing(history: Sequence[Sample]) -> bool:

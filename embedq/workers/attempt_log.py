@@ -103,6 +103,8 @@ class AttemptLog:
         )
         attempt = _Attempt(self._backend, self._spec, lease, seconds)
         verb = word if word == "succeeded" else f"was {word}"
+        if word == "cancelled":  # The worker knows only that the lease has ended.
+            verb = "was cancelled or lost its lease, and ended"
         text = f"job {attempt.name} {verb} after {_duration(seconds)} ({attempt.id})"
         fields = attempt.fields | {"outcome": word}
         self._write(LogEntry(_jobs.name, logging.INFO, text, "", fields), None)

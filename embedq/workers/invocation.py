@@ -24,6 +24,7 @@ class Invocation:
     __slots__ = (
         "_once",
         "batch",
+        "began",
         "cancel_grace_s",
         "cancel_reason",
         "deadline",
@@ -32,15 +33,20 @@ class Invocation:
         "leases",
         "on_cancel",
         "route",
+        "size",
         "task",
         "undecoded",
     )
 
     def __init__(self, leases: Sequence[Lease], route: Route) -> None:
         self.leases = leases
+        #: The number of messages, including those that a batch removes from `leases`.
+        self.size = len(leases)
         self.route = route
         #: The asyncio task of a handler that another thread or a signal handler can cancel.
         self.task: object = None
+        #: The `perf_counter` value at the start of the call. Only a task pool sets it.
+        self.began: float | None = None
         #: The monotonic time at which the handler times out.
         self.deadline: float | None = None
         self.cancel_reason: CancelReason | None = None

@@ -11,6 +11,7 @@ import atexit
 import math
 import multiprocessing
 import multiprocessing.util  # Imported first so that its atexit hook runs after ours.
+import os
 import secrets
 import threading
 import weakref
@@ -23,12 +24,14 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
+from embedq.broker.monitoring.processes import StuckCall
+from embedq.broker.redaction import safe_redactor
 from embedq.errors import EmbedqError
 from embedq.ipc.protocol import BusyWorkers, WorkerExit
 from embedq.ipc.runtime_dir import find_host
 from embedq.platform.interpreter import python_executable
 from embedq.platform.pipes import wait_for_any
-from embedq.platform.processes import valid_working_directory
+from embedq.platform.processes import host_name, valid_working_directory
 from embedq.platform.signals import block_interrupts_in_workers
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.platform.watchdog import Watchdog
@@ -65,6 +68,7 @@ _STABLE_UPTIME_S: Final = 10.0
 MIN_GRACE_S: Final = 30.0
 #: Seconds per shutdown stage when the program exits without stopping its broker.
 _EXIT_S: Final = 0.5
+_START_ERROR_CHARS: Final = 500
 #: Shutdown stages, in order.
 _RUN, _STOP, _INTERRUPT, _KILL = range(4)
 
@@ -102,6 +106,8 @@ class _Slot:
     #: Consecutive early exits, which determine the restart backoff.
     failures: int = 0
     start_at: float = 0.0
+    #: Why its latest worker could not start. It remains until a worker is ready.
+    start_error: str = ""
 
 
 class ProcessPool:
@@ -160,6 +166,14 @@ class ProcessPool:
     def running_calls(self) -> list[tuple[int, int]]:
         """Return the first seq and the pid of each running handler call."""
         return [(seq, worker.pid) for worker in list(self._workers) if (seq := worker.status.seq)]
+
+    def stuck_calls(self) -> list[StuckCall]:
+        """Return no calls, because a worker that ignores its timeout is killed."""
+        return []
+
+    def start_errors(self) -> list[str]:
+        """Return the redacted error of each worker process whose latest start has failed."""
+        return [error for slot in self._slots if (error := slot.start_error)]
 
     @property
     def finished(self) -> int:
@@ -273,12 +287,14 @@ class ProcessPool:
         path = self._application.path
         is_url = is_postgres_url(path)
         reference = reference_to(spec.function, spec.queue, spec.group, spec.name)
+        name = f"{WORKER_NAME_PREFIX}{spec.name}-{number}"
         return WorkerConfig(
             path=path if key_file or is_url else str(Path(path).absolute()),
             complete_url=with_password(path) if is_url else None,
             key_file=key_file,
             reference=reference._replace(ordinal=spec.ordinal),
-            name=f"{WORKER_NAME_PREFIX}{spec.name}-{number}",
+            name=name,
+            session_name=f"{name}-{os.getpid()}@{host_name()}",
             session=secrets.token_bytes(16),
             parent_session=self._application.token,
             max_messages=spec.max_messages,
@@ -341,11 +357,11 @@ class ProcessPool:
             worker.recycle_reason = notification.text
         elif notification.kind == "refused":
             worker.startup_error = notification.text
-            self._report_failed_start(
-                slot, notification.text, final=bool(notification.fields["final"])
-            )
+            final, summary = notification.fields["final"], notification.fields.get("summary", "")
+            self._report_failed_start(slot, notification.text, str(summary), final=bool(final))
         elif notification.kind == "ready":
             worker.on_ready()
+            slot.start_error = ""
             if worker is slot.worker and slot.predecessor is not None:
                 slot.predecessor.stop()
                 slot.predecessor = None
@@ -391,9 +407,11 @@ class ProcessPool:
         was_healthy = worker.was_ready and (code == 0 or is_stable or worker.status.finished > 0)
         self._vacate(worker, slot, failed=not was_healthy)
         self._application.report_worker_exit(worker_exit)
-        if code > 0 and not (worker.was_ready or worker.startup_error):
+        was_stopped = code <= 0 and self._requested_stage != _RUN
+        if not (worker.was_ready or worker.startup_error or was_stopped):
             final = code == EXIT_UNGUARDED
-            text = f"exit code {code} before it was ready; check its standard error"
+            cause = f"exit code {code}" if code >= 0 else f"killed by signal {-code}"
+            text = f"{cause} before it was ready; check its standard error"
             self._report_failed_start(slot, UNGUARDED_TEXT if final else text, final=final)
 
     def _vacate(self, worker: WorkerHandle, slot: _Slot, *, failed: bool) -> None:
@@ -410,8 +428,13 @@ class ProcessPool:
         slot.failures = slot.failures + 1 if failed else 0
         slot.start_at = self._monotonic() + min(longest, delay)
 
-    def _report_failed_start(self, slot: _Slot, error: str, *, final: bool) -> None:
+    def _report_failed_start(
+        self, slot: _Slot, error: str, summary: str = "", *, final: bool
+    ) -> None:
         """Report why a worker cannot start. After a `final` error, no other worker is started."""
+        # Redact first: a truncated secret might not match its pattern.
+        summary = safe_redactor(self.runner.backend.redact)(summary or error)
+        slot.start_error = " ".join(summary.split())[:_START_ERROR_CHARS]
         if not (final and self._spawning_disabled):
             self._spawning_disabled |= final
             self._emit("worker_refused", number=slot.number, error=error)

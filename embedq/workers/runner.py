@@ -17,6 +17,7 @@ from embedq.broker.backend import Backend, GroupHandle
 from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import ACK, RELEASED, AckWithResult, Disposition, Nack, Rejected
 from embedq.broker.monitoring.consumer_metrics import ConsumerMetrics
+from embedq.broker.monitoring.processes import StuckCall
 from embedq.broker.redaction import redact_error, safe_redactor
 from embedq.broker.state import Lease
 from embedq.errors import (
@@ -373,6 +374,12 @@ class Runner:
     def report_stuck(self, invocation: Invocation, thread: str) -> None:
         """Emit `stuck_slot`."""
         self._emit_for_message(invocation, "stuck_slot", thread=thread)
+
+    def stuck_call(self, invocation: Invocation, seconds: float) -> StuckCall:
+        """Describe a call that is abandoned after running for `seconds`."""
+        lease = invocation.leases[0] if invocation.leases else invocation.undecoded[0][0]
+        started = self.backend.now_ms() - round(seconds * 1000)
+        return StuckCall(lease.seq, invocation.route.job or None, lease.attempt, started)
 
     def emit(self, event: str, **fields: object) -> None:
         """Emit an event with this consumer's queue, group and name."""

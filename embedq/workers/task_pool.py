@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from embedq.broker.backend import Backend
 from embedq.broker.dispositions import RELEASED, UNSTARTED, Ack
+from embedq.broker.monitoring.processes import StuckCall
 from embedq.broker.state import Lease
 from embedq.platform.sockets import new_background_loop
 from embedq.workers.claims import Backoff
@@ -58,7 +59,7 @@ class TaskPool:
         self.ended = False
         self.finished = 0
         self.released = 0
-        self.stuck = 0
+        self._stuck: dict[Invocation, StuckCall] = {}
         self.cancel_grace_s = 0.0
         self._loop = loop
         self._tasks: dict[Invocation, asyncio.Task[None]] = {}
@@ -97,6 +98,19 @@ class TaskPool:
     def running_calls(self) -> list[tuple[int, int]]:
         """Return the first seq and the pid of each running handler call."""
         return [(each.leases[0].seq, os.getpid()) for each in list(self._tasks)]
+
+    @property
+    def stuck(self) -> int:
+        """The number of abandoned tasks that are still running."""
+        return len(self._stuck)
+
+    def stuck_calls(self) -> list[StuckCall]:
+        """Return the calls of those tasks."""
+        return list(self._stuck.copy().values())
+
+    def _add_stuck(self, invocation: Invocation) -> None:
+        seconds = 0.0 if invocation.began is None else perf_counter() - invocation.began
+        self._stuck[invocation] = self.runner.stuck_call(invocation, seconds)
 
     def is_current_handler(self) -> bool:
         """Whether the caller is one of this pool's handlers."""
@@ -296,14 +310,14 @@ class TaskPool:
             self._buffer.add([(invocation.leases[0], UNSTARTED)])
             self._close()
             return
-        began = perf_counter()
+        began = invocation.began = perf_counter()
         try:
             self._buffer.tracker.started(invocation.leases[0])
             settlements = await self._run(invocation)
         except BaseException as error:  # noqa: BLE001 - the slot and the loop must survive
             settlements = self.runner.internal_error(invocation.leases, error)
         if not invocation.take():
-            self.stuck -= 1  # An abandoned handler has finally returned.
+            self._stuck.pop(invocation, None)  # An abandoned handler has finally returned.
             return
         del self._tasks[invocation]
         self._complete(invocation, settlements, perf_counter() - began)
@@ -323,7 +337,7 @@ class TaskPool:
                 self._wake()
         released_count = count_released(settlements)
         self.released += released_count
-        self.finished += len(settlements) - released_count
+        self.finished += invocation.size - released_count
         self.notifier.notify_if_waiting()
 
     async def _run(self, invocation: Invocation) -> Settlements:
@@ -381,7 +395,7 @@ class TaskPool:
         if invocation not in self._tasks or not invocation.take():
             return
         del self._tasks[invocation]
-        self.stuck += 1
+        self._add_stuck(invocation)
         settlements = self.runner.abandoned(invocation, cancel_reason)
         self.runner.report_stuck(invocation, self._probe.thread.name)
         timeout = invocation.route.timeout if cancel_reason == "timeout" else None
@@ -440,8 +454,9 @@ class TaskPool:
         settlements: Settlements = []
         for invocation in list(self._tasks):
             if invocation.take():
+                if not self._loop.is_closed():
+                    self._add_stuck(invocation)
                 settlements += self.runner.abandoned(invocation, "drain")
-                self.stuck += not self._loop.is_closed()
         self.released += len(settlements)
         settlements += self._buffer.collect_after_flush()
         if settlements:

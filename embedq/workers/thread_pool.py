@@ -14,6 +14,7 @@ from typing import Final
 
 from embedq.broker.backend import Backend
 from embedq.broker.dispositions import RELEASED, UNSTARTED, Ack
+from embedq.broker.monitoring.processes import StuckCall
 from embedq.broker.state import Lease, Waiter
 from embedq.support.locks import new_lock
 from embedq.workers.claims import Claimer
@@ -71,7 +72,7 @@ class ThreadPool:
         self.notifier = notifier
         self.finished = 0
         self.released = 0
-        self.stuck = 0
+        self._stuck: dict[Slot, StuckCall] = {}
         harness = runner.spec.harness
         self.cancel_grace_s = 0.0 if harness is None else harness.cancel_grace_s
         self._get_loop = get_loop
@@ -127,6 +128,15 @@ class ThreadPool:
         return [(each.leases[0].seq, os.getpid()) for each in runs if each is not None]
 
     @property
+    def stuck(self) -> int:
+        """The number of abandoned threads that are still running."""
+        return len(self._stuck)
+
+    def stuck_calls(self) -> list[StuckCall]:
+        """Return the calls of those threads."""
+        return list(self._stuck.copy().values())
+
+    @property
     def ended(self) -> bool:
         """Whether all threads have exited, not counting stuck ones."""
         return not self._slots
@@ -153,7 +163,7 @@ class ThreadPool:
                 if is_closed():
                     settlements: Settlements = [(lease, RELEASED) for lease in leases]
                     slot.buffer.add(settlements)
-                    self._count(settlements)
+                    self._count(settlements, len(leases))
                 elif self._halted:  # Another thread may have set it during the claim.
                     slot.buffer.add([(lease, UNSTARTED) for lease in leases])  # type: ignore[unreachable]
                 elif leases and not self._handle(slot, leases):
@@ -205,7 +215,8 @@ class ThreadPool:
             settlements = self.runner.internal_error(leases, error)
         if not invocation.take():
             slot.invocation = None
-            self._stuck_thread_returned()
+            with self._lock:
+                self._stuck.pop(slot, None)
             return False
         seconds = perf_counter() - began
         if (  # The usual case.
@@ -224,13 +235,14 @@ class ThreadPool:
 
     def _record(self, invocation: Invocation, settlements: Settlements, seconds: float) -> None:
         self.runner.attempt_log.record(invocation, settlements, seconds)
-        self._count(settlements)
+        self._count(settlements, invocation.size)
 
-    def _count(self, settlements: Settlements) -> None:
+    def _count(self, settlements: Settlements, messages: int) -> None:
+        """Count `messages`, including those that their handler has settled or suspended."""
         released_count = count_released(settlements)
         with self._lock:
             self.released += released_count
-            self.finished += len(settlements) - released_count
+            self.finished += messages - released_count
 
     def _run_on_loop(self, invocation: Invocation) -> Settlements:
         """Run an async handler on the event loop, and wait for it here."""
@@ -282,11 +294,13 @@ class ThreadPool:
         settlements = self.runner.abandoned(
             invocation, cancel_reason
         )  # If this raises, the next check tries again.
+        call = self.runner.stuck_call(invocation, perf_counter() - slot.began)
         if not invocation.take():
             return False
         with self._lock:
             self._slots.remove(slot)
-            self.stuck += 1
+            if slot.invocation is not None:  # The handler may have returned since `take`.
+                self._stuck[slot] = call
             stuck = self.stuck
         self.runner.report_stuck(invocation, slot.thread.name)
         slot.claimer.flush(slot.buffer)  # First, so that prefetched messages keep their order.
@@ -311,10 +325,6 @@ class ThreadPool:
                 self.runner.emit("slot_replaced", stuck=stuck)
                 return
         self.runner.report_error(error)
-
-    def _stuck_thread_returned(self) -> None:
-        with self._lock:
-            self.stuck -= 1
 
     def halt(self) -> None:
         """See `ConsumerManager.halt`."""

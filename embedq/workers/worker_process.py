@@ -101,12 +101,13 @@ class WorkerConfig(NamedTuple):
     complete_url: str | None = None  # set if `path` is a PostgreSQL URL; has the password
     logs_info: bool = False
     console: ConsoleOptions | None = None
-    keeps_loggers_enabled: bool = False  # the application runs under a command of embedq
     factory: Origin | None = None
     hooks: tuple[HookReference, ...] = ()
     main: MainModule | None = None
     test_databases: django_databases.Databases | None = None
     group: KnownGroup | None = None  # as the application has declared it
+    session_name: str = ""  # `name` with the process and machine of the application
+    keeps_loggers_enabled: bool = False  # the application runs under a command of embedq
 
 
 class WorkerChannels(NamedTuple):
@@ -160,7 +161,10 @@ class Worker:
             self._start()
         except BaseException as error:  # noqa: BLE001 - reported to the application
             text, code = _describe_startup_error(error)
-            self._sender.send(Notification("refused", text, {"final": code == EXIT_UNGUARDED}))
+            has_traceback = code != EXIT_UNGUARDED and not isinstance(error, EmbedqError)
+            summary = "".join(traceback.format_exception_only(error)) if has_traceback else text
+            fields = {"final": code == EXIT_UNGUARDED, "summary": summary}
+            self._sender.send(Notification("refused", text, fields))
             sys.exit(code)
         else:
             self._serve()
@@ -201,7 +205,7 @@ class Worker:
         backend = WorkerBackend(
             config.path,
             keys=None if config.key_file is None else client_keys(config.key_file),
-            name=config.name,
+            name=config.session_name or config.name,
             session=config.session,
             supervisor=config.parent_session,
             host_timeout=None,
@@ -463,7 +467,7 @@ class SerialExecutor:
         settlements = self._call(invocation)
         acked = len(settlements) == 1 and isinstance(settlements[0][1], Ack)  # The usual case.
         released = 0 if acked else count_released(settlements)
-        self._status.call_ended(len(settlements) - released, released)
+        self._status.call_ended(len(leases) - released, released)
         seconds, log = self.backend.monotonic() - self._started_at, self.runner.attempt_log
         if not acked or invocation.cancel_reason is not None or log.wants_all():
             log.record(invocation, settlements, seconds)

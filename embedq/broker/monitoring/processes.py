@@ -17,12 +17,25 @@ REPORT_TTL_S: Final = 7.0
 LISTED_MAX: Final = 100
 
 
+class StuckCall(msgspec.Struct, frozen=True):
+    """A handler call that was abandoned but has not returned. `job` is None for a message."""
+
+    seq: int
+    job: str | None
+    attempt: int
+    started: int
+
+
 class ConsumerInfo(msgspec.Struct, frozen=True, kw_only=True):
     """One consumer. `pool` is "thread", "async" or "process"; `pids` are its worker processes.
 
     `jobs` names the jobs whose default queue this is. It is None for a consumer that runs no
     jobs, and in release 0.2.0. `calls` has the seq and pid of up to `LISTED_MAX` running jobs.
     It reveals those that continue after their cancellation.
+
+    `stuck_calls` has up to `LISTED_MAX` of the `stuck` calls. `failed_workers` counts the worker
+    processes whose latest start has failed, and `start_error` is the redacted error of one of
+    them. Releases up to 0.4.0 neither report nor relay these three fields.
     """
 
     name: str
@@ -35,6 +48,9 @@ class ConsumerInfo(msgspec.Struct, frozen=True, kw_only=True):
     pids: tuple[int, ...] = ()
     jobs: tuple[str, ...] | None = None
     calls: tuple[tuple[int, int], ...] = ()
+    stuck_calls: tuple[StuckCall, ...] = ()
+    failed_workers: int = 0
+    start_error: str = ""
 
 
 class ListenerInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,6 +82,7 @@ class ClientSession(Protocol):
     """A session of the IPC server. `supervisor` is the token of a worker process's parent."""
 
     id: int
+    name: str
     pid: int
     token: bytes
     supervisor: bytes | None

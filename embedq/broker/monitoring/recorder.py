@@ -6,6 +6,7 @@ memory, and maintenance saves them periodically.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Final
@@ -23,6 +24,7 @@ from embedq.storage.ops import AddHistory, Op
 from embedq.storage.read import history
 from embedq.storage.read.history import (
     ALL_QUEUES,
+    FAILING_AFTER,
     JOB_NAMES_MAX,
     OTHER_JOBS,
     JobActivity,
@@ -52,6 +54,8 @@ class HistoryRecorder:
         self._backlogs = {queue.id: queue.length for queue in engine.queues.values()}
         self._puts: dict[int, int] = {}
         self._acks: dict[int, int] = {}
+        #: The last sample of the consecutive failures, by group id.
+        self._failures = _consecutive_failures(engine)
         self._sampled: object = None
         self._saved_at = engine.monotonic()
         self._interrupted: set[tuple[int, int, int]] = set()
@@ -89,6 +93,7 @@ class HistoryRecorder:
     def record_failure(self, group: GroupState, seq: int, *, timed: bool = False) -> None:
         """Count one failed attempt. `timed` means that it was recorded when it ended."""
         queue, store = group.queue.id, self._engine.store
+        group.count_failure()
         self._failed[queue] = self._failed.get(queue, 0) + 1
         if group.name != JOB_GROUP:
             return
@@ -120,6 +125,7 @@ class HistoryRecorder:
             if activity != self._sampled or self._failed:
                 self._sampled = activity
                 self._sample_queues()
+                self._sample_failures()
             return bool(self._unsaved)
 
     def _sample_queues(self) -> None:
@@ -149,6 +155,15 @@ class HistoryRecorder:
             for id_, activity in {**changed, ALL_QUEUES: total}.items():
                 if unsaved.setdefault(id_, activity) is not activity:
                     unsaved[id_].add(activity)
+
+    def _sample_failures(self) -> None:
+        before, self._failures = self._failures, _consecutive_failures(self._engine)
+        for group in before.keys() | self._failures.keys():
+            old, new = before.get(group, 0), self._failures.get(group, 0)
+            if old != new:
+                self._minute(self._engine.now_ms()).failures[group] = new
+            if min(old, FAILING_AFTER) != min(new, FAILING_AFTER):
+                self._saved_at = -math.inf  # readers of the database see the new status at once
 
     def run(self) -> None:
         """Take a sample, and save the history if that is due. An idle host writes nothing."""
@@ -182,6 +197,10 @@ class HistoryRecorder:
             totals = {name: msgspec.structs.replace(each) for name, each in self._totals.items()}
             _add_totals(totals, self._unsaved.values())
         return totals
+
+
+def _consecutive_failures(engine: Core) -> dict[int, int]:
+    return {group.id: count for group in engine.groups() if (count := group.consecutive_failures)}
 
 
 def _activity_of(jobs: dict[tuple[int, str], JobActivity], queue: int, name: str) -> JobActivity:

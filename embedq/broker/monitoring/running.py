@@ -30,12 +30,14 @@ class RunningRecord(msgspec.Struct, frozen=True):
 class ProcessActivity(msgspec.Struct):
     """A process, the number of its running messages, and those that have run longest.
 
-    `listed` is None if the host is too old to report them.
+    `listed` is None if the host is too old to report them. `stuck` has the abandoned calls that
+    have not returned, which do not count as running.
     """
 
     process: ProcessInfo
     running: int = 0
     listed: list[RunningRecord] | None = None
+    stuck: list[RunningRecord] = []
 
 
 def process_activity(engine: Core) -> list[ProcessActivity]:
@@ -67,6 +69,9 @@ def process_activity(engine: Core) -> list[ProcessActivity]:
             )
     for activity in reported:
         _add_cancelled(engine, activity)
+        client = clients.get(activity.process.session)
+        worker = f"host-{os.getpid()}" if client is None else client.name
+        activity.stuck = _stuck_records(activity.process, worker)
     return found
 
 
@@ -78,6 +83,17 @@ def _add_cancelled(engine: Core, activity: ProcessActivity) -> None:
     activity.running += len(cancelled)
     records = sorted([*(activity.listed or ()), *cancelled], key=lambda each: each.started)
     activity.listed = records[:LISTED_MAX]
+
+
+def _stuck_records(process: ProcessInfo, worker: str) -> list[RunningRecord]:
+    records = [
+        RunningRecord(
+            call.seq, each.queue, call.job, call.attempt, call.started, worker, process.pid
+        )
+        for each in process.consumers
+        for call in each.stuck_calls
+    ]
+    return sorted(records, key=lambda each: each.started)[:LISTED_MAX]
 
 
 def _running(engine: Core) -> list[tuple[int, int]]:

@@ -15,6 +15,7 @@ from embedq.broker.put import queue_length
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import StoreCorrupt, StoreFailed
 from embedq.storage.read import ranges
+from embedq.storage.read.history import is_failing
 from embedq.storage.read.overdue import Cursor, earliest_due
 from embedq.support.serializable import Serializable
 
@@ -40,6 +41,9 @@ class GroupStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         overdue_s: The longest time in seconds that a waiting message has been due, or None if
             none is due. A message is due when it is put, its delay ends or its retry may start.
         suspended: Jobs that wait for children, a signal or the end of a sleep.
+        consecutive_failures: Failed attempts since the last acknowledgement.
+        failing: Whether the last three attempts have failed or, if fewer messages are unsettled,
+            one attempt for each. False if there are neither messages nor dead letters.
     """
 
     name: str
@@ -52,6 +56,8 @@ class GroupStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     oldest_s: float | None
     suspended: int = 0
     overdue_s: float | None = _NOT_REPORTED
+    consecutive_failures: int = 0
+    failing: bool = False
 
     def __post_init__(self) -> None:
         if self.overdue_s == _NOT_REPORTED:
@@ -153,6 +159,7 @@ def group_stats(engine: Core, group: GroupState) -> GroupStats:
 def _group_stats(engine: Core, group: GroupState, counts: GroupCounts) -> GroupStats:
     index, suspended = group.index, _suspended(engine, group)
     oldest_s, overdue_s = _group_ages(engine, group, counts)
+    failures = group.consecutive_failures
     return GroupStats(
         suspended=suspended,
         name=group.name,
@@ -165,6 +172,8 @@ def _group_stats(engine: Core, group: GroupState, counts: GroupCounts) -> GroupS
         waiters=len(group.waiters),
         oldest_s=oldest_s,
         overdue_s=overdue_s,
+        consecutive_failures=failures,
+        failing=is_failing(failures, counts.waiting + counts.leased, group.queue.dead),
     )
 
 

@@ -16,6 +16,7 @@ from embedq.app.status_reader import open_reader
 from embedq.broker.monitoring.outbox_problems import outbox_problems
 from embedq.cli import database, output
 from embedq.cli.commands.admin import delete_group_command
+from embedq.cli.commands.doctor_workers import check_workers
 from embedq.cli.commands.recovery import finding_text, json_finding
 from embedq.cli.commands.stats import host_for_json, host_text
 from embedq.cli.exits import Exit
@@ -104,7 +105,7 @@ def doctor(common: GlobalOptions, *, skip_check: bool) -> int:
         host = host_for_json(owner, machine)
         output.print_json(_json_report(path, host, facts, findings, snapshot))
     else:
-        output.echo(f"{fields(facts)}\n")
+        output.echo(fields([(name, text.removeprefix("host: ")) for name, text in facts]) + "\n")
         for finding in findings:
             output.echo(finding_text(finding))
         counts = ", ".join(
@@ -403,10 +404,7 @@ def _check_contents(
 
 
 def _check_jobs(view: StandaloneReader, path: str, *, alive: bool) -> Iterator[Finding]:
-    """Report calls that no running worker knows. Without a host, that applies to all calls."""
-    backlog = view.read(job_queries.backlog, _CALLS_CHECKED)
-    if not backlog:
-        return
+    """Report problems of the workers, and calls that no running worker knows."""
     processes = []
     if alive:
         from embedq.ipc.client.admin import connect_admin  # noqa: PLC0415  # loads ZeroMQ
@@ -416,7 +414,8 @@ def _check_jobs(view: StandaloneReader, path: str, *, alive: bool) -> Iterator[F
                 processes = admin.processes()
         except EmbedqError:
             return  # another check reports a host that does not respond
-    for calls in unknown_calls(backlog, processes):
+    yield from check_workers(processes)
+    for calls in unknown_calls(view.read(job_queries.backlog, _CALLS_CHECKED), processes):
         yield Finding(Severity.WARNING if alive else Severity.NOTE, *describe_unknown(calls))
 
 

@@ -147,9 +147,11 @@ def queues(common: GlobalOptions) -> None:
     output.echo(_footer(report))
 
 
-def _status(queue: QueueCount) -> str:
+def _status(queue: QueueCount, group: str | None = None) -> str:
+    """Return the status of a queue, or of one of its groups."""
+    failing = any(each.failing for each in queue.groups if group in {None, each.name})
     stranded = f"{number(queue.stranded)} stranded" if queue.stranded else ""
-    return ", ".join(filter(None, ["paused" if queue.paused else "", stranded]))
+    return ", ".join(filter(None, ["paused" * queue.paused, "failing" * failing, stranded]))
 
 
 @click.command()
@@ -164,6 +166,7 @@ def stats(common: GlobalOptions, queue: str | None) -> None:
     crashed and will be redelivered. LEASED messages are being handled now.
     DEAD counts dead letters; list them with `embedq dead list`. OLDEST is the age of the oldest
     unsettled message, and OVERDUE the longest time that a waiting message has been due.
+    A group is marked "failing" if its latest attempts have all failed.
     """
     report = _read_counts(common)
     snapshot, dead = report.counts, report.dead
@@ -174,7 +177,11 @@ def stats(common: GlobalOptions, queue: str | None) -> None:
         data = [_json_queue(each, snapshot, dead) for each in chosen]
         output.print_json({**_json_head(report), "queues": data})
         return
-    rows = [(*row, _status(each)) for each in chosen for row in _group_rows(each, snapshot, dead)]
+    rows = [
+        (*row, _status(each, row[1]))
+        for each in chosen
+        for row in _group_rows(each, snapshot, dead)
+    ]
     head = (
         "QUEUE",
         "GROUP",
@@ -269,6 +276,8 @@ def _json_queue(queue: QueueCount, snapshot: OfflineStats, dead: _DeadCounts) ->
                 "dead": dead.get((queue.name, group.name), 0),
                 "oldest_s": _age(group.oldest_at, snapshot),
                 "overdue_s": _age(group.due_at, snapshot),
+                "consecutive_failures": group.consecutive_failures,
+                "failing": group.failing,
             }
             for group in queue.groups
         ],

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import click
 
-from embedq.app.worker_info import WorkerInfo, list_workers
+from embedq.app.worker_info import RunningJob, WorkerInfo, list_workers
 from embedq.cli import database, output
 from embedq.cli.formatting import ABSENT, age, number, table, truncate
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
@@ -21,7 +21,8 @@ _JOB_COLUMNS = ("ID", "JOB", "QUEUE", "ATTEMPT", "RUNNING", "WORKER", "PID")
 def workers(common: GlobalOptions) -> None:
     """List the processes that run jobs or consumers, and what each is running.
 
-    RUNNING is the time since the attempt started. To start a worker, use `embedq run`.
+    RUNNING is the time since the attempt started. A stuck job has timed out, but its thread or
+    task has not returned. To start a worker, use `embedq run`.
     """
     with database.observed_host(database.open_reader(common)) as host:
         found = [] if host is None else list_workers(host)
@@ -39,27 +40,36 @@ def _lines(worker: WorkerInfo) -> Iterator[str]:
     title = (
         f"{worker.program}, pid {worker.pid or 'unknown'}{where}: {number(worker.running)} running"
     )
+    if worker.stuck:
+        title += f", {number(worker.stuck)} stuck"
     if worker.queues:
         title += f", concurrency {number(worker.concurrency)}"
         title += f", queues {truncate(', '.join(worker.queues), 100)}"
     yield escape_controls(title)
-    rows = [
-        (
-            job.id,
-            ABSENT if job.name is None else truncate(job.name) + " (cancelled)" * job.cancelled,
-            job.queue,
-            str(job.attempt),
-            age(job.running_s),
-            job.worker,
-            str(job.pid or ABSENT),
+    for each in worker.start_failures:
+        yield escape_controls(
+            f"  {each.consumer}: {each.failed} of {each.concurrency} worker processes "
+            f"cannot start: {each.error}"
         )
-        for job in worker.jobs or ()
-    ]
+    rows = [_row(job, " (stuck)") for job in worker.stuck_jobs]
+    rows += [_row(job, " (cancelled)" * job.cancelled) for job in worker.jobs or ()]
     if rows:
         yield from (
             f"  {line}" for line in table(_JOB_COLUMNS, rows, "ATTEMPT RUNNING").split("\n")
         )
     if worker.running and worker.jobs is None:
         yield "  the host runs an older version of embedq, which cannot list the running jobs"
-    elif worker.running > len(rows):
-        yield f"  and {number(worker.running - len(rows))} more"
+    elif rows and (more := worker.running + worker.stuck - len(rows)) > 0:
+        yield f"  and {number(more)} more"
+
+
+def _row(job: RunningJob, state: str) -> tuple[str, ...]:
+    return (
+        job.id,
+        (ABSENT if job.name is None else truncate(job.name)) + state,
+        job.queue,
+        str(job.attempt),
+        age(job.running_s),
+        job.worker,
+        str(job.pid or ABSENT),
+    )

@@ -20,6 +20,7 @@ from embedq.support.humanize import age, iso, pluralize
 
 if TYPE_CHECKING:
     from embedq.broker.backend import Backend
+    from embedq.broker.monitoring.processes import ProcessInfo
 
 IN_OUTBOX: Final = "The call is in the application's outbox, and no relay has moved it yet."
 _TIMED: Final = frozenset({"due", "retry", "step_retry", "wait"})
@@ -146,7 +147,8 @@ def _host_clauses(
         return
     is_current = host.supports(Feature.JOB_INSPECTION)
     needs_worker = not found.claims and _TIMED.isdisjoint(each.kind for each in found.reasons)
-    if problem := _worker_problem(record, host, found):
+    processes = host.admin.processes() if host.supports(Feature.MONITORING) else []
+    if problem := _worker_problem(record, processes, found):
         yield [problem]
     elif needs_worker and is_current and (cancelled := _cancelled_job(host, record.queue)):
         yield [f"all workers of {queue} are busy"]
@@ -178,16 +180,20 @@ def _from_older_host(record: JobRecord, host: Backend) -> Blockers:
     return Blockers(reasons) if group is None else Blockers(reasons, group.leased, group.waiters)
 
 
-def _worker_problem(record: JobRecord, host: Backend, found: Blockers) -> str:
+def _worker_problem(record: JobRecord, processes: list[ProcessInfo], found: Blockers) -> str:
     """Return the clause for a job that no running process can run, or ""."""
-    processes = host.admin.processes() if host.supports(Feature.MONITORING) else []
     wanted = (record.queue, JOB_GROUP)
-    if not any((c.queue, c.group) == wanted for each in processes for c in each.consumers):
+    consumers = [c for each in processes for c in each.consumers if (c.queue, c.group) == wanted]
+    if not consumers:
         # A worker can claim before the host has its first report.
         return "" if found.leases or found.claims else f"no worker consumes queue {record.queue!r}"
     if unknown_calls([Backlog(record.queue, record.name, 1)], processes):
         name = short_repr(record.name, _NAME_CHARS)
         return f"no worker of queue {record.queue!r} knows a job named {name}"
+    if not found.claims and (failed := [each for each in consumers if each.failed_workers]):
+        error = failed[0].start_error.removesuffix(".")
+        problem = f"worker processes of queue {record.queue!r} cannot start ({error})"
+        return f"some {problem}, and the others are busy" if found.leases else f"the {problem}"
     return ""
 
 

@@ -67,7 +67,7 @@ def delete_group(tx: Transaction, group: int) -> None:
     tx.execute(sql.META_RAISE, ("deleted:group", group))
     tx.execute("DELETE FROM rate_usage WHERE grp=?", (group,))
     tx.execute("DELETE FROM step_run WHERE grp=?", (group,))
-    for prefix in (sql.HELD, "deleted:history:"):
+    for prefix in (sql.HELD, sql.FAILURES, "deleted:history:"):
         tx.execute(sql.META_DELETE, (f"{prefix}{group}",))
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import astuple
 
+from embedq.storage import statements as sql
 from embedq.storage.dialect import greatest, replace
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.read.history import (
@@ -29,16 +30,23 @@ class AddHistory(Op, msgspec.Struct):
     """Add the activity at time `at` to the interval of each period, and delete expired intervals.
 
     `queues` is keyed by queue id, and `jobs` by queue id and job name. Deleted queues are ignored.
+    `failures` replaces the numbers of consecutive failed attempts, by group id.
     """
 
     at: int
     queues: dict[int, QueueActivity]
     jobs: dict[tuple[int, str], JobActivity]
+    failures: dict[int, int] = {}
 
     def execute(self, tx: Transaction) -> None:
         def exists(queue: int) -> bool:
             return queue == ALL_QUEUES or queue in tx.catalogue.queues
 
+        for group, count in self.failures.items():
+            if count and group in tx.catalogue.groups:
+                tx.execute(sql.META_SET, (f"{sql.FAILURES}{group}", count))
+            else:
+                tx.execute(sql.META_DELETE, (f"{sql.FAILURES}{group}",))
         jobs = {key: activity for key, activity in self.jobs.items() if exists(key[0])}
         for period in PERIODS.values():
             starts = period.starts(self.at)

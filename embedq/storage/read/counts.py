@@ -12,6 +12,7 @@ from embedq.storage import statements as sql
 from embedq.storage.database import Connection
 from embedq.storage.dialect import NOT_INDEXED, exists, has_type
 from embedq.storage.read import queries, ranges
+from embedq.storage.read.history import is_failing
 from embedq.storage.read.overdue import earliest_due
 from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.rows import GroupRow, QueueRow
@@ -53,7 +54,7 @@ class GroupCount:
 
     `waiting` includes `delayed` and `interrupted` (left open by a dead host). `leased` counts the
     open deliveries of a live host, the oldest of which started at `leased_at`. `due_at` is the
-    earliest due time of a waiting message that is due.
+    earliest due time of a waiting message that is due. See `GroupStats` for the last two fields.
     """
 
     name: str
@@ -64,6 +65,8 @@ class GroupCount:
     leased_at: int | None = None
     oldest_at: int | None = None
     due_at: int | None = None
+    consecutive_failures: int = 0
+    failing: bool = False
 
 
 @dataclass(slots=True)
@@ -225,6 +228,8 @@ def _queue(
             leased,
             left,
             since,
+            consecutive_failures=group.failures,
+            failing=is_failing(group.failures, stored - done, found.dead),
         )
         if stored > done:
             count.oldest_at = _oldest(store, group, snapshot.last)

@@ -15,6 +15,19 @@ ALL_QUEUES: Final = 0
 #: Job names per interval. Further jobs are counted together as `OTHER_JOBS`.
 JOB_NAMES_MAX: Final = 300
 OTHER_JOBS: Final = "(other)"
+#: A group is failing after this many consecutive failed attempts.
+FAILING_AFTER: Final = 3
+
+
+def is_failing(failures: int, unsettled: int, dead: int) -> bool:
+    """Return whether a group is failing after `failures` consecutive failed attempts.
+
+    With few `unsettled` messages, one failure for each is enough, because their retries can be
+    hours away. A group is not failing once it has no messages and its queue no dead letters.
+    """
+    if unsettled > 0:
+        return failures >= min(FAILING_AFTER, unsettled)
+    return dead > 0 and failures >= FAILING_AFTER
 
 
 class Period(NamedTuple):

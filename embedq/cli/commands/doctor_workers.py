@@ -1,0 +1,34 @@
+"""The findings of `embedq doctor` about the workers of the running processes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING
+
+from embedq.cli.formatting import pluralize
+from embedq.storage.inspect import Finding, Severity
+
+if TYPE_CHECKING:
+    from embedq.broker.monitoring.processes import ProcessInfo
+
+
+def check_workers(processes: Iterable[ProcessInfo]) -> Iterator[Finding]:
+    """Report process pools that cannot start, and handlers that are stuck."""
+    for process in processes:
+        for each in process.consumers:
+            name = f"consumer {each.name!r} in process {process.pid} on {process.hostname}"
+            if each.failed_workers:
+                yield Finding(
+                    Severity.WARNING,
+                    f"{name}: {each.failed_workers} of {each.concurrency} worker processes "
+                    f"cannot start: {each.start_error}",
+                    "see the log of that process for details, fix the error, and restart it",
+                )
+            if each.stuck:
+                yield Finding(
+                    Severity.WARNING,
+                    f"{name} has {pluralize(each.stuck, 'stuck handler')} that did not return "
+                    "after cancellation",
+                    "list them with `embedq workers`; restart the process to end them, and set "
+                    "timeouts on the calls that block",
+                )
