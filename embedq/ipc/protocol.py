@@ -457,16 +457,25 @@ def encode_valid(
             on_error(frame, error)
             continue
         if len(data) > remaining:
-            on_error(frame, _request_too_large(len(data), max_bytes))
+            on_error(frame, request_too_large(len(data), max_bytes))
         else:
             remaining -= len(data)
             valid.append(msgspec.Raw(data))
     return _encode(valid)
 
 
-def _request_too_large(size: int, max_bytes: float) -> LimitExceeded:
+def request_limit(batch_bytes: int) -> int:
+    """Return the size of the largest message that a host with this `batch_bytes` accepts."""
+    return batch_bytes + OVERHEAD
+
+
+def request_too_large(size: int, max_bytes: float | None = None) -> LimitExceeded:
+    """Return the error for a request above the host's limit, which is None if it is unknown."""
+    reason = "the host closed the connection each time that it was sent"
+    if max_bytes is not None:
+        reason = f"the host accepts at most {max_bytes:,} at a time"
     return LimitExceeded(
-        f"the request has {size:,} bytes, but the host accepts at most {max_bytes:,} at a time",
+        f"the request has {size:,} bytes, but {reason}",
         hint="send less in one call, or raise Limits(batch_bytes=) in every process",
         limit="batch_bytes",
     )

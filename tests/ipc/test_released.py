@@ -9,7 +9,10 @@ from contextlib import ExitStack
 
 import pytest
 
+from embedq import Broker
 from embedq.broker.host import open_engine
+from embedq.errors import LimitExceeded
+from embedq.limits import MIB, Limits
 from embedq.storage.schema import VERSION
 from tests.polling import wait_until
 from tests.processes import PYTHONPATH, line_of
@@ -70,6 +73,23 @@ def test_client_works_with_a_host_of_the_other_version(start, first, second):
     client("jobs.pause(), jobs.resume(), broker.stats(), jobs.cancel(jobs.put('d').id)")
     assert host("[each.body.decode() for each in jobs.peek(10)]") == ["b", "c"]
     assert client("jobs.purge()") == 2
+
+
+@pytest.mark.parametrize("start", since("0.4.0"), indirect=True)
+def test_only_the_limit_of_a_released_host_applies_to_a_request(start, tmp_path):
+    def put(path, size, limits):
+        with Broker(tmp_path / path, role="client", limits=limits) as client:
+            try:
+                client.queue("scans", bytes).put(bytes(size))
+            finally:
+                client.queue("scans", bytes).put(b"small")
+
+    host, low = start("old", "host"), {"body_bytes": 8 * MIB, "batch_bytes": MIB}
+    host(f"(other := embedq.Broker('low.db', limits=embedq.Limits(**{low}))).stats().epoch")
+    put("q.db", 6 * MIB, Limits(**low))
+    with pytest.raises(LimitExceeded, match=r"has 6,291,\d+ bytes, but the host closed"):
+        put("low.db", 6 * MIB, Limits())
+    assert host("[each.queue('scans').stats().stored for each in (broker, other)]") == [2, 1]
 
 
 @pytest.mark.parametrize("path", ["q.db", "d" * 110 + "/q.db"], ids=["short path", "long path"])

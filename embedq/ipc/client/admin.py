@@ -22,7 +22,6 @@ from embedq.ipc.client.connection import Connection
 from embedq.ipc.keys import ClientKeys, client_keys
 from embedq.ipc.rpc import OnProgress, admin_proxy
 from embedq.ipc.runtime_dir import HostInfo, check_user, find_host
-from embedq.limits import LIMITS, Limits
 from embedq.support.database_url import hide_password, is_postgres_url, without_credentials
 
 HOST_TIMEOUT_S: Final = 30.0
@@ -35,7 +34,6 @@ def connect_admin(
     *,
     host_timeout: float = HOST_TIMEOUT_S,
     name: str = "",
-    limits: Limits = LIMITS,
 ) -> Iterator[Admin]:
     """Connect to a host and yield a proxy for its `Admin`. This process never becomes the host.
 
@@ -47,7 +45,6 @@ def connect_admin(
         keys: For TCP, the client's secret key file, a folder that contains one, or `env:NAME`.
         host_timeout: Seconds to wait for a host, initially and during a failover.
         name: The client name shown in the host's events.
-        limits: Determines the size limit of a request to a host of release 0.4.0 or earlier.
 
     Raises:
         NoHost: No host responded in time.
@@ -69,7 +66,6 @@ def connect_admin(
         (lambda: remote) if remote is not None else (lambda: find_host(endpoint)),
         lambda: hello,
         host_timeout=host_timeout,
-        max_bytes=limits.batch_bytes + protocol.OVERHEAD,
         url=url,
     )
 

@@ -18,6 +18,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from embedq.broker.features import Feature
@@ -78,6 +79,8 @@ _MAX_ERRORS: Final = 5
 _INLINE_WAIT_S: Final = 0.1
 #: Limit on remembered abandoned requests. A host runs at most this many for one session.
 _MAX_ABANDONED: Final = 4_096
+#: How often a host without a stated limit may disconnect during a large request before that fails.
+_MAX_DISCONNECTS: Final = 3
 BuildRequest = Callable[[int, int], Request]
 #: Runs a request in a host of this process. Returns None if it has done nothing, and raises
 #: HostGone if only the next host can tell whether the request took effect.
@@ -92,6 +95,7 @@ class PendingRequest:
 
     __slots__ = (
         "cancelled",
+        "disconnects",
         "error",
         "frame",
         "idempotent",
@@ -100,6 +104,7 @@ class PendingRequest:
         "progress",
         "response",
         "sent",
+        "unchecked_bytes",
     )
 
     def __init__(
@@ -120,6 +125,9 @@ class PendingRequest:
         self.error: Exception | None = None
         self.sent = False
         self.cancelled = False
+        #: The size of its message, if the host may have a lower limit that it does not state.
+        self.unchecked_bytes = 0
+        self.disconnects = 0
 
     def __repr__(self) -> str:
         return f"<request {self.n}: {type(self.frame).__name__}>"
@@ -221,6 +229,27 @@ class RequestTable:
             del self._pending[pending.n]
         return unknown
 
+    def pop_too_large(self) -> list[PendingRequest]:
+        """Count a disconnect by a host that still runs, and remove a request that causes them.
+
+        If any message has exceeded the host's limit, the largest one has.
+        """
+        largest = max(self._pending.values(), key=attrgetter("unchecked_bytes"), default=None)
+        if largest is None or not largest.unchecked_bytes:
+            return []
+        largest.disconnects += 1
+        if largest.disconnects < _MAX_DISCONNECTS:
+            return []
+        del self._pending[largest.n]
+        self._abandon(largest)
+        return [largest]
+
+    def forget_host(self) -> None:
+        """Discard what applies only to the previous host."""
+        self.abandoned.clear()
+        for pending in self._pending.values():
+            pending.unchecked_bytes = pending.disconnects = 0
+
     def pop_sent(self) -> list[PendingRequest]:
         """Remove and return all requests that were sent."""
         self.outbox.clear()
@@ -279,6 +308,13 @@ def result_of(pending: PendingRequest) -> Response:
     return response
 
 
+def _host_gone(pending: PendingRequest) -> HostGone:
+    message = f"lost the connection to the host before it responded to {pending}"
+    if size := pending.unchecked_bytes:
+        message += f", whose {size:,} bytes may exceed the host's Limits(batch_bytes=)"
+    return HostGone(message)
+
+
 def _only_response(messages: list[bytes], n: int) -> Response | None:
     """Return the response to request `n` if the messages contain nothing else."""
     try:
@@ -318,7 +354,6 @@ class Connection:
         find: Returns the current host, or None.
         hello: Builds the Hello frame for each connection attempt.
         host_timeout: Seconds without a host until requests raise NoHost, or None for no limit.
-        max_bytes: The size limit of a request, for a host that does not state its own.
         on_welcome: Called after each handshake, before requests are resent.
         on_push: Called with each Event, LeasesLost and Shutdown frame.
         on_late_claim: Called with the group ID and the leases if the host responds to a claim
@@ -336,7 +371,6 @@ class Connection:
         hello: Callable[[], Hello],
         *,
         host_timeout: float | None = 5.0,
-        max_bytes: int = 64 << 20,
         clock: Clock | None = None,
         on_welcome: Callable[[protocol.Welcome], object] = lambda _: None,
         on_push: Callable[[Response], object] = lambda _: None,
@@ -354,7 +388,8 @@ class Connection:
         self._find = find
         self._hello = hello
         self._host_timeout = host_timeout
-        self._default_max_bytes = self._max_bytes = max_bytes
+        #: The host's size limit for a message, or 0 if it does not state one.
+        self._max_bytes = 0
         self._monotonic = (clock or SystemClock()).monotonic
         self._on_welcome = on_welcome
         self._on_push = on_push
@@ -571,7 +606,7 @@ class Connection:
         borrowing.begin()
         data = protocol.encode([pending.frame])
         # An interruption between two parts would leave the socket in the middle of a message.
-        limit = protocol.PART_BYTES if dealer.sends_parts else self._max_bytes
+        limit = protocol.PART_BYTES if dealer.sends_parts else self._max_bytes or protocol.OVERHEAD
         if len(data) > limit or not dealer.can_send:
             return False
         pending.sent = True
@@ -775,7 +810,7 @@ class Connection:
                         dealer.send(protocol.encode([PROBE]))
             if welcome is not None and (features := host_features(welcome, later)) is not None:
                 self.features = features
-                self._max_bytes = welcome.max_bytes or self._default_max_bytes
+                self._max_bytes = welcome.max_bytes
                 dealer.sends_parts = dealer.is_remote and welcome.max_bytes > 0
                 self._handle_welcome(welcome)
                 for response in later:
@@ -817,7 +852,11 @@ class Connection:
         with self._lock:
             self._requests.begin_resend()
             if welcome.epoch != self._epoch:
-                self._requests.abandoned.clear()  # they ended with the previous host
+                self._requests.forget_host()
+        self._fail(
+            self._requests.pop_too_large,
+            lambda pending: protocol.request_too_large(pending.unchecked_bytes),
+        )
         self._epoch = welcome.epoch
         self.welcome = welcome
         self._on_welcome(welcome)
@@ -874,7 +913,14 @@ class Connection:
         while dealer.can_send and self._requests.outbox:
             with self._lock:
                 message = self._requests.next_message()
-            dealer.send(protocol.encode_valid(message, self._fail_unencodable, self._max_bytes))
+            data = protocol.encode_valid(
+                message, self._fail_unencodable, self._max_bytes or math.inf
+            )
+            if not self._max_bytes and len(data) > protocol.OVERHEAD:  # which every host accepts
+                for frame in message:
+                    if (pending := self._requests.get(getattr(frame, "n", 0))) is not None:
+                        pending.unchecked_bytes = len(data)
+            dealer.send(data)
 
     def _fail_unencodable(self, frame: Request, error: Exception) -> None:
         def remove() -> list[PendingRequest]:
@@ -936,12 +982,7 @@ class Connection:
         self.welcome = None
         self._deferred.clear()  # the requests are resent
         self._on_lost()
-        self._fail(
-            self._requests.pop_non_idempotent,
-            lambda pending: HostGone(
-                f"lost the connection to the host before it responded to {pending}"
-            ),
-        )
+        self._fail(self._requests.pop_non_idempotent, _host_gone)
 
     def _fail_all(self, error: Exception) -> None:
         self._fail(self._requests.pop_all, lambda _: error)

@@ -245,7 +245,6 @@ class RemoteEngine:
             self._find,
             self._hello,
             host_timeout=host_timeout,
-            max_bytes=limits.batch_bytes + protocol.OVERHEAD,
             clock=self.clock,
             on_welcome=self._on_welcome,
             on_push=self._on_push,

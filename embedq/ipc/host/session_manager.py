@@ -210,7 +210,7 @@ class SessionManager:
             tokens=tokens,
             marks=session.slots,
             features=[feature.name for feature in Feature],
-            max_bytes=engine.limits.batch_bytes + protocol.OVERHEAD,
+            max_bytes=protocol.request_limit(engine.limits.batch_bytes),
         )
 
     def _stop_timer(self, session: Session) -> None:
