@@ -173,6 +173,22 @@ def test_queue_ids_are_not_reused_after_a_crash_with_normal_durability(server):
         assert [each.body for each in broker.queue("second").peek(5)] == [b"second"]
 
 
+def test_host_releases_the_leases_of_a_lost_client_although_connections_are_refused(
+    postgres_url, monkeypatch
+):
+    probes = []
+    monkeypatch.setattr(session_manager, "REFUSED_GRACE_S", 0.1)
+    monkeypatch.setattr(PostgresStore, "admits_clients", lambda _: bool(probes.append(1)))
+    monkeypatch.setattr(connection.Connection, "_send_bye", lambda *_: None)
+    with Broker(postgres_url) as host:
+        host.queue("q").put(b"1")
+        with Broker(on_another_machine(postgres_url), role="client") as lost:
+            held = lost.queue("q").get(TIMEOUT_S)
+            lost.backend._connection.close()
+            again = host.queue("q").get(TIMEOUT_S)
+        assert (again.id, again.attempt, bool(probes)) == (held.id, 2, True)
+
+
 def test_job_runs_once_while_its_process_gets_no_connection_to_find_the_host(
     postgres_url, monkeypatch
 ):

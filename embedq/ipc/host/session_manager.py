@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -33,6 +34,8 @@ RECONNECT_GRACE_S: Final = 1.0
 #: Seconds for which a new host waits for a client without a progress table, such as a remote one.
 #: If the host's address was unreachable, the client's current attempt must first time out.
 AWAITED_GRACE_S: Final = 5.0
+#: The longest extension of a grace period while PostgreSQL refuses new connections.
+REFUSED_GRACE_S: Final = 300.0
 
 #: Seconds to wait for a connection to close after its process has exited.
 _LINGER_S: Final = 0.1
@@ -230,8 +233,13 @@ class SessionManager:
                 self._watch_pid(session, session.pid or None)
         self._recovered.subscribe()
 
-    def _start_grace_period(self, session: Session, *, was_refused: bool = False) -> None:
-        """Wait for a session's client to reconnect, unless it already has."""
+    def _start_grace_period(
+        self, session: Session, *, was_refused: bool = False, latest: float | None = None
+    ) -> None:
+        """Wait for a session's client to reconnect, unless it already has.
+
+        An extension for refused connections ends at the loop time `latest`.
+        """
         if session.address is not None:
             return
         self._stop_timer(session)
@@ -239,26 +247,27 @@ class SessionManager:
         # To find the host in PostgreSQL, a local client may also have to wait for a timeout.
         if session.recovering and (session.table_path is None or not self._engine.store.is_local):
             grace_s = max(grace_s, AWAITED_GRACE_S)
-        deadline = self._loop.time() + grace_s
+        deadline = min(self._loop.time() + grace_s, latest or math.inf)
 
         def schedule() -> None:
             seconds = min(deadline - self._loop.time(), _EXIT_CHECK_S)
             self._timers[session] = self._loop.call_later(seconds, check)
 
         def check() -> None:
-            nonlocal deadline
+            nonlocal deadline, latest
             if self._is_dead(session):
                 self._on_client_exit(session)
             elif self._is_busy_worker(session):
-                deadline = self._loop.time() + grace_s
+                deadline, latest = self._loop.time() + grace_s, None
                 self._renew_recovered(session)
                 schedule()
             elif self._loop.time() < deadline:
                 schedule()
-            elif self._admits_clients is None:
+            elif self._admits_clients is None or deadline == latest:
                 self._on_grace_expired(session, grace_s)
             else:
-                self.cleanup.spawn(expire(self._admits_clients, self._timers[session]))
+                end = latest or deadline + REFUSED_GRACE_S
+                self.cleanup.spawn(expire(self._admits_clients, self._timers[session], latest=end))
 
         expire = partial(self._expire_unless_refused, session, grace_s, was_refused=was_refused)
         schedule()
@@ -271,6 +280,7 @@ class SessionManager:
         timer: asyncio.TimerHandle,
         *,
         was_refused: bool,
+        latest: float,
     ) -> None:
         """End a grace period, unless PostgreSQL may have kept the client from finding the host."""
         is_refused = not await self._loop.run_in_executor(None, admits_clients)
@@ -278,7 +288,7 @@ class SessionManager:
             return  # the client has reconnected or exited
         if is_refused or was_refused:
             self._renew_recovered(session)
-            self._start_grace_period(session, was_refused=is_refused)
+            self._start_grace_period(session, was_refused=is_refused, latest=latest)
         else:
             self._on_grace_expired(session, grace_s)
 
