@@ -199,8 +199,7 @@ class Host:
 
                 self._server = Server(self.backend, self._path)
             if self._server is not None:
-                self._server.busy_workers = lambda: self._busy_workers()  # noqa: PLW0108
-                self._server.start()
+                self._server.start(self._list_busy_workers)
                 self._is_served = True
         except EmbedqError as error:
             # The socket is unusable, but this process can still use its own queues.
@@ -236,6 +235,9 @@ class Host:
     def supervise(self, busy_workers: BusyWorkers) -> None:
         """Keep the leases of this process's busy workers while they are disconnected."""
         self._busy_workers = busy_workers
+
+    def _list_busy_workers(self) -> frozenset[bytes]:
+        return self._busy_workers()  # the server starts before `supervise` is called
 
     def report_worker_exit(self, worker_exit: WorkerExit) -> None:
         """Report the exit of one of this process's workers."""

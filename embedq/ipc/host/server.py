@@ -171,18 +171,19 @@ class Server:
         #: A client with more unread response data than this is dropped.
         self.max_unsent_bytes = MAX_UNSENT_BYTES
         self.messages = self.frames = 0
-        #: Lists the busy workers of this process, if it has no session that could report them.
-        self.busy_workers: protocol.BusyWorkers = frozenset
+        self._busy_workers: protocol.BusyWorkers = frozenset
         self._blocked: dict[Session, bytes] = {}
         self._flushing: dict[Session, None] = {}
         self._flush_scheduled = False
         self._retrying = False
 
-    def start(self) -> None:
+    def start(self, busy_workers: protocol.BusyWorkers = frozenset) -> None:
         """Start the server thread and publish the socket in the lock file.
 
+        `busy_workers` lists those of this process, if it has no session that could report them.
         Raises InsecurePermissions or StoreFailed if the server cannot start.
         """
+        self._busy_workers = busy_workers
         runtime_dir.create_runtime_dir(self._folder)
         self._pid = os.getpid()
         self._thread = threading.Thread(target=self._run, name="embedq-ipc", daemon=True)
@@ -303,7 +304,7 @@ class Server:
             folder=self._folder,
             grace_s=self._grace_s,
             on_empty=self._on_empty,
-            busy_workers=lambda: self.busy_workers(),  # noqa: PLW0108  # it is set later
+            busy_workers=self._busy_workers,
         )
         by_token = self._sessions.by_token
         self._engine.process_registry.client_sessions = lambda: list(by_token.values())
