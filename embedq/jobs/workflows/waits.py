@@ -301,15 +301,15 @@ class Waits:
 
         The caller must raise it without an `await` in between, at which its task can be cancelled.
         """
-        if self.cancellation is None:
-            id_ = self.job_id
+        id_ = self.job_id
+        error = JobCancelled(
+            f"job {id_} was cancelled with cleanup",
+            hint="undo the job's work in steps, then raise this error again",
+            id=id_,
+        )
+        if self.cancellation is None:  # all threads and tasks raise the same object
+            self.cancellation = error
             self.journal.note_cancellation()
-            error = JobCancelled(
-                f"job {id_} was cancelled with cleanup",
-                hint="undo the job's work in steps, then raise this error again",
-                id=id_,
-            )
-            self.cancellation = self.cancellation or error  # another thread may have been faster
         return self.cancellation
 
     def failure(self, wait: WaitRecord, error: E) -> E:
