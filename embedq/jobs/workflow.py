@@ -219,7 +219,8 @@ def wait_for(name: str, type: object = Any, *, timeout: Duration | None = None) 
 
     Raises:
         TimeoutError: The signal had not arrived after `timeout`.
-        InvalidPayload: The value does not match `type`.
+        InvalidPayload: The value does not match `type`. If an earlier run has accepted the value,
+            the job fails with this error and cannot catch it.
         UsageError: No job is running, or the job has already used this name.
     """
     waits = _current_waits("wait_for")
@@ -231,7 +232,9 @@ def _wait_for(waits: Waits, name: str, kind: object, timeout: Duration | None) -
         if wait.state == "timeout":
             error = TimeoutError(f"signal {name!r} did not arrive before the timeout")
             raise waits.failure(wait, error)
-        return _signal_value(waits, wait, codec)
+        value = _signal_value(waits, wait, codec)
+        waits.journal.save_decoded(name)
+        return value
 
     request, codec = WaitRequest(name, "signal", _timeout_ms(timeout)), type_codec(kind)
     return _Wait(request, outcome)
@@ -243,6 +246,12 @@ def _signal_value(waits: Waits, wait: WaitRecord, codec: ValueCodec) -> object:
     except InvalidPayload as error:
         error.hint = "send a valid signal to the failed job, then redrive it"
         if wait.value is None:  # it is damaged
+            waits.refuse(error)
+        if waits.journal.has_decoded(wait.name):
+            error.hint = (
+                "an earlier run of this job accepted the signal; make the type in wait_for accept "
+                "it again, for example with a default for a new field; then redrive the job"
+            )
             waits.refuse(error)
         waits.failure(wait, error)
         raise

@@ -4,7 +4,20 @@ import contextlib
 
 import pytest
 
-from embedq import JobCancelled, JobFailed, Reject, RetryPolicy, gather, sleep, step, wait_for
+from embedq import (
+    InvalidPayload,
+    JobCancelled,
+    JobFailed,
+    Reject,
+    RetryPolicy,
+    await_for,
+    gather,
+    sleep,
+    step,
+    wait_for,
+)
+from embedq.testing import Crash
+from tests.workflows.conftest import Service
 
 ONCE = RetryPolicy(max_attempts=1)
 
@@ -315,6 +328,56 @@ def test_failure_that_the_parent_has_handled_is_not_changed_by_a_redrive(app, bo
     box.run_until_idle()
     app.queue("flaky").dead.redrive()
     assert handle.result() == "JobFailed"
+
+
+@pytest.mark.parametrize("then", ["wait", "crash"])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_job_cannot_catch_that_a_received_signal_no_longer_has_its_type(
+    app, sandbox_storage, box, is_async, then
+):
+    types, log = [int], []
+
+    def finish(path):
+        step(path, log.append, path)
+        if len(log) == 1 and not types[1:]:
+            types.append(list[int])
+            sleep("pause", 1) if then == "wait" else step("crash", Service(1, Crash))
+
+    def job():
+        try:
+            wait_for("n", types[-1])
+        except InvalidPayload:
+            return finish("fallback")
+        return finish("charge")
+
+    async def async_job():
+        try:
+            await await_for("n", types[-1])
+        except InvalidPayload:
+            return finish("fallback")
+        return finish("charge")
+
+    handle = app.job(async_job if is_async else job, name="job").enqueue()
+    handle.signal("n", 5)
+    box.advance("1h")
+    assert (handle.status().state, log) == ("failed", ["charge"])
+    assert handle.status().error.type.endswith("InvalidPayload")
+    types.append(int)
+    app.queue("job").dead.redrive()
+    assert (handle.result(), log) == (None, ["charge"])
+
+
+def test_job_catches_an_invalid_signal_in_every_run(app, box):
+    @app.job
+    def job():
+        with pytest.raises(InvalidPayload):
+            wait_for("n", int)
+        sleep("pause", 1)
+        return "caught"
+
+    handle = job.enqueue()
+    handle.signal("n", "text")
+    assert handle.result() == "caught"
 
 
 @pytest.mark.parametrize("first", [None, "invalid"])

@@ -29,6 +29,9 @@ LONG_JOURNAL: Final = 1_000
 #: The errors and their bytes in one commit.
 _BATCH_ERRORS: Final = 100
 _BATCH_BYTES: Final = 4 << 20
+#: The prefix of the keys in `WorkflowState.attempts` that name a signal which the job has decoded.
+#: The name of a section cannot contain this character.
+_DECODED: Final = "\x1f"
 
 
 class Failure(NamedTuple):
@@ -172,6 +175,16 @@ class Journal:
     def has_unsaved_attempts(self) -> bool:
         """Whether the job has read its attempt in a section for which none is stored."""
         return self._attempts != self._saved_attempts
+
+    def has_decoded(self, signal: str) -> bool:
+        """Return whether a run of the job has received a valid value from `wait_for`."""
+        return _DECODED + signal in self._attempts
+
+    def save_decoded(self, signal: str) -> None:
+        """Store that the value of a signal matches the type which the job expects."""
+        if not self.has_decoded(signal):
+            self._attempts[_DECODED + signal] = self._delivery.attempt
+            self.save_observations(with_attempts=True)
 
     def save_observations(self, *, with_attempts: bool = False) -> None:
         """Store the new turns. No step or child may start before that."""
@@ -321,6 +334,7 @@ class Journal:
         waits = list({each.name: None for each in failures if not each.number})
         if retried:  # the retry continues from the section of the first of these steps
             kept = self.sections[: min(each.sections for each in retried) - 1]
+            kept += [key for key in self._attempts.copy() if key.startswith(_DECODED)]
             self._attempts = {key: self._attempts[key] for key in kept if key in self._attempts}
             self.save_observations(with_attempts=True)
         cause = Cause(self._delivery.attempt, waits, steps, [(e.name, e.number) for e in retried])

@@ -77,6 +77,7 @@ class WorkflowState(msgspec.Struct, frozen=True):
     cleanup: CleanupState | None = None
     cause: Cause | None = None
     #: The values of `current_job().attempt` that the job has read, by the preceding wait.
+    #: `Journal.save_decoded` adds the attempts that have accepted the value of a signal.
     attempts: dict[str, int] = {}
 
 
