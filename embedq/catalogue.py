@@ -403,9 +403,9 @@ CATALOGUE: Final[Mapping[str, EventSpec]] = {
     ),
     "store_failed": _spec(
         ERROR,
-        "path code detail",
+        "path code detail planned",
         "{path}: the store has stopped: {detail}",
-        "the store stopped after an error and must be reopened",
+        "the store stopped after an error and must be reopened; a planned stop is logged as info",
     ),
 }
 
@@ -434,6 +434,7 @@ FIELDS: Final[Mapping[str, str]] = {
     "address": "remote client address",
     "why": "reason for the rejection",
     "code": "error code",
+    "planned": "whether `embedq keys rotate` has stopped the host",
     "cause": "how the process died, if known",
     "delay_s": "seconds until the next attempt",
     "timeout_s": "handler timeout in seconds",

@@ -198,7 +198,7 @@ class Events:
 
     def _log_event(self, notice: Notice) -> None:
         try:
-            level = CATALOGUE[notice.name].level
+            level = logging.INFO if notice.fields.get("planned") else CATALOGUE[notice.name].level
             if not _log.isEnabledFor(level):
                 return
             repeats = notice.name in _PART_OF_ATTEMPT

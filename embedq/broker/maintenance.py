@@ -226,7 +226,10 @@ class Maintenance:
         if code == "store_full":
             engine.events.emit("store_full", path=path, detail=str(last_error))
         elif stopped is not None:
-            engine.events.emit("store_failed", path=path, code=code, detail=str(stopped))
+            detail, planned = str(stopped), bool(stopped.details.get("planned"))
+            engine.events.emit(
+                "store_failed", path=path, code=code, detail=detail, planned=planned
+            )
         elif previous[0] == "store_full":
             engine.events.emit("store_recovered", path=path)
 

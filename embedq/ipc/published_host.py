@@ -12,10 +12,13 @@ from embedq.errors import EmbedqError, NoHost
 from embedq.ipc.keys import ClientKeys, pair_of
 from embedq.platform.endpoint import connect
 from embedq.platform.sockets import peer_pid
+from embedq.storage.postgres.connection_errors import READ_ONLY
 from embedq.storage.postgres.election import PublishedHost, find_host
 
 #: A running host uses its database connection every second.
 _SILENT_S: Final = 2.5
+#: The format of the first release in which a host that cannot listen gives up the lock.
+_STEP_DOWN_FORMAT: Final = 5
 BIND_HINT: Final = (
     "free the port, or give that process an endpoint= with a free port and an address of its own "
     "machine or container; if it cannot accept connections, give it role='client'"
@@ -55,7 +58,7 @@ def why_no_host(url: str) -> NoHost:
     cannot serve any other machine.
     """
     try:
-        host = find_host(url) or find_host(url, writes=True)  # fails if the database is read-only
+        host = _find_host_if_writable(url)
     except EmbedqError as error:
         return NoHost(error.message, hint=error.hint)
     if host is None:
@@ -64,15 +67,27 @@ def why_no_host(url: str) -> NoHost:
     return _why_unreachable(url, host)
 
 
+def _find_host_if_writable(url: str) -> PublishedHost | None:
+    """Like `find_host`, but raise the reason if no process can host a read-only database."""
+    try:
+        return find_host(url, writes=True)
+    except EmbedqError as error:
+        if error.hint == READ_ONLY.hint and (host := find_host(url)) is not None:
+            return host
+        raise
+
+
 def _why_unreachable(url: str, host: PublishedHost) -> NoHost:
     subject = f"the host of {url}, {host.name},"
     if host.silent_s > _SILENT_S:
         hint = "retry; PostgreSQL soon releases its lock, and another process takes over"
         return NoHost(f"{subject} does not respond", hint=hint, transient=True)
     if host.socket and not host.endpoint:
-        text = f"{subject} cannot listen on its TCP endpoint, and will give up the lock"
+        effect = "will give up the lock"
+        if host.format < _STEP_DOWN_FORMAT:
+            effect = "keeps the lock until it is stopped, because it runs embedq 0.4.0"
         return NoHost(
-            text,
+            f"{subject} cannot listen on its TCP endpoint, and {effect}",
             hint=f"its log has the address and the reason; {BIND_HINT}",
             transient=True,
             unbound=True,

@@ -184,6 +184,7 @@ def test_host_releases_the_leases_of_a_lost_client_although_connections_are_refu
         host.queue("q").put(b"1")
         with Broker(on_another_machine(postgres_url), role="client") as lost:
             held = lost.queue("q").get(TIMEOUT_S)
+            held.extend("1h")
             lost.backend._connection.close()
             again = host.queue("q").get(TIMEOUT_S)
         assert (again.id, again.attempt, bool(probes)) == (held.id, 2, True)

@@ -2,19 +2,23 @@
 
 import socket
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from unittest.mock import Mock
 
 import pytest
 
-from embedq import Broker, RetryPolicy
+from embedq import Broker, RetryPolicy, step
 from embedq.app import roles
 from embedq.cli.exits import Exit
 from embedq.errors import KeyRefused, StoreBusy, UnsupportedOption
+from embedq.ipc import published_host
+from embedq.ipc.client import connection
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.host import router
 from embedq.ipc.runtime_dir import find_host
-from embedq.storage.postgres import connection_errors, store
+from embedq.storage.postgres import connection_errors, driver, store
 from embedq.storage.postgres.client_secret import rotate_secret
 from embedq.support.database_url import parse_url
 from tests.app.harness import spawn
@@ -26,9 +30,10 @@ from tests.processes import TIMEOUT_S, line_of, run
 pytestmark = pytest.mark.slow
 
 HOST = """
-import logging, sys, embedq
+import logging, os, sys, embedq
+os.dup2(1, 2)  # a sidecar logs to standard error
 logging.basicConfig(stream=sys.stdout, format="%(message)r")
-with embedq.Broker(sys.argv[1]) as broker:
+with embedq.Broker(sys.argv[1], sidecar=sys.argv[2] == "True") as broker:
     broker.queue("q").put(b"1")
     print("serving", flush=True)
     sys.stdin.read()
@@ -67,9 +72,12 @@ def embedq(*arguments):
     return run([sys.executable, "-m", "embedq", *arguments], capture_output=True, text=True)
 
 
-@pytest.mark.parametrize("change", ["PASSWORD 'two'", "VALID UNTIL '2001-01-01'"])
-def test_host_whose_login_is_refused_steps_down(postgres_url, stack, role, change):
-    old = spawn(stack, HOST, postgres_url.replace("test@", f"{role}:one@"))
+@pytest.mark.parametrize(
+    ("change", "sidecar"),
+    [("PASSWORD 'two'", False), ("VALID UNTIL '2001-01-01'", False), ("PASSWORD 'two'", True)],
+)
+def test_host_whose_login_is_refused_steps_down(postgres_url, stack, role, change, sidecar):
+    old = spawn(stack, HOST, postgres_url.replace("test@", f"{role}:one@"), str(sidecar))
     assert line_of(old) == "serving\n"
     new = stack.enter_context(Broker(postgres_url))
     execute(postgres_url, f"ALTER ROLE {role} {change}")
@@ -80,6 +88,27 @@ def test_host_whose_login_is_refused_steps_down(postgres_url, stack, role, chang
     said = line_of(old)
     assert "gives up the host's lock" in said.replace("\\", "")
     assert "password authentication failed" in said
+
+
+def test_stop_does_not_wait_for_the_steps_of_a_process_whose_login_is_refused(
+    postgres_url, stack, role, monkeypatch
+):
+    monkeypatch.setattr(connection, "_STOPPING_TIMEOUT_S", 0.0)
+    url = postgres_url.replace("test@", f"{role}:one@")
+    host, worker = Broker(url), Broker(url, role="client")
+    started, is_refused = threading.Event(), threading.Event()
+
+    @worker.job
+    def work():
+        step("charge", lambda: (started.set(), is_refused.wait(TIMEOUT_S)))
+
+    with host, worker:
+        work.enqueue()
+        assert started.wait(TIMEOUT_S)
+        execute(postgres_url, f"ALTER ROLE {role} PASSWORD 'two'")
+        host.stop()
+        is_refused.set()
+        assert worker.stop(TIMEOUT_S).stuck == 0
 
 
 def test_password_in_the_pgpass_file_is_rotated_without_a_change_of_host(
@@ -159,8 +188,19 @@ def test_doctor_fails_for_a_host_that_cannot_bind(postgres_url, taken_endpoint, 
     monkeypatch.setattr(router, "_MAX_BINDS", -1)
     with Broker(postgres_url, endpoint=taken_endpoint):
         done = embedq("doctor", "--db", postgres_url)
+        execute(postgres_url, "UPDATE host SET format=4")
+        assert "keeps the lock" in published_host.why_no_host(postgres_url).message
     assert done.returncode == Exit.STORE
-    assert "cannot listen on its TCP endpoint" in done.stderr
+    assert "cannot listen on its TCP endpoint, and will give up the lock" in done.stderr
+
+
+def test_explanation_for_a_missing_host_needs_one_connection(postgres_url, monkeypatch):
+    connect = Mock(wraps=driver.connect)
+    monkeypatch.setattr(driver, "connect", connect)
+    assert "no process is hosting" in published_host.why_no_host(postgres_url).message
+    assert [each.args[0].schema for each in connect.call_args_list].count(
+        parse_url(postgres_url).schema
+    ) == 1
 
 
 def test_rotation_refuses_the_old_secret_and_keeps_running_jobs(
@@ -184,11 +224,15 @@ def test_rotation_refuses_the_old_secret_and_keeps_running_jobs(
     connected.open(TIMEOUT_S)
     handle = work.enqueue()
     wait_until(lambda: runs)
+    caplog.set_level("INFO", "embedq")
     rotate_secret(postgres_url)
     with pytest.raises(KeyRefused):
         connected.admin.queues()
     assert (handle.result(TIMEOUT_S), runs) == (True, [1])
     assert "not closed cleanly" not in caplog.text
+    stops = [each for each in caplog.records if getattr(each, "event", "") == "store_failed"]
+    assert [each.levelname for each in stops] == ["INFO"]
+    assert "reconnected to the host" in caplog.text
 
 
 def test_rotation_needs_the_current_format(postgres_url):

@@ -23,7 +23,15 @@ from typing import TYPE_CHECKING, Final
 
 from embedq.broker.features import Feature
 from embedq.clock import Clock, SystemClock
-from embedq.errors import EmbedqError, ForkedBroker, HostGone, NoHost, StoreClosed, StoreFailed
+from embedq.errors import (
+    EmbedqError,
+    ForkedBroker,
+    HostGone,
+    InvalidOption,
+    NoHost,
+    StoreClosed,
+    StoreFailed,
+)
 from embedq.ipc import protocol
 from embedq.ipc.client.host_failure import (
     STOPPED_CODES,
@@ -362,6 +370,8 @@ class Connection:
         on_tick: Called periodically while connected. Returns the seconds until the next call.
         on_missing: Called repeatedly while there is no host.
         on_failure: Called by `abort`, on the calling thread.
+        on_login_refused: Called if the process is stopping and PostgreSQL refuses its login, so
+            that it cannot reach a host again.
         url: The URL of a PostgreSQL store, if `find` queries one.
     """
 
@@ -379,12 +389,13 @@ class Connection:
         on_tick: Callable[[], float] = lambda: TICK_S,
         on_missing: Callable[[], object] = lambda: None,
         on_failure: Callable[[StoreFailed], object] = lambda _: None,
+        on_login_refused: Callable[[], object] = lambda: None,
         url: str | None = None,
     ) -> None:
         self._url = url
         #: Whether the process is shutting down.
         self.is_stopping = False
-        self._is_server_down = False
+        self._is_server_down = self._is_login_refused = False
         self._find = find
         self._hello = hello
         self._host_timeout = host_timeout
@@ -398,6 +409,7 @@ class Connection:
         self._on_tick = on_tick
         self._on_missing = on_missing
         self._on_failure = on_failure
+        self._on_login_refused = on_login_refused
         self._errors = 0
         self._epoch = 0
         self._store_key = b""
@@ -759,11 +771,12 @@ class Connection:
     def _find_host(self) -> HostInfo | None:
         try:
             host = self._find()
-        except (OSError, EmbedqError):
+        except (OSError, EmbedqError) as error:
             _log.debug("host discovery failed", exc_info=True)
             self._is_server_down = self._url is not None
+            self._is_login_refused = isinstance(error, InvalidOption)
             return None
-        self._is_server_down = False
+        self._is_server_down = self._is_login_refused = False
         if host is None and self.is_stopping and self._url is not None:  # it can be read-only
             self._is_server_down = not self._no_host().details.get("transient")
         return host
@@ -785,6 +798,8 @@ class Connection:
         gives_up = self.is_stopping and self._is_server_down
         timeout = _STOPPING_TIMEOUT_S if gives_up else self._host_timeout
         if timeout is not None and self._monotonic() - connected_at > timeout:
+            if gives_up and self._is_login_refused:
+                self._on_login_refused()
             is_waiting = len(self._requests) or self._requests.outbox
             if is_waiting:  # the explanation can take a query
                 self._fail_all(self._refusal or self._no_host())
@@ -862,6 +877,8 @@ class Connection:
         self._on_welcome(welcome)
         with self._lock:
             self._requests.resend()
+        if self._connected.is_set():
+            _log.info("reconnected to the host, process %d (epoch %d)", welcome.pid, welcome.epoch)
         self._connected.set()
 
     def _serve(self, dealer: DealerSocket) -> None:

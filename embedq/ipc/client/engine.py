@@ -241,6 +241,7 @@ class RemoteEngine:
         self._may_be_remote = url is not None
         #: Prevents a reconnect from changing lease counters during a progress table update.
         self._progress_lock = new_lock()
+        self.held_leases = HeldLeases()
         self._connection = Connection(
             self._find,
             self._hello,
@@ -252,9 +253,9 @@ class RemoteEngine:
             on_tick=self._on_tick,
             on_missing=on_missing,
             on_failure=self._on_failure,
+            on_login_refused=self.held_leases.clear,
             url=url,
         )
-        self.held_leases = HeldLeases()
         self._releases = PendingReleases(self._connection, self.held_leases)
         self._waits: dict[Waiter, int] = {}
         self._waits_lock = new_lock()
@@ -935,7 +936,9 @@ class RemoteEngine:
 
     def _on_failure(self, failure: StoreFailed) -> None:
         self.failure = failure
-        self.events.emit("store_failed", path=self.path, code=failure.code, detail=str(failure))
+        self.events.emit(
+            "store_failed", path=self.path, code=failure.code, detail=str(failure), planned=False
+        )
 
     def set_stopping(self, *, stopping: bool) -> None:
         """Make calls fail soon while PostgreSQL is down. Safe in a signal handler."""

@@ -124,6 +124,12 @@ class HeldLeases:
                 if lease is not None:
                     self._forget(lease)
 
+    def clear(self) -> None:
+        """Remove all leases."""
+        with self._lock:
+            for lease in list(self._by_counter.values()):
+                self._forget(lease)
+
     def _forget(self, lease: Lease) -> None:
         self._by_counter.pop(lease.counter, None)
         self._renewed.pop(lease, None)

@@ -42,7 +42,7 @@ AND database=(SELECT oid FROM pg_database WHERE datname=current_database())
 """
 _PUBLISHED: Final = """
 SELECT (SELECT value FROM meta WHERE key='epoch'),pid,machine,endpoint,socket,public_key,
-  client_secret
+  client_secret,format
 FROM host WHERE backend=?
 """
 
@@ -58,6 +58,8 @@ class PublishedHost(NamedTuple):
     socket: str = ""
     public_key: bytes = b""
     client_secret: bytes = b""
+    #: The format of the schema, which is also that of the host's release.
+    format: int = 0
 
     @property
     def name(self) -> str:

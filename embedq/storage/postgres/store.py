@@ -265,10 +265,10 @@ class PostgresStore(SqlStore):
         self._readers.close()
         self.on_lost()
 
-    def step_down(self, reason: str, hint: str | None) -> None:
+    def step_down(self, reason: str, hint: str | None, *, planned: bool = False) -> None:
         """Stop as if the connection had been lost, so that another process becomes the host."""
         text = f"this process gives up the host's lock, because {reason}"
-        self._step_down_error = error = StoreFailed(text, hint=hint)
+        self._step_down_error = error = StoreFailed(text, hint=hint, planned=planned)
         with suppress(EmbedqError):
             self._query_writer(
                 lambda db: None if db.in_transaction else self._record_clean_close()
@@ -317,7 +317,9 @@ class PostgresStore(SqlStore):
             if epoch != self.epoch:
                 raise self.connection.abandon("another process has become the host")
             if secret != self.client_secret:
-                self.step_down("the client secret was rotated", "no action is needed")
+                self.step_down(
+                    "the client secret was rotated", "no action is needed", planned=True
+                )
 
         if self._stopped is None:
             with suppress(EmbedqError):
