@@ -8,15 +8,22 @@ import threading
 import traceback
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
-from watchdog.events import FileSystemEvent, FileSystemEventHandler
-from watchdog.observers import Observer
-from watchdog.observers.api import BaseObserver
-from watchdog.version import VERSION_MAJOR
-
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
+
+if TYPE_CHECKING:
+    from watchdog.events import FileSystemEvent
+    from watchdog.observers.api import BaseObserver
+
+try:
+    from watchdog.observers import Observer
+    from watchdog.version import VERSION_MAJOR
+except ModuleNotFoundError:  # It is not a dependency where it has no wheels.
+    _HAS_WATCHDOG = False
+else:
+    _HAS_WATCHDOG = True
 
 _log = logging.getLogger("embedq")
 
@@ -38,7 +45,7 @@ def _keep_record(record: logging.LogRecord) -> bool:
 logging.getLogger("watchdog.observers.inotify").addFilter(_keep_record)
 
 
-class FileWatcher(FileSystemEventHandler):
+class FileWatcher:
     """Calls `on_change(path)` on a background thread for each change under `folders`."""
 
     def __init__(
@@ -55,13 +62,15 @@ class FileWatcher(FileSystemEventHandler):
 
     def open(self) -> str | None:
         """Start watching. On failure, return the reason so that the caller can poll instead."""
+        if not _HAS_WATCHDOG:
+            return "the watchdog package is not installed"
         reserve_standard_descriptors()
         try:
             for folder in self._folders:
                 folder.stat()
             self._observer = observer = Observer()
             for folder in self._folders:
-                observer.schedule(self, str(folder), recursive=self._recursive)
+                observer.schedule(self, str(folder), recursive=self._recursive)  # type: ignore[arg-type]
             for emitter in observer.emitters:
                 _close_handle_once(emitter)
             observer.start()
@@ -84,8 +93,8 @@ class FileWatcher(FileSystemEventHandler):
         for close in closers:
             close()
 
-    def on_any_event(self, event: FileSystemEvent) -> None:
-        """Forward the paths of a watchdog event."""
+    def dispatch(self, event: FileSystemEvent) -> None:
+        """Forward the paths of an event. This is the only method that an observer calls."""
         if event.event_type not in _CHANGE_EVENTS:
             return
         if event.is_directory and event.event_type == "modified":

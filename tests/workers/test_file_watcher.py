@@ -10,11 +10,14 @@ import threading
 from pathlib import Path
 
 import pytest
-from watchdog.observers import Observer
-from watchdog.observers.api import BaseObserver, EventEmitter
 
 from embedq.workers import file_watcher as module
 from embedq.workers.file_watcher import FileWatcher
+
+pytest.importorskip("watchdog", reason="only on systems for which watchdog has wheels")
+
+from watchdog.observers import Observer
+from watchdog.observers.api import BaseObserver, EventEmitter
 
 TIMEOUT_S = 60.0
 INOTIFY = "watchdog.observers.inotify"
