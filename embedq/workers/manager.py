@@ -17,6 +17,7 @@ from embedq.support.locks import new_rlock
 from embedq.workers.groups import declare_group
 from embedq.workers.hooks import Hooks
 from embedq.workers.metrics_reporter import MetricsReporter
+from embedq.workers.open_files import fit_process_pools
 from embedq.workers.prefetch import Prefetcher
 from embedq.workers.registry import Consumers
 from embedq.workers.runner import Runner
@@ -126,6 +127,7 @@ class ConsumerManager:
             self._started = True
             specs, self._pending = self._pending, []
             services, self._pending_services = self._pending_services, []
+        fit_process_pools(specs, self._backend)
         for spec in specs:
             self._start(spec)
         for service in services:
@@ -173,6 +175,7 @@ class ConsumerManager:
             if not self._started:
                 self._pending.append(spec)
                 return
+        fit_process_pools([spec], self._backend)
         for pool in replaced:
             pool.close()
         self._start(spec)
