@@ -22,6 +22,7 @@ from embedq.ipc.host.progress_recovery import recover_progress
 from embedq.ipc.progress.results import SUFFIX as RESULTS
 from embedq.ipc.progress.table import is_alive
 from embedq.platform.permissions import make_private_folder
+from embedq.platform.retry import remove_tree
 from embedq.storage.copy import file, postgres
 from embedq.storage.copy.tables import Progress, Source, Target, transfer
 from embedq.storage.disk.files import PRIVATE_MODE, check_drive, check_name
@@ -127,12 +128,12 @@ def _hint_to_stop(role: str) -> Iterator[None]:
 def _temporary_folder(parent: Path, target: str) -> Iterator[Path]:
     """Yield a private folder. Its name is fixed, so that a killed copy's folder is removed."""
     folder = parent / f".embedq-copy-{blake2b(os.fsencode(target), digest_size=6).hexdigest()}"
-    shutil.rmtree(folder, ignore_errors=True)
+    remove_tree(folder, ignore_errors=True)
     make_private_folder(folder)
     try:
         yield folder
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        remove_tree(folder, ignore_errors=True)
 
 
 def _progress_tables(path: str) -> dict[bytes, Path]:

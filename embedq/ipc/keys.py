@@ -24,8 +24,10 @@ from embedq.platform.permissions import (
     access_of,
     current_user,
     ensure_private_folder,
-    restrict_command,
+    secret_access,
 )
+from embedq.platform.retry import replace_file
+from embedq.support.secret_files import restrict_hint
 from embedq.support.textfile import decode_text
 
 SECRET: Final = ".secret"  # noqa: S105  # a file suffix
@@ -261,12 +263,11 @@ def pair_of(secret: bytes) -> KeyPair:
 
 def _read_pair(file: Path, command: str) -> KeyPair:
     secret = _read_key(file, command)
-    access = access_of(file, file.stat())
+    access = secret_access(file, file.stat())
     if access.mode & _OTHERS:
         raise InsecurePermissions(
             f"secret key {file} is accessible to other users ({access.summary})",
-            hint=f"run `{restrict_command(file, access)}`, and replace the key if it may have "
-            "been read",
+            hint=f"{restrict_hint(file, access)}, and replace the key if it may have been read",
         )
     return pair_of(secret)
 
@@ -274,6 +275,8 @@ def _read_pair(file: Path, command: str) -> KeyPair:
 def _read_key(file: Path, command: str) -> bytes:
     try:
         text = _read_text(file)
+        if access_of(file.parent, file.parent.stat()).mode & _OTHERS_WRITE:
+            _check_write_permissions(file)  # another user could have created it
     except FileNotFoundError:
         raise InvalidOption(
             f"key file {file} does not exist", hint=f"create it with `{command}`", argument="keys"
@@ -299,7 +302,7 @@ def _write_key(file: Path, key: bytes, *, exclusive: bool = False) -> None:
     with open(fd, "w", encoding="ascii", newline="") as opened:  # noqa: PTH123
         opened.write(f"{key.hex()}\n")
     if temporary != file:
-        temporary.replace(file)
+        replace_file(temporary, file)
 
 
 def _check_folder(folder: Path) -> None:
@@ -314,11 +317,11 @@ def _check_folder(folder: Path) -> None:
 
 def _check_write_permissions(path: Path) -> None:
     """Raise InsecurePermissions if another user can modify `path`."""
-    access = access_of(path, path.stat())
+    access = secret_access(path, path.stat())
     if access.mode & _OTHERS_WRITE:
         raise InsecurePermissions(
             f"{path} is writable by other users ({access.summary}), who could add their own keys",
-            hint=f"run `{restrict_command(path, access, 'go-w')}`",
+            hint=restrict_hint(path, access, "go-w"),
         )
     if not (access.is_own or access.is_administrators):
         raise InsecurePermissions(

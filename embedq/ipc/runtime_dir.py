@@ -18,6 +18,7 @@ from embedq.ipc.progress.table import SUFFIX as MARKS, is_alive
 from embedq.platform.endpoint import MAX_SOCKET_PATH, SHORT_FOLDERS
 from embedq.platform.files import (
     NO_FOLLOW,
+    is_in_use,
     open_descriptor,
     remove_shared,
     remove_unless_mapped,
@@ -353,10 +354,13 @@ def remove_stale_files(folder: Path, epoch: int) -> list[Path]:
 
 
 def remove(path: Path) -> None:
-    """Remove a file if it exists. Raises StoreFailed on any other error."""
+    """Remove a file if it exists. Raises StoreFailed.
+
+    A file that another program keeps open on Windows is left for `remove_stale_files`.
+    """
     try:
         remove_shared(path)
     except OSError as error:
-        if error.errno == errno.ENOTDIR:
+        if error.errno == errno.ENOTDIR or is_in_use(error):
             return
         raise StoreFailed(f"cannot remove {path}: {error.strerror}") from error

@@ -16,6 +16,7 @@ from typing import Final
 from embedq.errors import InvalidOption
 from embedq.platform.files import open_descriptor
 from embedq.platform.locks import lock_descriptor
+from embedq.platform.retry import remove_file
 from embedq.support.database_url import has_password, hide_password, is_postgres_url, with_password
 from embedq.support.locks import new_lock
 
@@ -66,7 +67,7 @@ def _create(folder: Path, url: str) -> Path:
         with suppress(OSError), os.fdopen(open_descriptor(stale, os.O_RDONLY), "rb") as file:
             # An empty file may not be locked yet.
             if file.read(1) and lock_descriptor(file.fileno(), wait=False):
-                stale.unlink()
+                remove_file(stale)
     path = folder / f"{os.urandom(8).hex()}{_SUFFIX}"
     descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
@@ -82,7 +83,7 @@ def _create(folder: Path, url: str) -> Path:
 def _remove(path: Path, pid: int) -> None:
     if os.getpid() == pid:
         with suppress(OSError):
-            path.unlink()
+            remove_file(path)
 
 
 def load_password(keys: str | None) -> None:

@@ -29,9 +29,11 @@ from typing import Final, Protocol
 
 from embedq.errors import InsecurePermissions, InvalidOption, short_repr
 from embedq.platform.files import open_descriptor
-from embedq.platform.permissions import access_of, restrict_command
+from embedq.platform.permissions import secret_access
+from embedq.platform.retry import remove_file, replace_file
 from embedq.platform.shell import quote
 from embedq.support.locks import new_lock
+from embedq.support.secret_files import restrict_hint
 from embedq.support.textfile import expand_path, read_text
 
 _log = logging.getLogger("embedq.net")
@@ -121,7 +123,7 @@ class _SecretsFile:
             try:
                 found = self._path.stat()
                 version = (found.st_mtime_ns, found.st_size, found.st_ino)
-                access = None if version == self._version else access_of(self._path, found)
+                access = None if version == self._version else secret_access(self._path, found)
             except OSError as error:
                 raise _unreadable(self._path, error.strerror) from error
             if not stat.S_ISREG(found.st_mode):
@@ -130,7 +132,7 @@ class _SecretsFile:
                 if access.mode & (stat.S_IRWXG | stat.S_IRWXO):
                     raise InsecurePermissions(
                         f"auth file '{self._path}' must be accessible only to its owner",
-                        hint=restrict_command(self._path, access),
+                        hint=restrict_hint(self._path, access),
                     )
                 self._entries = _parse(self._path, self._check)
                 self._version = version
@@ -303,9 +305,9 @@ def change_user(
             file.flush()
             os.fsync(file.fileno())
         _parse(temporary)
-        temporary.replace(location)
+        replace_file(temporary, location)
     except BaseException:
-        temporary.unlink(missing_ok=True)
+        remove_file(temporary, missing_ok=True)
         raise
     return found or password is not None
 

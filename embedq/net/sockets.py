@@ -13,6 +13,7 @@ from typing import Any, Final
 from embedq.net.config import Endpoint
 from embedq.platform.endpoint import MAX_SOCKET_PATH
 from embedq.platform.permissions import restrict
+from embedq.platform.retry import remove_file, replace_file
 from embedq.platform.sockets import allow_rebinding, reset_at_close, unix_family
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 
@@ -147,14 +148,14 @@ def _bind_path(path: str) -> socket.socket:
         # Bind under a temporary name and rename, so that the socket is already private and
         # listening when it appears at `path`.
         temporary = f"{path}.{os.getpid()}"
-        Path(temporary).unlink(missing_ok=True)
+        remove_file(temporary, missing_ok=True)
         sock.bind(temporary)
         try:
             restrict(Path(temporary))
             _listen(sock)
-            os.rename(temporary, path)  # noqa: PTH104
+            replace_file(temporary, path)
         except BaseException:
-            Path(temporary).unlink(missing_ok=True)
+            remove_file(temporary, missing_ok=True)
             raise
     except BaseException:
         sock.close()
@@ -175,7 +176,7 @@ def _remove_stale_socket(path: str) -> None:
         try:
             probe.connect(path)
         except ConnectionRefusedError:
-            Path(path).unlink(missing_ok=True)
+            remove_file(path, missing_ok=True)
         else:
             raise OSError(errno.EADDRINUSE, "the socket is already in use")
 
@@ -190,6 +191,6 @@ def remove(path: str, expected_id: tuple[int, int]) -> None:
     """Remove a socket file, unless it has been replaced."""
     try:
         if file_id(path) == expected_id:
-            Path(path).unlink()
+            remove_file(path)
     except FileNotFoundError:
         pass

@@ -15,7 +15,11 @@ class Access(NamedTuple):
         mode: The POSIX permission bits, or their equivalent for an access control list.
         summary: The permissions in words, such as "mode 0644".
         others: The names of the other users and groups that have access, if they are known.
-        is_inherited: Whether their write access only results from the folder of the file.
+        is_inherited: Whether their write access only results from the folder of the file. On
+            POSIX, that is the group's access in a volume that is assigned to a group of this
+            process, as by the `fsGroup` of Kubernetes.
+        is_mounted_secret: Whether the superuser provides it on a read-only mount. Only
+            `secret_access` sets this.
     """
 
     owner: str
@@ -25,6 +29,7 @@ class Access(NamedTuple):
     summary: str
     others: tuple[str, ...] = ()
     is_inherited: bool = False
+    is_mounted_secret: bool = False
 
 
 class Mount(NamedTuple):

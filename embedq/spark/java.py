@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 
 from embedq.errors import MissingExtra, UsageError
 from embedq.platform.permissions import access_of, user_id
+from embedq.platform.retry import remove_tree, rename_file
 from embedq.spark.dependencies import is_installed, spark_version
 from embedq.support.extras import install_hint
 
@@ -133,14 +134,14 @@ def _create_shim(target: Path, real: Path, script: str) -> Path:
         java.write_text(script, encoding="utf-8")
         java.chmod(0o700)
         if target.exists() and not _is_valid_shim(target, script):
-            shutil.rmtree(target)  # damaged
+            remove_tree(target)  # damaged
         try:
-            temporary.rename(target)
+            rename_file(temporary, target)
         except OSError:
             if not _is_valid_shim(target, script):  # otherwise another process created it first
                 raise
     finally:
-        shutil.rmtree(temporary, ignore_errors=True)  # already gone if the rename succeeded
+        remove_tree(temporary, ignore_errors=True)  # already gone if the rename succeeded
     return target
 
 

@@ -38,6 +38,7 @@ from embedq.platform.files import (
 )
 from embedq.platform.locks import lock_descriptor
 from embedq.platform.permissions import restore_owner_access
+from embedq.platform.retry import remove_file, replace_file
 from embedq.storage.connection import translate_error
 from embedq.storage.disk.files import (
     IN_USE_HINT,
@@ -134,7 +135,7 @@ def backup(
             copied, messages = _inspect(part, source)
             sync_descriptor(fd)
             _check_target(path, source, overwrite=overwrite)
-            part.replace(path)
+            replace_file(part, path)
         _sync_folder(path)
     return BackupReport(path, copied, messages, clock.monotonic() - started)
 
@@ -255,7 +256,7 @@ def _part_file(part: Path) -> Iterator[int]:
             yield fd
         finally:
             if is_same_file(part, fd):  # otherwise it was renamed to the target
-                part.unlink()
+                remove_file(part)
     finally:
         os.close(fd)
 
@@ -266,7 +267,7 @@ def _remove_stale(part: Path) -> None:
         fd = open_descriptor(part, os.O_RDWR | NO_FOLLOW)
         try:
             _claim(part, fd)
-            part.unlink()
+            remove_file(part)
         finally:
             os.close(fd)
 
@@ -300,11 +301,26 @@ def _check_target(path: Path, source: str, *, overwrite: bool) -> None:
         )
     for suffix in ("-wal", "-journal"):
         sibling = path.with_name(path.name + suffix)
-        if sibling.exists():
+        if sibling.exists() and not (suffix == "-wal" and _is_leftover_wal(path, sibling)):
             # SQLite would replay that log into the new file and corrupt it.
             reason = f"{sibling.name} exists, so the file is a database that may be in use"
             hint = "close the programs that use it, or choose another name"
             raise _invalid_path(path, reason, hint)
+
+
+def _is_leftover_wal(path: Path, wal: Path) -> bool:
+    """Return whether a WAL is empty and unused. Apple's SQLite leaves such files behind."""
+    if wal.stat().st_size:
+        return False
+    # The WAL of an idle connection is empty too, but that connection holds a shared lock.
+    uri = f"file:{quote(os.fsencode(path))}?mode=rw"
+    try:
+        with closing(sqlite3.connect(uri, uri=True, timeout=0, isolation_level=None)) as probe:
+            probe.execute("PRAGMA locking_mode=EXCLUSIVE")
+            probe.execute("BEGIN EXCLUSIVE")
+    except sqlite3.Error:
+        return False
+    return True
 
 
 def _invalid_path(path: Path, reason: str, hint: str) -> InvalidOption:

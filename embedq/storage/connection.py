@@ -22,11 +22,10 @@ from embedq.errors import (
     StoreFull,
     UnsupportedPlatform,
 )
-from embedq.platform.files import RELEASE_S
+from embedq.platform.retry import RELEASE_S, retry_until_released
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.storage.database import ServerError
 from embedq.storage.disk import descriptors
-from embedq.storage.disk.release import retry_until_released
 from embedq.storage.inherited import INHERITED
 from embedq.support.fork import immortalise
 

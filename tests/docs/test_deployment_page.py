@@ -47,7 +47,7 @@ def test_a_supervisor_waits_for_longer_than_a_drain_can_take() -> None:
     longest = grace + CANCEL_GRACE_S + SETTLE_TIMEOUT_S
     assert longest <= grace + 5 < float(service["TimeoutStopSec"])
     for option in ("--stop-timeout ", "terminationGracePeriodSeconds: "):
-        (seconds,) = re.findall(rf"`[^`]*{option}(\d+)`", PAGE)
+        (seconds,) = re.findall(rf"{option}(\d+)", PAGE)
         assert float(seconds) > grace + 5
 
 

@@ -277,6 +277,23 @@ def test_unusable_target_is_rejected_and_unchanged(source, tmp_path, what):
     assert {path: path.stat().st_mtime_ns for path in tmp_path.iterdir()} == before
 
 
+@pytest.mark.parametrize("is_open", [False, True])
+def test_an_empty_wal_prevents_overwriting_only_while_the_target_is_open(
+    source, tmp_path, is_open
+):
+    target, wal = tmp_path / "copy.db", tmp_path / "copy.db-wal"
+    backup(source.connection, source.lock, target)
+    with closing(sqlite3.connect(target)) as reader:
+        reader.execute("SELECT count(*) FROM msg").fetchall()
+        if is_open:
+            assert wal.stat().st_size == 0
+            with pytest.raises(InvalidOption, match="may be in use"):
+                backup(source.connection, source.lock, target, overwrite=True)
+            return
+    wal.touch()  # as Apple's SQLite leaves it
+    assert backup(source.connection, source.lock, target, overwrite=True).path == target
+
+
 def test_overwrite_replaces_an_older_backup(source, tmp_path):
     target = tmp_path / "copy.db"
     backup(source.connection, source.lock, target)

@@ -254,7 +254,7 @@ def test_world_writable_folder_is_rejected(tmp_path, lax, accepted):
         return
     with pytest.raises(InsecurePermissions, match="world-writable") as caught:
         prepare(folder / "shop.db")
-    assert caught.value.hint == f"chmod o-w {folder.resolve()}"
+    assert caught.value.hint.endswith(f"chmod o-w {folder.resolve()}")
     assert list(folder.iterdir()) == []
 
 

@@ -18,8 +18,9 @@ import pytest
 from embedq import Broker
 from embedq.app.database_copy import copy_database
 from embedq.errors import InvalidOption, NetworkFilesystem, StoreFailed
+from embedq.platform import retry
 from embedq.storage.connection import open_reader
-from embedq.storage.disk import crashlog, files, release
+from embedq.storage.disk import crashlog, files
 from embedq.storage.disk.files import prepare
 from embedq.storage.inspect import check
 from embedq.storage.read.readonly import ReadOnlyStore
@@ -217,7 +218,7 @@ def test_opening_waits_for_a_killed_process_to_unmap_the_wal_index(
     index = Path(f"{from_linux}-shm")
     index.write_bytes(bytes(32768))
     with index.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapping:
-        monkeypatch.setattr(release, "time", SimpleNamespace(sleep=lambda _: mapping.close()))
+        monkeypatch.setattr(retry, "time", SimpleNamespace(sleep=lambda _: mapping.close()))
         assert read(from_linux) == expected
 
 
@@ -234,7 +235,7 @@ def test_opening_waits_for_a_pending_deletion(from_linux, monkeypatch, is_tempor
     wal.touch()
     monkeypatch.setattr(files, "access_of", deny)
     delete = SimpleNamespace(sleep=lambda _: is_temporary and wal.unlink())
-    monkeypatch.setattr(release, "time", delete)
+    monkeypatch.setattr(retry, "time", delete)
     if is_temporary:
         assert not prepare(from_linux).created
     else:

@@ -30,6 +30,7 @@ from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.payload import content_type
 from embedq.platform.files import open_descriptor
+from embedq.platform.retry import remove_file, replace_file
 from embedq.platform.shell import is_terminal
 from embedq.storage.read.jobs import job_queues
 from embedq.storage.read.queries import call_body
@@ -330,9 +331,9 @@ def _atomic_file(path: Path) -> Iterator[Path]:
             os.fsync(descriptor)
         finally:
             os.close(descriptor)  # Windows cannot rename an open file
-        temporary.replace(real)
+        replace_file(temporary, real)
     finally:
-        temporary.unlink(missing_ok=True)
+        remove_file(temporary, missing_ok=True)
 
 
 def _write_file(

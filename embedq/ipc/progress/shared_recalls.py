@@ -9,6 +9,7 @@ from typing import Final
 
 from embedq.broker.recalls import TABLE_BYTES, Recalls
 from embedq.platform.files import NO_FOLLOW, open_descriptor, remove_unless_mapped
+from embedq.platform.retry import remove_file
 
 _SUFFIX: Final = ".recalls"
 _FLAGS: Final = os.O_RDWR | NO_FOLLOW
@@ -27,7 +28,7 @@ def create_recalls(folder: Path, epoch: int) -> Recalls:
             file.flush()
             return Recalls(mmap.mmap(file.fileno(), TABLE_BYTES))
     except OSError:
-        path.unlink(missing_ok=True)  # clients must not rely on counters that never change
+        remove_file(path, missing_ok=True)  # clients must not rely on counters that never change
         raise
 
 

@@ -27,11 +27,13 @@ from embedq.platform.files import (
     NO_BLOCK,
     NO_FOLLOW,
     add_name,
+    is_in_use,
     open_descriptor,
     remove_shared,
     sync_folder,
     write_at,
 )
+from embedq.platform.retry import remove_file
 from embedq.support.fork import detect_fork, on_fork
 from embedq.support.locks import new_lock
 
@@ -124,7 +126,7 @@ class ProgressTable:
             os.close(fd)
             raise
         finally:
-            temporary.unlink(missing_ok=True)
+            remove_file(temporary, missing_ok=True)
         detect_fork()
         with _owned.lock:
             _owned.held[str(path)] = table
@@ -219,6 +221,9 @@ class ProgressTable:
                 if remove:  # after unmapping, which Windows requires
                     remove_shared(self._results.path)
                     remove_shared(self.path)
+            except OSError as error:
+                if not is_in_use(error):  # otherwise the next host removes the files
+                    raise
             finally:
                 locks.unlock(fd)
                 os.close(fd)

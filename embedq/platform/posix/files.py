@@ -26,8 +26,6 @@ NO_FOLLOW: Final[int] = os.O_NOFOLLOW
 NO_BLOCK: Final[int] = os.O_NONBLOCK
 #: The command that lists the hard links of a file.
 LIST_LINKS: Final[str] = "find -samefile"
-#: Seconds for which a process that is exiting or deleting a file can keep others from using it.
-RELEASE_S: Final[float] = 0.0
 
 _MOUNTINFO: Final = Path("/proc/self/mountinfo")
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import stat
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -14,6 +15,9 @@ assert sys.platform != "win32"  # noqa: S101
 
 #: The command that changes the owner of a file.
 CHANGE_OWNER: Final[str] = "chown"
+
+#: The bits that the kubelet adds to each folder of a volume for `fsGroup`.
+_GROUP_VOLUME: Final = stat.S_ISGID | stat.S_IRWXG
 
 
 def current_user() -> str:
@@ -26,10 +30,67 @@ def user_id() -> str:
     return str(os.getuid())
 
 
-def access_of(_path: Path, found: os.stat_result, /) -> Access:
+def access_of(path: Path, found: os.stat_result, /) -> Access:
     """Return the owner and the permissions of a file, given its status."""
     mode, owner = stat.S_IMODE(found.st_mode), found.st_uid
-    return Access(str(owner), owner == os.geteuid(), owner == 0, mode, f"mode {mode:04o}")
+    access = Access(str(owner), owner == os.geteuid(), owner == 0, mode, f"mode {mode:04o}")
+    if mode & (stat.S_IWGRP | stat.S_IWOTH) == stat.S_IWGRP:
+        return access._replace(is_inherited=_is_in_group_volume(path, found))
+    return access
+
+
+def _is_in_group_volume(path: Path, found: os.stat_result) -> bool:
+    """Return whether a folder, or that of a file, is assigned to its group and this process's."""
+    folder = found if stat.S_ISDIR(found.st_mode) else path.resolve().parent.stat()
+    return (
+        folder.st_mode & _GROUP_VOLUME == _GROUP_VOLUME
+        and folder.st_gid == found.st_gid
+        and _is_member(found.st_gid)
+    )
+
+
+def _is_member(group: int) -> bool:
+    return group == os.getegid() or group in os.getgroups()
+
+
+def _has_other_members(group: int) -> bool:
+    """Return whether an account other than this one and the superuser belongs to a group."""
+    import grp  # noqa: PLC0415  # rarely needed
+    import pwd  # noqa: PLC0415
+
+    accounts = pwd.getpwall()
+    members = {each.pw_name for each in accounts if each.pw_gid == group}
+    with suppress(KeyError):
+        members.update(grp.getgrgid(group).gr_mem)
+    return bool(members - {each.pw_name for each in accounts if each.pw_uid in {0, os.geteuid()}})
+
+
+def secret_access(path: Path, found: os.stat_result, /) -> Access:
+    """Like `access_of` for credentials, but omit the mode bits that a container runtime sets.
+
+    On a read-only mount, the superuser may share a file with a group of this process, and its
+    folder may be sticky and writable. In a group's volume, the group's access is omitted if the
+    group has no other accounts, and it is removed from the files of this user. Other processes may
+    be able to add files to either folder, so the caller must check the owner of each file.
+    """
+    access = access_of(path, found)
+    is_folder, omitted = stat.S_ISDIR(found.st_mode), 0
+    if access.is_administrators and os.statvfs(path).f_flag & os.ST_RDONLY:
+        access = access._replace(is_mounted_secret=True)
+        if is_folder and access.mode & stat.S_ISVTX:
+            omitted = stat.S_IWGRP | stat.S_IWOTH
+        elif _is_member(found.st_gid):
+            omitted = stat.S_IRGRP
+    elif (
+        access.is_inherited
+        and (access.is_own or access.is_administrators)
+        and not _has_other_members(found.st_gid)
+    ):
+        omitted = stat.S_IRWXG
+        if access.is_own and not is_folder:
+            with suppress(OSError):  # the volume may be read-only in this container
+                path.chmod(access.mode & ~omitted)
+    return access._replace(mode=access.mode & ~omitted)
 
 
 def restrict(path: Path) -> None:

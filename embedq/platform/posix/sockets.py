@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import select
 import socket
@@ -64,7 +65,11 @@ def reset_at_close(sock: socket.socket, *, on: bool) -> None:
 
     Connections inherit this from the listening socket, so it also covers those not yet accepted.
     """
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", on, 0))
+    try:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", on, 0))
+    except OSError as error:
+        if error.errno != errno.EINVAL:  # on macOS, the peer has already reset the connection
+            raise
 
 
 def has_readable_bytes(fd: int) -> bool:

@@ -16,6 +16,7 @@ from ctypes.wintypes import DWORD
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from embedq.platform.retry import rename_file, replace_file
 from embedq.platform.standard_descriptors import above_standard, reserve_standard_descriptors
 from embedq.platform.types import Mount
 from embedq.platform.windows import api, permissions
@@ -30,13 +31,12 @@ NO_FOLLOW: Final[int] = 1 << 30
 #: Named pipes are not part of a file system.
 NO_BLOCK: Final[int] = 0
 LIST_LINKS: Final[str] = "fsutil hardlink list"
-RELEASE_S: Final[float] = 1.0
 
 _READ, _WRITE = 0x80000000, 0x40000000
 _ACCESS: Final = {os.O_RDONLY: _READ, os.O_WRONLY: _WRITE, os.O_RDWR: _READ | _WRITE}
 #: FILE_SHARE_READ, FILE_SHARE_WRITE and FILE_SHARE_DELETE. `os.open` omits the last one.
 _SHARE_ALL: Final = 7
-_CREATE_NEW, _CREATE_ALWAYS, _OPEN_EXISTING, _OPEN_ALWAYS, _TRUNCATE_EXISTING = range(1, 6)
+_CREATE_NEW, _OPEN_EXISTING, _OPEN_ALWAYS = 1, 3, 4
 _NORMAL, _OPEN_REPARSE_POINT = 0x80, 0x200000
 _ACCESS_DENIED, _SHARING_VIOLATION, _END_OF_FILE = 5, 32, 38
 #: The last two are ERROR_LOCK_VIOLATION and ERROR_USER_MAPPED_FILE.
@@ -74,18 +74,21 @@ def open_descriptor(path: str | os.PathLike[str], flags: int, mode: int = 0o777)
     except BaseException:
         api.CloseHandle(handle)
         raise
-    if flags & NO_FOLLOW and _is_link(fd, name):
+    try:
+        if flags & NO_FOLLOW and _is_link(fd, name):
+            raise OSError(errno.ELOOP, "the file is a symbolic link", name)  # noqa: TRY301
+        if flags & os.O_TRUNC:  # CREATE_ALWAYS must not be combined with OPEN_REPARSE_POINT
+            os.ftruncate(fd, 0)
+    except BaseException:
         os.close(fd)
-        raise OSError(errno.ELOOP, "the file is a symbolic link", name)
+        raise
     return above_standard(fd)
 
 
 def _disposition(flags: int) -> int:
     if not flags & os.O_CREAT:
-        return _TRUNCATE_EXISTING if flags & os.O_TRUNC else _OPEN_EXISTING
-    if flags & os.O_EXCL:
-        return _CREATE_NEW
-    return _CREATE_ALWAYS if flags & os.O_TRUNC else _OPEN_ALWAYS
+        return _OPEN_EXISTING
+    return _CREATE_NEW if flags & os.O_EXCL else _OPEN_ALWAYS
 
 
 def _is_link(fd: int, name: str) -> bool:
@@ -161,18 +164,21 @@ def write_at(fd: int, data: bytes, offset: int) -> int:
 
 
 def add_name(temporary: Path, path: Path) -> None:
-    temporary.rename(path)
+    rename_file(temporary, path)
 
 
 def remove_unless_mapped(path: Path) -> None:
+    """Do not retry, because a mapping lasts as long as its process. The next host tries again."""
     with suppress(PermissionError):
         path.unlink(missing_ok=True)
 
 
 def remove_shared(path: Path) -> None:
     """Rename the file first: while a deletion is pending, opening it raises PermissionError."""
+    removed = Path(f"{path}.removed")
     with suppress(FileNotFoundError):
-        remove_unless_mapped(path.replace(f"{path}.removed"))
+        replace_file(path, removed)
+        remove_unless_mapped(removed)
 
 
 def is_junction(entry: os.DirEntry[str], /) -> bool:

@@ -129,6 +129,10 @@ def access_of(path: Path, found: os.stat_result, /) -> Access:
         api.LocalFree(descriptor)
 
 
+def secret_access(path: Path, found: os.stat_result, /) -> Access:
+    return access_of(path, found)
+
+
 def _access(owner: int | None, acl: int | None, file_mode: int) -> Access:
     """Translate an owner and an access control list, which are given by address."""
     sid = _sid_text(owner) if owner else ""

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from embedq.clock import SystemClock
+from embedq.platform.retry import remove_file, replace_file
 from embedq.spark.datasource.options import QueueOrOptions, resolve_source
 from embedq.spark.dependencies import require
 from embedq.spark.pipelines.storage import RemoteDirectory, local_path, open_directory
@@ -87,7 +88,7 @@ def report(
     notify("writing tables, plots and the page")
     if isinstance(target, Path):
         return write_report(data, target, title=title)
-    with tempfile.TemporaryDirectory() as temporary:
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as temporary:
         return _upload(write_report(data, Path(temporary), title=title), target)
 
 
@@ -116,7 +117,7 @@ def write_report(data: ReportData, folder: Path, *, title: str) -> Reported:
     images = folder / "plots"
     images.mkdir(exist_ok=True)
     for old in images.glob("*.png"):
-        old.unlink()
+        remove_file(old)
     pictures, paths = [], []
     for plot in plots.plots(data):
         light = plot.draw(plots.LIGHT)
@@ -128,7 +129,7 @@ def write_report(data: ReportData, folder: Path, *, title: str) -> Reported:
     # Replace the page atomically.
     temporary = folder / f".{PAGE}.{os.getpid()}"
     temporary.write_text(html, encoding="utf-8", errors="backslashreplace")
-    temporary.replace(folder / PAGE)
+    replace_file(temporary, folder / PAGE)
     return Reported(
         folder / PAGE,
         tuple(paths),

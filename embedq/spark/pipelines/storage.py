@@ -19,7 +19,6 @@ import json
 import os
 import posixpath
 import re
-import shutil
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -28,6 +27,7 @@ from urllib.parse import unquote
 
 from embedq.errors import InvalidOption
 from embedq.platform.files import sync_file, sync_folder
+from embedq.platform.retry import remove_file, remove_tree, replace_file
 from embedq.spark.sessions import is_connect
 
 if TYPE_CHECKING:
@@ -194,10 +194,10 @@ class LocalDirectory(Directory):
         temporary.write_text(text, "utf-8")
         _sync([temporary])
         if path.is_dir():
-            shutil.rmtree(path)
+            remove_tree(path)
         # Hadoop would compare the new content with the checksum of the old one.
-        path.with_name(f".{path.name}.crc").unlink(missing_ok=True)
-        temporary.replace(path)
+        remove_file(path.with_name(f".{path.name}.crc"), missing_ok=True)
+        replace_file(temporary, path)
         _sync([], path.parent)
 
 

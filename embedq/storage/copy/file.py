@@ -11,6 +11,7 @@ from pathlib import Path
 from embedq.clock import SystemClock
 from embedq.errors import InvalidOption, NotAnEmbedqFile, StoreCorrupt
 from embedq.platform.files import is_in_use, sync_file, sync_folder
+from embedq.platform.retry import remove_file, replace_file
 from embedq.storage import inspect, schema
 from embedq.storage.connection import (
     ERRORS,
@@ -219,9 +220,9 @@ class FileTarget(_File):
         with suppress(FileNotFoundError):
             os.truncate(self._path, 0)
         for suffix in ("-wal", "-shm", "-journal"):
-            Path(f"{self._path}{suffix}").unlink(missing_ok=True)
+            remove_file(f"{self._path}{suffix}", missing_ok=True)
         sync_folder(self._path.parent)
-        self._part.replace(self._path)
+        replace_file(self._part, self._path)
         sync_folder(self._path.parent)
 
 
@@ -245,7 +246,7 @@ def lock_source(path: Path) -> Iterator[bytes]:
             yield record
         finally:
             if is_temporary:
-                lock.unlink(missing_ok=True)
+                remove_file(lock, missing_ok=True)
 
 
 @contextmanager
@@ -268,9 +269,9 @@ def lock_target(path: str) -> Iterator[Path]:
         yield files.path
     except BaseException:
         if files.created and not files.path.stat().st_size:
-            files.path.unlink()
+            remove_file(files.path)
         if not had_lock_file:
-            files.lock_path.unlink(missing_ok=True)
+            remove_file(files.lock_path, missing_ok=True)
         owner.abandon()
         raise
     owner.release()

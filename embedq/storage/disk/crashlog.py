@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from embedq.limits import LIMITS
 from embedq.platform.files import NO_BLOCK, NO_FOLLOW, open_descriptor, read_at
 from embedq.platform.permissions import access_of, restore_owner_access
+from embedq.platform.retry import remove_file
 from embedq.storage.disk.files import PRIVATE_MODE, DatabaseFiles
 from embedq.storage.disk.lockfile import PreviousOwner
 from embedq.storage.rows import CrashReport
@@ -149,7 +150,7 @@ class CrashLog:
             os.close(fd)
             if remove:
                 with suppress(OSError):  # a stale log is recognized by its epoch
-                    self._path.unlink()
+                    remove_file(self._path)
 
     def forked_in_child(self) -> None:
         """Drop the reference to the parent's file."""
@@ -166,7 +167,7 @@ class CrashLog:
         except BaseException:
             os.close(fd)
             with suppress(OSError):
-                self._path.unlink()
+                remove_file(self._path)
             raise
         return fd
 
@@ -196,7 +197,7 @@ def remove_stale(files: DatabaseFiles) -> None:
     path = files.crash_log_path
     if read(path) is not None:
         with suppress(OSError):  # `listen` then reports UNAVAILABLE
-            path.unlink()
+            remove_file(path)
 
 
 def read(path: Path) -> CrashRecord | None:

@@ -43,8 +43,8 @@ from embedq.platform.permissions import (
     restrict,
     restrict_command,
 )
-from embedq.platform.types import Mount
-from embedq.storage.disk.release import retry_until_released
+from embedq.platform.retry import retry_until_released
+from embedq.platform.types import Access, Mount
 
 PRIVATE_MODE: Final = 0o600
 IN_USE_HINT: Final = (
@@ -135,7 +135,7 @@ def prepare(
             raise _invalid_path(real, f"{real.parent} is not a folder", "correct the path")
         # Read the mount table after the stat call, which triggers any automount.
         filesystem = _check_mount(real, read_mounts(real) if mounts is None else mounts)
-        _check_folder(real.parent, folder)
+        _check_folder(real, folder)
         found, created = _find_or_create(real)
         for suffix in AUXILIARY_SUFFIXES:
             # Windows denies access to a file whose deletion is pending.
@@ -342,13 +342,22 @@ def _is_network(mount: Mount) -> bool:
     return kind.removeprefix("fuse.") in _NETWORK
 
 
-def _check_folder(folder: Path, found: os.stat_result) -> None:
+def _check_folder(path: Path, found: os.stat_result) -> None:
+    folder = path.parent
     access = access_of(folder, found)
     if access.mode & stat.S_IWOTH and not access.mode & stat.S_ISVTX:
         raise InsecurePermissions(
             f"folder {folder} is world-writable, so any user could replace the database",
-            hint=restrict_command(folder, access, "o-w"),
+            hint=world_writable_hint(path, access),
         )
+
+
+def world_writable_hint(path: Path, folder: Access) -> str:
+    """Return the remedies for a database in a world-writable folder, such as an `emptyDir`."""
+    hint = f"put the database in a private subfolder, such as {path.parent / 'embedq' / path.name}"
+    if folder.is_own:
+        hint += f", or change the permissions: {restrict_command(path.parent, folder, 'o-w')}"
+    return hint
 
 
 def _find_or_create(path: Path) -> tuple[os.stat_result, bool]:
@@ -375,7 +384,11 @@ def _find_or_create(path: Path) -> tuple[os.stat_result, bool]:
 
 
 def _check_file(path: Path, found: os.stat_result | None) -> None:
-    """Reject a file that other users own or can write, and remove their read access."""
+    """Reject a file that other users own or can write, and remove their remaining access.
+
+    Write access that results from the folder is removed too, because the folder already lets
+    those users delete the database.
+    """
     if found is None:
         return
     if not stat.S_ISREG(found.st_mode):

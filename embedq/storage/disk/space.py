@@ -13,6 +13,7 @@ from typing import Final
 from embedq.errors import InvalidOption, StoreFull
 from embedq.platform.files import free_bytes, open_descriptor, preallocate, write_at
 from embedq.platform.permissions import restore_owner_access
+from embedq.platform.retry import remove_file
 from embedq.storage.disk.files import PRIVATE_MODE, DatabaseFiles, translate_os_error
 from embedq.support.locks import new_lock
 
@@ -116,7 +117,7 @@ class DiskSpace:
             self.low = self._exhausted = True
             self.ample = False
             try:
-                self._ballast_path.unlink()
+                remove_file(self._ballast_path)
             except FileNotFoundError:
                 return False
             except OSError as error:
@@ -127,11 +128,11 @@ class DiskSpace:
         """Create the ballast unless it is complete. Return False if the disk is full."""
         if self._ballast == 0 or self._has_ballast():
             return True
-        self._ballast_path.unlink(missing_ok=True)
+        remove_file(self._ballast_path, missing_ok=True)
         try:
             self._make_ballast()
         except OSError as error:
-            self._ballast_path.unlink(missing_ok=True)
+            remove_file(self._ballast_path, missing_ok=True)
             if error.errno in _NO_SPACE:
                 return False
             raise
@@ -161,7 +162,7 @@ def free_space_for_open(files: DatabaseFiles) -> None:
     path = files.path
     try:
         if free_bytes(path.parent) < _OPEN_BYTES:
-            files.ballast_path.unlink(missing_ok=True)
+            remove_file(files.ballast_path, missing_ok=True)
     except OSError as error:
         raise translate_os_error(path, "free disk space", error) from error
 

@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 from embedq.clock import Clock, SystemClock, to_ms
 from embedq.errors import InvalidOption, NotAnEmbedqFile, SchemaTooNew, StoreCorrupt
 from embedq.platform.files import sync_file, sync_folder
+from embedq.platform.retry import remove_file, replace_file
 from embedq.storage import format2, schema
 from embedq.storage.connection import open_immutable, translate_error
 from embedq.storage.disk.files import (
@@ -164,7 +165,7 @@ def salvage(
             report("syncing", 0)
             sync_file(part)
             _check_paths(old, new)
-            part.replace(new)
+            replace_file(part, new)
             sync_folder(new.parent)
     except OSError as error:
         raise translate_os_error(new, f"salvage {old}", error) from error
@@ -203,7 +204,8 @@ def _temporary_file(new: Path, suffix: str) -> Iterator[Path]:
     try:
         yield path
     finally:
-        path.unlink(missing_ok=True)
+        for each in ("", "-wal", "-shm"):  # Apple's SQLite keeps the last two after closing
+            remove_file(f"{path}{each}", missing_ok=True)
 
 
 def _rebuild(image: Image, part: Path, new: Path, now: int, report: Progress) -> SalvageReport:

@@ -1,0 +1,121 @@
+"""The command, environment and probes of the manifest in docs/deployment.md work in a pod.
+
+The pod consists of Linux namespaces, with the manifest's user and a read-only root.
+"""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+
+from embedq.ipc import keys
+from tests.app.test_containers import CONTAINER, can_have_namespaces
+from tests.docs.test_deployment_page import only_block
+from tests.polling import wait_until
+from tests.processes import PYTHONPATH, TIMEOUT_S, run
+from tests.storage.volumes import apply_fs_group, project_secret
+
+CLAIM, DEPLOYMENT = yaml.safe_load_all(only_block("yaml"))
+POD = DEPLOYMENT["spec"]["template"]["spec"]
+(WORKER,) = POD["containers"]
+TASKS = """
+import os
+from pathlib import Path
+from embedq import Broker
+from embedq.ipc import keys
+from embedq.net.auth import TokenFile
+
+broker = Broker()
+secret = Path(os.environ["SECRET"])
+assert keys.allowed(keys.host_keys(secret).clients) and keys.client_keys(secret)
+TokenFile(secret / "tokens")
+
+@broker.job
+def ship(order: str) -> None:
+    (Path(broker.settings.path).parent / order).write_text(str(os.geteuid()))
+"""
+#: Makes everything read-only, except for the volume in $0.
+MOUNTS = """
+mount --bind "$0" "$0" && mount --bind -o ro "$SECRET" "$SECRET" && mount -o remount,bind,ro / &&
+exec "$@"
+"""
+
+
+def test_the_parts_of_the_manifest_refer_to_each_other():
+    (volume,), (mount,) = POD["volumes"], WORKER["volumeMounts"]
+    assert volume["persistentVolumeClaim"]["claimName"] == CLAIM["metadata"]["name"]
+    assert mount["name"] == volume["name"]
+    assert WORKER["startupProbe"]["exec"] == WORKER["livenessProbe"]["exec"]
+    assert str(WORKER["command"]).replace("'", '"') in only_block("dockerfile")
+
+
+class Pod:
+    """Runs commands with the user, the environment and the mounts of the worker container."""
+
+    def __init__(self, folder):
+        self.folder, self.volume = folder, folder / "data"
+        self.security = POD["securityContext"]
+        mount = WORKER["volumeMounts"][0]["mountPath"]
+        self.env = {**os.environ, "PYTHONPATH": PYTHONPATH, "SECRET": str(folder / "secret")}
+        for each in WORKER["env"]:
+            self.env[each["name"]] = each["value"].replace(mount, str(self.volume))
+        self.volume.mkdir()
+        self.volume.chmod(0o777)  # as an emptyDir, and the volumes of some provisioners
+        (folder / "shop").mkdir()
+        (folder / "shop" / "tasks.py").write_text(TASKS)
+        source = folder / "keys"
+        keys.new_pair(source, "host")
+        keys.allow(source, "ada", keys.new_pair(source, "ada").public)
+        (source / "tokens").write_text("ada " + "t" * 32)
+        project_secret(source, folder / "secret", 0o440, self.security["fsGroup"])
+
+    def command(self, program, *arguments):
+        assert program == "python"
+        user = "--reuid={runAsUser} --regid={runAsGroup} --groups={fsGroup} --pdeathsig=KILL"
+        # The interpreter can be in a folder that only root can read. This allows no writes.
+        read = ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]
+        setpriv = ["setpriv", *user.format(**self.security).split(), *read]
+        inside = ["sh", "-c", MOUNTS, self.volume, *setpriv, sys.executable, *arguments]
+        return ["unshare", *CONTAINER, *inside]
+
+    def run(self, *command):
+        options = {"cwd": self.folder, "env": self.env, "capture_output": True, "text": True}
+        return run(self.command(*command), **options)
+
+    def start(self):
+        apply_fs_group(self.volume, self.security["fsGroup"])
+        return subprocess.Popen(self.command(*WORKER["command"]), cwd=self.folder, env=self.env)
+
+
+@pytest.mark.slow
+@pytest.mark.system
+@pytest.mark.parametrize("stop", [signal.SIGTERM, 9], ids=["terminated", "killed"])
+def test_the_pod_runs_jobs_and_passes_its_probes_after_a_restart(tmp_path_factory, stop):
+    if not (can_have_namespaces() and os.geteuid() == 0 and shutil.which("setpriv")):
+        pytest.skip("only on Linux, as root with permission to create namespaces")
+    pod = Pod(tmp_path_factory.mktemp("pod"))  # a short path, as the manifest's
+    probe = WORKER["livenessProbe"]["exec"]["command"]
+    for order in ("first", "second"):
+        with pod.start() as container:
+            try:
+                wait_until(lambda: container.poll() is not None or not pod.run(*probe).returncode)
+                assert container.poll() is None
+                done = pod.run(
+                    "python", "-c", f"import shop.tasks as t; t.ship.enqueue({order!r})"
+                )
+                assert done.returncode == 0, done.stderr
+                shipped = Path(pod.env["EMBEDQ_PATH"]).with_name(order)
+                wait_until(lambda file=shipped: file.exists() and file.read_text())
+                assert int(shipped.read_text()) == pod.security["runAsUser"]
+                children = Path(f"/proc/{container.pid}/task/{container.pid}/children")
+                os.kill(int(children.read_text()), stop)
+                assert (container.wait(TIMEOUT_S) == 0) == (stop == signal.SIGTERM)
+            finally:
+                container.kill()
+    if stop != signal.SIGTERM:  # this waits 5 seconds for a host
+        assert "NoHost" in pod.run(*probe).stderr
