@@ -400,7 +400,7 @@ def test_released_host(path, release_envs, version):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", ["0.3.0", "current"])
+@pytest.mark.parametrize("version", ["0.3.0", "0.4.0", "current"])
 def test_worker_is_listed_with_its_job_until_it_dies(path, release_envs, monkeypatch, version):
     monkeypatch.setattr("embedq.broker.monitoring.processes.REPORT_TTL_S", 3600)
     with Broker(path) as broker:
