@@ -2,26 +2,21 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
 from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from embedq.app.offline import OfflineAdmin
-from embedq.app.settings import is_file
-from embedq.app.status_reader import open_reader
-from embedq.broker.features import Feature
+from embedq.access.location import locate
+from embedq.access.observer import NO_RESPONSE, Observer
+from embedq.access.records import JobTotals
+from embedq.access.view import HostView, detached_view
 from embedq.broker.monitoring.consumer_metrics import BUCKETS, ConsumerMetrics, Histogram
 from embedq.errors import EmbedqError, InvalidOption, MissingExtra, short_repr
-from embedq.ipc.client.engine import RemoteEngine
-from embedq.ipc.runtime_dir import find_host
-from embedq.storage.read.history import JobTotals
-from embedq.support.database_url import is_postgres_url, without_credentials
 from embedq.support.extras import install_hint
 
 try:
@@ -47,7 +42,6 @@ if TYPE_CHECKING:
 __all__ = ["Collector", "render"]
 
 _CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
-_HOST_TIMEOUT_S: Final = 5.0
 _GROUP_LABELS: Final = ("queue", "group")
 # (metric name, statistics attribute, help text)
 _QUEUE_GAUGES: Final = (
@@ -157,46 +151,36 @@ class Collector:
         return self._prefix + name.removeprefix("embedq")
 
     def _scrape(self, broker: Broker) -> list[Metric]:
-        path = broker.holder.path
+        holder = broker.holder
         try:
-            with self._connect(broker) as backend:
-                admin = OfflineAdmin(open_reader(path)) if backend is None else backend.admin
-                return list(_Scrape(backend, path, admin.stats()).collect())
+            # A permanent connection would keep a sidecar running after its application stops.
+            with closing(Observer("metrics")) as observer:
+                backend, stats = _host_stats(broker, observer)
+                stats = stats or detached_view(holder.path).without_host().stats()
+                return list(_Scrape(backend, holder.path, stats).collect())
         except EmbedqError:
             return [_up(healthy=False)]
 
-    @contextmanager
-    def _connect(self, broker: Broker) -> Iterator[Backend | None]:
-        holder = broker.holder
-        # An open broker would wait for PostgreSQL and a new host for longer than a scrape lasts.
-        needs_check = holder.may_become_host or is_postgres_url(holder.path)
-        if needs_check and find_host(holder.path) is None:
-            yield None
-            return
-        if not holder.may_become_host:
-            yield holder.backend
-            return
-        # A permanent connection would keep a sidecar running after its application has stopped.
-        with closing(RemoteEngine(holder.path, name=f"metrics-{os.getpid()}")) as client:
-            client.open(_HOST_TIMEOUT_S)
-            yield client
+
+def _host_stats(broker: Broker, observer: Observer) -> tuple[Backend | None, BrokerStats | None]:
+    """Return the host and its statistics, unless it is missing or does not respond."""
+    with suppress(*NO_RESPONSE):
+        if (backend := broker.holder.running_host(observer)) is not None:
+            return backend, backend.admin.stats()
+    return None, None
 
 
 def _database(broker: Broker) -> object:
     """Return a value that is equal for the brokers of one database."""
-    path = broker.holder.path
-    return broker if path == ":memory:" else os.path.realpath(path) if is_file(path) else path
-
-
-def _stem(path: str) -> str:
-    return Path(without_credentials(path) if is_postgres_url(path) else path).stem
+    location = broker.holder.location
+    return broker if location.is_memory else location.identity
 
 
 def _labelled(brokers: Sequence[tuple[str | None, Broker]]) -> list[tuple[dict[str, str], Broker]]:
     """Give each broker a distinct label. A single broker without a name needs none."""
     if len(brokers) == 1 and brokers[0][0] is None:
         return [({}, brokers[0][1])]
-    stems = [_stem(each.holder.path) if name is None else name for name, each in brokers]
+    stems = [each.holder.location.stem if name is None else name for name, each in brokers]
     labelled: dict[str, Broker] = {}
     for stem, (name, each) in zip(stems, brokers, strict=True):
         label = each.holder.path if name is None and stems.count(stem) > 1 else stem
@@ -231,7 +215,7 @@ class _Scrape(NamedTuple):
         if stats is None:
             return
         yield from _gauges(stats.queues)
-        if stats.path is not None and is_file(path):
+        if stats.path is not None and locate(path).is_file:
             yield from _disk(Path(path).resolve())
         with suppress(EmbedqError):
             yield from _outboxes(backend, path)
@@ -239,9 +223,8 @@ class _Scrape(NamedTuple):
             yield from _counters(stats)
             with suppress(EmbedqError):  # A 0.1.0 host does not have them.
                 yield from _consumers(stats.queues, backend.admin.consumer_metrics())
-            with suppress(EmbedqError):
-                if backend.supports(Feature.HISTORY):
-                    yield from _jobs(backend)
+            with suppress(EmbedqError):  # A 0.2.0 host does not have them.
+                yield from _jobs(backend)
 
 
 def _up(*, healthy: bool) -> Metric:
@@ -263,12 +246,8 @@ def _gauges(queues: Sequence[QueueStats]) -> Iterator[Metric]:
 
 
 def _outboxes(backend: Backend | None, path: str) -> list[Metric]:
-    if backend is None:
-        store = open_reader(path)
-        reports, now = store.outbox_reports(), store.now_ms()
-    else:
-        reports = backend.admin.outbox_reports() if backend.supports(Feature.OUTBOX) else []
-        now = backend.now_ms()
+    view = detached_view(path) if backend is None else HostView(backend)
+    reports, now = view.outbox_reports(), view.now_ms()
     up = GaugeMetricFamily(
         "embedq_outbox_relay_up", "1 if a relay has recently reported no error.", labels=["outbox"]
     )

@@ -6,20 +6,21 @@ import logging
 import os
 import threading
 import weakref
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, ClassVar, TypeAlias
 
+from embedq.access.host_view import HostView
+from embedq.access.location import Location, locate
+from embedq.access.observer import host_of
 from embedq.app.host import Host
-from embedq.app.roles import Node
+from embedq.app.roles import Node, open_node
 from embedq.app.runtime import Runtime
 from embedq.app.settings import (
-    MEMORY,
     Settings,
     check_arguments,
     check_clock_and_limits,
-    is_readable,
     resolve,
 )
 from embedq.broker.features import Feature
@@ -40,7 +41,8 @@ from embedq.support.imports import imported_module
 from embedq.support.locks import LazyRLock, new_lock
 
 if TYPE_CHECKING:
-    from embedq.app.offline import OfflineBackend
+    from embedq.access.observer import Observer
+    from embedq.access.view import View
     from embedq.app.outbox.interface import DeclaredOutboxes
     from embedq.broker.backend import Backend, QueueHandle
     from embedq.broker.redaction_rules import Rule
@@ -137,6 +139,11 @@ class BackendHolder:
         """The database path. It is absolute once the database has been opened."""
         return (self._pinned or self.settings).path
 
+    @property
+    def location(self) -> Location:
+        """The kind of database that `path` names."""
+        return locate(self.path)
+
     def override(self, arguments: Mapping[str, object]) -> None:
         """Replace settings for the next open. Raises UsageError if the database is open."""
         with self.lock:
@@ -178,7 +185,7 @@ class BackendHolder:
         self.subscriptions.detach()
         if (
             self.current is not None
-            and self.current.path != MEMORY
+            and not locate(self.current.path).is_memory
             and self.runtime.closes_backends
         ):
             immortalise((self.current, self.runner))  # finalizers would act on shared resources
@@ -196,7 +203,7 @@ class BackendHolder:
         """Whether accessing `backend` would open a database, which an observer must avoid."""
         detect_fork()
         is_unopened = self.current is None and not self._stopped
-        return is_unopened and is_readable(self.path) and self.runtime.closes_backends
+        return is_unopened and self.location.is_readable and self.runtime.closes_backends
 
     @property
     def node(self) -> Node:
@@ -210,29 +217,42 @@ class BackendHolder:
         return self.node.backend
 
     @property
-    def reader(self) -> Backend | OfflineBackend:
-        """The backend, or a read-only view of the database after `close`."""
+    def view(self) -> View:
+        """Reads through the backend or, after `close`, without becoming the host again."""
         memory = self._closed_memory
-        if not self._stopped or (memory is None and not is_readable(self.path)):
-            return self.backend
-        from embedq.app.offline import OfflineBackend  # noqa: PLC0415
-        from embedq.app.status_reader import open_reader  # noqa: PLC0415
+        if not self._stopped or (memory is None and not self.location.is_readable):
+            return HostView(self.backend)
+        from embedq.access import view  # noqa: PLC0415  # lazy import
 
         if memory is None:
-            return OfflineBackend(open_reader(self.path, self.clock), self.settings.redact)
-        return OfflineBackend(memory.reader(self.clock), self.settings.redact)
+            return view.detached_view(self.path, self.clock, self.settings.redact)
+        return view.StoreView(memory.reader(self.clock), redact=self.settings.redact)
 
-    def observed_host(self) -> AbstractContextManager[Backend | None]:
-        """Return the backend or, after `close`, a connection to another host if there is one."""
-        if not self._stopped or (self._closed_memory is None and not is_readable(self.path)):
-            return nullcontext(self.backend)
-        from embedq.ipc.client.observer import observe_host  # noqa: PLC0415
+    def queue_view(self, name: str) -> View:
+        """Return `view`, creating the queue first unless it is deleted or the broker stopped."""
+        if self._stopped or name in self._deleted:
+            return self.view
+        return HostView(self.open_queue(name)[0])
 
-        return observe_host(self.path) if self._closed_memory is None else nullcontext()
+    def running_host(self, observer: Observer) -> Backend | None:
+        """Return the host for monitoring, or None. This never makes the broker the host.
 
-    def queue_reader(self, name: str) -> Backend | OfflineBackend:
-        """Return `reader`, creating the queue first unless it is deleted or the broker stopped."""
-        return self.reader if self._stopped or name in self._deleted else self.open_queue(name)[0]
+        The `observer` is used until the application opens the broker.
+        """
+        if self.may_become_host:
+            return observer.host(self.path)
+        observer.close()
+        return host_of(self.backend)
+
+    @contextmanager
+    def temporary_backend(self) -> Iterator[Backend]:
+        """Provide the backend. If the broker is not open, it is closed again after the block."""
+        if not self.may_become_host:
+            yield self.backend
+            return
+        with closing(open_node(self.pinned_settings, self.clock, self.limits)) as node:
+            node.backend.redact = self.settings.redact
+            yield node.backend
 
     def open(self, *, reopen: bool = False) -> Node:
         """Open the database if necessary. After `close`, raises NotRunning unless `reopen`."""

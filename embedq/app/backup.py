@@ -7,11 +7,10 @@ import os
 from embedq.app.backend import BackendHolder
 from embedq.app.host import Host
 from embedq.app.options import check_flag, invalid_value
-from embedq.app.settings import is_file
 from embedq.errors import InvalidOption
 from embedq.storage.backup import BackupReport
 from embedq.storage.read.readonly import ReadOnlyStore
-from embedq.support.database_url import is_postgres_url, parse_url
+from embedq.support.database_url import parse_url
 
 
 def backup(holder: BackendHolder, path: object, *, overwrite: bool) -> BackupReport:
@@ -21,9 +20,9 @@ def backup(holder: BackendHolder, path: object, *, overwrite: bool) -> BackupRep
         raise invalid_value("path", path, "a file path")
     check_flag(overwrite, "overwrite")
     holder.check_fork()
-    if not is_file(holder.path):
+    if not holder.location.is_file:
         hint = "open the Broker with a file path, on the host's machine"
-        if is_postgres_url(holder.path):
+        if holder.location.is_postgres:
             hint = f"use `pg_dump --schema={parse_url(holder.path).schema}`"
         message = f"cannot back up {holder.path}: a backup needs a local database file"
         raise InvalidOption(message, hint=hint)

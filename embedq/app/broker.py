@@ -728,13 +728,13 @@ class Broker:
     @property
     def queues(self) -> tuple[Queue[Any], ...]:
         """All queues in the database, including those that this broker has not declared."""
-        return tuple(self.queue(name) for name in self.holder.reader.admin.queues())
+        return tuple(self.queue(name) for name in self.holder.view.queues())
 
     def stats(self) -> BrokerStats:
         """Return the statistics of the host and all queues."""
         runner = self._runner
         running, stuck = (runner.running, runner.stuck) if runner else (0, 0)
-        return self.holder.reader.admin.stats(running=running, stuck=stuck)
+        return self.holder.view.stats(running=running, stuck=stuck)
 
     astats = async_variant(stats)
 
@@ -746,7 +746,7 @@ class Broker:
         """
         from embedq.app.worker_info import list_workers  # noqa: PLC0415
 
-        with self.holder.observed_host() as host:
+        with self.holder.view.host() as host:
             return [] if host is None else list_workers(host)
 
     aworkers = async_variant(workers)
@@ -772,7 +772,7 @@ class Broker:
         check_period(period)
         if queue is not None:
             check_queue_name(queue)
-        return self.holder.reader.admin.queue_history(queue, period)
+        return self.holder.view.queue_history(queue, period)
 
     ahistory = async_variant(history)
 

@@ -7,12 +7,13 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final, Self
 
+from embedq.access.location import locate
 from embedq.app.failover import Failover, HostHandle
 from embedq.app.host import Host
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError
 from embedq.limits import Limits
-from embedq.support.database_url import OUTAGE_REPORT_S, is_postgres_url
+from embedq.support.database_url import OUTAGE_REPORT_S
 
 if TYPE_CHECKING:
     from embedq.events import Events
@@ -71,7 +72,7 @@ class _TakeoverErrors:
     def __init__(self, path: str, get_backend: Callable[[], RemoteEngine]) -> None:
         self._path = path
         self._get_backend = get_backend
-        self._interval_s = OUTAGE_REPORT_S if is_postgres_url(path) else 0.0
+        self._interval_s = OUTAGE_REPORT_S if locate(path).is_postgres else 0.0
         self._outage: object = None
         self._reported_at = 0.0
 
@@ -87,7 +88,7 @@ class _TakeoverErrors:
 def _own_address(failover: Failover) -> HostInfo | None:
     """Return this process's working host, whose lookup in PostgreSQL can fail or be outdated."""
     host = failover.host
-    return host.address if isinstance(host, Host) and is_postgres_url(host.path) else None
+    return host.address if isinstance(host, Host) and locate(host.path).is_postgres else None
 
 
 class Client:
@@ -126,7 +127,7 @@ class Client:
         """
         from embedq.ipc.client.engine import RemoteEngine  # noqa: PLC0415  # loads asyncio
 
-        host_timeout = _POSTGRES_HOST_TIMEOUT_S if is_postgres_url(path) else _HOST_TIMEOUT_S
+        host_timeout = _POSTGRES_HOST_TIMEOUT_S if locate(path).is_postgres else _HOST_TIMEOUT_S
         create = partial(RemoteEngine, path, clock=clock, limits=limits, host_timeout=host_timeout)
         if start_host is None:
             backend = create(keys=keys)
@@ -163,7 +164,7 @@ class Client:
             raise
         client = cls(backend, failover)
         client._endpoint_check = check
-        if is_postgres_url(path):
+        if locate(path).is_postgres:
             backend.put_directly = client._put_directly
         return client
 
@@ -179,7 +180,7 @@ class Client:
 
     def _announce(self, host: HostHandle | None) -> None:
         """Give this process the events of its PostgreSQL host, which the host of a file has."""
-        if isinstance(host, Host) and is_postgres_url(self.path):
+        if isinstance(host, Host) and locate(self.path).is_postgres:
             self.backend.events.own_host = host.backend.events
             host.backend.events.on("stopped", self.backend.events.dispatch_from_host)
             host.backend.announce(self.backend.events)

@@ -15,6 +15,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple
 
+from embedq.access.location import locate
 from embedq.broker.host import open_engine
 from embedq.errors import InvalidOption, NotAnEmbedqFile, StoreInUse
 from embedq.ipc import runtime_dir
@@ -26,7 +27,6 @@ from embedq.platform.retry import remove_tree
 from embedq.storage.copy import file, postgres
 from embedq.storage.copy.tables import Progress, Source, Target, transfer
 from embedq.storage.disk.files import PRIVATE_MODE, check_drive, check_name
-from embedq.support.database_url import is_postgres_url
 
 
 class CopyReport(NamedTuple):
@@ -45,7 +45,7 @@ def copy_database(source: str, target: str, progress: Progress) -> CopyReport:
         StoreCorrupt: The source is damaged.
         EmbedqError, OSError: Reading, writing or the verification failed.
     """
-    if not is_postgres_url(target):
+    if not locate(target).is_postgres:
         check_name(target, "copy target", "target")
         check_drive(target)
     source = _resolve(source)
@@ -81,13 +81,13 @@ def copy_database(source: str, target: str, progress: Progress) -> CopyReport:
 
 
 def _resolve(path: str) -> str:
-    return path if is_postgres_url(path) else os.path.realpath(path)
+    return locate(path).identity
 
 
 def _open_source(stack: ExitStack, path: str) -> tuple[Source, bytes]:
     """Lock and open the source. Also return the content of its lock file."""
     with _hint_to_stop("source"):
-        if is_postgres_url(path):
+        if locate(path).is_postgres:
             return stack.enter_context(postgres.open_source(path)), b""
         record = stack.enter_context(file.lock_source(Path(path)))
     source = stack.enter_context(closing(file.FileSource(Path(path))))
@@ -99,11 +99,11 @@ def _open_source(stack: ExitStack, path: str) -> tuple[Source, bytes]:
 def _open_target(stack: ExitStack, source: str, path: str) -> tuple[Target, Path]:
     """Lock and open the target. Also return a folder for temporary files."""
     with _hint_to_stop("target"):
-        if is_postgres_url(path):
+        if locate(path).is_postgres:
             target = stack.enter_context(postgres.open_target(path))
             _progress_tables(path)
             parent = Path(source).parent
-            if is_postgres_url(source) or not os.access(parent, os.W_OK):
+            if locate(source).is_postgres or not os.access(parent, os.W_OK):
                 parent = Path(tempfile.gettempdir())
             return target, stack.enter_context(_temporary_folder(parent, path))
         real = stack.enter_context(file.lock_target(path))
@@ -171,7 +171,7 @@ def _stage(source: Source, path: Path, progress: Progress) -> None:
 
 def _recover(staged: Path, source: str, lock_record: bytes, tables: dict[bytes, Path]) -> None:
     """Settle the open deliveries of `staged` as the next host of the source would."""
-    if is_postgres_url(source):
+    if locate(source).is_postgres:
         # A client does not update its table while the host is on another machine.
         with closing(file.FileSource(staged)) as copy:
             remote = {token for (token,) in copy.query("SELECT token FROM session WHERE awaited")}

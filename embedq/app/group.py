@@ -42,7 +42,7 @@ class Group:
         Raises:
             GroupNotFound: The group does not exist.
         """
-        return self._holder.reader.admin.group_stats(self.queue.name, self.name)
+        return self._holder.view.group_stats(self.queue.name, self.name)
 
     def purge(self, progress: Progress | None = None) -> int:
         """Discard the unsettled messages of this group. Other groups keep theirs.

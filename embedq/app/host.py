@@ -10,11 +10,11 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
-from embedq.app.settings import MEMORY, Durability, Settings
+from embedq.access.location import locate
+from embedq.app.settings import Durability, Settings
 from embedq.clock import Clock
 from embedq.errors import EmbedqError, StoreClosed
 from embedq.limits import Limits
-from embedq.support.database_url import is_postgres_url
 from embedq.support.fork import finish_before_fork
 from embedq.support.lazy import paused_gc
 
@@ -57,7 +57,7 @@ def open_server(
     tcp = _tcp_config(endpoint, keys)
     engine = _open_engine(path, durability, limits, clock, redact)
     try:
-        if is_postgres_url(path):
+        if locate(path).is_postgres:
             tcp = _published_tcp_config(cast("PostgresStore", engine.store), endpoint, tcp)
         return engine, Server(engine, path, tcp=tcp, on_empty=on_empty)
     except BaseException:
@@ -97,7 +97,7 @@ def _may_be_short_script(settings: Settings) -> bool:
     # uWSGI forks without Python's hooks, so it would not wait for imports in another thread.
     if "asyncio" in sys.modules or "uwsgi" in sys.modules or settings.endpoint is not None:
         return False
-    return not (is_postgres_url(settings.path) or previous_sessions(settings.path))
+    return not (settings.location.is_postgres or previous_sessions(settings.path))
 
 
 def _tcp_config(endpoint: str | None, keys: str | None) -> TcpConfig | None:
@@ -141,7 +141,7 @@ class Host:
         self._busy_workers: BusyWorkers = frozenset
         #: The store of an in-memory broker, which stays readable after `close`.
         self.memory: RetainedMemoryStore | None = None
-        if settings.path == MEMORY:
+        if settings.location.is_memory:
             from embedq.broker.engine import Engine  # noqa: PLC0415
             from embedq.storage import retained_memory  # noqa: PLC0415
 

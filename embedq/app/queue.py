@@ -44,8 +44,7 @@ from embedq.support.unknown_names import check_known
 from embedq.workers.services import ServiceFactory
 
 if TYPE_CHECKING:
-    from embedq.app.offline import OfflineBackend
-    from embedq.broker.admin import Admin, QueueInfo
+    from embedq.broker.admin import Admin
     from embedq.broker.backend import Backend, GroupHandle, QueueHandle
     from embedq.workers.spec import ConsumerSpec
 
@@ -625,22 +624,16 @@ class Queue(Generic[T]):
 
     # Inspection and administration
 
-    def _refreshed(self) -> tuple[Backend | OfflineBackend, QueueHandle | QueueInfo]:
-        """Return the backend and an up-to-date queue handle that lists all groups."""
-        backend = self._holder.queue_reader(self.name)
-        return backend, backend.existing_queue(self.name)
-
     @property
     def dead(self) -> DeadLetters:
         """The queue's dead letters, with the methods `list`, `show`, `redrive` and `purge`."""
-        return DeadLetters(*self._refreshed())
+        return self._holder.queue_view(self.name).dead_letters(self.name)
 
     @property
     def groups(self) -> tuple[Group, ...]:
         """The existing consumer groups."""
-        return tuple(
-            Group(self, existing.name, self._holder) for existing in self._refreshed()[1].groups[:]
-        )
+        groups = self._holder.queue_view(self.name).queue(self.name).groups[:]
+        return tuple(Group(self, each.name, self._holder) for each in groups)
 
     def group(self, name: str = "default", *, start: str | None = None) -> Group:
         """Return a consumer group, optionally creating it.
@@ -667,12 +660,12 @@ class Queue(Generic[T]):
     @property
     def policy(self) -> QueuePolicy:
         """The queue settings stored in the database."""
-        return self._refreshed()[1].policy
+        return self._holder.queue_view(self.name).queue(self.name).policy
 
     @property
     def paused(self) -> bool:
         """Whether delivery is paused."""
-        return self._refreshed()[1].paused
+        return self._holder.queue_view(self.name).queue(self.name).paused
 
     @property
     def _admin(self) -> Admin:
@@ -740,15 +733,15 @@ class Queue(Generic[T]):
             most: The maximum number of messages.
             after: Return only messages whose `seq` is greater than this.
         """
-        backend = self._holder.queue_reader(self.name)
+        view = self._holder.queue_view(self.name)
         check_count(most, self._holder.limits)
         check_after(after)
-        rows = backend.admin.peek(self.name, most, after)
-        return [message_from_row(backend.ids, self.name, row) for row in rows]
+        rows = view.peek(self.name, most, after)
+        return [message_from_row(view.ids, self.name, row) for row in rows]
 
     def stats(self) -> QueueStats:
         """Return the statistics of the queue and its groups."""
-        return self._holder.queue_reader(self.name).admin.queue_stats(self.name)
+        return self._holder.queue_view(self.name).queue_stats(self.name)
 
     agroup = async_variant(group)
     apause = async_variant(pause)

@@ -12,7 +12,6 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from embedq.app.backend import BackendHolder
-from embedq.app.settings import MEMORY
 from embedq.errors import UsageError
 from embedq.workers.registry import Consumers
 
@@ -60,7 +59,7 @@ def warn_about_old_handlers(broker: AnyBroker, running: Iterable[AnyBroker]) -> 
     """Warn if a running broker on the same database has an older definition of a handler."""
     for other in running:
         names = redefined_consumers(other.consumers, broker.consumers)
-        if names and broker.holder.path != MEMORY and _shares_database(broker, other):
+        if names and not broker.holder.location.is_memory and _shares_database(broker, other):
             _log.warning(
                 "another %r in this process still runs an older definition of %s and will "
                 "receive some of the messages; call its stop() method or restart Python",

@@ -9,19 +9,18 @@ from functools import partial
 from pathlib import Path
 from typing import Final, cast
 
+from embedq.access.location import locate
 from embedq.app.client import Client
 from embedq.app.failover import HostHandle
 from embedq.app.host import Host
-from embedq.app.settings import MEMORY, Settings, is_file
+from embedq.app.settings import Settings
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError, ForkedBroker, InvalidOption, NoHost, StoreInUse
-from embedq.ipc.address import is_address
 from embedq.limits import Limits
 from embedq.platform.permissions import ensure_private_folder
 from embedq.platform.processes import is_suspended
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.storage.disk.files import check_drive, check_platform, translate_os_error
-from embedq.support.database_url import is_postgres_url
 from embedq.workers.worker_context import CURRENT_WORKER, exit_if_importing, is_worker
 
 #: How long a client waits for a host.
@@ -50,7 +49,7 @@ def open_node(settings: Settings, clock: Clock | None, limits: Limits) -> Node:
         NoHost: This process can only be a client, and there is no host.
     """
     reserve_standard_descriptors()
-    if settings.path == MEMORY:
+    if settings.location.is_memory:
         return Host(settings, clock, limits)
     check_platform()
     if is_worker():
@@ -61,8 +60,8 @@ def open_node(settings: Settings, clock: Clock | None, limits: Limits) -> Node:
             hint="remove either sidecar or clock",
             argument="clock",
         )
-    if not is_file(settings.path):
-        connect = _connect_to_postgres if is_postgres_url(settings.path) else _connect
+    if not settings.location.is_file:
+        connect = _connect_to_postgres if settings.location.is_postgres else _connect
         return connect(settings, clock, limits)
     _make_directory(Path(settings.path))
     if settings.sidecar:
@@ -101,7 +100,7 @@ class _HostDeadline:
 def _connect(settings: Settings, clock: Clock | None, limits: Limits) -> Client:
     """Connect to a local or remote host, without failover."""
     keys = None
-    if is_address(settings.path):
+    if settings.location.is_remote:
         from embedq.ipc.keys import client_keys  # noqa: PLC0415
 
         keys = client_keys(settings.keys or "")
@@ -112,13 +111,9 @@ def _connect_from_worker(settings: Settings, limits: Limits) -> Client:
     """Reuse the worker process's connection if it leads to the same database."""
     exit_if_importing()
     backend = CURRENT_WORKER.backend if CURRENT_WORKER.pid == os.getpid() else None
-    if backend is not None and _identity(settings.path) == _identity(backend.path):
+    if backend is not None and settings.location.identity == locate(backend.path).identity:
         return Client(backend, shared=True)
     return _connect(settings, None, limits)
-
-
-def _identity(path: str) -> str:
-    return os.path.realpath(path) if is_file(path) else path
 
 
 def _host_or_connect(settings: Settings, clock: Clock | None, limits: Limits) -> Node:
@@ -208,7 +203,7 @@ def _needs_sidecar(settings: Settings) -> bool:
 
     return (
         settings.role == "auto"
-        and is_file(settings.path)
+        and settings.location.is_file
         and INHERITED.prevents_hosting(settings.path)
     )
 

@@ -14,16 +14,17 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final, Literal, cast
 
+from embedq.access.location import Location, locate
 from embedq.app.options import invalid_value
 from embedq.broker.redaction import Patterns, Redact
 from embedq.clock import parse_duration
 from embedq.errors import InsecureListener, InvalidOption
-from embedq.ipc.address import check_key_location, is_address, is_endpoint, is_key_variable
+from embedq.ipc.address import check_key_location, is_endpoint, is_key_variable
 from embedq.limits import Limits
 from embedq.platform.shell import syntax_problem
 from embedq.policy import Duration
 from embedq.storage.disk.files import check_name
-from embedq.support.database_url import hide_password, is_postgres_url, without_credentials
+from embedq.support.database_url import without_credentials
 from embedq.support.textfile import expand_path, parse_file, read_text
 
 Durability = Literal["full", "normal"]
@@ -32,7 +33,6 @@ Role = Literal["auto", "host", "client"]
 PREFIX: Final = "EMBEDQ_"
 TABLE: Final = "[tool.embedq]"
 DEFAULT_GRACE_S: Final = 30.0
-MEMORY: Final = ":memory:"
 #: `embedq.testing` sets this variable to a directory that replaces the location of every database.
 #: Worker processes and other subprocesses inherit it.
 TEST_DIRECTORY: Final = "EMBEDQ_TEST_DIRECTORY"
@@ -59,6 +59,11 @@ class Settings:
     sources: Mapping[str, str]
     redact_args: tuple[str, ...] = ()
 
+    @property
+    def location(self) -> Location:
+        """The kind of database that `path` names."""
+        return locate(self.path)
+
     def grace_or(self, given: Duration | None) -> float:
         """Return `given` in seconds, or the configured grace period if `given` is None."""
         return self.grace if given is None else parse_duration(given, "grace")
@@ -67,7 +72,7 @@ class Settings:
         """Return a copy that does not depend on the working directory."""
         return replace(
             self,
-            path=_absolute_path(self.path, "path") if is_file(self.path) else self.path,
+            path=_absolute_path(self.path, "path") if self.location.is_file else self.path,
             keys=self.keys
             if self.keys is None or is_key_variable(self.keys)
             else _absolute_path(self.keys, "keys"),
@@ -90,8 +95,8 @@ def _parse_path(value: object, label: str) -> str:
     if isinstance(value, bytes):
         raise invalid_value(label, value, "str or Path", "decode it with os.fsdecode()")
     text = os.fspath(value) if isinstance(value, str | os.PathLike) else ""
-    if is_postgres_url(text):
-        return hide_password(text, label)
+    if locate(text).is_postgres:
+        return locate(text).public_path(label)
     if not text or "\0" in os.fsdecode(text):
         raise invalid_value(label, value, "a path", f"for example, {_path_example(label)}")
     if re.match(_MISTYPED_URL, os.fsdecode(text)) and not os.path.lexists(text):
@@ -102,12 +107,13 @@ def _parse_path(value: object, label: str) -> str:
             argument=label,
         )
     path = expand_home(os.fsdecode(text), label)
-    if _URL.match(path) and not is_address(path):
+    location = locate(path)
+    if _URL.match(path) and not location.is_remote:
         hint = f"use a file, such as {_path_example(label)}, or postgresql://host/database"
         raise invalid_value(label, without_credentials(path), "a path or a PostgreSQL URL", hint)
-    if is_address(path) and not is_endpoint(path, to_bind=False):
+    if location.is_remote and not is_endpoint(path, to_bind=False):
         raise invalid_value(label, value, "a valid TCP address", "use tcp://host:port")
-    if is_file(path):  # before `abspath` removes a trailing dot
+    if location.is_file:  # before `abspath` removes a trailing dot
         check_name(path, "database path", "path")
     return path
 
@@ -303,7 +309,9 @@ def resolve(
             values[name] = parse(table[name], f"{name} in {TABLE}")
             sources[name] = str(project)
             is_variable = name == "keys" and is_key_variable(values[name])
-            is_path = name in _PATH_SETTINGS and is_file(str(values[name])) and not is_variable
+            is_path = (
+                name in _PATH_SETTINGS and locate(str(values[name])).is_file and not is_variable
+            )
             if is_path and project is not None:
                 values[name] = str(project.parent / str(values[name]))
         elif name in _DEFAULTS:
@@ -340,27 +348,18 @@ def resolve(
 
 def _test_settings(path: str, directory: Path) -> dict[str, object]:
     """Return settings that replace the database `path` with a local one in `directory`."""
-    if path != MEMORY and Path(path).parent != directory:
-        identity = os.path.realpath(path) if is_file(path) else path
-        path = str(directory / f"{zlib.crc32(os.fsencode(identity)):08x}.db")
+    location = locate(path)
+    if not location.is_memory and Path(path).parent != directory:
+        path = str(directory / f"{zlib.crc32(os.fsencode(location.identity)):08x}.db")
     defaults = {name: _DEFAULTS[name] for name in ("role", "sidecar", "endpoint", "keys")}
     return {**defaults, "path": path, "durability": "normal"}
-
-
-def is_file(path: str) -> bool:
-    """Return True unless `path` is ":memory:", a TCP address or a PostgreSQL URL."""
-    return is_readable(path) and not is_postgres_url(path)
-
-
-def is_readable(path: str) -> bool:
-    """Return whether a database can be read without its host: a file or a PostgreSQL store."""
-    return path != MEMORY and not is_address(path)
 
 
 def _check_conflicts(values: Mapping[str, object]) -> None:
     """Raise InvalidOption or InsecureListener for settings that contradict each other."""
     path, endpoint, keys = str(values["path"]), values["endpoint"], values["keys"]
-    if is_address(path):
+    location = locate(path)
+    if location.is_remote:
         if keys is None:
             raise InvalidOption(
                 f"connecting to {path} requires a client key, but keys is not set",
@@ -374,13 +373,13 @@ def _check_conflicts(values: Mapping[str, object]) -> None:
                 hint="use a database file path, or remove role and endpoint",
                 argument="role" if endpoint is None else "endpoint",
             )
-    elif endpoint is not None and path == MEMORY:
+    elif endpoint is not None and location.is_memory:
         raise InvalidOption(
             "endpoint cannot be used with an in-memory broker",
             hint="use a database file",
             argument="endpoint",
         )
-    elif endpoint is not None and keys is None and not is_postgres_url(path):
+    elif endpoint is not None and keys is None and not location.is_postgres:
         raise InsecureListener(
             f"endpoint {str(endpoint)!r} requires keys to authenticate clients",
             hint=(
@@ -399,7 +398,7 @@ def _check_sidecar(values: Mapping[str, object], sources: Mapping[str, str]) -> 
             hint="remove either sidecar or role",
             argument="sidecar",
         )
-    if not is_readable(str(values["path"])):
+    if not locate(str(values["path"])).is_readable:
         raise InvalidOption(
             f"{setting} requires a local database file or a PostgreSQL URL, got {values['path']}",
             hint="change the path, or remove sidecar",

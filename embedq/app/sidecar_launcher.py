@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from embedq.access.location import locate
 from embedq.app.client import Client
 from embedq.app.settings import Settings
 from embedq.app.sidecar import SidecarConfig
@@ -34,7 +35,6 @@ from embedq.platform.interpreter import python_executable
 from embedq.platform.processes import DETACHED, exit_status, python_command
 from embedq.platform.signals import send_signal
 from embedq.storage.disk.lockfile import Owner, owner_of
-from embedq.support.database_url import is_postgres_url, with_password
 
 if TYPE_CHECKING:
     from embedq.storage.postgres.election import PublishedHost
@@ -56,7 +56,7 @@ def make_config(settings: Settings, limits: Limits) -> SidecarConfig:
         parent_pid=os.getpid(),
         endpoint=settings.endpoint,
         keys=settings.keys,
-        complete_url=with_password(settings.path) if is_postgres_url(settings.path) else None,
+        complete_url=settings.location.complete_url,
     )
 
 
@@ -103,7 +103,7 @@ def start_sidecar(config: SidecarConfig) -> SidecarProcess:
 
 def _lock_holder(path: str) -> Owner | PublishedHost | None:
     """Return the process that holds the database's lock, even if it accepts no connections."""
-    if is_postgres_url(path):
+    if locate(path).is_postgres:
         from embedq.storage.postgres.election import find_host  # noqa: PLC0415  # lazy import
 
         return find_host(path)

@@ -13,9 +13,8 @@ from typing import Any, Final
 
 from embedq.app.backend import BackendHolder
 from embedq.app.options import invalid_value
-from embedq.app.settings import MEMORY, is_file
 from embedq.errors import InvalidOption
-from embedq.ipc.address import check_key_location, is_address
+from embedq.ipc.address import check_key_location
 from embedq.support.imports import imported_module
 
 _OPTION_NAME: Final = re.compile("[A-Za-z][A-Za-z0-9.]*")
@@ -30,7 +29,7 @@ def build_spark_options(
 
     converted = {name: _to_string(name, value) for name, value in overrides.items()}
     settings = holder.pinned_settings
-    if settings.path == MEMORY:
+    if settings.location.is_memory:
         raise InvalidOption(
             f"Spark cannot access queue {queue!r} because its broker is in memory",
             hint="create the Broker with a file path or a PostgreSQL URL",
@@ -39,9 +38,9 @@ def build_spark_options(
     holder.open_queue(queue)
     holder.node.wait_until_served()
     options: dict[str, str | None] = {"endpoint": settings.path, "queue": queue}
-    if is_address(settings.path):
+    if settings.location.is_remote:
         options["keys"] = settings.keys
-    elif is_file(settings.path):
+    elif settings.location.is_file:
         options["path"] = settings.path
     if "," in queue or queue != queue.strip():
         options["subscribePattern"] = re.escape(queue)  # `subscribe` is a comma-separated list

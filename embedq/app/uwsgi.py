@@ -19,7 +19,6 @@ from functools import cache
 from typing import Any, Final, Protocol
 
 from embedq.app.backend import BackendHolder
-from embedq.app.settings import MEMORY
 from embedq.platform.processes import register_at_fork
 from embedq.support.fork import immortalise
 from embedq.support.imports import imported_module
@@ -74,7 +73,9 @@ class _MasterHooks:
         self._done = True
         self._previous_hook = getattr(self._uwsgi, "post_fork_hook", None)
         self._uwsgi.post_fork_hook = self._after_fork
-        opened = [b for b in self._brokers() if b.holder.current and b.holder.path != MEMORY]
+        opened = [
+            b for b in self._brokers() if b.holder.current and not b.holder.location.is_memory
+        ]
         self._started = [broker for broker in opened if broker.running]
         # Handlers may use any broker, so the running ones stop first.
         for broker in sorted(opened, key=lambda each: not each.running):

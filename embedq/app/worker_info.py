@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from embedq.broker.features import Feature
+from embedq.access import older_hosts
 from embedq.broker.monitoring.running import ProcessActivity, RunningRecord
 from embedq.jobs.status import to_datetime
 from embedq.support.serializable import Serializable
@@ -99,19 +99,9 @@ class WorkerInfo(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     start_failures: list[StartFailure] = []
 
 
-def activity_of(host: Backend) -> list[ProcessActivity]:
-    """Return what each process is doing. Raises UnsupportedOption for a host of release 0.1.0."""
-    if host.supports(Feature.JOB_INSPECTION):
-        return host.admin.process_activity()
-    return [
-        ProcessActivity(process, sum(each.running for each in process.consumers))
-        for process in host.admin.processes()
-    ]
-
-
 def list_workers(host: Backend) -> list[WorkerInfo]:
     """Return the processes that have consumers or running messages."""
-    found = activity_of(host)
+    found = older_hosts.process_activity(host)
     return [_worker(each, host) for each in found if each.process.consumers or each.running]
 
 

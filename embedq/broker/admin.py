@@ -466,7 +466,8 @@ class Admin:
     @requires(Feature.JOB_INSPECTION)
     def job_timeline(self, seq: int) -> timeline.TimelineRecord:
         """Return the latest steps and waits of a job, and the workers of its attempts."""
-        return self._engine.reader.job_timeline(seq)
+        with self._engine.prefetched.recalled(None, [seq]):
+            return self._engine.reader.job_timeline(seq)
 
     @requires(Feature.JOBS)
     def job_list(
@@ -711,7 +712,8 @@ class Admin:
     @requires(Feature.JOBS)
     def schedule_list(self) -> list[ScheduleRecord]:
         """Return all schedules in name order."""
-        return self._engine.reader.schedule_list()
+        records = self._engine.reader.schedule_list()
+        return [self._with_last_state(r) if r.last_state == "running" else r for r in records]
 
     @requires(Feature.JOBS)
     def schedule_declare(
@@ -754,7 +756,8 @@ class Admin:
 
     def _with_last_state(self, record: ScheduleRecord) -> ScheduleRecord:
         engine = self._engine
-        return engine.reader.read(job_queries.with_last_state, record, engine.now_ms())
+        with engine.prefetched.recalled(None, [record.last_seq or 0]):
+            return engine.reader.read(job_queries.with_last_state, record, engine.now_ms())
 
     @requires(Feature.RUNTIME_SCHEDULES)
     def schedule_set(self, name: str, definition: ScheduleDefinition) -> ScheduleRecord:
@@ -855,7 +858,7 @@ class Admin:
         """Return the latest report about each outbox."""
         return self._engine.reader.outbox_reports()
 
-    # Stored data, for commands that cannot read the file
+    # Stored data, for the views of `embedq.access`
 
     @requires(Feature.REMOTE_LISTING)
     def stored_counts(self) -> CountsReport:
@@ -865,6 +868,7 @@ class Admin:
     @requires(Feature.REMOTE_LISTING)
     def message_page(self, queue: int, after: int, limit: int) -> list[Stored]:
         """Return the next messages of the queue with this id, as far as they fit in a response."""
+        self._engine.prefetched.settle_finished()
         return self._engine.reader.read(browse.message_page, queue, after, limit)
 
     @requires(Feature.REMOTE_LISTING)
@@ -875,7 +879,20 @@ class Admin:
     @requires(Feature.REMOTE_LISTING)
     def deliveries(self, seqs: list[int]) -> list[DeliveryRow]:
         """Return the deliveries of some messages."""
-        return self._engine.reader.deliveries(seqs)
+        with self._engine.prefetched.recalled(None, seqs):
+            return self._engine.reader.deliveries(seqs)
+
+    @requires(Feature.MESSAGE_STATES)
+    def messages(self, seqs: list[int], body_bytes: int | None) -> list[browse.MessageRecord]:
+        """Return the messages that still exist, with their bodies truncated to `body_bytes`."""
+        with self._engine.prefetched.recalled(None, seqs):
+            return self._engine.reader.read(browse.messages, seqs, body_bytes)
+
+    @requires(Feature.MESSAGE_STATES)
+    def leased(self, queue: int, after: int, limit: int) -> list[browse.Position]:
+        """Return the messages that are being handled in the queue with this id, in put order."""
+        with self._engine.prefetched.recalled(None):
+            return self._engine.reader.read(browse.leased, queue, after, limit)
 
     # Two-phase writes; see the `staging` module
 

@@ -26,6 +26,7 @@ class Feature(Enum):
     LATE_STEPS = "storing a step that finishes after its attempt has failed"
     LIMITS = "rate and concurrency limits"
     LIMIT_KEYS = "limit keys that workers compute"
+    MESSAGE_STATES = "listing messages without the deliveries that are only prefetched"
     MONITORING = "process, consumer and delivery monitoring"
     MULTI_QUEUE_PUT = "enqueueing calls for several queues in one commit"
     OUTBOX = "outboxes"

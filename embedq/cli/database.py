@@ -1,62 +1,41 @@
-"""Database access for commands: read-only, through the host, or as a temporary host.
-
-A temporary host does not accept clients, and a command never takes part in failover.
-"""
+"""The database that the options of a command select, and the errors for a wrong choice."""
 
 from __future__ import annotations
 
 import os
 import stat
-import threading
-import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeGuard
+from typing import TYPE_CHECKING, Final, TypeGuard, cast
 
 import click
 
+from embedq.access.location import Location, locate
 from embedq.cli.options import GlobalOptions
 from embedq.cli.output import Progress, note
 from embedq.clock import Clock, SystemClock
 from embedq.errors import (
-    EmbedqError,
     InvalidOption,
-    NoHost,
     QueueNotFound,
-    StoreClosed,
-    StoreInUse,
 )
-from embedq.ipc.address import is_address
-from embedq.support.database_url import hide_password, is_postgres_url, without_credentials
+from embedq.support.database_url import without_credentials
 
 if TYPE_CHECKING:
+    from embedq.access.records import StoredQueue
+    from embedq.access.view import StoreView, View
     from embedq.app.settings import Settings
-    from embedq.broker.admin import QueueInfo
     from embedq.broker.backend import Backend, QueueHandle
     from embedq.broker.engine import Engine
     from embedq.broker.redaction import Redact
     from embedq.broker.redactor import Redactor, RuleSource
-    from embedq.cli.remote_reader import RemoteReader
-    from embedq.ipc.client.engine import RemoteEngine
-    from embedq.storage.read.reader import StoredQueue
-    from embedq.storage.read.standalone import StandaloneReader
 
-#: Seconds after which a read-only command stops waiting for a connected host.
-OBSERVE_TIMEOUT_S: Final = 3.0
-MEMORY: Final = ":memory:"
 _REDACT_FUNCTION: Final = "EMBEDQ_REDACT_FUNCTION"
 
 #: How long to wait for another command to release the database. Restarts for each new holder.
 WAIT_S: Final = 3.0
-#: A process that has held the database for this long is assumed not to be a short command.
-_LONG_LIVED_S: Final = 3.0
-_RETRY_S: Final = 0.02
-
-_IN_USE_HINT: Final = (
-    "that process is busy or does not accept connections: try again, or stop it first; peek, "
-    "queues, stats, dead list, dead show, doctor, check and backup also work while it runs"
-)
+#: The key of the command's view in the `meta` of its context.
+_VIEW: Final = "embedq.view"
 _IN_MEMORY: Final = "commands cannot use an in-memory database"
 
 
@@ -132,8 +111,8 @@ def redact_setting(settings: Settings) -> Redact | None:
 @contextmanager
 def path_errors(path: str | None, name: str = "--db") -> Iterator[None]:
     """Reword the path errors that suggest Python code, in terms of the option `name`."""
-    if path is not None and is_postgres_url(path):
-        hide_password(path, name)  # validates the URL
+    if path is not None:
+        locate(path).public_path(name)  # validates the URL
     try:
         yield
     except InvalidOption as error:
@@ -158,26 +137,30 @@ def path_errors(path: str | None, name: str = "--db") -> Iterator[None]:
 
 def existing_path(common: GlobalOptions) -> str:
     """Return the path of an existing file or PostgreSQL store, or raise InvalidOption."""
-    path = load_settings(common).path
-    if is_postgres_url(path):
-        return open_readonly(common).path
-    if is_address(path):
+    location = _readable_location(common)
+    if location.is_postgres:
+        return open_readonly(common).store.path
+    return location.path
+
+
+def _readable_location(common: GlobalOptions) -> Location:
+    location = load_settings(common).location
+    if location.is_remote:
         raise InvalidOption(
-            f"this command needs a local database file or a PostgreSQL URL, got {path}",
+            f"this command needs a local database file or a PostgreSQL URL, got {location.path}",
             hint="run it on the host's machine",
             argument="path",
         )
-    problem = _path_problem(path)
-    if problem is not None:
+    if location.is_memory:
+        raise InvalidOption(_IN_MEMORY, hint="use a file path", argument="path")
+    if location.is_file and (problem := _path_problem(location.path)) is not None:
         text, hint = problem
         raise InvalidOption(text, hint=hint, argument="path")
-    return path
+    return location
 
 
 def _path_problem(path: str) -> tuple[str, str] | None:
     """Return an error message and a hint if `path` is not an existing regular file."""
-    if path == MEMORY:
-        return _IN_MEMORY, "use a file path"
     try:
         mode = Path(path).stat().st_mode
     except (FileNotFoundError, NotADirectoryError):
@@ -193,51 +176,39 @@ def _path_problem(path: str) -> tuple[str, str] | None:
     return None
 
 
-def open_readonly(common: GlobalOptions) -> StandaloneReader:
-    """Open a read-only view of the database, which does not block its host."""
-    from embedq.app import status_reader  # noqa: PLC0415
+def open_readonly(common: GlobalOptions) -> StoreView:
+    """Return the view of a file or a PostgreSQL store. It holds no connection to the host."""
+    from embedq.access.view import detached_view  # noqa: PLC0415
 
-    path = load_settings(common).path
-    return status_reader.open_reader(path if is_postgres_url(path) else existing_path(common))
-
-
-def open_reader(common: GlobalOptions) -> StandaloneReader | RemoteReader:
-    """Like `open_readonly`, but connect to a remote host until the command ends."""
-    from embedq.cli.remote_reader import RemoteReader  # noqa: PLC0415
-
-    if not is_address(load_settings(common).path):
-        return open_readonly(common)
-    return RemoteReader(click.get_current_context().with_resource(open_backend(common)))
+    return detached_view(_readable_location(common).path)
 
 
-@contextmanager
-def observed_host(view: StandaloneReader | RemoteReader) -> Iterator[Backend | None]:
-    """Yield a connection to the host of a reader's database, or None if there is no host.
+def open_reader(common: GlobalOptions) -> View:
+    """Return the view of any database, which lasts until the command ends."""
+    from embedq.access.observer import for_reading  # noqa: PLC0415
+    from embedq.access.view import HostView, open_view  # noqa: PLC0415
 
-    Raises NoHost if a local host stops responding. Its connection can stay open in that case.
-    """
-    from embedq.cli.remote_reader import RemoteReader  # noqa: PLC0415
-    from embedq.ipc.client.observer import observe_host  # noqa: PLC0415
+    context = click.get_current_context()
+    if _VIEW not in context.meta:
+        view: View
+        if load_settings(common).location.is_remote:
+            view = HostView(for_reading(context.with_resource(open_backend(common))))
+        else:
+            view = context.with_resource(open_view(_readable_location(common).path))
+        context.meta[_VIEW] = view
+        context.call_on_close(lambda: _warn_of_stored_answers(common, context.meta.pop(_VIEW)))
+    return cast("View", context.meta[_VIEW])
 
-    if isinstance(view, RemoteReader):
-        yield view.host
-        return
-    with observe_host(view.path) as host:
-        if host is None:
-            yield None
-            return
-        deadline = threading.Timer(OBSERVE_TIMEOUT_S, host.close)
-        deadline.start()
-        try:
-            yield host
-        except StoreClosed:
-            raise NoHost(
-                f"the host of {view.path} has not responded in {OBSERVE_TIMEOUT_S:g} s",
-                hint="check whether its process is blocked, and try again",
-            ) from None
-        finally:
-            deadline.cancel()
-            deadline.join()
+
+def _warn_of_stored_answers(common: GlobalOptions, view: View) -> None:
+    if view.host_error is not None:
+        cause = str(view.host_error).partition("\n")[0]
+        note(
+            f"warning: the host cannot be asked ({cause}), so this is the stored state, which "
+            "shows prefetched messages as running and lacks the latest statistics; run "
+            "`embedq doctor`",
+            as_json=common.json,
+        )
 
 
 @contextmanager
@@ -249,9 +220,17 @@ def open_backend(
     Keep the block short, because no application can open the database while a command is its host.
     Raises StoreInUse if another host does not accept connections.
     """
+    from embedq.access.temporary_host import connect_remote, open_or_connect  # noqa: PLC0415
+
     settings = load_settings(common)
-    path = settings.path if create or is_address(settings.path) else existing_path(common)
-    backend = _open(path, settings, clock or SystemClock())
+    location, clock = settings.location, clock or SystemClock()
+    backend: Backend
+    if location.is_remote:
+        backend = connect_remote(location.path, settings.keys, WAIT_S)
+    else:
+        if location.is_memory or not create:
+            existing_path(common)
+        backend = open_or_connect(location, settings.durability, settings.redact, clock, WAIT_S)
     with closing(backend):
         backend.redact = settings.redact
         if is_local(backend):
@@ -262,82 +241,6 @@ def open_backend(
 def is_local(backend: Backend) -> TypeGuard[Engine]:
     """Return True if this process is the host."""
     return backend.local_engine is not None
-
-
-def _try_connect(path: str) -> RemoteEngine | None:
-    """Connect to the host, or return None if it does not accept connections or has exited."""
-    from embedq.ipc.runtime_dir import find_host  # noqa: PLC0415
-
-    if find_host(path) is None:
-        return None
-    from embedq.ipc.client.engine import RemoteEngine  # noqa: PLC0415
-
-    backend = RemoteEngine(path, name=f"embedq-{os.getpid()}")
-    try:
-        backend.open(WAIT_S)
-    except EmbedqError as error:
-        if error.retryable:
-            return None
-        raise
-    return backend
-
-
-def _open(path: str, settings: Settings, clock: Clock) -> Engine | RemoteEngine:
-    if path == MEMORY:
-        raise InvalidOption(_IN_MEMORY, hint="use a file path", argument="path")
-    if is_address(path):
-        return _connect_remote(path, settings)
-    holder: object = None
-    deadline = 0.0
-    while True:
-        try:
-            return _open_offline(path, settings)
-        except StoreInUse as error:
-            connected = _try_connect(path)
-            if connected is not None:
-                return connected
-            started = error.details.get("started_ms")
-            current = (error.pid, started, error.message)
-            if holder != current:  # a different process holds the lock now
-                holder, deadline = current, clock.monotonic() + WAIT_S
-            long_lived = isinstance(started, int) and clock.time() - started / 1000 > _LONG_LIVED_S
-            if long_lived or clock.monotonic() >= deadline:
-                raise _in_use(path, error) from error
-        time.sleep(_RETRY_S)
-
-
-def _in_use(path: str, error: StoreInUse) -> StoreInUse:
-    """Return the error for a host that this process cannot connect to."""
-    if is_postgres_url(path):
-        from embedq.ipc.published_host import why_no_host  # noqa: PLC0415
-
-        reason = why_no_host(path)
-        return StoreInUse(reason.message, hint=reason.hint)
-    started = error.details.get("started_ms")
-    return StoreInUse(error.message, hint=_IN_USE_HINT, pid=error.pid, started_ms=started)
-
-
-def _open_offline(path: str, settings: Settings) -> Engine:
-    from embedq.broker.host import open_engine  # noqa: PLC0415
-    from embedq.ipc.host.progress_recovery import recover_progress  # noqa: PLC0415
-
-    engine = open_engine(path, durability=settings.durability, maintenance=False)
-    try:
-        recover_progress(engine, settings.redact)
-    except BaseException:
-        engine.close()
-        raise
-    return engine
-
-
-def _connect_remote(address: str, settings: Settings) -> RemoteEngine:
-    """Connect to a host on another machine."""
-    from embedq.ipc.client.engine import RemoteEngine  # noqa: PLC0415
-    from embedq.ipc.keys import client_keys  # noqa: PLC0415
-
-    backend = RemoteEngine(address, keys=client_keys(settings.keys or ""))
-    backend.open(WAIT_S)
-    return backend
 
 
 def _finish_recovery(backend: Engine, common: GlobalOptions) -> None:
@@ -369,7 +272,7 @@ def queue_not_found(name: str, names: list[str]) -> QueueNotFound:
     return QueueNotFound(f"queue {name!r} does not exist", hint=hint)
 
 
-def find_queue(view: StandaloneReader | RemoteReader, name: str) -> StoredQueue | QueueInfo:
+def find_queue(view: View, name: str) -> StoredQueue | QueueHandle:
     """Return a queue, or raise QueueNotFound with the existing names as a hint."""
     try:
         return view.queue(name)

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from embedq.access.records import Stored
 from embedq.cli.output import json_body
 from embedq.ids import MessageIds
 from embedq.payload import content_type
-from embedq.storage.rows import Stored
 from embedq.support.humanize import ABSENT, age, iso, number, pluralize, size, truncate
 from embedq.support.printable import escape_controls
 

@@ -7,18 +7,16 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from embedq.access.records import STATES, JobFilter, is_short_id
 from embedq.cli import database, output
 from embedq.cli.values import parse_period
 from embedq.errors import InvalidOption, JobNotFound
 from embedq.jobs.inspection.search import jobs_with_short_id, make_filter
 from embedq.jobs.inspection.suggestions import name_hint, values_alone
-from embedq.storage.read.job_scan import JobFilter, is_short_id
-from embedq.storage.read.jobs import STATES
 
 if TYPE_CHECKING:
+    from embedq.access.view import View
     from embedq.cli.options import GlobalOptions
-    from embedq.cli.remote_reader import RemoteReader
-    from embedq.storage.read.standalone import StandaloneReader
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -54,15 +52,13 @@ def filter_options(command: F) -> F:
     return command
 
 
-def job_filter(view: StandaloneReader | RemoteReader, options: Mapping[str, Any]) -> JobFilter:
+def job_filter(view: View, options: Mapping[str, Any]) -> JobFilter:
     """Convert the values of the filter options."""
     times = parse_period(options["since"], options["until"])
-    return make_filter(view.ids, view.now_ms(), view.outbox_job, **{**options, **times})
+    return make_filter(view, **{**options, **times})
 
 
-def explain_no_match(
-    common: GlobalOptions, view: StandaloneReader | RemoteReader, selection: JobFilter
-) -> None:
+def explain_no_match(common: GlobalOptions, view: View, selection: JobFilter) -> None:
     """Print hints for a filter that has matched no jobs."""
     if hint := name_hint(view, selection.name):
         output.note(f"hint: {hint}", as_json=common.json)

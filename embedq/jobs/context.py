@@ -122,10 +122,7 @@ class JobContext:
         """Return the scheduler for the running event loop. It is not a public API."""
         import asyncio  # noqa: PLC0415  # lazy import
 
-        from embedq.jobs.workflows import (
-            task_scheduler,  # they import asyncio
-            unscheduled,  # they import asyncio
-        )
+        from embedq.jobs.workflows import task_scheduler, unscheduled  # noqa: PLC0415
 
         if self.task is None or self.task.get_loop() is not asyncio.get_running_loop():
             return unscheduled.Unscheduled(self.waits)

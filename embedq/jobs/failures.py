@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from embedq.access.location import locate
 from embedq.errors import JobCancelled, JobError, JobFailed
 from embedq.message import ErrorInfo
 from embedq.platform.shell import quote
@@ -12,7 +13,7 @@ _LONG_TRACEBACK = 1500
 
 def redrive_command(id: str, path: str) -> str:
     """Return the command that redrives a job of the database at `path`, in backticks."""
-    if path == ":memory:":  # No other process can open it.
+    if locate(path).is_memory:  # No other process can open it.
         return f"`broker.jobs.redrive([{id!r}])`"
     return f"`embedq jobs redrive {id} --db {quote(path)}`"
 

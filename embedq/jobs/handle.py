@@ -31,7 +31,7 @@ from embedq.ids import MessageIds, is_outbox_id
 from embedq.jobs.context import CURRENT_JOB, current_job
 from embedq.jobs.encoding.values import UNTYPED, ValueCodec
 from embedq.jobs.failures import job_error
-from embedq.jobs.host import JobBroker
+from embedq.jobs.host import JobBroker, JobOutboxes
 from embedq.jobs.status import JobStatus, job_status
 from embedq.message import Receipt
 from embedq.policy import Duration
@@ -100,7 +100,7 @@ class JobHandle(Serializable, Generic[R]):
             hide = display_redactor(self._broker).for_body(record.body)
             waits = [replace(w, error=w.error and hide.step_error(w.error)) for w in record.waits]
             record = replace(record, waits=waits)
-        status = job_status(record, self._broker.holder.reader.ids)
+        status = job_status(record, self._broker.holder.view.ids)
         return status if record.seq else replace(status, id=self.id)
 
     def why_waiting(self) -> str | None:
@@ -116,11 +116,9 @@ class JobHandle(Serializable, Generic[R]):
         holder, record = self._broker.holder, self._record()
         if not record.seq:
             return None if record.state in FINAL_STATES else explanation.IN_OUTBOX
-        reader, is_sandbox = holder.reader, not holder.runtime.requires_start
-        parts = explanation.explain(
-            record, holder.observed_host, reader.admin.job_blockers, is_sandbox=is_sandbox
-        )
-        return explanation.as_text(parts, reader.ids, reader.now_ms())
+        view, is_sandbox = holder.view, not holder.runtime.requires_start
+        parts = explanation.explain(record, view, is_sandbox=is_sandbox)
+        return explanation.as_text(parts, view.ids, view.now_ms())
 
     def result(self, timeout: Duration | None = None) -> R:
         """Wait for the job to finish and return its result.
@@ -206,8 +204,8 @@ class JobHandle(Serializable, Generic[R]):
                 argument="cleanup",
             )
         backend = self._broker.backend
-        if self._is_in_outbox():
-            self._broker.holder.outboxes.cancel(self.id)
+        if outboxes := self._possible_outboxes():
+            outboxes.cancel(self.id)
         seq = job_seq(backend.ids, self.id, backend.admin.outbox_job)
         if cleanup:
             accepted = backend.admin.job_cancel_with_cleanup(seq)
@@ -270,9 +268,8 @@ class JobHandle(Serializable, Generic[R]):
     arun_now = async_variant(run_now)
 
     def _record(self, deadline: float | None = None) -> JobRecord:
-        outboxes = self._broker.holder.outboxes
         record: JobRecord | None = None
-        if self._is_in_outbox():
+        if outboxes := self._possible_outboxes():
             query = partial(outboxes.pending_job, self.id)
             is_needed = self._is_in_outbox
             record = query() if deadline is None else outboxes.call(query, deadline, is_needed)
@@ -290,23 +287,25 @@ class JobHandle(Serializable, Generic[R]):
         return await asyncio.to_thread(self._stored_record) if record is None else record
 
     def _stored_record(self) -> JobRecord:
-        backend = self._broker.holder.reader
-        seq = job_seq(backend.ids, self.id, backend.admin.outbox_job)
-        return existing(backend.admin.job_get(seq), self.id)
+        view = self._broker.holder.view
+        return existing(view.job_get(job_seq(view.ids, self.id, view.outbox_job)), self.id)
 
     def _stored_seq(self) -> int:
         """Return the job's seq. A call that is still in an outbox is relayed first."""
-        if self._is_in_outbox():
-            self._broker.holder.outboxes.relay_job(self.id)
+        if outboxes := self._possible_outboxes():
+            outboxes.relay_job(self.id)
         backend = self._broker.backend
         return job_seq(backend.ids, self.id, backend.admin.outbox_job)
+
+    def _possible_outboxes(self) -> JobOutboxes | None:
+        return self._broker.holder.outboxes if self._is_in_outbox() else None
 
     def _is_in_outbox(self) -> bool:
         """Return whether the call may be in one of the broker's outboxes."""
         holder = self._broker.holder
         if holder.outboxes is None or not is_outbox_id(self.id):
             return False
-        return holder.reader.admin.outbox_job(self.id) is None
+        return holder.view.outbox_job(self.id) is None
 
     def _check_loop(self, record: JobRecord) -> None:
         runner = self._broker.holder.runner
@@ -381,10 +380,9 @@ class JobHandle(Serializable, Generic[R]):
 def display_redactor(broker: JobBroker) -> Redactor:
     """Return a redactor for the broker's own settings and the rules in its database."""
     holder = broker.holder
-    admin, rules = holder.reader.admin, {*holder.redaction_rules()}
-    with suppress(UnsupportedOption):  # a host of an older version stores none
-        rules.update(admin.redaction_rules())
-    return Redactor(sorted(rules), holder.settings.redact).with_signatures(admin)
+    view = holder.view
+    rules = {*holder.redaction_rules(), *view.redaction_rules()}
+    return Redactor(sorted(rules), holder.settings.redact).with_signatures(view)
 
 
 def handles_for(

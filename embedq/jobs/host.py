@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, Protocol
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from embedq.broker.backend import Backend
 from embedq.message import Draft, Receipt
 from embedq.policy import Duration
 from embedq.workers.services import ServiceFactory
 from embedq.workers.spec import ConsumerSpec
+
+if TYPE_CHECKING:
+    from embedq.access.view import View
+    from embedq.broker.redaction import Redact
+    from embedq.broker.redaction_rules import Rule
+    from embedq.limits import Limits
+    from embedq.storage.read.jobs import JobRecord
+    from embedq.workers.manager import ConsumerManager
+
+T = TypeVar("T")
 
 #: By queue name: the bodies of some calls, and the options of `Queue.put` for each.
 Batches = Mapping[str, tuple[list[bytes], list[Mapping[str, Any]]]]
@@ -38,10 +48,105 @@ class BatchProducer(Protocol):
         """Declare a queue, and return a draft without a body for each set of options."""
 
 
+class JobOutboxes(Protocol):
+    """The part of `Outboxes` that jobs depend on."""
+
+    def pending_job(self, key: str) -> JobRecord | None:
+        """Describe a call whose row is committed and not relayed yet."""
+
+    def relay_job(self, key: str) -> None:
+        """Relay a committed call now."""
+
+    def cancel(self, key: str) -> None:
+        """Cancel a call, unless it has been relayed."""
+
+    def call(
+        self, query: Callable[[], T], deadline: float, is_needed: Callable[[], bool] | None = None
+    ) -> T | None:
+        """Return the result of a query of the outboxes, or raise TimeoutError at `deadline`."""
+
+    async def acall(
+        self, query: Callable[[], T], deadline: float, is_needed: Callable[[], bool] | None = None
+    ) -> T | None:
+        """Async variant of `call`."""
+
+
+class JobRuntime(Protocol):
+    """The part of `Runtime` that jobs depend on."""
+
+    requires_start: bool
+
+    def prepare_wait(self, done: Callable[[], object], timeout: float | None, /) -> float | None:
+        """Prepare a wait for handlers, and return how long the caller may block in real time."""
+
+    async def aprepare_wait(
+        self, done: Callable[[], object], timeout: float | None, /
+    ) -> float | None:
+        """Async variant of `prepare_wait`."""
+
+
+class JobSettings(Protocol):
+    """The part of `Settings` that jobs depend on."""
+
+    @property
+    def redact(self) -> Redact | None:
+        """The application's function that removes secrets from text."""
+
+
+class JobHolder(Protocol):
+    """The part of `BackendHolder` that jobs depend on."""
+
+    limits: Limits
+    runner: ConsumerManager | None
+    job_queues: set[str]
+    job_parameters: dict[str, Callable[[], Sequence[str]]]
+
+    @property
+    def runtime(self) -> JobRuntime:
+        """Runs the handlers, in the background or in a sandbox."""
+
+    @property
+    def current(self) -> object:
+        """The open host or client, or None while the database is closed."""
+
+    @property
+    def outboxes(self) -> JobOutboxes | None:
+        """None unless the application has declared an outbox."""
+
+    @property
+    def settings(self) -> JobSettings:
+        """The effective settings."""
+
+    @property
+    def path(self) -> str:
+        """The database path."""
+
+    @property
+    def view(self) -> View:
+        """Reads the database, also after the broker has stopped."""
+
+    def redaction_rules(self) -> list[Rule]:
+        """Return the rules for the broker's redaction settings and jobs."""
+
+    def store_redaction(self, backend: Backend) -> None:
+        """Store the redaction rules for other processes."""
+
+    def forget_queue(self, name: str, *, deleted: bool = False) -> None:
+        """Remove the declaration of a queue."""
+
+    def transaction_for(self, argument: object) -> object:
+        """Return the transaction of a put with this `transaction` argument, or None."""
+
+    async def atransaction_for(self, argument: object) -> object:
+        """Async variant of `transaction_for`."""
+
+
 class JobBroker(Protocol):
     """The part of `Broker` that jobs depend on."""
 
-    holder: Any
+    @property
+    def holder(self) -> JobHolder:
+        """The settings, the declarations and the state of the database."""
 
     @property
     def backend(self) -> Backend:

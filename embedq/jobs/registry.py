@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import msgspec
 
+from embedq.access.older_hosts import find_schedule
 from embedq.broker.async_variant import async_variant
 from embedq.broker.backend import Backend
 from embedq.broker.jobs.schedules import schedule_not_found
@@ -35,7 +36,7 @@ from embedq.jobs.job import AnyJob, Job, JobOptions, inherit_options
 from embedq.jobs.limit_keys import LimitKeyService
 from embedq.jobs.methods import MethodJob, class_suffix, is_unbound_method, number_instances
 from embedq.jobs.schedules.schedule_definition import Schedule, make_definition
-from embedq.jobs.schedules.scheduler import Scheduler, find_schedule
+from embedq.jobs.schedules.scheduler import Scheduler
 from embedq.jobs.status import JobPage, JobStatus, ScheduleStatus, job_status, schedule_status
 from embedq.message import Draft, Receipt
 from embedq.names import check_key
@@ -182,11 +183,8 @@ class Jobs:
         errors: bool,
         parent: str | None,
     ) -> JobFilter:
-        backend = self._broker.holder.reader
         return make_filter(
-            backend.ids,
-            backend.now_ms(),
-            backend.admin.outbox_job,
+            self._broker.holder.view,
             state=state,
             name=name,
             queue=queue,
@@ -198,18 +196,17 @@ class Jobs:
         )
 
     def _search(self, selection: JobFilter) -> JobSearch:
-        backend = self._broker.holder.reader
+        view = self._broker.holder.view
         redactor = display_redactor(self._broker) if selection.words else Redactor()
-        return JobSearch(backend.admin.job_scan, backend.ids, redactor, selection)
+        return JobSearch(view.job_scan, view.ids, redactor, selection)
 
     def _page(
         self, selection: JobFilter, before: str | None, limit: int, timeout: float | None
     ) -> JobPage:
         check_page_size(limit)
-        backend = self._broker.holder.reader
-        ids = backend.ids
+        ids = self._broker.holder.view.ids
         seq = None if before is None else job_seq(ids, before)
-        found = self._search(selection).page_or_list(backend.admin.job_list, seq, limit, timeout)
+        found = self._search(selection).page(seq, limit, timeout)
         jobs = [job_status(as_listed(record), ids) for record in found.records]
         return JobPage(jobs, None if found.before is None else ids.encode(found.before))
 
@@ -263,11 +260,10 @@ class Jobs:
 
     def schedules(self) -> builtins.list[ScheduleStatus]:
         """Return the stored schedules in name order."""
-        backend = self._broker.holder.reader
+        view = self._broker.holder.view
         if self._broker.holder.current is not None:
             self.scheduler.declare_all()
-        records = backend.admin.schedule_list()
-        return [schedule_status(record, backend.ids, backend.now_ms()) for record in records]
+        return [schedule_status(each, view.ids, view.now_ms()) for each in view.schedule_list()]
 
     def get_schedule(self, name: str) -> ScheduleStatus:
         """Return the status of a schedule, or raise ScheduleNotFound."""
@@ -491,8 +487,7 @@ class Jobs:
             UnsupportedOption: The host runs embedq 0.2.0 or earlier.
         """
         check_period(period)
-        found: builtins.list[JobStats] = self._broker.holder.reader.admin.job_stats(period)
-        return found
+        return self._broker.holder.view.job_stats(period)
 
     astats = async_variant(stats)
 
@@ -510,8 +505,7 @@ class Jobs:
         """
         check_key(name, "job name")
         check_period(period)
-        found: builtins.list[JobStats] = self._broker.holder.reader.admin.job_history(name, period)
-        return found
+        return self._broker.holder.view.job_history(name, period)
 
     ahistory = async_variant(history)
 

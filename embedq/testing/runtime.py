@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from embedq.app.process_reporter import ProcessReporter
 from embedq.app.roles import Node
 from embedq.app.runtime import Runtime
-from embedq.app.settings import MEMORY, Settings
+from embedq.app.settings import Settings
 from embedq.clock import Clock
 from embedq.limits import Limits
 from embedq.testing.database import SandboxEngine, SandboxHooks, SandboxHost
@@ -34,7 +34,7 @@ class SandboxRuntime(Runtime):
         self, owner: object, settings: Settings, _clock: Clock | None, limits: Limits, /
     ) -> SandboxHost:
         """Return a broker's database. Brokers with the same file path share one."""
-        key = owner if settings.path == MEMORY else settings.path
+        key = owner if settings.location.is_memory else settings.path
         if key not in self.engines:
             self.engines[key] = SandboxEngine(self._sandbox, self._clock, limits)
         return SandboxHost(self.engines[key])

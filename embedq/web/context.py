@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
 from functools import cached_property, lru_cache
 from http import HTTPStatus
-from pathlib import PurePath
 from typing import Final
 from urllib.parse import urlencode
 
@@ -17,26 +17,22 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
+from embedq.access.messages import MessageScanner
+from embedq.access.records import StoredQueue
+from embedq.access.view import StoreView
+from embedq.broker.backend import Backend
 from embedq.broker.monitoring.stats import QueueStats
 from embedq.broker.redactor import Redactor
 from embedq.clock import SystemClock
-from embedq.errors import EmbedqError, QueueNotFound, short_repr
+from embedq.errors import EmbedqError, NoHost, QueueNotFound, short_repr
 from embedq.payload import JSON, content_type
-from embedq.storage.read.reader import DatabaseReader, StoredQueue
 from embedq.support import humanize
-from embedq.support.database_url import (
-    DEFAULT_SCHEMA,
-    is_postgres_url,
-    parse_url,
-    without_credentials,
-)
 from embedq.support.fingerprints import error_location
 from embedq.support.printable import escape_controls
 from embedq.version import __version__
 from embedq.web import bodies
 from embedq.web.charts import chart
 from embedq.web.error_groups import ErrorIndex, last_error
-from embedq.web.messages import MessageScanner
 from embedq.web.monitor import Monitor, Snapshot, rate
 from embedq.web.security import AccessPolicy, csrf_token, url_prefix
 from embedq.web.source import Source
@@ -120,21 +116,22 @@ class Context:
         return self.monitor.snapshot(cached="x-embedq-refresh" in self.request.headers)
 
     @cached_property
-    def reader(self) -> DatabaseReader:
+    def reader(self) -> StoreView:
         """Read access to the stored data."""
-        reader, shared = self.source.reader(), self._shared
+        reader, shared = self.source.view(self._host), self._shared
         if reader.identity != shared.identity:
             shared.error_indexes, shared.scanners, shared.identity = {}, {}, reader.identity
         return reader
 
+    def _host(self) -> AbstractContextManager[Backend | None]:
+        if self.snapshot.unresponsive:
+            raise NoHost("the host has not answered the request for statistics")
+        return nullcontext(self.snapshot.backend)
+
     @property
     def database(self) -> str:
         """The file name of the database, or its PostgreSQL server, name and schema."""
-        path = self.source.path
-        if not is_postgres_url(path):
-            return PurePath(path).name
-        schema = parse_url(path).schema
-        return without_credentials(path) + f"?schema={schema}" * (schema != DEFAULT_SCHEMA)
+        return self.source.location.name
 
     def queue_stats(self, name: str) -> QueueStats:
         """Return the statistics of a queue, or raise QueueNotFound."""

@@ -17,10 +17,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from embedq.access.records import DeadCause, DeadRow
+from embedq.access.view import StoreView
 from embedq.message import AttemptRecord, ErrorInfo
-from embedq.storage.read import browse
-from embedq.storage.read.reader import DatabaseReader
-from embedq.storage.rows import DeadRow
 from embedq.support.fingerprints import LENGTH, error_location, fingerprint
 from embedq.support.locks import new_lock
 from embedq.web.error_causes import cause_key
@@ -32,7 +31,7 @@ _error_location = lru_cache(maxsize=256)(error_location)
 _decode_attempts = msgspec.msgpack.Decoder(list[AttemptRecord]).decode
 
 
-def last_error(row: browse.DeadCause | DeadRow) -> ErrorInfo:
+def last_error(row: DeadCause | DeadRow) -> ErrorInfo:
     """Return the error of the last attempt or, if there is none, the reason and the detail."""
     try:
         error = _decode_attempts(row.attempts or b"")[-1].error
@@ -41,7 +40,7 @@ def last_error(row: browse.DeadCause | DeadRow) -> ErrorInfo:
     return error or ErrorInfo(row.reason, row.detail)
 
 
-def fingerprint_of(row: browse.DeadCause | DeadRow) -> str:
+def fingerprint_of(row: DeadCause | DeadRow) -> str:
     """Return the same fingerprint that the Spark `triage` pipeline reports."""
     error = last_error(row)
     # The message is ignored if there are frames. Omitting it lets similar errors share the cache.
@@ -49,7 +48,7 @@ def fingerprint_of(row: browse.DeadCause | DeadRow) -> str:
     return fingerprint(error.type, "" if by_frames else error.message, error.traceback)
 
 
-def subgroup_of(row: browse.DeadCause) -> str:
+def subgroup_of(row: DeadCause) -> str:
     """Return a hash that separates unrelated dead letters with the same fingerprint."""
     parts = (row.job, row.group, row.reason, cause_key(last_error(row)))
     return sha256(ascii(parts).encode()).hexdigest()[:LENGTH]
@@ -77,7 +76,7 @@ class ErrorIndex:
         #: The number of indexed dead letters.
         self.size = 0
 
-    def refresh(self, reader: DatabaseReader, expected: int, budget: float = float("inf")) -> int:
+    def refresh(self, reader: StoreView, expected: int, budget: float = float("inf")) -> int:
         """Index up to about `budget` new dead letters and return how many were read.
 
         `expected` is the queue's dead-letter count. The check for dead letters that another
@@ -86,7 +85,7 @@ class ErrorIndex:
         with self._lock:
             added = 0
             while added < budget:
-                rows = reader.read(browse.dead_causes, self._queue, self._last, _READ_BATCH)
+                rows = reader.dead_causes(self._queue, self._last, _READ_BATCH)
                 for row in rows:
                     key = fingerprint_of(row), subgroup_of(row)
                     self._numbers.setdefault(key, array("q")).append(row.number)
@@ -99,10 +98,10 @@ class ErrorIndex:
                     break
             return added
 
-    def _drop_missing(self, reader: DatabaseReader) -> None:
-        if reader.read(browse.dead_count, self._queue, self._last) == self.size:
+    def _drop_missing(self, reader: StoreView) -> None:
+        if reader.dead_count(self._queue, self._last) == self.size:
             return
-        stored = reader.read(browse.dead_numbers, self._queue)
+        stored = reader.dead_numbers(self._queue)
         self._numbers = {
             key: remaining
             for key, numbers in self._numbers.items()

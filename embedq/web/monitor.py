@@ -10,13 +10,12 @@ from typing import Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from embedq.app.offline import OfflineAdmin
+from embedq.access.observer import NO_RESPONSE
 from embedq.broker.backend import Backend
 from embedq.broker.features import Feature
 from embedq.broker.monitoring.processes import ProcessInfo
 from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
-from embedq.errors import HostGone, NoHost, StoreClosed, UnsupportedOption
-from embedq.ipc.runtime_dir import find_host
+from embedq.errors import UnsupportedOption
 from embedq.support.locks import new_lock
 from embedq.web.source import Source
 
@@ -125,7 +124,7 @@ class Monitor:
             backend = self._source.backend()
             if backend is not None:
                 return self._query_host(backend)
-        except (NoHost, HostGone, StoreClosed):
+        except NO_RESPONSE:
             unresponsive = True
         stats = self._read_file()
         return Snapshot(self._monotonic(), stats, unresponsive=unresponsive)
@@ -144,10 +143,10 @@ class Monitor:
 
     def _read_file(self) -> BrokerStats:
         """Read the stored statistics. After a crash this counts all rows, so it is cached."""
-        store = self._source.standalone_reader()
-        version = store.signature(), find_host(store.path), store.now_ms() // _FILE_CACHE_MS
+        store = self._source.store()
+        version = store.version(), store.now_ms() // _FILE_CACHE_MS
         if self._file_stats is None or self._file_stats[0] != version:
-            self._file_stats = version, store.now_ms(), OfflineAdmin(store).stats()
+            self._file_stats = version, store.now_ms(), store.stats()
         _, read_ms, stats = self._file_stats
         seconds = (store.now_ms() - read_ms) / 1000
         queues = tuple(

@@ -1,48 +1,41 @@
 """The dashboard's access to a database.
 
-Pages query the database directly, so they work without a host and take no time from a running
-one. Statistics and actions go through the host.
+Pages read through a view, so they work without a host. Statistics and actions go through the host.
 """
 
 from __future__ import annotations
 
-import os
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
-from typing import Final
 
+from embedq.access.location import Location, locate
+from embedq.access.observer import Connect, Observer
+from embedq.access.view import StoreView, detached_view
 from embedq.app.broker import Broker
-from embedq.app.roles import open_node
-from embedq.app.status_reader import open_reader
 from embedq.broker.backend import Backend
 from embedq.broker.redaction import Redact
 from embedq.broker.redactor import Redactor
 from embedq.errors import InvalidOption, short_repr
-from embedq.ipc.address import is_address
-from embedq.ipc.client.engine import RemoteEngine
-from embedq.ipc.runtime_dir import HostInfo, find_host
-from embedq.storage.read.reader import DatabaseReader
-from embedq.storage.read.standalone import StandaloneReader
-from embedq.support.database_url import is_postgres_url
-from embedq.support.fork import detect_fork, immortalise, on_fork
-from embedq.support.locks import new_lock
-
-_HOST_TIMEOUT_S: Final = 2.0
 
 
 class Source(ABC):
     """A database and, if one is running, its host. All methods may block."""
 
     #: Keeps the connections to PostgreSQL open between requests.
-    _latest_reader: StandaloneReader | None = None
+    _latest_store: StoreView | None = None
 
     @property
     @abstractmethod
     def path(self) -> str:
         """The database path, its URL without the password, or ":memory:"."""
+
+    @property
+    def location(self) -> Location:
+        """The kind of database."""
+        return locate(self.path)
 
     @abstractmethod
     def redactor(self, stored: Sequence[tuple[str, str]]) -> Redactor:
@@ -50,7 +43,7 @@ class Source(ABC):
 
     @abstractmethod
     def backend(self) -> Backend | None:
-        """Return the running host, or None if there is none."""
+        """Return the running host for reading, or None if there is none."""
 
     @property
     def starts_host(self) -> bool:
@@ -61,14 +54,14 @@ class Source(ABC):
     def writable(self) -> AbstractContextManager[Backend]:
         """Return a backend for the duration of one action."""
 
-    def reader(self) -> DatabaseReader:
-        """Return read access to the stored data."""
-        return self.standalone_reader()
+    def view(self, connect: Connect) -> StoreView:
+        """Return the view for one page."""
+        return self.store().with_host(connect)
 
-    def standalone_reader(self) -> StandaloneReader:
-        """Return a reader that does not depend on the host."""
-        reader = self._latest_reader = open_reader(self.path)
-        return reader
+    def store(self) -> StoreView:
+        """Return a view that does not depend on the host."""
+        store = self._latest_store = detached_view(self.path).without_host()
+        return store
 
 
 class BrokerSource(Source):
@@ -85,7 +78,7 @@ class BrokerSource(Source):
                 argument="broker",
             )
         self._broker = broker
-        self._observer = _ObserverConnection()
+        self._observer = Observer("dashboard")
         weakref.finalize(self, self._observer.close)
 
     @property
@@ -100,26 +93,27 @@ class BrokerSource(Source):
 
     def backend(self) -> Backend | None:
         """Return the broker's backend, unless it is a client that has lost its host."""
-        if is_address(self.path):
+        self._prepare()
+        return self._broker.holder.running_host(self._observer)
+
+    def _prepare(self) -> None:
+        """Refuse a remote database, and create one that the application has not opened yet."""
+        if self.location.is_remote:
             raise InvalidOption(
                 f"the dashboard needs a local database or a PostgreSQL URL, got {self.path}",
                 hint="run it on the host's machine",
                 argument="broker",
             )
-        if self._broker.holder.may_become_host:
-            if not self._exists():
-                with self._open_temporarily():
-                    pass  # creates the database
-            return self._observer.connect(self.path)
-        self._observer.close()
-        backend = self._broker.backend
-        return backend if backend.local_engine or find_host(self.path) else None
+        holder = self._broker.holder
+        if holder.may_become_host and not self._exists():
+            with holder.temporary_backend():
+                pass
 
     def _exists(self) -> bool:
-        if not is_postgres_url(self.path):
+        if not self.location.is_postgres:
             return Path(self.path).exists()
         try:
-            self.standalone_reader()
+            self.store()
         except InvalidOption:
             return False
         return True
@@ -131,26 +125,19 @@ class BrokerSource(Source):
 
     def writable(self) -> AbstractContextManager[Backend]:
         """Return the broker's backend, or open the database for one action."""
-        holder = self._broker.holder
-        if is_postgres_url(self.path):
-            find_host(self.path)  # raises at once in an outage, whereas the broker would wait
-        return self._open_temporarily() if holder.may_become_host else nullcontext(holder.backend)
+        if self.location.is_postgres:
+            self._exists()  # raises at once in an outage, whereas the broker would wait
+        return self._broker.holder.temporary_backend()
 
-    @contextmanager
-    def _open_temporarily(self) -> Iterator[Backend]:
-        holder = self._broker.holder
-        with closing(open_node(holder.pinned_settings, holder.clock, holder.limits)) as node:
-            node.backend.redact = holder.settings.redact
-            yield node.backend
-
-    def reader(self) -> DatabaseReader:
+    def view(self, connect: Connect) -> StoreView:
         """Use the engine's connections in a host, and separate ones in a client."""
-        if is_postgres_url(self.path):
-            with suppress(InvalidOption):  # `backend` creates a missing schema
-                return super().reader()
-        backend = self.backend()
-        engine = None if backend is None else backend.local_engine
-        return super().reader() if engine is None else engine.reader
+        if self.location.is_postgres:
+            with suppress(InvalidOption):  # `_prepare` creates a missing schema
+                return super().view(connect)
+        self._prepare()
+        holder = self._broker.holder
+        engine = None if holder.may_become_host else holder.backend.local_engine
+        return super().view(connect) if engine is None else StoreView(engine.reader, connect)
 
 
 class FileSource(Source):
@@ -169,11 +156,11 @@ class FileSource(Source):
         redact_args: Sequence[str] = (),
         additional: Redact | None = None,
     ) -> None:
-        self._path = open_reader(path).path  # also validates the database
+        self._path = detached_view(path).store.path  # also validates the database
         self._open_backend = open_backend
         self._settings = redact, redact_args
         self._additional = additional
-        self._observer = _ObserverConnection()
+        self._observer = Observer("dashboard")
 
     @property
     def path(self) -> str:
@@ -187,49 +174,13 @@ class FileSource(Source):
 
     def backend(self) -> Backend | None:
         """Return a connection to the current host, reconnecting if the host has changed."""
-        return self._observer.connect(self._path)
+        return self._observer.host(self._path)
 
     def writable(self) -> AbstractContextManager[Backend]:
         """Return the running host, or act as the host for one action."""
-        backend = self.backend()
+        backend = self._observer.connect(self._path)
         return self._open_backend() if backend is None else nullcontext(backend)
 
     def close(self) -> None:
         """Disconnect from the host."""
         self._observer.close()
-
-
-class _ObserverConnection:
-    """A connection to the current host that takes no part in failover. Thread-safe."""
-
-    def __init__(self) -> None:
-        self._lock = new_lock()
-        self._host: HostInfo | None = None
-        self._client: RemoteEngine | None = None
-        on_fork(self)
-
-    def forked_in_child(self) -> None:
-        immortalise(self._client)
-        self._host = self._client = None
-
-    def connect(self, path: str) -> RemoteEngine | None:
-        detect_fork()
-        with self._lock:
-            host = find_host(path)
-            if host != self._host:
-                self._disconnect()
-            if host is not None and self._client is None:
-                name = f"dashboard-{os.getpid()}"
-                client = RemoteEngine(path, name=name, host_timeout=_HOST_TIMEOUT_S)
-                client.open(_HOST_TIMEOUT_S)
-                self._host, self._client = host, client
-            return self._client
-
-    def close(self) -> None:
-        with self._lock:
-            self._disconnect()
-
-    def _disconnect(self) -> None:
-        client, self._client, self._host = self._client, None, None
-        if client is not None:
-            client.close()

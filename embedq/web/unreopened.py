@@ -10,10 +10,9 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Final, NamedTuple
 
+from embedq.access.view import StoreView
 from embedq.broker.redactor import Redactor
 from embedq.jobs.inspection.actions import format_names
-from embedq.storage.read import reopening
-from embedq.storage.read.reader import DatabaseReader
 
 _JOBS_MAX: Final = 10
 
@@ -31,12 +30,12 @@ def unreopened_param(seqs: Iterable[int]) -> str | None:
     return "-".join(map(str, islice(seqs, _JOBS_MAX))) or None
 
 
-def unreopened_jobs(reader: DatabaseReader, redact: Redactor, param: str) -> list[UnreopenedJob]:
+def unreopened_jobs(reader: StoreView, redact: Redactor, param: str) -> list[UnreopenedJob]:
     """Return the jobs of the parameter `unreopened` that have a failed wait or step."""
     found = []
     for seq in map(int, re.findall("[0-9]{1,18}", param)[:_JOBS_MAX]):
         job = reader.job_get(seq)
-        if job is not None and (names := reader.read(reopening.failures, job.seq).names):
+        if job is not None and (names := reader.reopenable_failures(job.seq).names):
             shown = format_names([*map(redact.for_body(job.body).text, names)])
             found.append(UnreopenedJob(reader.ids.encode(job.seq), job.name, shown))
     return found

@@ -47,6 +47,10 @@ class Router(Protocol):
         """Return a message's route, or None to use the consumer's handler. Must not raise."""
         ...
 
+    def route_of(self, name: str) -> Route | None:
+        """Return the route of a job, or None if the job is unknown."""
+        ...
+
     def attempt_limits(self) -> dict[str, int | None]:
         """Return each job's attempt limit; 0 means unlimited, and None the queue's default."""
         ...

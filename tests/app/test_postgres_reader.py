@@ -3,7 +3,7 @@
 import pytest
 
 from embedq import Broker
-from embedq.app.status_reader import open_reader
+from embedq.access.status_reader import open_reader
 from embedq.broker.host import open_engine
 from embedq.errors import InvalidOption
 from embedq.ipc.runtime_dir import find_host

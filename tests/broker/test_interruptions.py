@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from embedq import QueuePolicy
-from embedq.app.status_reader import StatusReader
+from embedq.access.status_reader import StatusReader
 from embedq.broker import interruptions
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.dispositions import Nack

@@ -12,6 +12,7 @@ from embedq.broker.host import open_engine
 from embedq.message import ErrorInfo
 from embedq.policy import QueuePolicy
 from embedq.storage.read import browse
+from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.read.readonly import ReadOnlyStore
 from tests.cli.harness import mode_of
 
@@ -125,6 +126,6 @@ def test_ctrl_c_keeps_the_previous_file(embedq, file_format, monkeypatch):
 
     embedq.ok("put", "q", "x")
     Path("out").write_text("old")
-    monkeypatch.setattr(ReadOnlyStore, "iter_messages", interrupted)
+    monkeypatch.setattr(DatabaseReader, "iter_messages", interrupted)
     assert embedq("export", "-o", "out", "--format", file_format, "--overwrite").exit_code == 130
     assert [path.read_text() for path in Path().glob("out*")] == ["old"]

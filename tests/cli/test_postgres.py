@@ -16,7 +16,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from embedq.app.status_reader import open_reader
+from embedq.access.status_reader import open_reader
 from embedq.broker.host import open_engine
 from embedq.cli import database
 from embedq.cli.exits import Exit

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from embedq import Broker, InvalidOption, Reject, current_job
-from embedq.cli.database import open_backend, open_reader, output_redactor
+from embedq.cli.database import open_backend, open_readonly, output_redactor
 from embedq.cli.options import GlobalOptions
 from embedq.storage.salvage import salvage
 from embedq.web.application import Dashboard
@@ -122,7 +122,7 @@ def test_unavailable_function_gives_a_warning_and_hides_nothing(embedq, capsys):
     paid, *_ = run_application(embedq.db, redact=scrub)
     assert "order-7" in embedq.ok("jobs", "show", paid)
     common = GlobalOptions(db=str(embedq.db))
-    output_redactor(common, open_reader(common))
+    output_redactor(common, open_readonly(common))
     assert "EMBEDQ_REDACT_FUNCTION" in capsys.readouterr().err
 
 

@@ -1,4 +1,4 @@
-"""The modules of the released `embedq.jobs` can be imported by their released paths."""
+"""Modules that have moved can be imported by their released paths."""
 
 import importlib
 
@@ -16,8 +16,21 @@ MODULES = """
 def test_released_job_modules_are_importable():
     for name in MODULES.split():
         module = importlib.import_module(f"embedq.jobs.{name}")
-        assert module.__name__.endswith(f".{name}")
         assert importlib.import_module(module.__name__) is module
+        assert module.__file__
+
+
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("app.status_reader", "open_reader"),
+        ("ipc.client.observer", "observe_host"),
+        ("web.messages", "MessageScanner"),
+    ],
+)
+def test_module_that_moved_to_access_is_importable(module, name):
+    moved = getattr(importlib.import_module(f"embedq.{module}"), name)
+    assert moved.__module__.startswith("embedq.access.")
 
 
 def test_unknown_module_is_not_found():

@@ -19,7 +19,12 @@ from tests.polling import wait_until
 from tests.processes import line_of
 
 #: Subtract each feature that is added later.
-FEATURES_OF_0_4_0 = set(Feature) - {Feature.REOPENING, Feature.SUPERVISION, Feature.TURNS}
+FEATURES_OF_0_4_0 = set(Feature) - {
+    Feature.MESSAGE_STATES,
+    Feature.REOPENING,
+    Feature.SUPERVISION,
+    Feature.TURNS,
+}
 FEATURES_OF_0_3_0 = FEATURES_OF_0_4_0 - {
     Feature.JOB_INSPECTION,
     Feature.JOURNAL,

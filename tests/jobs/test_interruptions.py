@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 from embedq import Broker, RetryPolicy
-from embedq.app.status_reader import StatusReader
+from embedq.access.status_reader import StatusReader
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.message import draft
 from tests import processes

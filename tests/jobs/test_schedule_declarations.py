@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from embedq import Broker
-from embedq.jobs.schedules import schedule_fallback
+from embedq.access import older_schedules
 from tests import processes
 from tests.polling import wait_until
 
@@ -189,7 +189,7 @@ def test_client_of_a_released_host_restores_its_declaration(start, path, monkeyp
     with declare(Broker(path), "stable", every=0.1) as stable:
         withdrawn = start("withdrawn", "0.3.0")
         wait_until(lambda: len(stable.backend.admin.processes()) == 3)
-        monkeypatch.setattr(schedule_fallback, "GRACE_S", 0)
+        monkeypatch.setattr(older_schedules, "GRACE_S", 0)
         for _ in range(4):
             wait_for_tick(stable, "withdrawn")
         end(withdrawn, "stop")

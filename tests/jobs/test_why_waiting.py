@@ -15,7 +15,7 @@ import pytest
 import embedq
 import embedq.web
 from embedq import Broker, RetryPolicy
-from embedq.app.status_reader import open_reader
+from embedq.access.status_reader import open_reader
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.dispositions import AckWithResult
 from embedq.broker.jobs import blockers
@@ -205,7 +205,7 @@ def test_show_reads_the_file_if_the_host_cannot_be_asked(path, monkeypatch, fail
         broker.wait_until_served()
         stack.callback(finish.set)
         if failure == "frozen":  # after the handshake, and with a connection that stays open
-            monkeypatch.setattr("embedq.cli.database.OBSERVE_TIMEOUT_S", 0.01)
+            monkeypatch.setattr("embedq.access.observer.TIMEOUT_S", 0.01)
             monkeypatch.setattr(blockers, "observe_job", lambda *_: finish.wait() and None)
         else:
             monkeypatch.setattr("embedq.ipc.client.engine.check_user", refuse)

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from hypothesis import given, strategies as st
 
-from embedq.app.offline import OfflineAdmin
+from embedq.access.view import StoreView
 from embedq.broker.dispositions import ACK, RELEASED, Nack
 from embedq.broker.monitoring.stats import QueueStats
 from embedq.message import Draft
@@ -39,7 +39,7 @@ def test_delayed_message_counts_from_its_due_time(engine, clock, has_group):
     assert (overdue(engine), engine.admin.queue_stats("q").oldest_s) == (None, 9 * DAY)
     clock.advance(DAY + 7)
     put(engine)
-    assert overdue(engine) == OfflineAdmin(engine.reader).queue_stats("q").overdue_s == 7
+    assert overdue(engine) == StoreView(engine.reader).queue_stats("q").overdue_s == 7
 
 
 def test_retry_counts_from_its_next_attempt(engine, clock):

@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 from collections import Counter
-from contextlib import ExitStack
 
 import pytest
 from click.testing import CliRunner
@@ -21,9 +20,7 @@ from embedq.broker.monitoring.durations import bucket_of, percentile
 from embedq.cli.program import program
 from embedq.storage.ops import history as history_ops
 from embedq.storage.read.history import JOB_NAMES_MAX, OTHER_JOBS, PERIODS
-from tests.app.harness import Hosts
 from tests.ipc.tcp import free_port, make_keys
-from tests.platforms import needs
 from tests.polling import wait_until
 from tests.processes import PYTHONPATH
 from tests.released import since
@@ -176,21 +173,6 @@ def test_deleted_queue_takes_its_history_with_it(engine):
     assert engine.admin.job_stats("hour") == []
     with pytest.raises(QueueNotFound):
         engine.admin.queue_history("q", "hour")
-
-
-@pytest.mark.slow
-@needs("SIGSTOP")
-def test_commands_exit_with_3_if_the_host_is_unresponsive(path, monkeypatch):
-    monkeypatch.setattr("embedq.ipc.client.observer._TIMEOUT_S", 0.1)
-    with ExitStack() as stack:
-        host = Hosts(path, stack).start()
-        host.send_signal(signal.SIGSTOP)
-        os.waitpid(host.pid, os.WUNTRACED)
-        for command in (["history"], ["jobs", "stats"]):
-            result = CliRunner().invoke(program, ["--db", str(path), "--json", *command])
-            error = json.loads(result.stderr)["error"]
-            assert (result.exit_code, error["code"]) == (3, "store_in_use")
-            assert error["details"]["pid"] == host.pid
 
 
 def test_python_and_commands_with_and_without_a_host(path, clock):

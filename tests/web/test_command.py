@@ -50,7 +50,7 @@ def database(path):
 
 @pytest.fixture
 def client(database, monkeypatch):
-    monkeypatch.setattr("embedq.web.source._HOST_TIMEOUT_S", 60)
+    monkeypatch.setattr("embedq.access.observer.TIMEOUT_S", 60)
     source = FileSource(database, partial(open_backend, GlobalOptions(db=database)))
     with closing(source):
         yield Client(Dashboard(source, AccessPolicy(token=TOKEN)))
@@ -185,7 +185,7 @@ def test_failed_thread_of_a_client_fails_its_health_check(path):
 @pytest.mark.reliability
 @needs("SIGSTOP")
 def test_unresponsive_host_falls_back_to_the_file(client, database, monkeypatch):
-    monkeypatch.setattr("embedq.web.source._HOST_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("embedq.access.observer.TIMEOUT_S", 0.1)
     with python("-c", HOST, database) as host:
         assert line_of(host) == "ready\n"
         wait_until(lambda: find_host(database))

@@ -10,10 +10,9 @@ import pytest
 import embedq
 import embedq.web
 from embedq import Broker, RetryPolicy
+from embedq.access.messages import MessageScanner
 from embedq.broker.monitoring.processes import REPORT_TTL_S, ProcessInfo
 from embedq.storage.read import browse, queries
-from embedq.web.messages import MessageScanner
-from embedq.web.source import BrokerSource
 from tests.polling import wait_until
 from tests.web.harness import TOKEN, Client, dead_letter, fail_next, text_of
 
@@ -50,7 +49,7 @@ def test_message_tabs_and_paging(broker, client):
 
 def test_scanner_agrees_with_peek_while_queues_change(broker, orders, monkeypatch):
     monkeypatch.setattr(queries, "SPAN", 100)
-    other, rng, reader = broker.queue("other"), random.Random(1), BrokerSource(broker).reader()
+    other, rng, reader = broker.queue("other"), random.Random(1), broker.backend.reader
     scanner = MessageScanner(reader.queue("orders").id, unsettled=False)
     for _ in range(60):
         orders.put_many([b""] * rng.randrange(4))

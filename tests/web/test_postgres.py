@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 
 import embedq.web
 from embedq import Broker
-from embedq.app.status_reader import open_reader
+from embedq.access.status_reader import open_reader
 from embedq.cli.database import open_backend
 from embedq.cli.options import GlobalOptions
 from embedq.metrics import Collector

@@ -6,7 +6,7 @@ import os
 from pathlib import PurePath
 
 from embedq.app.backend import BackendHolder
-from embedq.app.settings import MEMORY, TEST_DIRECTORY
+from embedq.app.settings import TEST_DIRECTORY
 from embedq.clock import SystemClock
 
 
@@ -25,7 +25,7 @@ class Context:
         """
         if directory := os.environ.get(TEST_DIRECTORY):
             return PurePath(directory).name
-        return self._memory_scope if self.holder.path == MEMORY else ""
+        return self._memory_scope if self.holder.location.is_memory else ""
 
     @property
     def in_sandbox(self) -> bool:

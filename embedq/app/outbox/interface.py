@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Protocol, TypeVar
+from collections.abc import Mapping
+from typing import Protocol
 
+from embedq.jobs.host import JobOutboxes
 from embedq.message import Draft, Receipt
 
-T = TypeVar("T")
 #: The messages of one call, by queue name.
 Drafts = Mapping[str, list[Draft]]
 
@@ -22,7 +22,7 @@ class CurrentTransaction(Protocol):
         """Async variant of `get`."""
 
 
-class DeclaredOutboxes(Protocol):
+class DeclaredOutboxes(JobOutboxes, Protocol):
     """The outboxes of one broker."""
 
     current: CurrentTransaction | None
@@ -35,12 +35,6 @@ class DeclaredOutboxes(Protocol):
 
     async def ainsert(self, transaction: object, drafts: Drafts, *, is_job: bool) -> list[Receipt]:
         """Async variant of `insert`."""
-
-    def call(self, query: Callable[[], T], deadline: float) -> T | None:
-        """Return the result of a query of the outboxes, or raise TimeoutError at `deadline`."""
-
-    async def acall(self, query: Callable[[], T], deadline: float) -> T | None:
-        """Async variant of `call`."""
 
     def pending_queues(self) -> set[str]:
         """Return the queues that have committed, readable rows."""

@@ -7,20 +7,19 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
+from embedq.access.status_reader import open_reader
 from embedq.app.options import invalid_value
 from embedq.app.outbox.context import Context
 from embedq.app.outbox.drivers import CREATE_HINT, is_missing_table
 from embedq.app.outbox.sources import source_of
 from embedq.app.outbox.table import DIALECTS, Dialect, Owner, Table, ddl
 from embedq.app.outbox.transfer import Transfer, check_owner, new_owner
-from embedq.app.status_reader import open_reader
 from embedq.broker.async_variant import async_variant
 from embedq.clock import parse_duration, to_ms
 from embedq.errors import EmbedqError, InvalidOption, OutboxError, UsageError
 from embedq.names import check_key
 from embedq.policy import Duration
 from embedq.storage.read.outbox import OutboxStatus
-from embedq.support.database_url import is_postgres_url
 from embedq.workers import django_databases
 
 T = TypeVar("T")
@@ -79,11 +78,11 @@ class Outbox:
         if owner is None or self._context.scope:
             return None
         try:
-            if holder.current is None and is_postgres_url(holder.path):
+            if holder.current is None and holder.location.is_postgres:
                 with suppress(InvalidOption):  # the schema does not exist yet
                     check_owner(owner, open_reader(holder.path).ids, holder.path)
             elif holder.current is not None or Path(holder.path).exists():
-                check_owner(owner, holder.reader.ids, str(holder.path))
+                check_owner(owner, holder.view.ids, str(holder.path))
         except EmbedqError as error:
             return str(error).replace("\nhint: ", "; ")
         return None

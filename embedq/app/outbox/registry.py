@@ -220,12 +220,12 @@ class Outboxes(ServiceFactory):
 
     def _check_receiver(self, key: str) -> None:
         """Raise JobNotFound for an unknown call if another broker receives an outbox's rows."""
-        reader = self.holder.reader
-        if self._context.scope or reader.admin.outbox_job(key) is not None:
+        view = self.holder.view
+        if self._context.scope or view.outbox_job(key) is not None:
             return
         for outbox in self._outboxes.values():
             try:
-                check_owner(outbox.connect(Table.owner), reader.ids, str(self.holder.path))
+                check_owner(outbox.connect(Table.owner), view.ids, str(self.holder.path))
             except OutboxNotAttached as error:
                 raise JobNotFound(
                     f"job {key} is not in this broker's database, which receives no calls from "

@@ -109,7 +109,8 @@ class BrokerStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         path: The database path, or None for an in-memory broker.
         epoch: Increases each time a host opens the database.
         uptime_s: Seconds since the host started.
-        exact: False if the recount of messages after an unclean shutdown has failed.
+        exact: False if the recount of messages after an unclean shutdown has failed, or if a
+            stopped broker has read the database because the host did not respond.
         trouble: Why the store stopped, or the error of the latest maintenance pass, or None.
         commits: Group commits since the host started.
         running: Messages being handled in this process.

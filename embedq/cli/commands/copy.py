@@ -6,19 +6,20 @@ import re
 
 import click
 
+from embedq.access.location import locate
 from embedq.cli import output
 from embedq.cli.formatting import pluralize
 from embedq.cli.options import GlobalOptions, json_option, pass_global_options
 from embedq.cli.values import UserPath
 from embedq.clock import SystemClock
 from embedq.errors import InvalidOption
-from embedq.support.database_url import hide_password, is_postgres_url
+from embedq.support.database_url import hide_password
 from embedq.support.printable import escape_controls
 
 
 def _location(text: str, label: str) -> str:
     """Return a path, or a URL without its password. Errors do not quote the text."""
-    if is_postgres_url(text):
+    if locate(text).is_postgres:
         return hide_password(text, label)
     if not text or re.search(r"://|:.*@|password\s*=", text):
         raise InvalidOption(

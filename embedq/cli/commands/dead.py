@@ -37,10 +37,9 @@ from embedq.support.humanize import elapsed
 from embedq.support.printable import escape_controls
 
 if TYPE_CHECKING:
+    from embedq.access.view import View
     from embedq.broker.dead_letters import DeadLetterReader
-    from embedq.cli.remote_reader import RemoteReader
     from embedq.message import AttemptRecord, DeadLetter, Receipt
-    from embedq.storage.read.standalone import StandaloneReader
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -72,7 +71,7 @@ def _parse_filters(filters: dict[str, str | None]) -> dict[str, Any]:
     return {**filters, "since": parse_past_time(filters["since"], "--since")}
 
 
-def _reader(view: StandaloneReader | RemoteReader, queue: str) -> DeadLetterReader:
+def _reader(view: View, queue: str) -> DeadLetterReader:
     from embedq.broker.dead_letters import DeadLetterReader  # noqa: PLC0415
 
     return DeadLetterReader(find_queue(view, queue), view, view.ids, view.now_ms)

@@ -22,6 +22,7 @@ from typing import Any, Final
 
 import click
 
+from embedq.access.location import locate
 from embedq.app.broker import Broker
 from embedq.cli import output
 from embedq.cli.commands.dev_child import GRACE_S, URL_VARIABLE, console_options
@@ -39,7 +40,6 @@ from embedq.platform.signals import block, restore_mask
 from embedq.platform.sockets import share_with_child
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.platform.watchdog import Watchdog
-from embedq.support.database_url import hide_password, is_postgres_url, with_password
 from embedq.support.fork import on_fork
 from embedq.support.printable import escape_controls
 from embedq.workers.console_log import ConsoleHandler
@@ -108,7 +108,7 @@ def dev(
 
 
 def _public(path: str) -> str:
-    return hide_password(path) if is_postgres_url(path) else path
+    return locate(path).public_path()
 
 
 class Log:
@@ -274,7 +274,7 @@ class Supervisor:
 
     def _open(self, message: dict[str, Any]) -> None:
         path = _public(message["path"])
-        if path == ":memory:":
+        if locate(path).is_memory:
             raise InvalidOption(
                 "`embedq dev` cannot share an in-memory database with its child process",
                 hint="use a file path or --db, or use `embedq run MODULE`, which does not reload",
@@ -451,7 +451,7 @@ def _without_interrupts() -> Iterator[None]:
 
 
 def _environment(db: str) -> dict[str, str]:
-    url = {URL_VARIABLE: with_password(db)} if is_postgres_url(db) else {}
+    url = {URL_VARIABLE: complete} if (complete := locate(db).complete_url) else {}
     # Cached bytecode is validated by source size and mtime in seconds, so it would miss a second
     # quick edit of the same size.
     return {**os.environ, **url, "PYTHONDONTWRITEBYTECODE": "1"}

@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, TextIO
 
 from embedq.app.broker import Broker
-from embedq.app.settings import is_file
 from embedq.cli.application import NoApplication, load
 from embedq.cli.commands.run import consumer_lines
 from embedq.errors import EmbedqError
@@ -104,7 +103,7 @@ def _load_and_run(
         parent.send("failed", text=error.message, hint=error.hint, traceback=trace)
         return
     ConsoleHandler.install(console, broker.consumers.redact_line)
-    path = str(Path(settings.path).absolute()) if is_file(settings.path) else settings.path
+    path = str(Path(settings.path).absolute()) if settings.location.is_file else settings.path
     parent.send("loaded", path=with_password(path), durability=settings.durability)
     if parent.receive() == "start":
         _run(parent, broker)

@@ -6,13 +6,17 @@ import os
 import platform
 import stat
 from collections.abc import Iterable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import click
 
 import embedq
-from embedq.app.status_reader import open_reader
+from embedq.access.location import locate
+from embedq.access.observer import observe_host
+from embedq.access.status_reader import open_reader
+from embedq.access.view import StoreView
 from embedq.broker.monitoring.outbox_problems import outbox_problems
 from embedq.cli import database, output
 from embedq.cli.commands.admin import delete_group_command
@@ -43,7 +47,6 @@ from embedq.storage.disk.files import PRIVATE_MODE, filesystem_of, filesystem_wa
 from embedq.storage.disk.lockfile import Owner, resume_hint
 from embedq.storage.inspect import Finding, Severity
 from embedq.storage.ownership import find_owner
-from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.counts import (
     STRANDED_MAX,
     GroupCount,
@@ -52,7 +55,6 @@ from embedq.storage.read.counts import (
 )
 from embedq.storage.read.readonly import ReadOnlyStore, sqlite_version
 from embedq.storage.read.standalone import StandaloneReader
-from embedq.support.database_url import is_postgres_url
 from embedq.support.printable import escape_controls
 
 #: Name and value pairs for the summary. The names also determine the keys in --json output.
@@ -90,7 +92,7 @@ def doctor(common: GlobalOptions, *, skip_check: bool) -> int:
         ("Python", f"{platform.python_version()} on {platform.system()} {platform.release()}"),
     ]
     owner, machine = find_owner(path)
-    if is_postgres_url(path):
+    if locate(path).is_postgres:
         from embedq.cli.commands.doctor_postgres import check_postgres  # noqa: PLC0415
 
         view = database.open_readonly(common)
@@ -134,15 +136,16 @@ def _check_database(
     """Check the contents. Corruption is a finding, but a foreign or newer file is an error."""
     alive = owner is not None and owner.alive
     try:
-        view = open_reader(path) if is_postgres_url(path) else ReadOnlyStore(path)
-        if check and isinstance(view, ReadOnlyStore):
-            found = view.quick_check()
+        store = open_reader(path) if locate(path).is_postgres else ReadOnlyStore(path)
+        if check and isinstance(store, ReadOnlyStore):
+            found = store.quick_check()
             findings += _structure_findings(found)
             facts.append(("quick check", "ok" if not found else "damage found"))
-        snapshot = view.counts(alive=alive)
-        findings += _check_contents(view, owner, snapshot, facts)
-        findings += _check_jobs(view, path, alive=alive)
-        findings += _check_outboxes(view, facts)
+        view = StoreView(store, partial(observe_host, path))
+        snapshot = view.counts().counts
+        findings += _check_contents(store, owner, snapshot, facts)
+        findings += _check_jobs(view, alive=alive)
+        findings += _check_outboxes(store, facts)
     except (NotAnEmbedqFile, SchemaTooNew):
         raise
     except StoreCorrupt as error:
@@ -355,7 +358,6 @@ def _watermark() -> int:
 _STUCK_S: Final = 600.0
 #: How many of the oldest unfinished job calls are compared with the running workers.
 _CALLS_CHECKED: Final = 100_000
-_HOST_TIMEOUT_S: Final = 2.0
 _MANY_DEAD: Final = 5
 _NEARLY_FULL: Final = 0.9
 #: Transports store metadata in queues with this prefix, which have no consumers.
@@ -403,19 +405,17 @@ def _check_contents(
             yield from _check_unused_group(queue, group, alive=alive, external=external)
 
 
-def _check_jobs(view: StandaloneReader, path: str, *, alive: bool) -> Iterator[Finding]:
+def _check_jobs(view: StoreView, *, alive: bool) -> Iterator[Finding]:
     """Report problems of the workers, and calls that no running worker knows."""
-    processes = []
-    if alive:
-        from embedq.ipc.client.admin import connect_admin  # noqa: PLC0415  # loads ZeroMQ
-
-        try:
-            with connect_admin(path, host_timeout=_HOST_TIMEOUT_S) as admin:
-                processes = admin.processes()
-        except EmbedqError:
-            return  # another check reports a host that does not respond
+    try:
+        with view.host() as host:
+            processes = [] if host is None else host.admin.processes()
+    except EmbedqError:
+        return  # another check reports a host that does not respond
+    if alive and host is None:  # it accepts no connections
+        return
     yield from check_workers(processes)
-    for calls in unknown_calls(view.read(job_queries.backlog, _CALLS_CHECKED), processes):
+    for calls in unknown_calls(view.job_backlog(_CALLS_CHECKED), processes):
         yield Finding(Severity.WARNING if alive else Severity.NOTE, *describe_unknown(calls))
 
 

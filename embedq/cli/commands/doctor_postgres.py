@@ -4,37 +4,36 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from embedq.cli import database
+from embedq.access.view import StoreView
 from embedq.cli.formatting import size
 from embedq.errors import NoHost
 from embedq.ipc.published_host import why_no_host
 from embedq.ipc.runtime_dir import find_host
 from embedq.storage.inspect import Finding, Severity
 from embedq.storage.postgres.inspect import check_server
-from embedq.storage.read.standalone import StandaloneReader
 
 
 def check_postgres(
-    view: StandaloneReader, facts: list[tuple[str, str]], *, has_host: bool
+    view: StoreView, facts: list[tuple[str, str]], *, has_host: bool
 ) -> Iterator[Finding]:
     """Yield findings about the server and the host, and append to `facts`."""
     report = view.read(check_server)
-    facts.append(("database", f"{view.path}, {size(report.size_bytes)}"))
+    facts.append(("database", f"{view.store.path}, {size(report.size_bytes)}"))
     facts.append(("PostgreSQL", report.version))
     yield from report.findings
     if not has_host:
         return
-    if (problem := why_no_host(view.path)).details.get("unbound"):
+    if (problem := why_no_host(view.store.path)).details.get("unbound"):
         raise problem
     try:
-        with database.observed_host(view) as backend:
-            host = None if backend is None else find_host(view.path)
+        with view.host() as backend:
+            host = None if backend is None else find_host(view.store.path)
     except NoHost as error:
         problem = error
     else:
         if host is not None:
             facts.append(("host reachable", f"yes, at {host.endpoint}"))
             return
-        problem = why_no_host(view.path)
+        problem = why_no_host(view.store.path)
     facts.append(("host reachable", "no"))
     yield Finding(Severity.WARNING, problem.message, problem.hint or "")

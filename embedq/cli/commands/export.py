@@ -17,7 +17,9 @@ from typing import Any, Final, NamedTuple
 import click
 import msgspec
 
-from embedq.broker.admin import QueueInfo
+from embedq.access.records import ATTEMPT_MASK, StoredQueue
+from embedq.access.view import StoreView
+from embedq.broker.backend import QueueHandle
 from embedq.broker.dead_letters import decode_attempts
 from embedq.broker.redactor import Redactor
 from embedq.cli import database, output
@@ -32,12 +34,6 @@ from embedq.payload import content_type
 from embedq.platform.files import open_descriptor
 from embedq.platform.retry import remove_file, replace_file
 from embedq.platform.shell import is_terminal
-from embedq.storage.read.jobs import job_queues
-from embedq.storage.read.queries import call_body
-from embedq.storage.read.reader import StoredQueue
-from embedq.storage.read.settled import settled_from
-from embedq.storage.read.standalone import StandaloneReader
-from embedq.storage.rows import ATTEMPT_MASK
 from embedq.storage.schema import APPLICATION_ID
 from embedq.support.printable import escape_controls
 
@@ -177,20 +173,20 @@ class _Dataset(NamedTuple):
     table: str
     noun: str
     columns: list[str]
-    read: Callable[[StandaloneReader, StoredQueue | QueueInfo, int, Redactor], Iterator[Record]]
+    read: Callable[[StoreView, StoredQueue | QueueHandle, int, Redactor], Iterator[Record]]
 
 
 def _messages(
-    view: StandaloneReader, queue: StoredQueue | QueueInfo, since_ms: int, _: Redactor
+    view: StoreView, queue: StoredQueue | QueueHandle, since_ms: int, _: Redactor
 ) -> Iterator[Record]:
-    is_job = queue.name in view.read(job_queues)
+    is_job = queue.name in view.job_queues()
     offset_groups = [g.id for g in view.queue(queue.name).groups if g.hold_ms is not None]
     settled: dict[int, bool] = {}
     for message in view.iter_messages(queue.id):
         if message.put_at < since_ms:
             continue
         if message.seq not in settled:
-            settled = view.read(settled_from, queue.id, message.seq, offset_groups)
+            settled = view.settled_from(queue.id, message.seq, offset_groups)
         yield {
             **json_message(view.ids, queue.name, message),
             "max_attempts": message.max_attempts,
@@ -200,10 +196,10 @@ def _messages(
 
 
 def _dead_letters(
-    view: StandaloneReader, queue: StoredQueue | QueueInfo, since_ms: int, redact: Redactor
+    view: StoreView, queue: StoredQueue | QueueHandle, since_ms: int, redact: Redactor
 ) -> Iterator[Record]:
     groups = {group.id: group.name for group in view.catalogue()[1]}
-    is_job = queue.name in view.read(job_queues)
+    is_job = queue.name in view.job_queues()
     for row in view.iter_dead_letters(queue.id):
         if row.died < since_ms:
             continue
@@ -236,11 +232,11 @@ def _dead_letters(
 
 
 def _history(
-    view: StandaloneReader, queue: StoredQueue | QueueInfo, since_ms: int, redact: Redactor
+    view: StoreView, queue: StoredQueue | QueueHandle, since_ms: int, redact: Redactor
 ) -> Iterator[Record]:
     for row in view.iter_history(queue.id):
         if row.ended >= since_ms:
-            body = view.read(call_body, queue.id, row.seq) if row.error and redact else None
+            body = view.call_body(queue.id, row.seq) if row.error and redact else None
             hide = redact.for_body(body)
             yield {
                 "id": view.ids.encode(row.seq),
@@ -291,9 +287,9 @@ _HISTORY: Final = _Dataset(
 # Output
 
 
-def _check_target(path: Path, view: StandaloneReader, *, overwrite: bool) -> None:
+def _check_target(path: Path, view: StoreView, *, overwrite: bool) -> None:
     hint = "choose another --output"
-    if os.path.realpath(path) in {view.path + suffix for suffix in _DATABASE_SUFFIXES}:
+    if os.path.realpath(path) in {view.store.path + suffix for suffix in _DATABASE_SUFFIXES}:
         problem = "belongs to the database"
     elif not path.exists():
         return

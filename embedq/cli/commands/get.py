@@ -174,16 +174,13 @@ def _wait_for_change(
     if deadline <= clock.monotonic():
         return False
     view = database.open_readonly(common)
-    before = view.signature()
-    if (
-        last_seen.epoch is not None
-        and database.open_readonly(common).meta.get("epoch") != last_seen.epoch
-    ):
+    before = view.store.signature()
+    if last_seen.epoch is not None and view.epoch() != last_seen.epoch:
         return True  # another host has opened the database in the meantime
     while (left := deadline - clock.monotonic()) > 0:
         time.sleep(min(_POLL_S, left))
         due = last_seen.due_ms is not None and last_seen.due_ms <= view.now_ms()
-        if due or view.signature() != before:
+        if due or view.store.signature() != before:
             return True
     return False
 

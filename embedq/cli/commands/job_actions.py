@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import click
 
+from embedq.access.records import FINAL_STATES, STATES, JobFilter
 from embedq.broker.backend import Backend
 from embedq.cli import database, output
 from embedq.cli.formatting import pluralize
@@ -28,8 +29,6 @@ from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.inspection import actions
 from embedq.jobs.inspection.search import JobSearch
 from embedq.limits import LIMITS
-from embedq.storage.read.job_scan import JobFilter
-from embedq.storage.read.jobs import FINAL_STATES, STATES
 
 #: The jobs whose failed waits and steps a redrive prints.
 _NOTED_JOBS: Final = 10

@@ -5,13 +5,11 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from datetime import datetime
-from functools import partial
 from typing import Any, Final
 
 import click
 
-from embedq.broker.jobs.blockers import Blockers, stored_blockers
-from embedq.broker.redactor import Redactor
+from embedq.access.records import PAGE_MAX, FailureRecord, JobProgress, JobRecord
 from embedq.cli import database, output
 from embedq.cli.formatting import (
     ABSENT,
@@ -39,19 +37,12 @@ from embedq.cli.options import (
     pass_global_options,
     redaction_options,
 )
-from embedq.cli.remote_reader import RemoteReader
-from embedq.errors import UnsupportedOption
 from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.inspection.explanation import as_text, explain
 from embedq.jobs.inspection.parameters import format_arguments
-from embedq.jobs.inspection.search import JobSearch, as_listed, observe_job
+from embedq.jobs.inspection.search import JobSearch, as_listed, find_job
 from embedq.jobs.inspection.timeline import Entry, Timeline, TimelineBuilder, failure_workers
 from embedq.jobs.status import ChildCounts, SignalStatus, WaitStatus, job_status
-from embedq.storage.read import jobs as job_queries
-from embedq.storage.read.job_failures import FailureRecord
-from embedq.storage.read.jobs import JobProgress, JobRecord
-from embedq.storage.read.standalone import StandaloneReader
-from embedq.storage.read.timeline import LATEST_ENTRIES, EntryRecord, TimelineRecord
 from embedq.support.humanize import elapsed
 from embedq.support.printable import escape_controls
 
@@ -64,7 +55,7 @@ _ERROR_CHARS: Final = 500
 @click.option("--before", metavar="ID", help="List only jobs older than this one.")
 @click.option(
     "--limit",
-    type=click.IntRange(1, job_queries.PAGE_MAX),
+    type=click.IntRange(1, PAGE_MAX),
     default=50,
     show_default=True,
     help="Maximum number of jobs.",
@@ -99,15 +90,16 @@ def list_jobs(
     seconds = None if timeout is None else parse_seconds(timeout, "--timeout")
     selection = job_filter(view, with_full_parent(common, filters))
     search = JobSearch(view.job_scan, view.ids, redactor, selection)
-    found = search.page_or_list(view.job_list, seq, limit, seconds)
+    found = search.page(seq, limit, seconds)
     shown = database.output_redactor(common, view)
     records = [as_listed(shown.job(record)) for record in found.records]
     statuses = [job_status(record, view.ids) for record in records]
     position = None if found.before is None else view.ids.encode(found.before)
     if common.json:
-        output.print_json({"jobs": [each.to_dict() for each in statuses], "before": position})
+        listed = [each.to_dict() for each in statuses]
+        output.print_json({"jobs": listed, "before": position, "exact": not view.host_error})
         return
-    signatures = _signatures(view)
+    signatures = view.job_signatures()
     rows = [
         (
             status.id,
@@ -163,13 +155,18 @@ def show(common: GlobalOptions, job_id: str) -> None:
     seq = job_seq(view.ids, job_id, view.outbox_job)
     redactor, stored = (
         database.output_redactor(common, view),
-        existing(observe_job(view, seq, partial(database.observed_host, view)), job_id),
+        existing(find_job(view, seq), job_id),
     )
-    record, signatures, history = redactor.job(stored), _signatures(view), _history(view, stored)
+    record, signatures, history = (
+        redactor.job(stored),
+        view.job_signatures(),
+        view.job_timeline(stored.seq),
+    )
     timeline = TimelineBuilder(stored, redactor, view.ids, signatures, view.now_ms()).build(
         history
     )
-    status, why = job_status(record, view.ids), _why_waiting(view, record, redactor)
+    reasons = explain(record, view, hide=redactor.job)
+    status, why = job_status(record, view.ids), as_text(reasons, view.ids, view.now_ms())
     workers = failure_workers(record, history)
     if common.json:
         document = status.to_dict()
@@ -221,32 +218,6 @@ def show(common: GlobalOptions, job_id: str) -> None:
     if error is not None:
         text = f"\n{error.traceback.rstrip()}\n{error.type}: {error.message}"
         output.echo("\n".join(map(escape_controls, text.split("\n"))))
-
-
-def _signatures(view: StandaloneReader | RemoteReader) -> dict[str, list[str]]:
-    try:
-        return view.job_signatures()
-    except UnsupportedOption:  # a remote host of an older version
-        return {}
-
-
-def _history(view: StandaloneReader | RemoteReader, record: JobRecord) -> TimelineRecord:
-    try:
-        return view.job_timeline(record.seq)
-    except UnsupportedOption:  # such a host does not tell steps from waits, or their outcomes
-        steps = record.steps[-LATEST_ENTRIES:]
-        entries = [EntryRecord("step", name, "ended", finished=at) for name, at in steps]
-        return TimelineRecord(entries, len(record.steps))
-
-
-def _why_waiting(
-    view: StandaloneReader | RemoteReader, record: JobRecord, redactor: Redactor
-) -> str | None:
-    def stored(seq: int) -> Blockers | None:
-        return None if isinstance(view, RemoteReader) else stored_blockers(view, seq)
-
-    parts = explain(record, partial(database.observed_host, view), stored, hide=redactor.job)
-    return as_text(parts, view.ids, view.now_ms())
 
 
 def _failure(failure: FailureRecord, worker: str | None) -> str:

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
+from embedq.access.location import locate
 from embedq.cli import database, output
 from embedq.cli.formatting import table
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
 from embedq.errors import EmbedqError, InvalidOption, StoreFailed
-from embedq.support.database_url import is_postgres_url
 from embedq.support.printable import escape_controls
 from embedq.support.textfile import expand_path, read_text
 
@@ -155,7 +155,7 @@ def rotate(common: GlobalOptions) -> None:
     from embedq.storage.postgres.client_secret import rotate_secret  # noqa: PLC0415
 
     path = database.load_settings(common).path
-    if not is_postgres_url(path):
+    if not locate(path).is_postgres:
         raise InvalidOption(
             f"only a PostgreSQL store has a client secret, got {path}",
             hint="to replace the key of a client, use `embedq keys new NAME` and "

@@ -24,10 +24,9 @@ from embedq.cli.options import GlobalOptions, global_options, pass_global_option
 from embedq.cli.output import Steps
 from embedq.cli.values import UserPath, parse_period
 from embedq.errors import InvalidOption
-from embedq.ipc.address import is_address, is_key_variable
+from embedq.ipc.address import is_key_variable
 from embedq.lifecycle import Outcome, Reason
 from embedq.names import check_queue_name
-from embedq.support.database_url import is_postgres_url
 from embedq.support.printable import escape_controls
 
 if TYPE_CHECKING:
@@ -111,13 +110,11 @@ def _source_options(common: GlobalOptions, queues: Sequence[str]) -> dict[str, s
 
 def _location_options(common: GlobalOptions, queues: Sequence[str]) -> dict[str, str]:
     settings = database.load_settings(common)
-    if not is_address(settings.path):
+    if not settings.location.is_remote:
         view = database.open_readonly(common)
         for name in queues:
             find_queue(view, name)
-        if is_postgres_url(view.path):
-            return {"endpoint": view.path}
-        return {"path": os.path.realpath(database.existing_path(common))}
+        return {"endpoint" if settings.location.is_postgres else "path": view.store.path}
     with database.open_backend(common) as backend:
         for name in queues:
             database.require_queue(backend, name)

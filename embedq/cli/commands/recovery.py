@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from embedq.access.location import locate
 from embedq.cli import database, output
 from embedq.cli.exits import Exit
 from embedq.cli.formatting import number, pluralize
@@ -15,7 +16,7 @@ from embedq.cli.options import GlobalOptions, global_options, json_option, pass_
 from embedq.cli.values import UserPath
 from embedq.errors import InvalidOption
 from embedq.platform.shell import quote
-from embedq.support.database_url import hide_password, is_postgres_url, parse_url
+from embedq.support.database_url import hide_password, parse_url
 from embedq.support.printable import escape_controls
 
 if TYPE_CHECKING:
@@ -39,7 +40,7 @@ _POSTGRES_HINTS: Final = {
 
 def _refuse_postgres(command: str, path: str, dump: str = "embedq.dump") -> None:
     """Raise InvalidOption, with the equivalent PostgreSQL commands, if `path` is a URL."""
-    if not is_postgres_url(path):
+    if not locate(path).is_postgres:
         return
     url = parse_url(hide_password(path))
     schema, server = f"--schema={url.schema}", f"--dbname={url.address}"
@@ -56,7 +57,7 @@ def _refuse_postgres(command: str, path: str, dump: str = "embedq.dump") -> None
 
 
 def _require_file_target(target: str) -> None:
-    if is_postgres_url(target):
+    if locate(target).is_postgres:
         raise InvalidOption(
             "TARGET must be a file, got a PostgreSQL URL",
             hint="to move a database to PostgreSQL, use `embedq copy SOURCE TARGET`",

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from embedq.access.location import locate
 from embedq.app.client import Client
 from embedq.cli import database, output
 from embedq.cli.application import NoApplication, load
@@ -21,7 +22,6 @@ from embedq.cli.options import (
 from embedq.cli.output import restore_logging
 from embedq.errors import QueueNotFound
 from embedq.support.command_output import flush_printed_lines
-from embedq.support.database_url import is_postgres_url
 from embedq.support.printable import escape_controls
 from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
 from embedq.workers.options import PROCESSES_MAX
@@ -186,7 +186,7 @@ def print_banner(
     if as_json:
         output.print_json_line({"event": "running", "path": path, "role": role, **fields})
     else:
-        label = "database" if is_postgres_url(path) else "file"
+        label = "database" if locate(path).is_postgres else "file"
         output.echo(f"{label:9} {escape_controls(path)} ({role})")
         for line in lines:
             output.echo(line)

@@ -27,17 +27,14 @@ from embedq.cli.options import (
     pass_global_options,
     redaction_options,
 )
-from embedq.cli.remote_reader import RemoteReader
 from embedq.cli.values import parse_identifier
 from embedq.message import ErrorInfo
 from embedq.support.printable import escape_controls
 
 if TYPE_CHECKING:
+    from embedq.access.records import DeliveryRow, GroupCount, OfflineStats, Owner, QueueCount
     from embedq.broker.monitoring.counts_report import CountsReport
     from embedq.broker.redactor import Redactor
-    from embedq.storage.disk.lockfile import Owner
-    from embedq.storage.read.counts import GroupCount, OfflineStats, QueueCount
-    from embedq.storage.rows import DeliveryRow
 
 _PEEK_LIMIT: Final = 1000
 #: Dead letters by queue name and group name.
@@ -124,7 +121,7 @@ def queues(common: GlobalOptions) -> None:
 
     MESSAGES counts the messages that at least one group has not settled.
     """
-    report = _read_counts(common)
+    report = database.open_reader(common).counts()
     snapshot, dead = report.counts, report.dead
     if common.json:
         data = [_json_queue(queue, snapshot, dead) for queue in snapshot.queues]
@@ -168,7 +165,7 @@ def stats(common: GlobalOptions, queue: str | None) -> None:
     unsettled message, and OVERDUE the longest time that a waiting message has been due.
     A group is marked "failing" if its latest attempts have all failed.
     """
-    report = _read_counts(common)
+    report = database.open_reader(common).counts()
     snapshot, dead = report.counts, report.dead
     chosen = [each for each in snapshot.queues if queue in {None, each.name}]
     if queue is not None and not chosen:
@@ -216,15 +213,6 @@ def _group_rows(
 
 def _ages(count: QueueCount | GroupCount, snapshot: OfflineStats) -> tuple[str, str]:
     return age(_age(count.oldest_at, snapshot)), age(_age(count.due_at, snapshot))
-
-
-def _read_counts(common: GlobalOptions) -> CountsReport:
-    from embedq.broker.monitoring.counts_report import counts_report  # noqa: PLC0415
-
-    view = database.open_reader(common)
-    if isinstance(view, RemoteReader):
-        return view.stored_counts()
-    return counts_report(view, view.path, view.signature)
 
 
 def _age(at: int | None, snapshot: OfflineStats) -> float | None:
@@ -286,5 +274,5 @@ def _json_queue(queue: QueueCount, snapshot: OfflineStats, dead: _DeadCounts) ->
 
 def _footer(report: CountsReport) -> str:
     snapshot, host = report.counts, host_text(report.owner, report.machine)
-    accuracy = "exact counts" if snapshot.exact else "approximate counts (the host was writing)"
+    accuracy = "exact counts" if snapshot.exact else "approximate counts"
     return f"\n{timestamp(snapshot.at_ms)}, {accuracy}; {host}"

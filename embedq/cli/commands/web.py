@@ -99,7 +99,7 @@ def web(
     )
     with closing(opened), server.bind(host, port) as listener:
         with suppress(EmbedqError):  # The pages report a database that cannot be read.
-            database.warn_of_missing_function(opened.redactor(opened.reader().redaction_rules()))
+            database.warn_of_missing_function(opened.redactor(opened.store().redaction_rules()))
         name = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)  # noqa: S104
         address = f"{f'[{name}]' if ':' in name else name}:{listener.getsockname()[1]}"
         url = f"http://{address}{prefix}/"

@@ -24,7 +24,7 @@ def workers(common: GlobalOptions) -> None:
     RUNNING is the time since the attempt started. A stuck job has timed out, but its thread or
     task has not returned. To start a worker, use `embedq run`.
     """
-    with database.observed_host(database.open_reader(common)) as host:
+    with database.open_reader(common).host() as host:
         found = [] if host is None else list_workers(host)
     if common.json:
         output.print_json({"workers": [each.to_dict() for each in found]})

@@ -1016,7 +1016,7 @@ class Connection:
         for pending, on_response in failed:
             on_response(pending)
 
-    def close(self, timeout: float = 2.0) -> None:
+    def close(self, timeout: float = 2.0, *, wait: bool = True) -> None:
         """Send queued frames and close the session. Does nothing in a forked child.
 
         Requests that are still in flight fail with StoreClosed.
@@ -1027,7 +1027,7 @@ class Connection:
         self._wakeup.send()
         if self._thread.ident is None:
             self._shut_down()
-        elif self._thread is not threading.current_thread():
+        elif wait and self._thread is not threading.current_thread():
             self._thread.join(timeout)
 
     def _send_bye(self, dealer: DealerSocket) -> None:

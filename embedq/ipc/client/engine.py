@@ -42,6 +42,7 @@ from embedq.ipc.client.connection import (
     result_of,
 )
 from embedq.ipc.client.handles import HeldLeases, RemoteGroup, RemoteLease, RemoteQueue
+from embedq.ipc.client.probe import HostProbe
 from embedq.ipc.client.releases import PendingReleases
 from embedq.ipc.keys import ClientKeys
 from embedq.ipc.progress.table import DONE, FAILED, STARTED, Progress, ProgressTable
@@ -256,6 +257,7 @@ class RemoteEngine:
             on_login_refused=self.held_leases.clear,
             url=url,
         )
+        self.probe = HostProbe(self._connection, self.path)
         self._releases = PendingReleases(self._connection, self.held_leases)
         self._waits: dict[Waiter, int] = {}
         self._waits_lock = new_lock()
@@ -411,6 +413,15 @@ class RemoteEngine:
             _call(method, args), idempotent=idempotent, progress=progress
         )
         return bytes(cast("protocol.CallResult", response).value)
+
+    def probing_admin(self, timeout: float) -> Admin:
+        """Return an `admin` for reads that do not wait for a frozen host. See `HostProbe`."""
+
+        def invoke(method: str, args: bytes, *_: object) -> bytes:
+            response = self.probe.request(_call(method, args), timeout)
+            return bytes(cast("protocol.CallResult", response).value)
+
+        return admin_proxy(invoke)
 
     async def acall(self, method: str, *args: Any) -> Any:  # noqa: ANN401
         """Call an idempotent `Admin` method without blocking the event loop."""
@@ -947,13 +958,13 @@ class RemoteEngine:
     def record_crashes(self) -> None:
         """Do nothing, because the host detects client crashes."""
 
-    def close(self) -> None:
-        """Disconnect and release all leases. Idempotent.
+    def close(self, *, wait: bool = True) -> None:
+        """Disconnect and release all leases. Idempotent. `wait` is for the host's confirmation.
 
         If no host responds, the progress table is kept so that a host can settle them later.
         """
         disconnected = self.host_pid is None
-        self._connection.close()
+        self._connection.close(wait=wait)
         unreported = disconnected and (
             bool(self.held_leases) or self._connection.has_abandoned_claims
         )

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from embedq.access import older_hosts
+from embedq.access.observer import NO_RESPONSE
+from embedq.access.view import View
 from embedq.broker.features import Feature
-from embedq.broker.jobs.blockers import Blocker, Blockers, is_waiting, record_blockers
+from embedq.broker.jobs.blockers import Blocker, Blockers, is_waiting
 from embedq.broker.limits.options import Rate
-from embedq.errors import HostGone, NoHost, StoreClosed, short_repr
+from embedq.errors import short_repr
 from embedq.ids import MessageIds
 from embedq.jobs.inspection.unknown import unknown_calls
 from embedq.storage.read.jobs import JOB_GROUP, Backlog, JobRecord
@@ -51,8 +53,7 @@ _Answer = tuple[list[Parts], JobRecord | None]
 
 def explain(
     record: JobRecord,
-    connect: Callable[[], AbstractContextManager[Backend | None]],
-    stored: Callable[[int], Blockers | None],
+    view: View,
     *,
     hide: Callable[[JobRecord], JobRecord] = lambda record: record,
     is_sandbox: bool = False,
@@ -61,9 +62,7 @@ def explain(
 
     Args:
         record: The job, already redacted. The sentence quotes only names of jobs and waits.
-        connect: Provides the host, or None if there is none. After any error, the sentence has
-            only the stored reasons.
-        stored: Returns the reasons that the database has without a host.
+        view: Provides the host. After any error, the sentence has only the stored reasons.
         hide: Redacts a child of the job.
         is_sandbox: Whether handlers run only while a test waits.
     """
@@ -72,17 +71,17 @@ def explain(
     clauses: list[Parts] | None = None
     last: Parts = ["the application is not running"]
     try:
-        with connect() as host:
+        with view.host() as host:
             if host is not None:
                 ask = partial(_ask_host, host, is_sandbox=is_sandbox)
                 clauses = _with_child(record, ask, hide)
-    except (NoHost, HostGone, StoreClosed):
+    except NO_RESPONSE:
         last = ["the process that hosts the database is not responding"]
     except Exception as error:  # noqa: BLE001 - the job must remain readable without its host
         cause = str(error).partition("\n")[0].removesuffix(".") or type(error).__name__
         last = [f"the process that hosts the database cannot be reached ({cause})"]
     if clauses is None:
-        clauses = [*_with_child(record, partial(_ask_database, stored), hide), last]
+        clauses = [*_with_child(record, partial(_ask_database, view.stored_blockers), hide), last]
     parts = _join(clauses, "; ")
     return parts and [f"{parts[0]}"[0].upper() + f"{parts[0]}"[1:], *parts[1:], "."]
 
@@ -129,8 +128,7 @@ def _ask_database(stored: Callable[[int], Blockers | None], record: JobRecord) -
 
 
 def _ask_host(host: Backend, record: JobRecord, *, is_sandbox: bool) -> _Answer:
-    is_current = host.supports(Feature.JOB_INSPECTION)
-    found = host.admin.job_blockers(record.seq) if is_current else _from_older_host(record, host)
+    found = older_hosts.job_blockers(host, record)
     if found is None:
         return [], None
     return list(_host_clauses(record, host, found, is_sandbox=is_sandbox)), found.child
@@ -147,8 +145,7 @@ def _host_clauses(
         return
     is_current = host.supports(Feature.JOB_INSPECTION)
     needs_worker = not found.claims and _TIMED.isdisjoint(each.kind for each in found.reasons)
-    processes = host.admin.processes() if host.supports(Feature.MONITORING) else []
-    if problem := _worker_problem(record, processes, found):
+    if problem := _worker_problem(record, older_hosts.processes(host), found):
         yield [problem]
     elif needs_worker and is_current and (cancelled := _cancelled_job(host, record.queue)):
         yield [f"all workers of {queue} are busy"]
@@ -171,13 +168,6 @@ def _cancelled_job(host: Backend, queue: str) -> OtherJob | None:
     running = (job for each in host.admin.process_activity() for job in each.listed or ())
     found = (job for job in running if job.cancelled and job.queue == queue)
     return next((OtherJob(job.seq, job.job or "") for job in found), None)
-
-
-def _from_older_host(record: JobRecord, host: Backend) -> Blockers:
-    stats = host.admin.queue_stats(record.queue)
-    reasons = record_blockers(record, host.now_ms()) + [Blocker("paused")] * stats.paused
-    group = stats.group(JOB_GROUP)
-    return Blockers(reasons) if group is None else Blockers(reasons, group.leased, group.waiters)
 
 
 def _worker_problem(record: JobRecord, processes: list[ProcessInfo], found: Blockers) -> str:

@@ -10,15 +10,13 @@ import math
 import re
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from datetime import datetime, timedelta
-from typing import Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
-from embedq.broker.backend import Backend
-from embedq.broker.features import Feature
 from embedq.broker.redaction import HIDDEN
 from embedq.broker.redactor import UNAVAILABLE, Redactor
 from embedq.clock import SystemClock, parse_duration
@@ -28,9 +26,12 @@ from embedq.jobs.handle import job_seq
 from embedq.storage.read.job_scan import JobFilter, ScanResult, is_short_id
 from embedq.storage.read.jobs import LISTED_BYTES, PAGE_MAX, STATES, JobRecord, check_state
 
+if TYPE_CHECKING:
+    from embedq.access.view import View
+
 #: An aware datetime, or an age such as "12h".
 PastTime = datetime | timedelta | str | float
-#: `DatabaseReader.job_scan` or `Admin.job_scan`.
+#: The method `job_scan` of a view.
 Scan = Callable[[JobFilter, int | None, int], ScanResult]
 
 SEARCH_CHARS: Final = 200
@@ -42,18 +43,6 @@ _MARKERS: Final = (UNAVAILABLE, HIDDEN, "(hidden: the redact= function failed)")
 _NAME_AND_VALUE: Final = re.compile(r"\w[^=]*=.+")
 _TIME_HINT: Final = 'pass an aware datetime, such as datetime.now(UTC), or an age, such as "2h"'
 _monotonic = SystemClock.monotonic
-
-
-class JobSource(Protocol):
-    """A `DatabaseReader` or `Admin`."""
-
-    @property
-    def job_get(self) -> Callable[[int], JobRecord | None]:
-        """Returns one job."""
-
-    @property
-    def job_scan(self) -> Scan:
-        """Returns the next jobs that may match a filter."""
 
 
 class Found(NamedTuple):
@@ -71,9 +60,7 @@ class Count(NamedTuple):
 
 
 def make_filter(
-    ids: MessageIds,
-    now_ms: int,
-    outbox_job: Callable[[str], int | None],
+    view: View,
     *,
     state: str | None = None,
     name: str | None = None,
@@ -86,6 +73,7 @@ def make_filter(
 ) -> JobFilter:
     """Check the filters of `Jobs.list` and convert them. Raises InvalidOption or JobNotFound."""
     check_state(state)
+    ids, now_ms, outbox_job = view.ids, view.now_ms(), view.outbox_job
     if not isinstance(errors, bool):
         message = f"errors must be True or False, got {short_repr(errors)}"
         raise InvalidOption(message, argument="errors")
@@ -143,29 +131,12 @@ def _time_ms(time: PastTime | None, name: str, now_ms: int) -> int | None:
     return round(time.timestamp() * 1000)
 
 
-def find_job(source: JobSource, seq: int) -> JobRecord | None:
+def find_job(view: View, seq: int) -> JobRecord | None:
     """Return a job, even if its result has expired and it is kept only for its failures."""
-    record = source.job_get(seq)
+    record = view.job_get(seq)
     if record is None:
         with suppress(UnsupportedOption):
-            return next(iter(source.job_scan(JobFilter(seq=seq), None, 1).records), None)
-    return record
-
-
-def observe_job(
-    source: JobSource, seq: int, connect: Callable[[], AbstractContextManager[Backend | None]]
-) -> JobRecord | None:
-    """Like `find_job`, for a reader of the database, where a prefetched job appears as running.
-
-    The host from `connect` has the real state. Without a response, the stored one is returned.
-    """
-    record = find_job(source, seq)
-    if record is not None and record.state == "running":
-        with suppress(Exception), connect() as host:
-            if host is not None and host.supports(Feature.PREFETCH):
-                observed = host.admin.job_get(seq)
-                if observed is not None and observed.state != "running":
-                    return observed
+            return next(iter(view.job_scan(JobFilter(seq=seq), None, 1).records), None)
     return record
 
 
@@ -196,23 +167,6 @@ class JobSearch:
             if len(records) == limit:
                 break
         return Found(records, before)
-
-    def page_or_list(
-        self,
-        job_list: Callable[..., list[JobRecord]],
-        before: int | None,
-        limit: int,
-        timeout: float | None = None,
-    ) -> Found:
-        """Like `page`, but use `Admin.job_list` if the host is older and has these filters."""
-        selection = self._selection
-        try:
-            return self.page(before, limit, timeout)
-        except UnsupportedOption:
-            if selection.includes_expired:
-                raise
-        records = job_list(selection.state, selection.name, selection.queue, before, limit)
-        return Found(records, records[-1].seq if len(records) == limit else None)
 
     def __iter__(self) -> Iterator[JobRecord]:
         steps = self._steps(self._selection, None, PAGE_MAX, None)

@@ -2,43 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Iterable
 from difflib import get_close_matches
-from typing import Final, Protocol
+from typing import Final
 
-from embedq.errors import UnsupportedOption, short_repr
+from embedq.access.view import View
+from embedq.broker.redactor import Redactor
+from embedq.errors import short_repr
+from embedq.jobs.inspection.search import JobSearch
 from embedq.storage.read.job_scan import JobFilter
-from embedq.storage.read.jobs import JobRecord
 
 _SUGGESTED: Final = 3
 #: The newest jobs also supply names, because an import or an older release stores no signatures.
 _NEWEST: Final = 200
+_NEWEST_S: Final = 0.5
 _SIMILARITY: Final = 0.75
 _NAME_CHARS: Final = 100
 
 
-class NameSource(Protocol):
-    """A `DatabaseReader`, `RemoteReader` or `Admin`."""
-
-    @property
-    def job_signatures(self) -> Callable[[], dict[str, list[str]]]:
-        """Returns the parameters of the declared jobs."""
-
-    @property
-    def job_list(self) -> Callable[[None, None, None, None, int], list[JobRecord]]:
-        """Returns the newest jobs."""
-
-
-def similar_names(source: NameSource, name: str | None) -> list[str]:
+def similar_names(view: View, name: str | None) -> list[str]:
     """Return the job names that may have been meant, unless a job has exactly this name."""
     if not name:
         return []
-    known: set[str] = set()
-    with suppress(UnsupportedOption):
-        known.update(source.job_signatures())
+    known = set(view.job_signatures())
     if name not in known:
-        known.update(record.name for record in source.job_list(None, None, None, None, _NEWEST))
+        newest = JobSearch(view.job_scan, view.ids, Redactor(), JobFilter()).page(
+            None, _NEWEST, _NEWEST_S
+        )
+        known.update(record.name for record in newest.records)
     return [] if name in known else _closest(name.lower(), known)[:_SUGGESTED]
 
 
@@ -52,9 +43,9 @@ def _closest(name: str, known: Iterable[str]) -> list[str]:
     return [each for match in close for each, (_, last) in forms.items() if last == match]
 
 
-def name_hint(source: NameSource, name: str | None) -> str | None:
+def name_hint(view: View, name: str | None) -> str | None:
     """Return `similar_names` as a sentence, or None if there are none."""
-    if not (names := similar_names(source, name)):
+    if not (names := similar_names(view, name)):
         return None
     listed = " or ".join(short_repr(each, _NAME_CHARS) for each in names)
     return f"no job is named {short_repr(name, _NAME_CHARS)}; did you mean {listed}?"

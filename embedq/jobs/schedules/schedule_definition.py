@@ -32,7 +32,7 @@ class Schedule:
     #: When the current run declared the schedule, and `backend.handshakes` when it was last sent.
     declared_at: int | None = None
     handshakes: int = 0
-    #: For `schedule_fallback`: the definition that this one replaced, and the monotonic time since
+    #: For `older_schedules`: the definition that this one replaced, and the monotonic time since
     #: which the stored one appears to belong to a stopped process.
     replaced: ScheduleDefinition | None = None
     outdated_since: float | None = None

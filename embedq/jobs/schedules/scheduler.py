@@ -14,13 +14,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from embedq.access import older_schedules
+from embedq.access.older_hosts import find_schedule
 from embedq.broker.backend import Backend
 from embedq.broker.features import Feature
 from embedq.errors import EmbedqError, QueueFull, ScheduleNotFound
 from embedq.jobs.host import JobBroker
-from embedq.jobs.schedules import schedule_fallback
 from embedq.jobs.schedules.schedule_definition import Schedule
-from embedq.storage.read.jobs import ScheduleRecord
 from embedq.support.locks import new_lock
 from embedq.workers.services import ServiceFactory, ServiceThread
 
@@ -57,8 +57,8 @@ class Scheduler(ServiceFactory):
             sleep = _SLEEP_MAX_S
             try:
                 self.run_due(backend)
-                if schedule_fallback.is_needed(backend):
-                    schedule_fallback.restore_own(backend, list(self.schedules.values()))
+                if older_schedules.is_needed(backend):
+                    older_schedules.restore_own(backend, list(self.schedules.values()))
                 reported = None
                 if (due := self.next_due()) is not None:
                     sleep = min(sleep, max(1, due - backend.now_ms()) / 1000)
@@ -76,8 +76,8 @@ class Scheduler(ServiceFactory):
             return
         if backend.supports(Feature.SCHEDULE_DECLARATIONS):
             backend.admin.schedule_withdraw()
-        elif schedule_fallback.is_needed(backend):
-            schedule_fallback.restore_replaced(backend, list(self.schedules.values()))
+        elif older_schedules.is_needed(backend):
+            older_schedules.restore_replaced(backend, list(self.schedules.values()))
 
     def next_due(self) -> int | None:
         """Return the time of the next tick in Unix milliseconds, as of the last `run_due`."""
@@ -137,19 +137,12 @@ class Scheduler(ServiceFactory):
         return enqueued + count
 
 
-def find_schedule(backend: Backend, name: str) -> ScheduleRecord | None:
-    """Return a stored schedule, or None."""
-    if backend.supports(Feature.RUNTIME_SCHEDULES):
-        return backend.admin.schedule_get(name)
-    return next((each for each in backend.admin.schedule_list() if each.name == name), None)
-
-
 def _declare(schedule: Schedule, backend: Backend, now: int) -> None:
     if _renew(schedule, backend, now):
         return
     declare, handshakes = backend.admin.schedule_declare, backend.handshakes
-    if schedule_fallback.is_needed(backend):
-        stored = schedule_fallback.stored_definition(backend, schedule.name)
+    if older_schedules.is_needed(backend):
+        stored = older_schedules.stored_definition(backend, schedule.name)
         if stored != schedule.definition:
             schedule.replaced = stored
     if schedule.backend is not None and backend.supports(Feature.RUNTIME_SCHEDULES):

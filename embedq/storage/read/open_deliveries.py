@@ -1,4 +1,4 @@
-"""Queries for the deliveries that earlier hosts left open."""
+"""Queries for the deliveries that have not ended."""
 
 from collections.abc import Iterable
 
@@ -12,6 +12,18 @@ _OPEN = (
     f"SELECT {DELIVERY_COLUMNS} FROM delivery "
     "WHERE seq>? AND seq<=? AND ended IS NULL AND epoch<? ORDER BY seq"
 )
+_ENDED = (
+    "SELECT count(*),count(ended) FROM "
+    "(SELECT ended FROM delivery WHERE seq>? AND seq<=? ORDER BY seq LIMIT ?) d"
+)
+#: Open deliveries have no index, and a queue with `retain` can have millions of ended ones.
+_ROWS_CHECKED = 10_000
+
+
+def may_have_open(db: Connection, after: int, upto: int) -> bool:
+    """Return False only if no message with a seq in (after, upto] has an open delivery."""
+    rows, ended = db.execute(_ENDED, (after, upto, _ROWS_CHECKED)).fetchone()
+    return bool(ended < rows or rows == _ROWS_CHECKED)
 
 
 def open_before(db: Connection, spans: Iterable[Range], epoch: int) -> list[DeliveryRow]:

@@ -32,6 +32,7 @@ class StoredQueue(NamedTuple):
     name: str
     policy: QueuePolicy
     groups: list[GroupRow]
+    paused: bool
 
 
 class DatabaseReader:
@@ -47,7 +48,7 @@ class DatabaseReader:
         self, run: RunQuery, ids: MessageIds, clock: Clock, origin: object = None
     ) -> None:
         self._run = run
-        self._clock = clock
+        self.clock = clock
         self.ids = ids
         #: Changes if the database is recreated or restored, which invalidates cached results.
         self.identity = (ids, origin)
@@ -64,9 +65,15 @@ class DatabaseReader:
         """Like `read`, for a query that reports deliveries as running. See `StatusReader`."""
         return self.read(query, *args, **kwargs)
 
+    def read_together(self, read: Callable[[DatabaseReader], T]) -> T:
+        """Call `read` with a reader whose queries share one snapshot of `read_status`."""
+        return self.read_status(
+            lambda db: read(DatabaseReader(lambda query: query(db), self.ids, self.clock))
+        )
+
     def now_ms(self) -> int:
         """Return the wall clock in milliseconds."""
-        return int(self._clock.time() * 1000)
+        return int(self.clock.time() * 1000)
 
     def queues(self) -> list[str]:
         """Return the names of all queues."""
@@ -78,7 +85,7 @@ class DatabaseReader:
         if found is None:
             raise QueueNotFound(f"queue {short_repr(name)} does not exist", hint="")
         row, groups = found
-        return StoredQueue(row.id, row.name, row.policy, groups)
+        return StoredQueue(row.id, row.name, row.policy, groups, row.paused)
 
     def catalogue(self) -> tuple[list[QueueRow], list[GroupRow]]:
         """Return the queues and groups with their last saved counts."""

@@ -46,12 +46,12 @@ class ReadOnlyStore(StandaloneReader):
         self.path = str(real)
         self._file = real
         self._wal_path = real.with_name(f"{real.name}-wal")
-        self._clock = clock or SystemClock()
+        self.clock = clock or SystemClock()
         self.meta = self._query(self._identify)
         key = self.meta.get("store_key")
         if not isinstance(key, bytes):
             raise StoreCorrupt(f"{self.path}: the store key is missing")
-        super().__init__(self._query, MessageIds(key), self._clock, real.stat().st_ino)
+        super().__init__(self._query, MessageIds(key), self.clock, real.stat().st_ino)
 
     def _identify(self, connection: sqlite3.Connection) -> dict[str, Any]:
         if schema.version_of(connection, self.path) == 0:
@@ -149,7 +149,7 @@ class ReadOnlyStore(StandaloneReader):
                         target,
                         overwrite=overwrite,
                         progress=progress,
-                        clock=self._clock,
+                        clock=self.clock,
                     )
         except sqlite3.Error as error:
             raise self._translate(error) from error

@@ -13,6 +13,7 @@ from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
 from embedq import payload
+from embedq.access.records import DeadRow, StoredQueue
 from embedq.broker.backend import Backend
 from embedq.broker.dead_letters import (
     DeadLetterFilter,
@@ -24,9 +25,6 @@ from embedq.broker.features import Feature
 from embedq.errors import EmbedqError, InvalidPayload, UniqueKeyHeld, UnknownMessage
 from embedq.jobs.inspection import actions
 from embedq.message import ErrorInfo
-from embedq.storage.read import browse
-from embedq.storage.read.reader import StoredQueue
-from embedq.storage.rows import DeadRow
 from embedq.support.humanize import pluralize, truncate
 from embedq.web import bodies
 from embedq.web.context import PAGE_SIZE, Context
@@ -56,13 +54,11 @@ def group_list(context: Context) -> Response:
             groups += [(group, queue) for group in index.groups()[: end + 1]]
     groups.sort(key=lambda each: each[0], reverse=True)
     size = bodies.PREVIEW_BYTES
-    rows = reader.read(
-        lambda db: [
-            (group, queue, letters[0], letters[-1])
-            for group, queue in groups[offset:end]
-            if (letters := browse.dead_by_number(db, queue.id, [group.first, group.last], size))
-        ]
-    )
+    rows = [
+        (group, queue, letters[0], letters[-1])
+        for group, queue in groups[offset:end]
+        if (letters := reader.dead_by_number(queue.id, [group.first, group.last], size))
+    ]
     context.hide_values_of(*(last.body for *_, last in rows))
     return context.render(
         "dead_groups.html",
@@ -107,7 +103,7 @@ def letter_detail(context: Context) -> Response:
         headers = msgspec.msgpack.decode(row.headers or b"\x80", type=dict[str, str])
     except (msgspec.MsgspecError, UnicodeDecodeError):
         headers = {}  # corrupt headers must not hide the rest of the dead letter
-    cause = context.reader.read(browse.dead_cause, queue.id, row.id)
+    cause = context.reader.dead_cause(queue.id, row.id)
     group_url = (
         context.url("/dead")
         if cause is None
@@ -285,7 +281,7 @@ def _editable_text(context: Context, queue: StoredQueue, row: DeadRow) -> str:
 def _rows(
     context: Context, queue: StoredQueue, numbers: Sequence[int], body_bytes: int | None
 ) -> list[DeadRow]:
-    rows = context.reader.read(browse.dead_by_number, queue.id, numbers, body_bytes)
+    rows = context.reader.dead_by_number(queue.id, numbers, body_bytes)
     context.hide_values_of(*(row.body for row in rows))
     return rows
 
@@ -317,7 +313,7 @@ def _describe_selection(context: Context, queue: StoredQueue, latest: DeadRow) -
 
 def _describe(context: Context, queue: StoredQueue, row: DeadRow) -> str:
     """Describe what the subgroup of a dead letter has in common, or return ""."""
-    stored, error = context.reader.read(browse.dead_cause, queue.id, row.id), last_error(row)
+    stored, error = context.reader.dead_cause(queue.id, row.id), last_error(row)
     parts = [f"job {stored.job}"] if stored is not None and stored.job else []
     if [group.id for group in queue.groups] != [row.group]:
         parts.append(f"group {_group_name(queue, row.group)}")

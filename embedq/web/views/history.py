@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from starlette.responses import Response
 
-from embedq.app.offline import OfflineAdmin
-from embedq.broker.features import Feature
+from embedq.access.records import PERIODS
+from embedq.access.view import StoreView
 from embedq.broker.monitoring import history
 from embedq.broker.monitoring.history import QueueInterval
 from embedq.broker.monitoring.stats import QueueStats
-from embedq.storage.read.history import PERIODS
 from embedq.web.context import PAGE_SIZE, Context
-
-if TYPE_CHECKING:
-    from embedq.broker.admin import Admin
 
 _ORDERS: Final = ("p95_s", "p50_s", "total_s", "failed_p95_s", "count", "failures")
 
@@ -24,15 +20,15 @@ _ORDERS: Final = ("p95_s", "p50_s", "total_s", "failed_p95_s", "count", "failure
 def job_stats(context: Context) -> Response:
     """List the figures of each job, or show the charts of one job."""
     period, order = period_of(context), context.choice("sort", *_ORDERS)
-    admin = _admin(context)
-    jobs = admin.job_stats(period)
+    view = _view(context)
+    jobs = view.job_stats(period)
     if (name := context.params.get("name")) is not None:
         return context.render(
             "job_history.html",
             name=name,
             period=period,
             total=next((job for job in jobs if job.name == name), None),
-            intervals=admin.job_history(name, period),
+            intervals=view.job_history(name, period),
         )
     if order in {"p50_s", "p95_s"}:
         jobs.sort(key=lambda job: -history.slowness(job, getattr(job, order)))
@@ -56,24 +52,15 @@ def period_of(context: Context) -> str:
 
 def queue_intervals(context: Context, queue: QueueStats | None = None) -> list[QueueInterval]:
     """Return the intervals of a queue, or of all queues."""
-    return _admin(context).queue_history(queue.name if queue else None, period_of(context))
+    return _view(context).queue_history(queue.name if queue else None, period_of(context))
 
 
 def backlog_trends(
     context: Context, queues: Iterable[QueueStats]
 ) -> dict[str, list[QueueInterval]]:
     """Return the saved intervals by queue name, without one request to the host for each."""
-    reader, period = context.reader, period_of(context)
-    ids = {row.name: row.id for row in reader.catalogue()[0]}
-
-    def intervals(queue: QueueStats) -> list[QueueInterval]:
-        return history.queue_history(reader, ids[queue.name], period, lambda: queue.length)
-
-    return {queue.name: intervals(queue) for queue in queues if queue.name in ids}
+    return context.reader.saved_histories(queues, period_of(context))
 
 
-def _admin(context: Context) -> Admin | OfflineAdmin:
-    backend = context.snapshot.backend
-    if backend is not None and backend.supports(Feature.HISTORY):
-        return backend.admin
-    return OfflineAdmin(context.reader)
+def _view(context: Context) -> StoreView:
+    return context.reader.without_host() if context.snapshot.lacks_history else context.reader

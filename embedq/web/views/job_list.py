@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
+from embedq.access.records import FINAL_STATES, PAGE_MAX, STATES, JobFilter
 from embedq.broker.backend import Backend
 from embedq.errors import short_repr
 from embedq.jobs.handle import job_seq
@@ -20,9 +21,6 @@ from embedq.jobs.inspection.parameters import format_arguments
 from embedq.jobs.inspection.search import ERRORS, Count, JobSearch, Scan, as_listed, make_filter
 from embedq.jobs.inspection.suggestions import similar_names, values_alone
 from embedq.jobs.status import job_status
-from embedq.storage.read import jobs as job_queries
-from embedq.storage.read.job_scan import JobFilter
-from embedq.storage.read.jobs import FINAL_STATES, PAGE_MAX, STATES
 from embedq.support.humanize import pluralize
 from embedq.web.context import PAGE_SIZE, Context
 from embedq.web.unreopened import unreopened_param
@@ -148,9 +146,7 @@ def _filter(context: Context) -> JobFilter:
     tab, period, params = _tab(context), _period(context), _filter_params(context)
     is_custom = period == "custom"
     return make_filter(
-        context.reader.ids,
-        context.reader.now_ms(),
-        context.reader.outbox_job,
+        context.reader,
         state=tab if tab in STATES else None,
         name=params.get("name"),
         queue=params.get("queue"),
@@ -181,7 +177,7 @@ def _scan(context: Context) -> Scan:
 def _pending_seqs(context: Context) -> list[int] | None:
     """Return the messages in job queues if there are few, so that other queues are not scanned."""
     reader = context.reader
-    names = set(reader.read(job_queries.job_queues))
+    names = set(reader.job_queues())
     queues = [queue for queue in context.snapshot.stats.queues if queue.name in names]
     if sum(queue.stored for queue in queues) > _MAX_CANDIDATES:
         return None
@@ -201,9 +197,7 @@ def confirm(context: Context) -> Response:
             text += " More jobs may match: repeat the action, or use the embedq jobs command."
     else:
         selected = _decode(context, context.request.query_params.getlist("id"))
-        locate, now = job_queries.locate, reader.now_ms()
-        jobs = reader.read(lambda db: [locate(db, seq, now) for seq in selected])
-        seqs = [job.seq for job in jobs if job is not None and job.state in action.states]
+        seqs = [seq for seq, state in reader.job_states(selected) if state in action.states]
         if skipped := len(selected) - len(seqs):
             text += f" This skips {pluralize(skipped, 'selected job')}, as it applies only to "
             text += f"{states} jobs."

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import secrets
-from contextlib import AbstractContextManager, nullcontext
-from functools import partial
 from http import HTTPStatus
 from typing import Final, NamedTuple
 
 from starlette.responses import Response
 
-from embedq.broker.backend import Backend
-from embedq.broker.jobs.blockers import stored_blockers
-from embedq.errors import EmbedqError, JobNotFound, NoHost
+from embedq.access.records import JOB_GROUP, JobRecord
+from embedq.errors import EmbedqError, JobNotFound
 from embedq.ids import is_outbox_id
 from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.inspection import actions, search
@@ -20,8 +17,6 @@ from embedq.jobs.inspection.explanation import explain
 from embedq.jobs.inspection.parameters import named_arguments
 from embedq.jobs.inspection.timeline import TimelineBuilder, failure_workers
 from embedq.jobs.status import job_status, schedule_status
-from embedq.storage.read import browse, jobs as job_queries
-from embedq.storage.read.jobs import JobRecord
 from embedq.web.context import PAGE_SIZE, Context
 from embedq.web.time_axis import time_axis
 
@@ -46,7 +41,7 @@ def job_link(context: Context, seq: int) -> JobLink:
 
 def find_job(context: Context, job_id: str) -> JobRecord | None:
     """Return the job with this id, or None."""
-    return search.observe_job(context.reader, _seq(context, job_id), partial(_host, context))
+    return search.find_job(context.reader, _seq(context, job_id))
 
 
 def _seq(context: Context, job_id: str) -> int:
@@ -60,9 +55,9 @@ def job_detail(context: Context) -> Response:
     """Show a job's arguments, why it is waiting, its timeline, and its result or error."""
     reader, job_id = context.reader, context.text("id")
     record = existing(find_job(context, job_id), job_id)
-    letters = reader.read(browse.dead_by_seq, record.seq)
+    letters = reader.dead_by_seq(record.seq)
     groups = reader.queue(record.queue).groups if letters else []
-    job_group = next((each.id for each in groups if each.name == job_queries.JOB_GROUP), None)
+    job_group = next((each.id for each in groups if each.name == JOB_GROUP), None)
     shown, signatures = context.redact.job(record), reader.job_signatures()
     history, now = reader.job_timeline(record.seq), reader.now_ms()
     timeline = TimelineBuilder(record, context.redact, reader.ids, signatures, now).build(history)
@@ -70,12 +65,7 @@ def job_detail(context: Context) -> Response:
     return context.render(
         "job.html",
         job=job_status(shown, reader.ids),
-        why=explain(
-            shown,
-            partial(_host, context),
-            partial(stored_blockers, reader),
-            hide=context.redact.job,
-        ),
+        why=explain(shown, reader, hide=context.redact.job),
         timeline=timeline,
         axis=time_axis(timeline.entries),
         offers_cleanup=history.cleanup is None
@@ -87,12 +77,6 @@ def job_detail(context: Context) -> Response:
         parent=None if record.parent is None else job_link(context, record.parent),
         letter=next((each for each in letters if each.group == job_group), None),
     )
-
-
-def _host(context: Context) -> AbstractContextManager[Backend | None]:
-    if context.snapshot.unresponsive:
-        raise NoHost("the host has not answered the request for statistics")
-    return nullcontext(context.snapshot.backend)
 
 
 def run_now(context: Context) -> Response:
@@ -201,11 +185,10 @@ def schedule_list(context: Context) -> Response:
     reader, offset = context.reader, context.integer("offset", 0)
     records, end = reader.schedule_list(), offset + PAGE_SIZE
     now, runs = reader.now_ms(), {each.name: each.last_seq or 0 for each in records[offset:end]}
+    existing_runs = reader.existing_jobs(runs.values())
     return context.render(
         "schedules.html",
-        stored_runs=reader.read(
-            lambda db: {name for name, seq in runs.items() if job_queries.get_job(db, seq, now)}
-        ),
+        stored_runs={name for name, seq in runs.items() if seq in existing_runs},
         schedules=[
             schedule_status(context.redact.schedule(each), reader.ids, now)
             for each in records[offset:end]

@@ -7,11 +7,11 @@ from http import HTTPStatus
 
 from starlette.responses import PlainTextResponse, Response
 
-from embedq.app.worker_info import activity_of
+from embedq.access import older_hosts
+from embedq.access.observer import NO_RESPONSE
 from embedq.broker.monitoring.running import ProcessActivity
-from embedq.errors import EmbedqError, HostGone, NoHost, StoreClosed
+from embedq.errors import EmbedqError
 from embedq.metrics import render
-from embedq.support.database_url import is_postgres_url
 from embedq.web.context import Context
 
 
@@ -20,8 +20,8 @@ def workers(context: Context) -> Response:
     snapshot = context.snapshot
     found: list[ProcessActivity] = []
     if snapshot.backend is not None and snapshot.processes is not None:
-        with suppress(NoHost, HostGone, StoreClosed):  # the next refresh reports it
-            found = activity_of(snapshot.backend)
+        with suppress(*NO_RESPONSE):  # the next refresh reports it
+            found = older_hosts.process_activity(snapshot.backend)
     return context.render("workers.html", activities=found)
 
 
@@ -31,7 +31,7 @@ def metrics(context: Context) -> Response:
     try:
         snapshot = context.snapshot
     except EmbedqError:
-        if not is_postgres_url(path):
+        if not context.source.location.is_postgres:
             raise
         body, content_type = render(None, path)
     else:

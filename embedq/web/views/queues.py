@@ -9,19 +9,17 @@ from typing import Final
 
 from starlette.responses import Response
 
+from embedq.access.messages import group_statuses
+from embedq.access.records import Position, StoredQueue
 from embedq.app.queue import message_from_row
 from embedq.broker.features import Feature
 from embedq.broker.monitoring.outbox_problems import outbox_problems
 from embedq.broker.monitoring.stats import QueueStats
 from embedq.errors import EmbedqError, UnknownMessage
 from embedq.ids import SEQ_MAX
-from embedq.storage.read import browse
-from embedq.storage.read.jobs import job_queues
-from embedq.storage.read.reader import StoredQueue
 from embedq.support.humanize import pluralize
 from embedq.web import bodies
 from embedq.web.context import PAGE_SIZE, Context
-from embedq.web.messages import group_statuses
 from embedq.web.views.history import backlog_trends, period_of, queue_intervals
 from embedq.web.views.jobs import find_job
 
@@ -69,10 +67,10 @@ def search(context: Context) -> Response:
             is_job = find_job(context, message_id) is not None
             return context.redirect("/job" if is_job else "/message", id=message_id)
         except UnknownMessage:  # it can be an argument, such as a UUID
-            if not context.reader.read(job_queues):
+            if not context.reader.job_queues():
                 raise
     in_name = any(text.lower() in queue.name.lower() for queue in context.snapshot.stats.queues)
-    if text and not in_name and context.reader.read(job_queues):
+    if text and not in_name and context.reader.job_queues():
         return context.redirect("/jobs", search=text)
     return context.redirect("/", filter=text or None)
 
@@ -91,7 +89,7 @@ def queue_detail(context: Context) -> Response:
     seqs = list(dict.fromkeys(seq for _, seq in positions[:PAGE_SIZE]))
     rows = [
         (record, group_statuses(record, queue.groups, reader.now_ms()))
-        for record in reader.read(browse.messages, seqs, bodies.PREVIEW_BYTES)
+        for record in reader.messages(seqs, bodies.PREVIEW_BYTES)
     ]
     context.hide_values_of(*(record.row.body for record, _ in rows))
     return context.render(
@@ -100,7 +98,7 @@ def queue_detail(context: Context) -> Response:
         period=period_of(context),
         intervals=queue_intervals(context, stats),
         policy=queue.policy,
-        has_jobs=stats.name in reader.read(job_queues),
+        has_jobs=stats.name in reader.job_queues(),
         limits=_limits(context, stats),
         tab=tab,
         rows=rows,
@@ -118,21 +116,21 @@ def _limits(context: Context, queue: QueueStats) -> dict[str, Sequence[object]]:
 
 def _positions(
     context: Context, queue: StoredQueue, stats: QueueStats, tab: str
-) -> list[browse.Position]:
+) -> list[Position]:
     """Return one more than a page of messages, to show whether there is a next page."""
     reader, limit = context.reader, PAGE_SIZE + 1
     after = context.integer("after", 0)
     cursor = context.integer("due", 0), after
     if tab == "delayed":
         cursor = max(cursor, (reader.now_ms(), SEQ_MAX))
-        return reader.read(browse.delayed, queue.id, cursor, limit)
+        return reader.delayed(queue.id, cursor, limit)
     if tab == "retrying":
-        return reader.read(browse.retrying, [g.id for g in queue.groups], cursor, limit)
+        return reader.retrying([g.id for g in queue.groups], cursor, limit)
     if tab == "running":
         if context.snapshot.backend and not any(group.leased for group in stats.groups):
             return []
         after = max(after, _settled_upto(context, queue))
-        return reader.read(browse.leased, queue.id, after, limit)
+        return reader.leased(queue.id, after, limit)
     unsettled = tab == "backlog" and stats.length < stats.stored
     if unsettled:
         after = max(after, _settled_upto(context, queue))
@@ -154,15 +152,15 @@ def message_detail(context: Context) -> Response:
     """Show a stored message, or redirect to its dead letter."""
     reader, message_id = context.reader, context.text("id")
     seq = reader.ids.decode(message_id)
-    records = reader.read(browse.messages, [seq], None)
-    letters = reader.read(browse.dead_by_seq, seq)
+    records = reader.messages([seq], None)
+    letters = reader.dead_by_seq(seq)
     if not records and not letters:
         raise UnknownMessage(
             f"message {message_id} is no longer stored",
             hint="it was processed, cancelled, redriven or purged. "
             "To keep processed messages, declare the queue with retain=",
         )
-    name = reader.read(browse.queue_name, (records[0].row if records else letters[0]).queue)
+    name = reader.queue_name((records[0].row if records else letters[0]).queue)
     if not records:
         return context.redirect("/dead/letter", queue=name, number=letters[0].id)
     queue, row = reader.queue(name), records[0].row

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from embedq.broker.backend import Backend
 from embedq.broker.features import Feature
@@ -16,11 +16,22 @@ from embedq.platform.processes import host_name
 
 if TYPE_CHECKING:
     from embedq.broker.monitoring.processes import ProcessInfo
-    from embedq.jobs.schedules.schedule_definition import Schedule
     from embedq.storage.read.jobs import ScheduleDefinition
 
 #: The time that a process has, after it declares a schedule, to appear in the list of processes.
 GRACE_S: Final = 5.0
+
+
+class Schedule(Protocol):
+    """The part of a declared schedule that this module uses."""
+
+    name: str
+    definition: ScheduleDefinition
+    last_tick: int
+    next_tick: int | None
+    declared_at: int | None
+    replaced: ScheduleDefinition | None
+    outdated_since: float | None
 
 
 def is_needed(backend: Backend) -> bool:

@@ -10,13 +10,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
+from embedq.access.location import locate
 from embedq.clock import Clock
 from embedq.errors import EmbedqError
+from embedq.ipc import runtime_dir
 from embedq.storage.disk.lockfile import owner_of
 from embedq.storage.read.interrupted import SessionProgress, close_interrupted
 from embedq.storage.read.readonly import ReadOnlyStore
 from embedq.storage.read.standalone import StandaloneReader
-from embedq.support.database_url import hide_password, is_postgres_url
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -24,17 +25,17 @@ T = TypeVar("T")
 
 def open_reader(path: str, clock: Clock | None = None) -> StandaloneReader:
     """Return the reader of a file or a PostgreSQL URL. Raises InvalidOption if it is missing."""
-    if not is_postgres_url(path):
+    location = locate(path)
+    if not location.is_postgres:
         return StatusReader(path, clock)
     from embedq.storage.postgres.readonly import PostgresReader  # noqa: PLC0415  # lazy import
 
-    return PostgresReader(path, clock, partial(_running_sessions, hide_password(path)))
+    return PostgresReader(path, clock, partial(_running_sessions, location.public_path()))
 
 
 def _running_sessions(url: str) -> list[bytes]:
-    from embedq.ipc.runtime_dir import previous_sessions  # noqa: PLC0415
-
-    return [token for token in previous_sessions(url) if _read_progress(url, token) == "running"]
+    tokens = runtime_dir.previous_sessions(url)
+    return [token for token in tokens if _read_progress(url, token) == "running"]
 
 
 class StatusReader(ReadOnlyStore):
@@ -70,8 +71,7 @@ class StatusReader(ReadOnlyStore):
 
 def _read_progress(path: str, token: bytes) -> SessionProgress:
     """Read the progress table of a session. A session without one has no local process."""
-    from embedq.ipc import runtime_dir  # noqa: PLC0415  # needed only after a crash
-    from embedq.ipc.progress import table  # noqa: PLC0415
+    from embedq.ipc.progress import table  # noqa: PLC0415  # needed only after a crash
 
     try:
         file = runtime_dir.progress_path(runtime_dir.progress_dirs(path), token)

@@ -1,0 +1,289 @@
+"""The view of a database that this process can read. See `view` for its rule."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from msgspec.structs import replace
+
+from embedq.access.host_view import HostView
+from embedq.access.observer import NO_RESPONSE, Connect
+from embedq.access.queries import StoreQueries
+from embedq.access.stored_dead_letters import stored_dead_letters
+from embedq.access.stored_stats import correct_counts, stored_stats
+from embedq.broker.features import Feature
+from embedq.broker.monitoring import history
+from embedq.broker.monitoring.counts_report import CountsReport, counts_report
+from embedq.errors import GroupNotFound, QueueNotFound, StorageError
+from embedq.ids import SEQ_MAX
+from embedq.ipc.runtime_dir import find_host
+from embedq.storage.read import browse, jobs
+from embedq.storage.read.open_deliveries import may_have_open
+from embedq.storage.read.reader import DatabaseReader
+from embedq.storage.read.standalone import StandaloneReader
+
+if TYPE_CHECKING:
+    from embedq.broker.backend import Backend
+    from embedq.broker.dead_letters import DeadLetters
+    from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
+    from embedq.broker.redaction import Redact
+    from embedq.storage.read.job_scan import JobFilter, LiveSpans, ScanResult
+    from embedq.storage.read.timeline import TimelineRecord
+    from embedq.storage.rows import DeliveryRow, Stored
+
+T = TypeVar("T")
+
+#: The states, other than "running", that a prefetched job can really have.
+_PREFETCHED_STATES: Final = frozenset({"queued", "retrying", "succeeded"})
+
+
+class StoreView(StoreQueries):
+    """Reads the store, and asks the host if an answer involves leases.
+
+    After the host has failed to answer, the view does not wait for it again. Use a view for one
+    command, page or call.
+
+    Args:
+        store: The reader of the database.
+        connect: Provides the host. By default, the view has only the stored answers.
+        redact: The application's function for the errors of `dead_letters`.
+    """
+
+    def __init__(
+        self, store: DatabaseReader, connect: Connect = nullcontext, redact: Redact | None = None
+    ) -> None:
+        super().__init__(store.read, store.ids, store.clock, store.identity[1])
+        self.read_status = store.read_status  # type: ignore[method-assign]
+        self._store = store
+        self._connect = connect
+        self._redact = redact
+        self._connect_error: Exception | None = None
+        #: Why a stored answer was returned instead of the host's, if that has happened.
+        self.host_error: Exception | None = None
+
+    @property
+    def store(self) -> StandaloneReader:
+        """The reader of the file or of PostgreSQL. A view of a host's own reader has none."""
+        assert isinstance(self._store, StandaloneReader)  # noqa: S101
+        return self._store
+
+    def version(self) -> object:
+        """Return a value that changes when the database is written or its host changes."""
+        return self.store.signature(), find_host(self.store.path)
+
+    def with_host(self, connect: Connect) -> StoreView:
+        """Return a view of the same store that asks the host from `connect`."""
+        return StoreView(self._store, connect, self._redact)
+
+    def without_host(self) -> StoreView:
+        """Return a view that has only the stored answers."""
+        return self.with_host(nullcontext)
+
+    # The host
+
+    @contextmanager
+    def host(self) -> Iterator[Backend | None]:
+        """Provide the running host, or None. Raises an error of `NO_RESPONSE` if it is frozen."""
+        if self._connect_error is not None:
+            raise self._connect_error
+        try:
+            with self._connect() as host:
+                yield host
+        except NO_RESPONSE as error:
+            self._connect_error = error
+            raise
+
+    def _ask(self, question: Callable[[Backend], T], stored: Callable[[], T]) -> T:
+        """Return the answer of the host, or else the stored one."""
+        is_connected = False
+        try:
+            with self.host() as host:
+                is_connected = True
+                if host is not None:
+                    return question(host)
+        except Exception as error:
+            # A user who may read the database need not have access to the host.
+            if is_connected and not isinstance(error, (*NO_RESPONSE, StorageError)):
+                raise
+            self.host_error = error
+        return stored()
+
+    def _corrected(
+        self, stored: T, question: Callable[[Backend], T], feature: Feature = Feature.PREFETCH
+    ) -> T:
+        """Replace an answer that involves leases. `feature` is what `question` requires."""
+        return self._ask(
+            lambda host: question(host) if host.supports(feature) else stored, lambda: stored
+        )
+
+    # Queues and messages
+
+    def peek(self, queue: str, limit: int, after: int) -> list[Stored]:
+        """Like `range`, for a queue name."""
+        return self.range(self.queue(queue).id, after, limit)
+
+    def range(self, queue: int, after: int, limit: int) -> list[Stored]:
+        """Return messages of a queue in seq order, whatever their state."""
+
+        def read(reader: DatabaseReader) -> tuple[list[Stored], bool]:
+            rows = reader.range(queue, after, limit)
+            return rows, bool(rows) and reader.read(may_have_open, rows[0].seq - 1, rows[-1].seq)
+
+        rows, has_leases = self.read_together(read)
+        if not has_leases:
+            return rows
+        return self._corrected(rows, lambda host: HostView(host).range(queue, after, limit))
+
+    def deliveries(self, seqs: list[int]) -> list[DeliveryRow]:
+        """Return the deliveries of some messages."""
+        rows = super().deliveries(seqs)
+        leased = {row.seq for row in rows if row.ended is None}
+        if not leased:
+            return rows
+        others = [row for row in rows if row.seq not in leased]
+        rows = self._corrected(rows, lambda host: others + HostView(host).deliveries([*leased]))
+        return sorted(rows, key=attrgetter("seq"))
+
+    def messages(self, seqs: list[int], body_bytes: int | None) -> list[browse.MessageRecord]:
+        """Return the messages that still exist, with their bodies truncated to `body_bytes`."""
+        records = self.read(browse.messages, seqs, body_bytes)
+        if all(row.ended is not None for record in records for row in record.deliveries):
+            return records
+        return self._corrected(
+            records, lambda host: host.admin.messages(seqs, body_bytes), Feature.MESSAGE_STATES
+        )
+
+    def leased(self, queue: int, after: int, limit: int) -> list[browse.Position]:
+        """Return the messages of a queue that are being handled, in put order."""
+        positions = self.read(browse.leased, queue, after, limit)
+        return positions and self._corrected(
+            positions, lambda host: host.admin.leased(queue, after, limit), Feature.MESSAGE_STATES
+        )
+
+    def dead_letters(self, queue: str) -> DeadLetters:
+        """Return the value of `Queue.dead`, without the methods that change dead letters."""
+        return stored_dead_letters(self, self.queue(queue), self._redact)
+
+    # Statistics
+
+    def counts(self) -> CountsReport:
+        """Count the stored messages and dead letters of all queues."""
+        report = counts_report(self.store, self.store.path, self.store.signature)
+        correct_counts(report.counts, lambda: self._ask(_stats_of, lambda: None))
+        report.counts.exact &= self.host_error is None
+        return report
+
+    def stats(self, running: int = 0, stuck: int = 0) -> BrokerStats:
+        """Return the statistics of all queues. Without a host, its counters are zero."""
+        stats = self._ask(
+            lambda host: host.admin.stats(running=running, stuck=stuck),
+            lambda: stored_stats(self._store, running, stuck),
+        )
+        return stats if self.host_error is None else replace(stats, exact=False)
+
+    def queue_stats(self, queue: str) -> QueueStats:
+        """Return the statistics of a queue."""
+        stats = self.stats().queue(queue)
+        if stats is None:
+            raise QueueNotFound(f"queue {queue!r} does not exist")
+        return stats
+
+    def group_stats(self, queue: str, group: str) -> GroupStats:
+        """Return the statistics of a group."""
+        stats = self.queue_stats(queue).group(group)
+        if stats is None:
+            raise GroupNotFound(f"queue {queue!r} has no group {group!r}")
+        return stats
+
+    def queue_history(self, queue: str | None, period: str) -> list[history.QueueInterval]:
+        """Return the intervals of a queue, or of all queues. A host has the unsaved ones too."""
+
+        def backlog() -> int:
+            queues = stored_stats(self._store).queues
+            return sum(each.length for each in queues if queue in {None, each.name})
+
+        def stored() -> list[history.QueueInterval]:
+            id_ = None if queue is None else self.queue(queue).id
+            return history.queue_history(self, id_, period, backlog)
+
+        return self._ask(lambda host: host.admin.queue_history(queue, period), stored)
+
+    def job_stats(self, period: str) -> list[history.JobStats]:
+        """Return the statistics of each job."""
+        return self._ask(
+            lambda host: host.admin.job_stats(period), lambda: history.job_stats(self, period)
+        )
+
+    def job_history(self, name: str, period: str) -> list[history.JobStats]:
+        """Return the statistics of one job for each interval."""
+        return self._ask(
+            lambda host: host.admin.job_history(name, period),
+            lambda: history.job_history(self, name, period),
+        )
+
+    # Jobs and schedules
+
+    def job_get(self, seq: int) -> jobs.JobRecord | None:
+        """Return a job, or None if it does not exist or has expired."""
+        record = super().job_get(seq)
+        is_leased = record is not None and record.state == "running"
+        return self._corrected(record, lambda h: h.admin.job_get(seq)) if is_leased else record
+
+    def job_states(self, seqs: Sequence[int]) -> list[tuple[int, str]]:
+        """Return the current seq and the state of those jobs that exist."""
+        now = self.now_ms()
+        located = self.read_status(lambda db: [jobs.locate(db, seq, now) for seq in seqs])
+        found = (self.job_get(j.seq) if j and j.state == "running" else j for j in located)
+        return [(job.seq, job.state) for job in found if job is not None]
+
+    def job_scan(
+        self,
+        selection: JobFilter,
+        before: int | None,
+        limit: int,
+        *,
+        candidates: list[int] | None = None,
+        live_spans: LiveSpans | None = None,
+    ) -> ScanResult:
+        """Return up to `limit` of the next jobs that may match, or count them if it is 0."""
+
+        def read(reader: DatabaseReader) -> tuple[ScanResult, bool]:
+            found = reader.job_scan(
+                selection, before, limit, candidates=candidates, live_spans=live_spans
+            )
+            if selection.state in _PREFETCHED_STATES:  # the store omits the prefetched ones
+                scanned = (found.before or 1) - 1, before - 1 if before else SEQ_MAX
+                return found, reader.read(may_have_open, *scanned)
+            if selection.state == "running":
+                return found, found.count > 0
+            return found, any(record.state == "running" for record in found.records)
+
+        found, has_leases = self.read_together(read)
+        if not has_leases:
+            return found
+        return self._corrected(found, lambda host: host.admin.job_scan(selection, before, limit))
+
+    def job_timeline(self, seq: int) -> TimelineRecord:
+        """Return the latest steps and waits of a job, and the workers of its attempts."""
+        record, has_leases = self.read_together(
+            lambda reader: (reader.job_timeline(seq), reader.read(may_have_open, seq - 1, seq))
+        )
+        if not has_leases:
+            return record
+        return self._corrected(
+            record, lambda host: host.admin.job_timeline(seq), Feature.MESSAGE_STATES
+        )
+
+    def schedule_list(self) -> list[jobs.ScheduleRecord]:
+        """Return all schedules in name order."""
+        records = super().schedule_list()
+        if all(record.last_state != "running" for record in records):
+            return records
+        return self._corrected(records, lambda host: host.admin.schedule_list())
+
+
+def _stats_of(host: Backend) -> BrokerStats | None:
+    return host.admin.stats()
