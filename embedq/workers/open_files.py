@@ -23,9 +23,11 @@ _PER_SESSION: Final = 2
 #: The shared memory and the resource tracker of `multiprocessing`.
 _PER_PROCESS: Final = 3
 _IPC_SERVER: Final = 13
-#: A host stops accepting connections below this number. It also covers one spawn.
-_MIN_FREE: Final = 12
-#: Also enough to reconnect to a host, or to recycle a worker.
+#: The child's ends of the pipes, which are open while a worker is spawned.
+_SPAWN: Final = 4
+#: A host with fewer free descriptors stops accepting connections.
+_HOST_FREE: Final = 12
+#: Enough for both, and to reconnect to a host, or to recycle a worker.
 _FREE: Final = 24
 
 
@@ -41,20 +43,20 @@ def fit_process_pools(specs: Iterable[ConsumerSpec], backend: Backend) -> None:
     is_host = backend.local_engine is not None
     per_worker = _PER_WORKER + _PER_SESSION * is_host
     workers = sum(each.concurrency for each in pools)
-    used = count_open_files() + _PER_PROCESS + _PER_POOL * len(pools)
-    used += per_worker * _unstarted_workers()
-    needed = used + _IPC_SERVER * is_host + per_worker * workers + _FREE
+    reserved = _PER_PROCESS + _PER_POOL * len(pools) + per_worker * _unstarted_workers()
+    used = count_open_files() + reserved + _IPC_SERVER * is_host
+    needed = used + per_worker * workers + _FREE
     limit = descriptors.raise_limit(needed)
     if limit >= needed:
         return
-    if is_host and not _is_served(backend):
-        used += _IPC_SERVER
+    if is_host and _is_served(backend):  # The server starts in the background, so count again.
+        used = count_open_files() + reserved
     problem = (
         f"the process pools need {needed} open files for {workers} workers, but this process "
         f"cannot raise its limit above {limit}"
     )
     hint = f"raise the hard limit to {needed} or more (ulimit -Hn, LimitNOFILE=, --ulimit nofile=)"
-    if used + per_worker * len(pools) + _MIN_FREE > limit:
+    if used + per_worker * len(pools) + _SPAWN + _HOST_FREE * is_host > limit:
         raise StoreFailed(f"{problem}, which is too low for one worker in each pool", hint=hint)
     fitting = max(len(pools), (limit - used - _FREE) // per_worker)
     for _ in range(workers - fitting):

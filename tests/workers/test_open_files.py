@@ -94,11 +94,22 @@ def test_under_a_low_hard_limit_each_pool_gets_a_worker_or_the_start_is_refused(
             continue
         assert min(fitted) == 1
         assert abs(fitted[0] - fitted[2]) <= 1
-        assert 32 + sum(fitted) * (7 if is_host else 5) + 12 <= process.soft
+        assert 36 + (25 + 7 * sum(fitted) if is_host else 5 * sum(fitted)) <= process.soft
         assert ("fewer workers" in caplog.text) == (fitted != sizes)
         totals.append(sum(fitted))
     assert totals == sorted(totals)
     assert set(totals) == {0, *range(3, 34)}
+
+
+def test_a_server_that_starts_during_the_check_is_counted(process, monkeypatch):
+    def start_server(_backend):
+        process.used += 13
+        return True
+
+    process.soft = process.hard = 61
+    monkeypatch.setattr(open_files, "_is_served", start_server)
+    with pytest.raises(StoreFailed, match="ulimit -Hn"):
+        fit([1])
 
 
 def test_the_workers_that_earlier_pools_will_start_are_counted(process, monkeypatch):
