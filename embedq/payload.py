@@ -244,8 +244,9 @@ def _encode_verified(obj: Any) -> object:  # noqa: ANN401
     if not hasattr(cls, "model_dump_json"):
         return _encode_custom(obj)
     failures = []
-    for options in DUMP_OPTIONS:
-        body = obj.model_dump_json(**options).encode()
+    # The other forms are for models whose serializers or validators contradict their schema.
+    for options in (None, *DUMP_OPTIONS):
+        body = dump_model(obj) if options is None else obj.model_dump_json(**options).encode()
         check_secrets(obj, body)
         error = next(_changes(obj, _cached_decoder(cls), JSON, body), None)
         if error is None:

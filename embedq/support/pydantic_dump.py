@@ -1,15 +1,19 @@
 """Serialize pydantic models, usually without running their validators.
 
-A model is written as `model_dump_json()` writes it, unless validation would then lose a value. In
-that case, its core schema gives the options for the keys and the form that validation expects.
+The form of a model depends on its class, and not on its values. It is that of `model_dump_json()`,
+unless validation could lose a value from it. In that case, the core schema gives the options for
+the keys and the form that validation expects, and the two forms are merged where that is valid.
 """
 
 import inspect
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Set as AbstractSet
 from contextlib import suppress
+from enum import Enum, auto
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
+
+import msgspec
 
 from embedq.support.roundtrip import MaskedSecretError, children
 
@@ -25,15 +29,17 @@ _SECRET_SERIALIZERS: Final = ("_serialize_secret", "Secret.__get_pydantic_core_s
 _RECORDS: Final = ("model-fields", "dataclass-args", "typed-dict")
 #: Schema entries that can hold application data.
 _DATA_KEYS: Final = ("default", "metadata", "config", "expected", "custom_error_context")
-_UNKNOWN: Final = object()
+_decode_level: Final[Any] = msgspec.json.Decoder(dict[str, msgspec.Raw] | list[msgspec.Raw]).decode
 
 Schema = Mapping[str, Any]
+#: For a field's keys in the default and the valid form: whether validation needs the latter.
+Renamed = Mapping[tuple[str, str], bool]
 
 
 def dump_model(model: Any) -> bytes:  # noqa: ANN401
     """Return a model as JSON. Raises MaskedSecretError if a secret was written as its mask."""
     info = _inspect_model(model.__class__)
-    options = {} if info.options and _default_dump_validates(model, info) else info.options
+    options = {} if info.options and _validator_restores(model, info) else info.options
     try:
         body: bytes = model.model_dump_json(**options).encode()
     except (TypeError, KeyError):  # Python 3.11 raises either for a repeated keyword argument.
@@ -41,8 +47,33 @@ def dump_model(model: Any) -> bytes:  # noqa: ANN401
         if not options:
             raise
         body = model.model_dump_json().encode()
+    else:
+        if options and info.renamed is not None:
+            default = msgspec.Raw(model.model_dump_json().encode())
+            body = msgspec.json.encode(_merge(default, msgspec.Raw(body), info.renamed))
     check_secrets(model, body)
     return body
+
+
+def _merge(default: msgspec.Raw, valid: msgspec.Raw, renamed: Renamed) -> object:
+    """Return the values of `valid` under the keys of `default` and those that validation needs."""
+    start = bytes(valid)[:1]
+    if default == valid or start not in b"[{" or start != bytes(default)[:1]:
+        return valid
+    ours, theirs = _decode_level(default), _decode_level(valid)
+    if len(ours) < len(theirs):  # the first dump has consumed an iterator
+        return valid
+    if isinstance(ours, list):
+        return [_merge(*pair, renamed) for pair in zip(ours, theirs, strict=False)]
+    # Both forms have the fields in the same order. Only `default` ends with computed fields.
+    merged, added = dict(ours), {}
+    for key, valid_key in zip(ours, theirs, strict=False):
+        if key != valid_key and (key, valid_key) not in renamed:  # a custom serializer
+            return valid
+        merged[key] = _merge(ours[key], theirs[valid_key], renamed)
+        if renamed.get((key, valid_key)):
+            added[valid_key] = merged[key]
+    return merged | added
 
 
 def check_secrets(model: Any, body: bytes) -> None:  # noqa: ANN401
@@ -81,13 +112,22 @@ def _compare_dumps(value: object, written: object, path: str, body: bytes) -> No
             _compare_dumps(item, written_item, f"{path}[{index}]", body)
 
 
+class _Loss(Enum):
+    """Why validation does not restore a field from a dump."""
+
+    KEY = auto()  # it ignores the key, and uses the field's default
+    JSON = auto()  # an optional `Json` value is not written as text
+    OTHER = auto()  # such as a missing or forbidden key, which affects every instance
+
+
 class _ModelInfo(NamedTuple):
     #: The first of `DUMP_OPTIONS` with which validation restores every instance.
     options: dict[str, bool]
     has_custom_mask: bool = False
-    #: For each class in the model, the fields that the default options do not restore, with the
-    #: value that they arrive with instead.
-    lost: tuple[tuple[type, str, object], ...] = ()
+    #: The classes in the model and their fields that the default options may not restore.
+    lost: tuple[tuple[type, str, _Loss], ...] = ()
+    #: None unless the default form can be merged with that of `options`.
+    renamed: Renamed | None = None
     #: Whether a validator can rename or remove keys, which the schema does not show.
     edits_input: bool = False
     #: Whether validation can also accept the names of aliased fields.
@@ -104,17 +144,34 @@ def _inspect_model(cls: Any) -> _ModelInfo:  # noqa: ANN401
     nodes = list(_walk(schema, {"by_name": by_name, "cls": cls}, definitions))
     usable = (each for each in DUMP_OPTIONS if not any(_lost(*node, each) for node in nodes))
     functions = (getattr(node.get("function"), "__qualname__", "") for node, _ in nodes)
+    options = next(usable, {})
+    lost = tuple(
+        (config["cls"], *each)
+        for node, config in nodes
+        for each in _lost(node, config, {}).items()
+    )
+    can_merge = options and all(loss is not _Loss.OTHER for *_, loss in lost)
     return _ModelInfo(
-        next(usable, {}),
+        options,
         any(name.startswith(_SECRET_SERIALIZERS) for name in functions),
-        tuple(
-            (config["cls"], *each)
-            for node, config in nodes
-            for each in _lost(node, config, {}).items()
-        ),
+        lost,
+        _renamed(nodes, options) if can_merge else None,
         any(_edits_input(node) for node, _ in nodes),
         by_name,
     )
+
+
+def _renamed(nodes: list[tuple[Schema, Schema]], options: Mapping[str, bool]) -> Renamed | None:
+    """Return the keys that `options` change, or None if two classes disagree about one."""
+    renamed: dict[tuple[str, str], bool] = {}
+    for node, config in nodes:
+        if node["type"] in _RECORDS:
+            lost, valid = _lost(node, config, {}), _output_keys(node, config, options)
+            for name, key in _output_keys(node, config, {}).items():
+                is_needed = lost.get(name) is _Loss.KEY
+                if renamed.setdefault((key, valid[name]), is_needed) != is_needed:
+                    return None
+    return renamed
 
 
 def _edits_input(node: Schema) -> bool:
@@ -122,25 +179,26 @@ def _edits_input(node: Schema) -> bool:
     return is_validator and node.get("schema", {}).get("type") in {"model", "dataclass", *_RECORDS}
 
 
-def _default_dump_validates(model: Any, info: _ModelInfo) -> bool:  # noqa: ANN401
-    """Return whether validation restores this instance from `model_dump_json()`."""
-    with suppress(Exception):  # comparisons and validators are application code
-        if _loses_nothing(model, info):
-            return True
-        if info.edits_input:
+def _validator_restores(model: Any, info: _ModelInfo) -> bool:  # noqa: ANN401
+    """Return whether a model validator restores from `model_dump_json()` what would be lost."""
+    if info.edits_input:
+        with suppress(Exception):  # comparisons and validators are application code
             options = {"by_name": True} if info.by_name else {}
-            return bool(model.model_validate_json(model.model_dump_json(), **options) == model)
+            copy = model.model_validate_json(model.model_dump_json(), **options)
+            return bool(copy == model) and _has_read_all(copy, info)
     return False
 
 
-def _loses_nothing(value: object, info: _ModelInfo) -> bool:
-    for cls, name, arrives_as in info.lost:
+def _has_read_all(value: object, info: _ModelInfo) -> bool:
+    """Return False if a validated value is only equal because a lost field has its default."""
+    for cls, name, loss in info.lost:
         if isinstance(value, cls) and (
-            arrives_as is _UNKNOWN or getattr(value, name) != arrives_as
+            (loss is _Loss.KEY and name not in getattr(value, "model_fields_set", ()))
+            or (loss is _Loss.JSON and getattr(value, name) is None)
         ):
             return False
     parts = value if isinstance(value, AbstractSet | deque) else (children(value) or {}).values()
-    return all(_loses_nothing(part, info) for part in parts)
+    return all(_has_read_all(part, info) for part in parts)
 
 
 def _walk(
@@ -164,36 +222,47 @@ def _walk(
         yield from _walk(part, config, definitions)
 
 
-def _lost(node: Schema, config: Schema, options: Mapping[str, bool]) -> dict[str, object]:
+def _lost(node: Schema, config: Schema, options: Mapping[str, bool]) -> dict[str, _Loss]:
     """Return the fields that one schema node writes with `options` and validation does not read.
 
-    Each has the value that it arrives with. The name is empty if no particular field is affected.
+    The name is empty if no particular field is affected.
     """
     if node["type"] not in _RECORDS:
         # No field describes the schema of a root model, or a definition such as a type alias.
         is_fieldless = node.get("root_model") or ("ref" in node and node["type"] != "model")
         loses_json = is_fieldless and "round_trip" not in options and _has_json(node)
-        return {"": _UNKNOWN} if loses_json else {}
+        return {"": _Loss.OTHER} if loses_json else {}
     ignores_extra = config.get("extra_fields_behavior", "ignore") == "ignore"
+    lost: dict[str, _Loss] = {}
     if node.get("computed_fields") and not ignores_extra and "round_trip" not in options:
-        return {"": _UNKNOWN}
+        lost[""] = _Loss.OTHER
+    fields, keys = _fields(node), _output_keys(node, config, options)
+    for name, key in keys.items():
+        field = fields[name]
+        found = [each for each in _input_keys(name, field, config) if each in keys.values()]
+        if found[:1] == [key]:
+            if "round_trip" not in options and _has_json(field):
+                lost[name] = _Loss.JSON if _is_optional(field["schema"]) else _Loss.OTHER
+        elif found or not ignores_extra or not _has_fixed_default(field["schema"]):
+            lost[name] = _Loss.OTHER
+        elif not _is_constant(field["schema"]):
+            lost[name] = _Loss.KEY
+    return lost
+
+
+def _fields(node: Schema) -> Mapping[str, Schema]:
     fields = node["fields"]
-    if isinstance(fields, list):
-        fields = {field["name"]: field for field in fields}
+    return {each["name"]: each for each in fields} if isinstance(fields, list) else fields
+
+
+def _output_keys(node: Schema, config: Schema, options: Mapping[str, bool]) -> dict[str, str]:
+    """Return the key under which each field of a record is written, by field name."""
     by_alias = options.get("by_alias", config.get("serialize_by_alias"))
-    written = {
-        (field.get("serialization_alias", name) if by_alias else name): name
-        for name, field in fields.items()
+    return {
+        name: field.get("serialization_alias", name) if by_alias else name
+        for name, field in _fields(node).items()
         if not field.get("serialization_exclude")
     }
-    lost: dict[str, object] = {}
-    for key, name in written.items():
-        found = [each for each in _input_keys(name, fields[name], config) if each in written]
-        if found[:1] != [key]:
-            lost[name] = _default(fields[name]) if ignores_extra and not found else _UNKNOWN
-        elif "round_trip" not in options and _has_json(fields[name]):
-            lost[name] = None
-    return lost
 
 
 def _has_json(node: object) -> bool:
@@ -206,11 +275,20 @@ def _has_json(node: object) -> bool:
     return node.get("type") == "json" or _has_json(parts)
 
 
-def _default(field: Schema) -> object:
-    schema = field["schema"]
-    if (factory := schema.get("default_factory")) in (list, dict, set, tuple):
-        return factory()
-    return schema.get("default", _UNKNOWN)
+def _has_fixed_default(schema: Schema) -> bool:
+    return "default" in schema or schema.get("default_factory") in (list, dict, set, tuple)
+
+
+def _is_optional(schema: Schema) -> bool:
+    if schema["type"] == "default":
+        return schema.get("default", ...) is None or _is_optional(schema["schema"])
+    return bool(schema["type"] == "nullable")
+
+
+def _is_constant(schema: Schema) -> bool:
+    """Return whether a field is a `Literal` whose only value is its default."""
+    inner = schema["schema"]
+    return bool(inner["type"] == "literal" and inner["expected"] == [schema.get("default")])
 
 
 def _input_keys(name: str, field: Schema, config: Schema) -> list[str]:
