@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
+from embedq.support.log_records import set_traceback
 from embedq.support.log_routing import prints_attempts, write_selectively
 from embedq.support.printable import escape_controls, log_text
 
@@ -37,8 +38,10 @@ class LogEntry(msgspec.Struct, frozen=True):
         logger = logging.getLogger(self.logger)
         if not logger.isEnabledFor(self.level):
             return
+        printed = exception
         if self.error is not None and exception is None:
             exception = rebuild_exception(*self.error)
+            printed = _with_causes(*self.error)
         record = logger.makeRecord(
             logger.name,
             self.level,
@@ -49,8 +52,9 @@ class LogEntry(msgspec.Struct, frozen=True):
             None if exception is None else (type(exception), exception, exception.__traceback__),
             extra={"event": "", "embedq": self.fields},
         )
-        if self.error is not None:  # Formatters print this instead of formatting the exception.
-            record.exc_text = format_error(*self.error)
+        if self.error is not None and printed is not None:
+            info = (type(printed), printed, printed.__traceback__)
+            set_traceback(record, info, format_error(*self.error))
         if self.event and self.logger == "embedq" and self.error is None:
             # The other handlers get the event's record.
             write_selectively(logger, record, prints_attempts)
@@ -85,6 +89,14 @@ def rebuild_exception(type_name: str, message: str, traceback: str) -> Exception
         )
         frame = FunctionType(code, {})().gi_frame
         error.__traceback__ = TracebackType(error.__traceback__, frame, -1, int(line))
+    return error
+
+
+def _with_causes(type_name: str, message: str, traceback: str) -> Exception:
+    """Like `rebuild_exception`, but with the text of the chained exceptions as a note."""
+    error = rebuild_exception(type_name, message, traceback)
+    if causes := traceback.rpartition(_CHAIN)[0].rstrip():
+        error.add_note(f"Caused by:\n{causes}")
     return error
 
 

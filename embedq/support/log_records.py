@@ -9,6 +9,7 @@ import re
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
+from types import TracebackType
 from typing import Final
 
 from embedq.support.printable import log_text
@@ -30,6 +31,8 @@ LOGGERS: Final = (
 
 #: A conversion specifier, whose group is its type, or an escaped percent sign.
 _SPECIFIER: Final = re.compile(r"%[-#+ .0-9]*(.)")
+
+ExceptionInfo = tuple[type[BaseException], BaseException, TracebackType | None]
 
 _hide: Callable[[str], str] = str
 
@@ -53,9 +56,47 @@ def _prepare(record: logging.LogRecord) -> bool:
             parts = traceback.format_exception(type(error), error, record.exc_info[2])
             whole = "".join(parts).removesuffix("\n")
             if (safe := traceback_text(parts)) != whole:
-                # Formatters print this instead of formatting the error.
-                record.exc_text = safe if (hidden := _hide(whole)) == whole else log_text(hidden)
+                text = safe if (hidden := _hide(whole)) == whole else log_text(hidden)
+                set_traceback(record, (type(error), error, record.exc_info[2]), text)
     return True
+
+
+def set_traceback(record: logging.LogRecord, error: ExceptionInfo, text: str) -> None:
+    """Set the traceback that formatters print instead of calling `formatException`.
+
+    An application can override that method, for example to remove secrets. Its result for `error`
+    is then escaped and used instead of `text`. A record holds only one traceback, so it gets none
+    if its formatters disagree.
+    """
+    formatters = _custom_formatters(record)
+    if not formatters:
+        record.exc_text = text
+        return
+    with suppress(Exception):  # The handler reports a formatter that fails.
+        (custom,) = {formatter.formatException(error) for formatter in formatters}
+        parts = traceback.format_exception(*error)
+        whole, custom = "".join(parts).removesuffix("\n"), _hide(custom)
+        if custom == whole:
+            record.exc_text = traceback_text(parts)
+        else:  # The formatter may add colors, which cannot be told from escape codes in the data.
+            record.exc_text = log_text(custom, keep="" if "\x1b" in whole else "\x1b")
+
+
+def _custom_formatters(record: logging.LogRecord) -> list[logging.Formatter]:
+    """Return the formatters of a record's handlers that override `formatException`."""
+    handlers: list[object] = []
+    logger: logging.Logger | None = logging.getLogger(record.name)
+    while logger is not None:
+        handlers += [each for each in logger.handlers if record.levelno >= each.level]
+        logger = logger.parent if logger.propagate else None
+    handlers += [getattr(each, "target", None) for each in handlers]  # of a MemoryHandler
+    return [
+        formatter
+        for formatter in (getattr(each, "formatter", None) for each in handlers)
+        if isinstance(formatter, logging.Formatter)
+        and getattr(formatter.formatException, "__func__", None)
+        is not logging.Formatter.formatException
+    ]
 
 
 def _escape(record: logging.LogRecord, message: str) -> None:

@@ -15,11 +15,11 @@ def escape_controls(text: str, *, keep: str = "") -> str:
     return "".join(c if c.isprintable() or c in keep else _escaped(c) for c in text)
 
 
-def log_text(text: str) -> str:
+def log_text(text: str, *, keep: str = "") -> str:
     """Escape control characters and indent further lines, so that none starts a log record."""
     if text.isprintable():
         return text
-    return re.sub(r"\n(?=[^ \t\n])", "\n  ", escape_controls(text, keep="\n\t"))
+    return re.sub(r"\n(?=[^ \t\n])", "\n  ", escape_controls(text, keep=f"\n\t{keep}"))
 
 
 def _escaped(character: str) -> str:

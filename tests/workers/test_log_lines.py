@@ -4,12 +4,14 @@ import io
 import logging
 import os
 import sys
+from logging.handlers import MemoryHandler
 
 import pytest
 
 from embedq import Broker, JobFailed, Reject, RetryPolicy, gather, step
 from embedq.cli.output import _WarningHandler
 from embedq.support import log_records
+from embedq.support.log_entries import LogEntry
 from embedq.support.log_records import LOGGERS
 from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
 from tests.processes import PYTHONPATH, TIMEOUT_S, run
@@ -187,3 +189,87 @@ def test_a_record_keeps_its_template_and_its_other_arguments(data, caplog):
 def test_a_message_is_escaped_whole_if_escaping_its_arguments_is_not_enough(call, caplog):
     logging.getLogger("embedq").error(*call)
     check(caplog.records[0].getMessage())
+
+
+class Scrubbing(logging.Formatter):
+    def formatException(self, exc_info):  # noqa: N802
+        return super().formatException(exc_info).replace("hunter2", "***")
+
+
+class Colored(logging.Formatter):
+    def formatException(self, exc_info):  # noqa: N802
+        return f"\x1b[31m{super().formatException(exc_info)}\x1b[0m"
+
+
+@pytest.fixture
+def add_handler(monkeypatch):
+    """Replace the handlers of embedq's records. Returns a function that prepends one."""
+    handlers = []
+    monkeypatch.setattr(logging.getLogger("embedq"), "handlers", handlers)
+    monkeypatch.setattr(logging.getLogger("embedq"), "propagate", False)
+
+    def add(formatter, *, buffered=False):
+        handler = logging.StreamHandler(io.StringIO())
+        handler.setFormatter(formatter)
+        handlers.insert(0, MemoryHandler(1, target=handler) if buffered else handler)
+        return handler.stream
+
+    return add
+
+
+def log_directly(text):
+    logging.getLogger("embedq.ipc").error("failed", exc_info=ValueError(text))
+
+
+def log_attempt(text, exception=None, frames=""):
+    entry = LogEntry(
+        "embedq.attempts", logging.ERROR, "failed", error=("ValueError", text, frames)
+    )
+    entry.write(exception)
+
+
+WRITERS = {
+    "logger": log_directly,
+    "thread": lambda text: log_attempt(text, ValueError(text)),
+    "process": log_attempt,
+    "cause in a process": lambda text: log_attempt(
+        "x", frames=f"OSError: {text}\nThe above led to the following exception:\n"
+    ),
+}
+
+
+@pytest.mark.parametrize("writer", WRITERS)
+@pytest.mark.parametrize(
+    ("setup", "lines"),
+    [("alone", False), ("alone", True), ("buffered", True), ("after a plain one", True)],
+)
+def test_format_exception_of_the_application_is_applied(add_handler, writer, setup, lines):
+    stream = add_handler(Scrubbing(), buffered=setup == "buffered")
+    if setup == "after a plain one":
+        add_handler(None)
+    WRITERS[writer](f"hunter2 {DATA if lines else 'FORGED'}")
+    check(stream.getvalue())
+    assert "*** " in stream.getvalue()
+    assert "hunter2" not in stream.getvalue()
+
+
+@pytest.mark.parametrize("writer", WRITERS)
+def test_one_formatter_does_not_replace_another(add_handler, writer):
+    class Structured(Colored):
+        def format(self, record):
+            return repr(self.formatException(record.exc_info))
+
+    stream = add_handler(Scrubbing())
+    add_handler(Structured())
+    WRITERS[writer]("hunter2\nx")
+    assert ("x" if writer == "cause in a process" else ": ***") in stream.getvalue()
+    assert "hunter2" not in stream.getvalue()
+
+
+@pytest.mark.parametrize("writer", WRITERS)
+def test_a_formatter_can_add_colors_but_data_cannot(add_handler, writer):
+    stream = add_handler(Colored())
+    WRITERS[writer]("a\nb")
+    assert "\x1b[31m" in stream.getvalue()
+    WRITERS[writer](DATA)
+    assert "\x1b[1G" not in stream.getvalue()
