@@ -133,3 +133,27 @@ def test_failover_after_a_correction_keeps_a_removal(app, path, clock):
         assert [other.jump(HOUR), other.jump(HOUR), other.broker.jobs.schedules()] == [0, 0, []]
     finally:
         other.broker.stop()
+
+
+@pytest.mark.parametrize("kind", ["set", "declared"])
+@pytest.mark.parametrize("timing", [{"every": "10m"}, {"cron": "5 * * * *"}], ids=str)
+@pytest.mark.parametrize("hours", [0, 2, 40 * 24])
+def test_new_timing_reports_the_tick_that_runs_next(location, clock, kind, timing, hours):
+    clock.advance(-clock.time() % HOUR + 60)
+    app = Application(location, clock, kind)
+    assert app.jump(HOUR) == 1
+    app.broker.stop()
+    clock.jump(-hours * HOUR)
+    broker = Broker(location, clock=clock)
+    job = broker.job(lambda: None, name="report")
+    if kind == "set":
+        broker.jobs.set_schedule("s", job, **timing)
+    else:
+        broker.schedule(name="s", **timing)(job)
+    try:
+        clock.jump(broker.jobs.get_schedule("s").next_run.timestamp() - clock.time() - 1)
+        assert broker.jobs.scheduler.run_due() == 0
+        clock.jump(1)
+        assert broker.jobs.scheduler.run_due() == 1
+    finally:
+        broker.stop()

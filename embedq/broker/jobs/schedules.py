@@ -92,6 +92,8 @@ def redefine(
         record.last_tick = min(record.last_tick, engine.now_ms())
     if record.removed or (old.expression, old.tz) != (definition.expression, definition.tz):
         record.last_tick, record.next_tick = max(record.last_tick, now), next_tick
+    if record.next_tick is not None and record.next_tick <= record.last_tick:
+        record.next_tick = _next_tick(definition, record.last_tick)  # the clock has moved back
     record.removed = False
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from datetime import UTC, datetime, tzinfo
 from itertools import count, islice, takewhile
@@ -27,6 +28,15 @@ _ALIASES: Final = {
     "@yearly": "0 0 1 1 *",
 }
 _UNITS: Final = ((86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms"))
+#: The name of each cron field, the number of its values, and its unit in `every=`.
+_FIELDS: Final = (
+    ("second", 60, "s"),
+    ("minute", 60, "m"),
+    ("hour", 24, "h"),
+    ("day", 31, "d"),
+    ("month", 12, ""),
+    ("weekday", 7, "d"),
+)
 
 
 class Tick(NamedTuple):
@@ -65,6 +75,18 @@ class Timetable:
         if expression.startswith("every "):
             return cls(None, expression.removeprefix("every "), tz)
         return cls(expression, None, tz)
+
+    def oversized_steps(self) -> Iterator[str]:
+        """Describe each step that exceeds its field, and so is not the interval between ticks."""
+        parts = [] if self._interval else self.expression.split()
+        for part, (name, size, unit) in zip(parts, _FIELDS[-len(parts) :], strict=False):
+            for step in map(int, re.findall(r"/([0-9]+)", part)):
+                if step > size:
+                    advice = f'every="{step}{unit}"' if unit else f"a step of at most {size}"
+                    yield (
+                        f"the step {step} exceeds the {size} values of the {name} field, so it "
+                        f"matches only the first {name} of its range; use {advice}"
+                    )
 
     def _after(self, after: int) -> Iterator[int]:
         if self._interval:

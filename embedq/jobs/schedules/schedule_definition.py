@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -16,6 +17,8 @@ from embedq.storage.read.jobs import ScheduleDefinition
 
 if TYPE_CHECKING:
     from embedq.broker.jobs.timetable import Timetable
+
+_log = logging.getLogger("embedq.jobs")
 
 
 @dataclass(slots=True)
@@ -67,6 +70,8 @@ def make_definition(
     if "max_attempts" in options:
         options["max_attempts"] = options["max_attempts"] or 0
     message = draft(body, JSON, **options, limits=raised_only(limits))
+    for problem in timetable.oversized_steps():
+        _log.warning("cron expression %r of job %s: %s", timetable.expression, job, problem)
     return ScheduleDefinition(
         job, queue, timetable.expression, timetable.tz, catch_up, overlap, message
     )
