@@ -175,6 +175,16 @@ def _is_at_least_default(limits: Limits, name: str) -> bool:
     return isinstance(value, int | float) and value >= getattr(LIMITS, name)
 
 
+def delay_limit_hint(value: object) -> str:
+    """Return the hint for a time or duration that exceeds `delay_max_s`."""
+    hint = (
+        "to allow more, pass Broker(limits=embedq.limits.Limits(delay_max_s=SECONDS)) in every "
+        "process"
+    )
+    is_number = isinstance(value, int | float)
+    return f"check the unit: numbers are seconds; {hint}" if is_number else hint
+
+
 def unsupported_values(limits: Limits) -> list[str]:
     """Describe the values of `limits` that are replaced, or that ordinary calls ignore."""
     problems = list(getattr(limits, "_problems", ()))

@@ -15,7 +15,7 @@ from embedq.app.body_sampler import BodySampler
 from embedq.clock import parse_duration
 from embedq.errors import InvalidOption, InvalidPayload, LimitExceeded, short_repr
 from embedq.ids import SEQ_MAX
-from embedq.limits import LIMITS, Limits, raised_only
+from embedq.limits import LIMITS, Limits, delay_limit_hint, raised_only
 from embedq.message import Draft, UniqueKey, draft
 from embedq.payload import UNSUPPORTED_TYPE_HINT, encode, unsupported_type
 from embedq.policy import Duration, QueuePolicy, RetryPolicy, WhenFull
@@ -151,13 +151,8 @@ def _deadline_ms(value: object, argument: str, now_ms: int, limits: Limits) -> i
 
 
 def _too_far(argument: str, value: object, limits: Limits) -> InvalidOption:
-    days = limits.delay_max_s / 86_400
-    return invalid_value(
-        argument,
-        value,
-        f"at most {days:g} days in the future",
-        "check the unit: numbers are seconds",
-    )
+    expected = f"at most {limits.delay_max_s / 86_400:g} days in the future"
+    return invalid_value(argument, value, expected, delay_limit_hint(value))
 
 
 def timeout_seconds(timeout: Duration | None) -> float | None:

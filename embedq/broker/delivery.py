@@ -26,7 +26,7 @@ from embedq.clock import from_ms, parse_duration
 from embedq.decisions import DeliveryOutcome, Reject, Retry
 from embedq.errors import InvalidOption, StaleLease, short_repr
 from embedq.lifecycle import Reason
-from embedq.limits import LIMITS, Limits, raised_only
+from embedq.limits import LIMITS, Limits, delay_limit_hint, raised_only
 from embedq.message import ErrorInfo
 from embedq.payload import content_type, decode
 from embedq.platform.waits import interruptible
@@ -553,6 +553,7 @@ def _delay_seconds(delay: Duration, limits: Limits) -> float:
     if seconds > (longest := raised_only(limits).delay_max_s):
         raise InvalidOption(
             f"delay must be at most {longest:g} seconds, got {seconds:g}",
+            hint=delay_limit_hint(delay),
             argument="delay",
         )
     return seconds
