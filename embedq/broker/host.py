@@ -93,9 +93,7 @@ def _open_file(
     store = open_store(path, durability=durability, clock=clock, limits=limits)
     try:
         verifier = None
-        if not (store.files.created or store.previous.clean or store.previous.same_boot):
-            # After a reboot, a power loss may have corrupted the file. Within the same boot the
-            # kernel has all writes, so SQLite's WAL recovery is sufficient.
+        if store.needs_verification:
             from embedq.storage.verify import Verifier  # noqa: PLC0415  # lazy import
 
             verifier = Verifier(store)

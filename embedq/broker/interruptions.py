@@ -7,31 +7,38 @@ their deliveries are left alone until the grace periods have ended.
 
 The process that records an attempt may be a command or a producer, which has neither the
 consumer's attempt limits nor its event listeners. The group's next claim therefore decides
-whether the message is dead-lettered.
+whether the message is dead-lettered, and emits the events. The store records which events are
+pending, because that claim may be served by a later host.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
-from embedq.broker.core import Core, emit_message_event
+from embedq.broker.core import Core, ExclusiveOpsTask, emit_message_event
 from embedq.broker.crash_reports import crash_summary, describe_crash
 from embedq.broker.failure_log import log_crash
 from embedq.broker.lease_recovery import left_open, open_delivery_outcome
 from embedq.broker.redaction import Redact, encode_error
 from embedq.broker.refill import rebuild_index, recover_leases
 from embedq.broker.state import GroupState
+from embedq.errors import StorageError
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.storage import statements as sql
 from embedq.storage.ops import Fail, Op
+from embedq.storage.ops.recovery import MarkUnreported
+from embedq.storage.read.open_deliveries import unreported_attempts
 from embedq.storage.rows import DeliveryRow
 from embedq.storage.writer import Task
 
 #: Seconds after the start at which the IPC server has stopped waiting for clients to reconnect.
 SWEEP_AFTER_S: Final = 6.0
 _BATCH_SIZE: Final = 500
+_OUTCOMES: Final = (Outcome.CRASHED, Outcome.TIMED_OUT)
 
 
 class Interruption(NamedTuple):
@@ -49,6 +56,16 @@ def by_host(engine: Core, row: DeliveryRow) -> Interruption:
     return Interruption(row, open_delivery_outcome(engine, row), cause)
 
 
+def _recorded(row: DeliveryRow) -> Interruption:
+    """Return the interruption that was recorded in a closed delivery."""
+    outcome = Outcome(row.outcome or 0)
+    cause = None
+    with suppress(ValueError, TypeError):  # a damaged error must not prevent the start
+        cause = None if row.error is None else ErrorInfo.decode(row.error)
+    crashes = row.crashes - (outcome is Outcome.CRASHED)
+    return Interruption(row._replace(crashes=crashes), outcome, cause)
+
+
 class Interruptions:
     """Records the interrupted attempts of one engine's predecessors."""
 
@@ -56,12 +73,26 @@ class Interruptions:
         self._engine = engine
         self._swept = engine.store.epoch == 1
         self._unreported: dict[GroupState, list[Interruption]] = {}
+        #: The attempts whose mark in the store is no longer needed.
+        self._reported: deque[MarkUnreported] = deque()
+        if not self._swept:
+            self._load_unreported()
+
+    def _load_unreported(self) -> None:
+        """Take over the events that earlier hosts have not emitted."""
+        store, groups = self._engine.store, {each.id: each for each in self._engine.groups()}
+        for group, seq, attempt in store.query(unreported_attempts):
+            row = store.latest(group, seq) if group in groups else None
+            if row is not None and row.attempt == attempt and row.outcome in _OUTCOMES:
+                self._unreported.setdefault(groups[group], []).append(_recorded(row))
+            else:  # the message has been delivered again or deleted
+                self._unmark(group, seq, attempt)
 
     def record(self, found: Sequence[Interruption], redact: Redact | None) -> None:
         """Commit failed attempts. Their events wait for `report`, as nobody has subscribed yet."""
         for start in range(0, len(found), _BATCH_SIZE):
             batch = found[start : start + _BATCH_SIZE]
-            self._engine.writer.run(_RecordTask(self._engine, batch, redact, self._unreported))
+            self._engine.writer.run(_RecordTask(self._engine, batch, redact, self._add))
 
     def report(self, group: GroupState) -> None:
         """Emit the events and log records for a group that has a consumer. Takes the lock."""
@@ -71,18 +102,28 @@ class Interruptions:
                 for found in self._unreported.pop(group, ()):
                     _log_retry(self._engine, group, found)
                     _emit_events(self._engine, group, found)
+                    self._unmark(group.id, found.row.seq, found.row.attempt)
 
-    def close(self) -> None:
-        """Emit the events of the groups that had no consumer. Takes the writer lock."""
-        if self._unreported:
-            with self._engine.writer.entry, self._engine.writer.lock:
-                while self._unreported:
-                    group, attempts = self._unreported.popitem()
-                    for found in attempts:
-                        _emit_events(self._engine, group, found)
+    def _add(self, group: GroupState, found: Interruption) -> None:
+        """Queue the events of an attempt that was just committed. Requires the writer lock."""
+        seq, attempt = found.row.seq, found.row.attempt
+        if self._engine.history.record_interrupted(group, seq, attempt):
+            self._unreported.setdefault(group, []).append(found)
+        else:  # a refill that loaded the open delivery has already reported it
+            self._unmark(group.id, seq, attempt)
+
+    def _unmark(self, group: int, seq: int, attempt: int) -> None:
+        self._reported.append(MarkUnreported(group, seq, attempt, is_pending=False))
+
+    def save(self) -> None:
+        """Delete the marks of the reported attempts. If this fails, the next host repeats it."""
+        if ops := [self._reported.popleft() for _ in range(len(self._reported))]:
+            with suppress(StorageError):
+                self._engine.writer.run(ExclusiveOpsTask(ops))
 
     def run(self) -> None:
         """Resolve the remaining deliveries once the grace periods have ended."""
+        self.save()
         if not self._swept and self._engine.monotonic() - self._engine.opened_at >= SWEEP_AFTER_S:
             self._sweep()
             self._swept = True
@@ -114,7 +155,7 @@ class Interruptions:
 class _RecordTask(Task):
     """Close interrupted deliveries as failed attempts."""
 
-    __slots__ = ("_engine", "_found", "_planned", "_redact", "_unreported")
+    __slots__ = ("_engine", "_found", "_on_recorded", "_planned", "_redact")
 
     exclusive = True  # `prepare` reads the deliveries from the store
 
@@ -123,19 +164,19 @@ class _RecordTask(Task):
         engine: Core,
         found: Sequence[Interruption],
         redact: Redact | None,
-        unreported: dict[GroupState, list[Interruption]],
+        on_recorded: Callable[[GroupState, Interruption], None],
     ) -> None:
         super().__init__(64 * len(found))
         self._engine = engine
         self._found = found
         self._redact = redact
-        self._unreported = unreported
+        self._on_recorded = on_recorded
 
     def prepare(self) -> Sequence[Op]:
         engine, now = self._engine, self._engine.now_ms()
         groups = {group.id: group for group in engine.groups()}
         self._planned: list[tuple[GroupState, Interruption]] = []
-        ops = []
+        ops: list[Op] = []
         for found in self._found:
             row, group = found.row, groups.get(found.row.group)
             if group is None or row.seq in group.leases:
@@ -143,14 +184,13 @@ class _RecordTask(Task):
             if engine.store.latest(row.group, row.seq) == row:
                 error = encode_error(found.cause, self._redact, engine.limits)
                 ops.append(Fail(group.id, row.seq, row.attempt, now, found.outcome, now, error))
+                ops.append(MarkUnreported(group.id, row.seq, row.attempt))
                 self._planned.append((group, found))
         return ops
 
     def apply(self) -> None:
         for group, found in self._planned:
-            # A refill that loaded the open delivery has already reported it.
-            if self._engine.history.record_interrupted(group, found.row.seq, found.row.attempt):
-                self._unreported.setdefault(group, []).append(found)
+            self._on_recorded(group, found)
         for group in {group for group, _ in self._planned}:
             rebuild_index(self._engine, group)
 

@@ -30,7 +30,9 @@ from embedq.storage.ops import (
     SaveGaps,
     SaveState,
 )
+from embedq.storage.ops.recovery import MarkVerified
 from embedq.storage.rows import Tally
+from embedq.storage.sqlite import boot_checksum
 from embedq.storage.writer import Task
 from embedq.support.locks import new_lock
 from embedq.support.wakeup import Wakeup
@@ -179,7 +181,7 @@ class Maintenance:
         self._wake.set()
         if self._thread is not None:
             self._thread.join()
-        self.interruptions.close()
+        self.interruptions.save()
 
     def report_interruptions(self, group: GroupState) -> None:
         """Emit a group's pending events about interrupted attempts. Takes the writer lock."""
@@ -331,6 +333,7 @@ class Maintenance:
                 self.verifier = None
                 damaged = len(verifier.damaged_messages)
                 _log.info("database verification finished: %d damaged messages", damaged)
+                self._engine.writer.run(ExclusiveOpsTask([MarkVerified(boot_checksum())]))
         except StoreCorrupt as error:
             self.verifier = None
             self._engine.store.stop(error)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import sqlite3
+import zlib
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
@@ -25,6 +26,7 @@ from embedq.errors import (
     StoreFull,
 )
 from embedq.limits import LIMITS, Limits
+from embedq.platform.files import boot_id
 from embedq.platform.locks import readers_of
 from embedq.storage import format2, schema, statements as sql
 from embedq.storage.connection import (
@@ -78,6 +80,11 @@ _INSERT_PLAIN = {size: sql.insert_plain(size) for size in sql.ROW_COUNTS}
 
 #: Pages between checkpoints while the disk is nearly full.
 _LOW_SPACE_PAGES = 32
+
+
+def boot_checksum() -> int:
+    """Return a positive number that identifies the current boot, if the system has boot ids."""
+    return 1 + zlib.crc32((boot_id() or "").encode())
 
 
 def open_store(
@@ -168,6 +175,7 @@ class SqliteStore(SqlStore):
 
     def _load_crash_reports(self, last: int) -> None:
         """Save a report if the previous host crashed, and load the most recent reports."""
+        self._check_for_power_loss()
         if last and not self.previous.clean:
             report = crashlog.crash_report(self.files, self.previous, last)
             self._set_meta(f"{_CRASH_KEY}{last}", msgspec.msgpack.encode(report))
@@ -179,6 +187,19 @@ class SqliteStore(SqlStore):
         for epoch in sorted(self.deaths)[:-CRASH_REPORTS_KEPT]:
             self._execute(sql.META_DELETE, (f"{_CRASH_KEY}{epoch}",))
             del self.deaths[epoch]
+
+    def _check_for_power_loss(self) -> None:
+        """Set `needs_verification`, and store it until a host has finished the verification.
+
+        After a reboot, a power loss may have corrupted the file. Within the same boot the kernel
+        has all writes, so SQLite's WAL recovery is sufficient. The lock file alone does not show
+        the reboot if a process has died between taking the lock and this commit.
+        """
+        previous, boot, intact_in = self.previous, boot_checksum(), self._meta(sql.INTACT_IN_BOOT)
+        same_boot = previous.same_boot and intact_in in {None, boot}
+        is_intact = self.files.created or previous.clean or same_boot
+        self.needs_verification = intact_in == 0 or not is_intact
+        self._set_meta(sql.INTACT_IN_BOOT, 0 if self.needs_verification else boot)
 
     def record_crashes(self) -> None:
         """Implement `Store.record_crashes`."""

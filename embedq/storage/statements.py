@@ -248,6 +248,10 @@ SESSIONS_CLOSED = "SELECT id FROM session WHERE token IS NULL AND epoch<?"
 SESSIONS_NAMED = "SELECT DISTINCT session FROM delivery WHERE session IS NOT NULL"
 SESSION_NAME = "SELECT id,name FROM session WHERE id=?"
 #: Crash reports of earlier hosts. ";" is the character after ":".
+#: Prefix of the meta keys "<group>:<seq>:<attempt>" of interrupted attempts that await events.
+UNREPORTED = "unreported:"
+#: The meta key for the checksum of the boot in which the file was last known to be intact, or 0.
+INTACT_IN_BOOT = "intact_in_boot"
 META_CRASH_REPORTS = "SELECT key,value FROM meta WHERE key>='death:' AND key<'death;'"
 META_DELETE = "DELETE FROM meta WHERE key=?"
 META_GET = "SELECT value FROM meta WHERE key=?"

@@ -89,6 +89,8 @@ def test_maintenance_thread_is_optional(path: Path) -> None:
 def verifies(path: Path) -> bool:
     engine = opened(path)
     wanted = engine.maintenance.verifier is not None
+    while engine.maintenance.verifier is not None:
+        engine.maintenance.verify()
     engine.close()
     return wanted
 
@@ -117,7 +119,34 @@ def test_crash_followed_by_a_reboot_triggers_verification(path: Path, boot: str 
     die(opened(path))
     restart_machine(path, boot)
     assert verifies(path)
-    assert not verifies(path)  # that host shut down cleanly
+    assert not verifies(path)
+
+
+@pytest.mark.parametrize("end", ["close", "die", "Engine", "early death"])
+def test_verification_is_repeated_until_it_has_finished(path: Path, monkeypatch, end) -> None:
+    def broken(*_: object, **__: object) -> Engine:
+        raise StoreFailed("the disk is gone")
+
+    def boot(name: str) -> None:
+        for module in ("embedq.storage.disk.lockfile", "embedq.storage.sqlite"):
+            monkeypatch.setattr(f"{module}.boot_id", lambda: name)
+
+    boot("first")
+    die(opened(path))
+    boot("second")
+    for _ in range(2):
+        if end == "Engine":
+            with monkeypatch.context() as patched:
+                patched.setattr("embedq.broker.host.Engine", broken)
+                with pytest.raises(StoreFailed):
+                    opened(path)
+        elif end == "early death":  # after taking the lock, and before the first commit
+            restart_machine(path, "second")
+        else:
+            die(opened(path)) if end == "die" else opened(path).close()
+    assert verifies(path)
+    die(opened(path))
+    assert not verifies(path)
 
 
 def test_missing_or_unreadable_lock_file_triggers_verification(path: Path) -> None:

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from embedq import QueuePolicy
+from embedq import Broker, QueuePolicy
 from embedq.access.status_reader import StatusReader
 from embedq.broker import interruptions
 from embedq.broker.core import ExclusiveOpsTask
@@ -17,6 +17,7 @@ from embedq.ipc.runtime_dir import previous_sessions
 from embedq.lifecycle import Outcome
 from embedq.message import draft
 from embedq.storage.ops import OpenSession
+from embedq.storage.read.open_deliveries import unreported_attempts
 from tests.ipc.hosts import Client, Hosts, put
 from tests.polling import wait_until
 
@@ -126,11 +127,83 @@ def test_dead_event_reaches_the_consumer_after_a_command_opened_the_file(host, l
     host.claim(session=host.engine.listener_session if listener else None)
     host.restart()
     host.engine.close()
-    assert [event.name for event in host.events if event.name == "dead"] == []
+    assert [event.name for event in host.events] == ["stopped"]
     host.open()
-    assert (host.claim(), host.names()) == ([], ["dead"])
-    assert host.events[0].fields["reason"] == reason
-    assert ": the host (*** " in host.events[0].fields["detail"]
+    expected = ["lease_expired"] if listener else ["crashed_delivery", "suspect"]
+    assert (host.claim(), host.names()) == ([], [*expected, "dead"])
+    assert host.events[-1].fields["reason"] == reason
+    assert ": the host (*** " in host.events[-1].fields["detail"]
+
+
+@pytest.fixture
+def stored_host(location):
+    host = Host(location)
+    yield host
+    host.engine.close()
+
+
+def unreported(host):
+    return host.engine.store.query(unreported_attempts)
+
+
+@pytest.mark.parametrize("between", [(), ("close",), ("die",), ("close", "die", "close")], ids=str)
+def test_events_wait_for_the_first_consumer_of_any_later_host(stored_host, between, caplog):
+    host = stored_host
+    (seq,) = host.put()
+    host.claim()
+    host.restart()
+    for end in between:
+        host.engine.maintenance.run_once()
+        host.engine.close() if end == "close" else host.die()
+        assert {event.name for event in host.events} <= {"stopped"}
+        host.open()
+    (lease,) = host.engine.claim(host.group, 1)
+    assert host.names() == ["crashed_delivery", "suspect"]
+    fields = host.events[0].fields
+    assert (fields["seq"], fields["attempt"], fields["crashes"]) == (seq, 1, 1)
+    assert "the host" in fields["cause"]
+    assert caplog.text.count("when its process died") == 1
+    host.engine.close()  # releases the lease
+    host.open()
+    assert (unreported(host), host.claim(), host.names()) == ([], [(seq, lease.attempt)], [])
+
+
+def test_crash_in_the_next_attempt_does_not_repeat_the_events(stored_host):
+    host = stored_host
+    host.put()
+    host.claim()
+    for attempt in (1, 2):
+        host.restart()
+        host.claim()
+        assert host.names() == ["crashed_delivery", "suspect"]
+        assert host.events[0].fields["attempt"] == host.events[0].fields["crashes"] == attempt
+
+
+@pytest.mark.parametrize("removed", ["message", "queue"])
+def test_unreported_attempt_is_deleted_with_its_message(stored_host, removed):
+    host = stored_host
+    host.put()
+    host.claim()
+    host.restart()
+    assert len(unreported(host)) == 1
+    host.engine.admin.purge("q") if removed == "message" else host.engine.admin.delete_queue("q")
+    host.restart()
+    host.engine.maintenance.run_once()
+    assert (unreported(host), host.claim()) == ([], [])
+    assert "crashed_delivery" not in host.names()
+
+
+def test_consumer_in_a_client_receives_the_events(location):
+    host = Host(location)
+    host.put()
+    host.claim()
+    host.restart()
+    host.engine.close()
+    with Broker(location), Broker(location, role="client") as client:
+        events = []
+        client.on("crashed_delivery", events.append)
+        assert client.queue("q").get(30).attempt == 2
+        wait_until(lambda: events)
 
 
 def test_job_that_only_crashed_has_no_duration_and_is_listed_first(host):

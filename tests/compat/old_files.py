@@ -30,7 +30,7 @@ KINDS = {
     "0.4.0 killed": ("0.4.0", 4, ("limits", "jobs", "workflows", "deletion", "kill")),
 }
 #: The keys of `meta` that each host changes.
-_PER_HOST = ("epoch", "clean", "seq_reserved", "death:")
+_PER_HOST = ("epoch", "clean", "seq_reserved", "death:", "intact_in_boot")
 
 
 class OldFile(NamedTuple):

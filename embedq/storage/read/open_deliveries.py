@@ -1,12 +1,13 @@
 """Queries for the deliveries that have not ended."""
 
+import re
 from collections.abc import Iterable
 
 from embedq.storage.database import Connection
 from embedq.storage.dialect import among, has_type
 from embedq.storage.read.ranges import Range
 from embedq.storage.rows import DeliveryRow
-from embedq.storage.statements import DELIVERY_COLUMNS
+from embedq.storage.statements import DELIVERY_COLUMNS, META_RANGE, UNREPORTED
 
 _OPEN = (
     f"SELECT {DELIVERY_COLUMNS} FROM delivery "
@@ -35,3 +36,10 @@ def resumable_sessions(db: Connection, ids: Iterable[int]) -> dict[int, bytes]:
     """Return the tokens of those of the sessions that have one, by id."""
     query = f"SELECT id,token FROM session WHERE {among('id')} AND {has_type('token', 'blob')}"
     return dict(db.execute(query, (str(list(ids)),)))
+
+
+def unreported_attempts(db: Connection) -> list[tuple[int, int, int]]:
+    """Return the group, seq and number of the interrupted attempts that await their events."""
+    rows = db.execute(META_RANGE, (UNREPORTED, f"{UNREPORTED}~")).fetchall()
+    matches = (re.fullmatch(rf"{UNREPORTED}(\d+):(\d+):(\d+)", str(key)) for key, _ in rows)
+    return sorted((int(each[1]), int(each[2]), int(each[3])) for each in matches if each)
