@@ -52,7 +52,7 @@ def app(
     from embedq.web.source import BrokerSource  # noqa: PLC0415
 
     policy = AccessPolicy(token=token, auth=auth, read_only=read_only, allowed_hosts=allowed_hosts)
-    return Dashboard(BrokerSource(broker), policy)
+    return Dashboard(BrokerSource(broker), policy, broker)
 
 
 def wsgi_app(

@@ -16,8 +16,10 @@ from starlette.routing import Route, Router
 from starlette.types import Receive, Scope, Send
 
 from embedq import errors
+from embedq.app.broker import Broker
 from embedq.web import security
 from embedq.web.context import Context, SharedState
+from embedq.web.declarations import Declarations
 from embedq.web.source import Source
 from embedq.web.views import dead_letters, history, job_list, jobs, monitoring, queues
 
@@ -69,7 +71,10 @@ _STATIC_TYPES: Final = {
 class Dashboard:
     """The ASGI application. Views are blocking functions that run in a thread pool."""
 
-    def __init__(self, source: Source, policy: security.AccessPolicy) -> None:
+    def __init__(
+        self, source: Source, policy: security.AccessPolicy, broker: Broker | None = None
+    ) -> None:
+        self._declarations = None if broker is None else Declarations(broker)
         self.shared = SharedState(source, policy)
         self._policy = policy
         # A single route, so that no view can be reached without the access checks.
@@ -117,7 +122,12 @@ class Dashboard:
         if not context.authenticated:
             return allowed if isinstance(allowed, Response) else self._deny(context)
         view = self._view(context.path, is_post=is_post)
-        return await security.run_blocking(request, partial(view, context))
+        return await security.run_blocking(request, partial(self._run, view, context))
+
+    def _run(self, view: View, context: Context) -> Response:
+        if self._declarations is not None and view is not _sign_out:
+            self._declarations.store(context)
+        return view(context)
 
     def _view(self, path: str, *, is_post: bool) -> View:
         if path in ACTIONS:

@@ -56,6 +56,7 @@ class BlockingDashboard:
                 hint="use `def` instead of `async def`",
                 argument="auth",
             )
+        self._broker = broker
         self._source = BrokerSource(broker)
         self._policy = policy
         #: By pid, because a forked child must not use its parent's locks and cached connections.
@@ -79,7 +80,7 @@ class BlockingDashboard:
 
         pid = os.getpid()
         if pid not in self._dashboards:
-            self._dashboards.setdefault(pid, Dashboard(self._source, self._policy))
+            self._dashboards.setdefault(pid, Dashboard(self._source, self._policy, self._broker))
         # With BLOCKING in the scope, the coroutine never suspends, so one step completes it.
         for _ in self._dashboards[pid](_scope(request), receive, send).__await__():
             raise InvalidOption(
