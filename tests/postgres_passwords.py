@@ -1,11 +1,14 @@
 """A PostgreSQL role that needs a password, and a search for that password in command lines."""
 
+import os
 from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote
 
+from embedq.platform.process_tree import descendants
 from tests.polling import wait_until
 from tests.postgres_tools import execute
+from tests.processes import run
 
 #: Starts and ends every password, so that a truncated or encoded one is also detected.
 SECRET = "sesame"
@@ -39,15 +42,23 @@ def _refuses(url):
 
 
 def command_lines(pid):
-    """Return the command lines of a process's descendants, on Linux."""
-    children = {}
-    for stat in Path("/proc").glob("[0-9]*/stat"):
+    """Return the command lines of a process's descendants. Fails if they cannot be read."""
+    lines = _lines_in_proc() or _lines_from_ps()
+    assert lines.get(os.getpid()), "cannot read the command lines of processes"
+    return [lines[each] for each in descendants([pid]) if each in lines]
+
+
+def _lines_in_proc():
+    lines = {}
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
         with suppress(OSError):
-            parent = int(stat.read_bytes().rpartition(b")")[2].split()[1])
-            children.setdefault(parent, []).append(int(stat.parent.name))
-    found, descendants = [], children.get(pid, [])
-    for each in descendants:
-        descendants += children.get(each, [])
-        with suppress(OSError):
-            found.append(Path(f"/proc/{each}/cmdline").read_text(errors="replace"))
-    return found
+            lines[int(path.parent.name)] = path.read_text(errors="replace")
+    return lines
+
+
+def _lines_from_ps():
+    listed = run(["ps", "-A", "-ww", "-o", "pid=", "-o", "args="], capture_output=True, check=True)
+    rows = (
+        line.strip().partition(" ") for line in listed.stdout.decode(errors="replace").split("\n")
+    )
+    return {int(pid): text for pid, _, text in rows if pid.isdigit()}
