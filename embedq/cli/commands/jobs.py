@@ -9,7 +9,8 @@ from typing import Any, Final
 
 import click
 
-from embedq.access.records import PAGE_MAX, FailureRecord, JobProgress, JobRecord
+from embedq.access.records import FINAL_STATES, PAGE_MAX, FailureRecord, JobProgress, JobRecord
+from embedq.access.view import View
 from embedq.cli import database, output
 from embedq.cli.formatting import (
     ABSENT,
@@ -79,7 +80,8 @@ def list_jobs(
     """List jobs, newest first.
 
     With --search, a time or --errors, a job that has failed attempts is also listed after its
-    result has expired. Redacted text never matches.
+    result has expired. Redacted text never matches. The state of an unfinished job that was
+    cancelled with cleanup is followed by "(cleanup requested)" or "(cleaning up)".
     """
     view = database.open_reader(common)
     now, seq = (
@@ -104,7 +106,7 @@ def list_jobs(
         (
             status.id,
             status.name,
-            status.state,
+            _listed_state(view, record),
             str(status.attempts),
             age(max(0, now - record.enqueued) / 1000),
             elapsed(status.duration_s),
@@ -218,6 +220,13 @@ def show(common: GlobalOptions, job_id: str) -> None:
     if error is not None:
         text = f"\n{error.traceback.rstrip()}\n{error.type}: {error.message}"
         output.echo("\n".join(map(escape_controls, text.split("\n"))))
+
+
+def _listed_state(view: View, record: JobRecord) -> str:
+    cleanup = None if record.state in FINAL_STATES else view.job_timeline(record.seq).cleanup
+    if cleanup is None:
+        return record.state
+    return f"{record.state} ({'cleanup requested' if cleanup == 'requested' else 'cleaning up'})"
 
 
 def _failure(failure: FailureRecord, worker: str | None) -> str:
