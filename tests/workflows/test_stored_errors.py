@@ -363,7 +363,6 @@ def test_size_is_bounded():
 EXCHANGE = """
 import subprocess, sys, urllib.error, email, httpx, requests
 from collections import namedtuple
-from embedq.jobs.step_errors.stored_errors import decode_error, encode_error
 
 def errors():
     request = httpx.Request("GET", "http://localhost/")
@@ -386,7 +385,9 @@ def check(process, values, status, http, group):
     assert (http.code, http.reason, http.headers["retry-after"]) == (429, "Slow", "7")
     assert group.exceptions[0].reason.errno == 2
 
-if __name__ == "__main__":
+if __name__ == "__main__":  # release 0.4.0
+    from embedq.jobs.stored_errors import decode_error, encode_error
+
     found = [decode_error(line)[0] for line in sys.stdin.buffer]
     check(*found)
     assert len(found[0].stderr) == 9000
