@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Final, TypeAlias, cast
 
 from embedq.access.location import locate
 from embedq.errors import HostGone, NoHost, StoreClosed
+from embedq.ipc.diagnosis import unresponsive_host
 from embedq.ipc.runtime_dir import HostInfo, find_host
+from embedq.platform.processes import is_suspended
 from embedq.support.fork import detect_fork, immortalise, on_fork
 from embedq.support.locks import new_lock
 
@@ -49,6 +51,8 @@ class Observer:
             if host != self._host:
                 self._disconnect()
             if host is not None and self._client is None:
+                if host.pid is not None and is_suspended(host.pid):
+                    raise unresponsive_host(host)
                 self._client = self._open(path)
                 self._host = None if self._client is None else host
             return self._client

@@ -182,6 +182,8 @@ def test_frozen_host(location, stack, monkeypatch, name):
     if isinstance(interface, Pages):
         interface.client.page("/schedules")  # the connection exists before the host is frozen
     monkeypatch.setattr(observer, "TIMEOUT_S", 0.02)
+    if name == "commands":  # as for a paused container, whose state is not visible
+        monkeypatch.setattr(observer, "is_suspended", lambda _: False)
     host.send_signal(signal.SIGSTOP)
     stack.callback(host.send_signal, signal.SIGCONT)
     os.waitpid(host.pid, os.WUNTRACED)

@@ -43,7 +43,12 @@ from embedq.platform.permissions import access_of, current_user, restrict_comman
 from embedq.platform.processes import is_suspended
 from embedq.platform.shell import quote
 from embedq.storage.disk.crashlog import read
-from embedq.storage.disk.files import PRIVATE_MODE, filesystem_of, filesystem_warning
+from embedq.storage.disk.files import (
+    PRIVATE_MODE,
+    filesystem_of,
+    filesystem_warning,
+    world_writable_hint,
+)
 from embedq.storage.disk.lockfile import Owner, resume_hint
 from embedq.storage.inspect import Finding, Severity
 from embedq.storage.ownership import find_owner
@@ -257,7 +262,7 @@ def _check_permissions(path: Path, facts: Facts) -> Iterator[Finding]:
         yield Finding(
             Severity.WARNING,
             f"{path.parent} is world-writable, so any user can replace the database",
-            restrict_command(path.parent, folder, "o-w"),
+            world_writable_hint(path, folder),
         )
 
 
