@@ -48,7 +48,9 @@ FIELDS = {
     "json": lambda: (pydantic.Json[list[int]] | None, Field(None), [None, [1]]),
 }
 CONFIGS = [{}, {"extra": "forbid"}, {"extra": "allow"}]
-if "serialize_by_alias" in pydantic.ConfigDict.__annotations__:  # pydantic 2.11 and later
+WRITES_ALIASES = "serialize_by_alias" in pydantic.ConfigDict.__annotations__
+writes_aliases = pytest.mark.skipif(not WRITES_ALIASES, reason="only on pydantic 2.11 and later")
+if WRITES_ALIASES:
     CONFIGS += [{**each, "serialize_by_alias": True} for each in CONFIGS]
 
 
@@ -102,9 +104,10 @@ def test_aliases_and_computed_fields_are_kept(field, base):
                     assert not can_add_keys or stored(model).keys() >= default.keys(), model
 
 
+@writes_aliases
 @pytest.mark.parametrize("extra", ["ignore", "forbid"])
 def test_only_a_field_that_validation_would_miss_has_a_second_key(extra):
-    config = {"serialize_by_alias": True} if len(CONFIGS) > 3 else {}
+    config = {"serialize_by_alias": True}
 
     class Line(BaseModel, extra=extra, **config):
         note: str = Field("", alias="theNote")
@@ -116,10 +119,10 @@ def test_only_a_field_that_validation_would_miss_has_a_second_key(extra):
 
     order = Order(orderId=10**30, note="é", theLines=[Line(theNote="a")])
     assert restores(order, encode(order)[1])
-    if config:
-        assert stored(order) == json.loads(order.model_dump_json()) | {"note": "é"}
+    assert stored(order) == json.loads(order.model_dump_json()) | {"note": "é"}
 
 
+@writes_aliases
 def test_two_models_that_use_one_alias_differently_are_restored():
     config = CONFIGS[-1] | {"extra": "forbid"}
     line = create_model("Line", note=(str, Field("", alias="n")), __cls_kwargs__=config)
