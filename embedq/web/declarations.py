@@ -42,13 +42,17 @@ class Declarations:
         self._seen.update(each.name for each in snapshot.stats.queues)
         missing = declared.keys() - self._seen
         has_host = snapshot.backend is not None or context.source.starts_host
-        if not missing or not has_host or snapshot.unresponsive:
+        # An action waits for a host, but a page must also be served without one.
+        is_action = context.request.method == "POST"
+        if not missing or not (is_action or (has_host and not snapshot.unresponsive)):
             return
         try:
             with context.source.writable() as backend:
                 for name in sorted(missing.difference(backend.admin.queues())):
                     backend.declare(name, declared[name])
         except EmbedqError as error:  # for example, the disk is full
+            if is_action:
+                raise
             _log.warning("the dashboard cannot create the declared queues: %s", error)
         context.snapshot = context.monitor.snapshot()
 

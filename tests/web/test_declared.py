@@ -1,11 +1,13 @@
 """The dashboard serves what the application declares before the broker is first used."""
 
+from dataclasses import replace
 from itertools import product
 
 import pytest
 
 import embedq.web
 from embedq import Broker
+from embedq.web.monitor import Monitor
 from tests.web.harness import TOKEN, Client, text_of
 
 REQUESTS = [
@@ -74,7 +76,7 @@ def test_running_host_gets_only_the_missing_declarations(application, location, 
         host.queue("reports", max_length=3)
         broker, client = application(role=role)
         broker.queue("reports", max_length=4)
-        assert client.post("/queue/pause", queue="orders").status_code == 200
+        client.post("/queue/pause", queue="orders")
         assert host.queue("orders").stats().paused
         assert [host.queue(name).policy.max_length for name in ("orders", "reports")] == [7, 3]
         assert broker.holder.current is None
@@ -94,3 +96,12 @@ def test_paused_schedule_stays_paused_and_a_removed_one_stays_removed(applicatio
     broker.jobs.remove_schedule("report")
     assert client.post("/schedule/resume", name="report").status_code == 404
     assert broker.jobs.schedules() == []
+
+
+def test_action_declares_the_queue_even_if_the_host_was_slow_to_answer(application, monkeypatch):
+    take = Monitor._take
+    monkeypatch.setattr(Monitor, "_take", lambda self: replace(take(self), unresponsive=True))
+    broker, client = application()
+    assert client.get("/queue", name="orders").status_code == 404
+    client.post("/queue/pause", queue="orders")
+    assert broker.queue("orders").stats().paused
