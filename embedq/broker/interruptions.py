@@ -25,7 +25,7 @@ from embedq.broker.lease_recovery import left_open, open_delivery_outcome
 from embedq.broker.redaction import Redact, encode_error
 from embedq.broker.refill import rebuild_index, recover_leases
 from embedq.broker.state import GroupState
-from embedq.errors import StorageError
+from embedq.errors import EmbedqError
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.storage import statements as sql
@@ -118,7 +118,7 @@ class Interruptions:
     def save(self) -> None:
         """Delete the marks of the reported attempts. If this fails, the next host repeats it."""
         if ops := [self._reported.popleft() for _ in range(len(self._reported))]:
-            with suppress(StorageError):
+            with suppress(EmbedqError):
                 self._engine.writer.run(ExclusiveOpsTask(ops))
 
     def run(self) -> None:
