@@ -12,10 +12,10 @@ from typing import NamedTuple
 from embedq import Broker
 from embedq.access.status_reader import open_reader
 from embedq.workers import prefetch
-from tests.access.interfaces import QUEUE
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
+QUEUE = "work"
 JOBS = 30
 #: With these values, a worker keeps what it has prefetched.
 SETTINGS = {"PREFETCH_S": 1e6, "HOLD_S": 1e6, "WARMUP_CALLS": 1}

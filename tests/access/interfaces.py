@@ -8,10 +8,9 @@ import re
 from prometheus_client import CollectorRegistry
 
 from embedq.metrics import Collector
+from tests.access.backlog import QUEUE
 from tests.cli.conftest import Command
 from tests.web.harness import Client, text_of
-
-QUEUE = "work"
 
 
 class Api:

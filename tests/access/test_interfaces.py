@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -189,18 +190,18 @@ def test_frozen_host(location, stack, monkeypatch, name):
     os.waitpid(host.pid, os.WUNTRACED)
     expected = stored(location, backlog)
     for question in questions_of(name):
-        if question[0] == "running_on_workers":  # which the store does not know
-            with pytest.raises((NoHost, AssertionError), match=r"respond|suspended"):
-                ask(interface, question, backlog)
-        else:
+        if question[0] != "running_on_workers":  # which the store does not know
             assert ask(interface, question, backlog) == ask(expected, question, backlog), question
     if isinstance(interface, Api):
         assert not interface.broker.stats().exact
+        with pytest.raises(NoHost, match="suspended"):
+            interface.broker.workers()
     elif isinstance(interface, Metrics):
         assert interface.value("up") == 0
     elif isinstance(interface, Pages):
         assert "not responding" in interface.client.page("/queue", name=QUEUE)
     else:
+        assert re.search("suspended|not respond", interface.run.error("workers")[1]["message"])
         for command in (["stats"], ["jobs", "list"]):
             assert interface.run.json(*command)["exact"] is False
         for command in (["stats"], ["jobs", "count"], ["history"], ["jobs", "stats"]):
