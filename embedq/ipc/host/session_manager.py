@@ -380,13 +380,29 @@ class SessionManager:
         if session is not None:
             self._loop.call_later(_LINGER_S, self._on_client_exit, session)
 
+    def _end_if_closed(self, session: Session) -> None:
+        """End the session of a client that has closed without reaching this host.
+
+        Such a client cannot send Bye, but removes its progress table if it has nothing to settle.
+        """
+        path = session.table_path
+        if session.ended or session.leases or session.supervisor is not None or path is None:
+            return
+        was_visible = session.recovering or session.slots > 0
+        if was_visible and not os.path.exists(path):  # noqa: PTH110
+            self._remove(session)
+            self.cleanup.spawn(self._engine.arun(ExclusiveOpsTask([CloseSession(session.id)])))
+            self._notify_if_empty()
+
     def _on_client_exit(self, session: Session) -> None:
+        self._end_if_closed(session)
         if not session.ended:
             self._remove(session)
             self.cleanup.spawn(self.cleanup.after_exit(session))
             self._notify_if_empty()
 
     def _on_grace_expired(self, session: Session, grace_s: float) -> None:
+        self._end_if_closed(session)
         if not session.ended:
             self._remove(session)
             self.cleanup.spawn(self.cleanup.stop_awaiting(session))
