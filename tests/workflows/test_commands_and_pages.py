@@ -78,8 +78,10 @@ def listed(run, *filters):
 def test_commands_show_the_wait_the_parent_and_the_children(run, backfill):
     parent, _ = backfill(1, 0, -1, 2), backfill(7)
     shown = run.ok("jobs", "show", parent.id)
-    assert re.search('waiting for +gather "days": 2/4 succeeded, 1 failed\n', shown)
-    assert re.search("children +2/4 succeeded, 1 failed\n.*times out", shown, re.DOTALL)
+    assert re.search('waiting for +gather "days": 2/4 succeeded, 1 failed or cancelled\n', shown)
+    assert re.search(
+        "children +2/4 succeeded, 1 failed or cancelled\n.*times out", shown, re.DOTALL
+    )
     children = listed(run, "--parent", parent.id)
     assert [each["args"] for each in children] == [[2], [-1], [0], [1]]
     assert re.search(f"parent +{parent.id}", run.ok("jobs", "show", children[0]["id"]))

@@ -287,7 +287,7 @@ def _wait(wait: WaitStatus) -> str:
 
 
 def _children(counts: ChildCounts) -> str:
-    failed = f", {number(counts.failed)} failed" if counts.failed else ""
+    failed = f", {number(counts.failed)} failed or cancelled" if counts.failed else ""
     return f"{number(counts.succeeded)}/{number(counts.total)} succeeded{failed}"
 
 
