@@ -383,6 +383,11 @@ class BackendHolder:
             return await current.aget()
         return self.transaction_for(argument)
 
+    @property
+    def declarations(self) -> dict[str, dict[str, object]]:
+        """The settings of the declared queues, by name."""
+        return dict(self._declarations)
+
     def declare(self, name: str, changes: dict[str, object]) -> None:
         """Record a queue declaration, and apply it now if the database is open."""
         with self.lock:

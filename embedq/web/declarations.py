@@ -35,7 +35,7 @@ class Declarations:
             self._store_schedule(context, context.text("name"))
 
     def _store_queues(self, context: Context) -> None:
-        declared = dict(self._broker.holder._declarations)  # noqa: SLF001
+        declared = self._broker.holder.declarations
         if declared.keys() <= self._seen:
             return
         snapshot = context.snapshot

@@ -12,7 +12,7 @@ from embedq.clock import parse_duration
 from embedq.decisions import DeliveryOutcome, Reject, Retry
 from embedq.errors import InvalidOption, InvalidPayload, short_repr
 from embedq.lifecycle import Outcome, Reason
-from embedq.limits import LIMITS, Limits, raised_only
+from embedq.limits import LIMITS, Limits, delay_limit_hint, raised_only
 from embedq.message import ErrorInfo
 from embedq.policy import RetryPolicy, Rng
 
@@ -143,6 +143,7 @@ def check_delay(delay: str | float | timedelta, what: str, limits: Limits) -> fl
     if seconds > (longest := raised_only(limits).delay_max_s):
         raise InvalidOption(
             f"{what} must be at most {longest:g} seconds, got {short_repr(delay)}",
+            hint=delay_limit_hint(delay),
             argument=what,
         )
     return seconds

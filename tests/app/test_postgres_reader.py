@@ -1,5 +1,7 @@
 """A stopped broker reads a PostgreSQL store without becoming its host."""
 
+from contextlib import closing
+
 import pytest
 
 from embedq import Broker
@@ -56,3 +58,13 @@ def test_reader_closes_its_connections(postgres, paused_gc):
 def test_backup_names_pg_dump(tmp_path):
     with pytest.raises(InvalidOption, match="pg_dump --schema=queue"):
         Broker("postgresql://db/shop?schema=queue").backup(tmp_path / "copy.db")
+
+
+def test_schema_that_has_never_had_a_host_counts_as_empty(postgres_url):
+    from embedq.storage.postgres import schema
+    from embedq.storage.postgres.connection import PostgresConnection
+
+    with closing(PostgresConnection(postgres_url)) as db:
+        schema.ensure(db)
+    with pytest.raises(InvalidOption, match="empty"):
+        open_reader(postgres_url)

@@ -99,13 +99,13 @@ class PostgresReader(StandaloneReader):
 
 def _identify(db: PostgresConnection) -> tuple[dict[str, Any], int]:
     """Return the `meta` table, and a number that changes if the schema is restored."""
-    if not schema.version_of(db):
+    rows = db.execute("SELECT key,value,data,document FROM meta") if schema.version_of(db) else ()
+    meta = {key: next((v for v in values if v is not None), None) for key, *values in rows}
+    if "store_key" not in meta:  # the first host creates it after the tables
         raise InvalidOption(
             f"the schema {db.schema!r} of {db.url} does not exist or is empty",
             hint="check the URL; a copy or the first put creates the schema",
             argument="path",
         )
-    rows = db.execute("SELECT key,value,data,document FROM meta")
-    meta = {key: next((v for v in values if v is not None), None) for key, *values in rows}
     query = "SELECT CAST(CAST(to_regclass('meta') AS oid) AS BIGINT)"
     return meta, db.execute(query).fetchone()[0]
