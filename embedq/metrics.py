@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 import sys
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from itertools import accumulate
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
 
     from embedq.app.broker import Broker
     from embedq.broker.backend import Backend
+    from embedq.broker.monitoring.processes import ProcessInfo
     from embedq.broker.monitoring.stats import BrokerStats, QueueStats
 
 __all__ = ["Collector", "render"]
@@ -54,6 +56,11 @@ _QUEUE_GAUGES: Final = (
 _GROUP_GAUGES: Final = (
     ("embedq_waiting_messages", "waiting", "Ready and delayed messages of a group."),
     ("embedq_leased_messages", "leased", "Messages that the consumers of a group hold."),
+    ("embedq_failing", "failing", "1 if the latest attempts of a group have all failed."),
+)
+_CONSUMER_GAUGES: Final = (
+    ("embedq_stuck_handlers", "stuck", "Abandoned handlers that are still running."),
+    ("embedq_failed_workers", "failed_workers", "Worker processes whose latest start has failed."),
 )
 #: The events that are exported as values of the `outcome` label.
 _OUTCOMES: Final = (
@@ -223,6 +230,7 @@ class _Scrape(NamedTuple):
             yield from _counters(stats)
             with suppress(EmbedqError):  # A 0.1.0 host does not have them.
                 yield from _consumers(stats.queues, backend.admin.consumer_metrics())
+                yield from _worker_problems(stats.queues, backend.admin.processes())
             with suppress(EmbedqError):  # A 0.2.0 host does not have them.
                 yield from _jobs(backend)
 
@@ -241,7 +249,7 @@ def _gauges(queues: Sequence[QueueStats]) -> Iterator[Metric]:
         family = GaugeMetricFamily(name, text, labels=_GROUP_LABELS)
         for queue in queues:
             for group in queue.groups:
-                family.add_metric([queue.name, group.name], getattr(group, attribute))
+                family.add_metric([queue.name, group.name], int(getattr(group, attribute)))
         yield family
 
 
@@ -314,6 +322,19 @@ def _consumers(queues: Sequence[QueueStats], totals: list[ConsumerMetrics]) -> l
         run.add_metric(labels, _buckets(metrics.run), metrics.run.total)
         restarts.add_metric(labels, metrics.restarts)
     return [wait, run, restarts]
+
+
+def _worker_problems(
+    queues: Sequence[QueueStats], processes: list[ProcessInfo]
+) -> Iterator[Metric]:
+    for name, attribute, text in _CONSUMER_GAUGES:
+        totals: Counter[tuple[str, str]] = Counter()
+        for consumer in (each for process in processes for each in process.consumers):
+            totals[consumer.queue, consumer.group] += getattr(consumer, attribute)
+        family = GaugeMetricFamily(name, text, labels=_GROUP_LABELS)
+        for labels in ((queue.name, group.name) for queue in queues for group in queue.groups):
+            family.add_metric(labels, totals[labels])
+        yield family
 
 
 def _jobs(backend: Backend) -> list[Metric]:

@@ -187,7 +187,7 @@ class Monitor:
         key = queue, group.name
         active = snapshot.backend is not None and key in self._active_at
         consuming = snapshot.concurrency[key] or group.waiters or group.leased or active
-        return group.waiting > 0 and not consuming
+        return group.waiting > 0 and not (consuming or snapshot.unresponsive)
 
     def alerts(self, snapshot: Snapshot, queue: QueueStats) -> list[Alert]:
         """Return a queue's problems, most severe first, or else one neutral or healthy status."""
@@ -198,6 +198,7 @@ class Monitor:
             where = f" in group {', '.join(groups)}" if len(queue.groups) > 1 else ""
             text = f"Messages are waiting{where}, but no consumer is running."
             alerts.append(Alert("danger", "No consumer", text))
+        alerts += _worker_alerts(snapshot, queue.name)
         if queue.max_length is not None and queue.length >= queue.max_length:
             text = f"The queue has reached its max_length of {queue.max_length:,}."
             alerts.append(Alert("danger", "Full", text))
@@ -211,7 +212,10 @@ class Monitor:
         if _is_growing(history):
             text = "Messages are arriving faster than they are processed."
             alerts.append(Alert("warning", "Growing", text))
+        if snapshot.unresponsive and not alerts:
+            return [Alert("neutral", "Unknown")]
         busy = queue.length or rate(history, "acked")
+        alerts.sort(key=lambda each: each.level != "danger")
         return alerts or [Alert("ok", "Active") if busy else Alert("neutral", "Idle")]
 
 
@@ -224,6 +228,20 @@ def rate(history: Sequence[Sample], counter: str) -> float:
         if seconds >= _RATE_WINDOW_S:
             break
     return count / seconds if seconds else 0.0
+
+
+def _worker_alerts(snapshot: Snapshot, queue: str) -> list[Alert]:
+    consumers = [
+        c for each in snapshot.processes or () for c in each.consumers if c.queue == queue
+    ]
+    alerts = []
+    if any(each.failed_workers for each in consumers):
+        text = "Worker processes cannot start. The Workers page has the error."
+        alerts.append(Alert("danger", "Cannot start", text))
+    if any(each.stuck for each in consumers):
+        text = "Handlers have not returned after their cancellation. The Workers page lists them."
+        alerts.append(Alert("warning", "Stuck", text))
+    return alerts
 
 
 def _failure_text(queue: QueueStats, failing: Sequence[GroupStats]) -> str:

@@ -200,6 +200,8 @@ def test_frozen_host(location, stack, monkeypatch, name):
         assert interface.value("up") == 0
     elif isinstance(interface, Pages):
         assert "not responding" in interface.client.page("/queue", name=QUEUE)
+        assert "Unknown" in interface.client.page("/")
+        assert "Workers cannot be listed" in interface.client.page("/workers")
     else:
         assert re.search("suspended|not respond", interface.run.error("workers")[1]["message"])
         for command in (["stats"], ["jobs", "list"]):

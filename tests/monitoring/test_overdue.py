@@ -144,3 +144,15 @@ def test_older_host_reports_the_age_instead(engine, clock):
     fields = engine.admin.queue_stats("q").to_dict()
     del fields["overdue_s"]
     assert msgspec.convert(fields, QueueStats).overdue_s == 5
+
+
+@pytest.mark.parametrize("delay_s", [0, 1])
+def test_interrupted_delivery_does_not_hide_the_messages_behind_it(engine, clock, delay_s):
+    group = engine.group(engine.queue("q"))
+    for _ in range(3):
+        put(engine, delay_s)
+    due_at = engine.now_ms() + 1000 * delay_s
+    clock.advance(20)
+    assert len(engine.claim(group, 2)) == 2
+    clock.advance(5)
+    assert collect_stats(engine.reader, alive=False).queues[0].due_at == due_at

@@ -137,6 +137,14 @@ def test_the_hint_for_an_empty_dir_can_be_followed(volume, monkeypatch, is_own):
     assert (path.parent.parent, mode(path.parent)) == (volume.resolve(), 0o700)
 
 
+def test_the_hint_says_to_move_a_database_that_exists(volume):
+    prepare(volume / "q.db")
+    volume.chmod(0o777)
+    with pytest.raises(InsecurePermissions) as caught:
+        prepare(volume / "q.db")
+    assert "move q.db and any q.db-wal" in caught.value.hint
+
+
 @pytest.mark.parametrize("name", CREDENTIALS)
 def test_credentials_in_a_group_volume_become_private(volume, credentials, name):
     apply_fs_group(volume)

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import threading
 from contextlib import ExitStack, suppress
 
@@ -34,6 +35,13 @@ def displays(broker, location):
     """Return the output of `workers` and `doctor`, and the text of the workers page."""
     run, page = Command(location), Client(embedq.web.app(broker, token=TOKEN)).page("/workers")
     return [run.ok("workers"), run.ok("doctor", "--skip-check"), text_of(page)]
+
+
+def summary(broker, queue, metric):
+    """Return a metric of a queue, and the statuses of its workers on the overview page."""
+    client = Client(embedq.web.app(broker, token=TOKEN))
+    (value,) = re.findall(rf'embedq_{metric}{{.*queue="{queue}".*}} (.*)', client.page("/metrics"))
+    return float(value), re.findall("Stuck|Cannot start", text_of(client.page("/")))
 
 
 def declare_stuck_job(broker, pool, finish):
@@ -75,6 +83,7 @@ def test_stuck_job_is_listed_until_it_returns(location, role, pool):
         assert "1 stuck handler" in doctor
         assert "Stuck" in page
         assert "host: process" not in doctor
+        assert summary(broker, "download", "stuck_handlers") == (1, ["Stuck"])
         finish.set()
         wait_until(lambda: not any(each.stuck or each.stuck_jobs for each in broker.workers()))
 
@@ -151,6 +160,7 @@ def test_start_error_is_shown_until_the_pool_recovers(
             assert "cannot start" in text
             assert ERRORS[fault] in text
             assert "s3cret" not in text
+        assert summary(broker, "classify", "failed_workers") == (1, ["Cannot start"])
         fixed.touch()
         handle.result(TIMEOUT_S)
         wait_until(lambda: not any(each.start_failures for each in broker.workers()))

@@ -114,7 +114,8 @@ class BrokerStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         trouble: Why the store stopped, or the error of the latest maintenance pass, or None.
         commits: Group commits since the host started.
         running: Messages being handled in this process.
-        stuck: Handlers that were abandoned, for example after a timeout, but are still running.
+        stuck: Handlers in this process that were abandoned, for example after a timeout, but are
+            still running. `Broker.workers` has those of all processes.
         queues: Statistics for each queue.
         events: Event counts since the host started, by event name.
     """

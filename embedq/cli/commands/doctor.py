@@ -319,7 +319,7 @@ def _check_last_host(path: Path, owner: Owner | None, facts: Facts) -> Iterator[
             Severity.NOTE,
             f"the last host (process {owner.pid}) exited unexpectedly{crash}; the machine has "
             "not rebooted since",
-            "no action needed: the next host recovers and redelivers interrupted messages",
+            "start the application: it recovers the database and redelivers interrupted messages",
         )
     else:
         yield Finding(
@@ -421,7 +421,10 @@ def _check_jobs(view: StoreView, *, alive: bool) -> Iterator[Finding]:
         return
     yield from check_workers(processes)
     for calls in unknown_calls(view.job_backlog(_CALLS_CHECKED), processes):
-        yield Finding(Severity.WARNING if alive else Severity.NOTE, *describe_unknown(calls))
+        text, hint = describe_unknown(calls)
+        if not alive:
+            hint = "no host is running; start the application, as with `embedq run MODULE:broker`"
+        yield Finding(Severity.WARNING if alive else Severity.NOTE, text, hint)
 
 
 def _check_outboxes(view: StandaloneReader, facts: Facts) -> Iterator[Finding]:
@@ -493,11 +496,13 @@ def _check_group(
         deliveries = (
             "1 delivery" if group.interrupted == 1 else f"{group.interrupted:,} deliveries"
         )
-        by_host = "" if alive else " by the next host"
+        hint = "no action needed: they will be redelivered, one at a time"
+        if not alive:
+            hint = "start the application: it redelivers those whose handler had not finished"
         yield Finding(
             Severity.NOTE,
             f"group {name}: {deliveries} interrupted by a host crash",
-            f"no action needed: they will be redelivered{by_host}, one at a time",
+            hint,
         )
 
 

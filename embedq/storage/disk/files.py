@@ -354,7 +354,10 @@ def _check_folder(path: Path, found: os.stat_result) -> None:
 
 def world_writable_hint(path: Path, folder: Access) -> str:
     """Return the remedies for a database in a world-writable folder, such as an `emptyDir`."""
-    hint = f"put the database in a private subfolder, such as {path.parent / 'embedq' / path.name}"
+    target = path.parent / "embedq" / path.name
+    hint = f"put the database in a private subfolder, such as {target}"
+    if os.path.lexists(path):
+        hint += f" (stop the application, and move {path.name} and any {path.name}-wal there)"
     if folder.is_own:
         hint += f", or change the permissions: {restrict_command(path.parent, folder, 'o-w')}"
     return hint

@@ -18,10 +18,11 @@ from embedq.storage.read.ranges import Range
 _COMMIT_LAG_MS: Final = 5_000
 
 _FLOOR: Final = "SELECT floor FROM consumer_group WHERE id=?"
-#: Unsettled messages without a scheduled retry: the sort key, the due time, and whether leased.
+#: Unsettled messages without a scheduled retry: the sort key, the due time, whether leased, and
+#: whether any host has left its delivery open.
 _CANDIDATES: Final = f"""
 SELECT {{key}}, coalesce(d.ended,d.started,m.due,m.put_at),
-  d.ended IS NULL AND d.epoch=:epoch AS leased
+  d.ended IS NULL AND d.epoch=:epoch AS leased, d.ended IS NULL AND d.seq IS NOT NULL AS is_open
 FROM msg m {{index}} LEFT JOIN delivery d ON d.seq=m.seq AND d.grp=:grp
   AND d.attempt=(SELECT max(attempt) FROM delivery WHERE seq=m.seq AND grp=:grp)
 WHERE m.queue=:queue AND {{condition}} AND d.due IS NULL
@@ -92,7 +93,7 @@ def earliest_due(
     times += [row[0] for query in (_RETRIES, _TAIL) for row in db.execute(query, values)]
     if requeued:
         rows = db.execute(_LISTED, {**values, "seqs": json.dumps(requeued)})
-        times += [due for _, due, leased in rows if not leased]
+        times += [due for _, due, leased, _ in rows if not leased]
     following = Cursor(first_seq - 1 if first_seq else seq, min(first_due or now, committed))
     return min((each for each in times if each is not None), default=None), following
 
@@ -101,8 +102,17 @@ def _first_waiting(
     db: Connection, query: str, values: dict[str, int | None]
 ) -> tuple[int | None, int | None]:
     """Return the sort key of the first candidate, and the due time of the first unleased one."""
-    first, due, leased = db.execute(f"{query} LIMIT 1", values).fetchone() or (None, None, False)
-    if leased:  # SQLite skips the leases, because sqlite3 releases the GIL for each row
-        query = f"SELECT * FROM ({query}) m WHERE leased IS NOT TRUE ORDER BY 1 LIMIT 1"
-        _, due, _ = db.execute(query, values).fetchone() or (None, None, False)
+
+    def first_row(condition: str) -> tuple[int | None, int | None, bool, bool]:
+        # SQLite skips the rows, because sqlite3 releases the GIL for each one.
+        filtered = (
+            f"SELECT * FROM ({query}) m WHERE {condition} ORDER BY 1" if condition else query
+        )
+        return db.execute(f"{filtered} LIMIT 1", values).fetchone() or (None, None, False, False)
+
+    first, due, leased, is_open = first_row("")
+    if leased:
+        _, due, _, is_open = first_row("leased IS NOT TRUE")
+    if is_open:  # an interrupted message became due after the messages behind it
+        due = min(filter(None, [due, first_row("is_open IS NOT TRUE")[1]]), default=due)
     return first, due
