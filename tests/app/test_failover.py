@@ -125,9 +125,9 @@ def test_slow_server_startup_does_not_open_the_database_twice(
 ) -> None:
     path, start = tmp_path / "app.db", Server.start
 
-    def slowly(server: Server) -> None:
+    def slowly(server: Server, *arguments: object) -> None:
         threading.Event().wait(0.3)  # several host discovery intervals
-        start(server)
+        start(server, *arguments)
 
     with host_process(path) as process, Broker(path) as broker:
         monkeypatch.setattr(Server, "start", slowly)

@@ -134,10 +134,20 @@ def test_changed_constraints_trigger_an_install(project, tmp_path):
     assert Project.read(tmp_path / "pyproject.toml").digest != project.digest
 
 
-def pinned_versions(name):
+def pinned_versions(name, system=None):
     lines = (dev.ROOT / name).read_text().splitlines()
     pins = [Requirement(line) for line in lines if not line.startswith("#")]
-    return {pin.name: Version(str(pin.specifier).removeprefix("==")) for pin in pins}
+    return {
+        pin.name: Version(str(pin.specifier).removeprefix("=="))
+        for pin in pins
+        if applies(pin, system)
+    }
+
+
+def applies(requirement, system):
+    """Return False for a requirement that `system`, if it is given, does not have."""
+    is_conditional = system is not None and "win32" in str(requirement.marker)
+    return not is_conditional or requirement.marker.evaluate({"sys_platform": system})
 
 
 def package_requirements():
@@ -154,11 +164,15 @@ def test_constraints_pin_every_dependency_within_its_range(name):
         assert versions[requirement.name] in requirement.specifier, "run tools/dev.py lock"
 
 
-def test_lowest_constraints_pin_the_lower_bounds():
-    versions = pinned_versions(environment.LOWEST_CONSTRAINTS)
+@pytest.mark.parametrize("system", ["linux", "win32"])
+def test_lowest_constraints_pin_the_lower_bounds(system):
+    versions, bounds = pinned_versions(environment.LOWEST_CONSTRAINTS, system), {}
     for requirement in map(Requirement, package_requirements()):
         (bound,) = (Version(s.version) for s in requirement.specifier if s.operator == ">=")
-        assert versions[requirement.name].release[:2] == (bound.major, bound.minor), requirement
+        if applies(requirement, system):
+            bounds[requirement.name] = max(bound, bounds.get(requirement.name, bound))
+    for name, bound in bounds.items():
+        assert versions[name].release[:2] == (bound.major, bound.minor), name
 
 
 # --- the environment -----------------------------------------------------------------------------

@@ -145,7 +145,7 @@ def test_every_exception_becomes_a_message_and_an_exit_code(
     def fail(_common):
         raise error
 
-    monkeypatch.setattr(stats, "_read_counts", fail)
+    monkeypatch.setattr(stats.database, "open_reader", fail)
     as_json = embedq("queues", "--json")
     as_text = embedq("queues")
     assert as_json.exit_code == as_text.exit_code == code
@@ -160,7 +160,7 @@ def test_every_exception_becomes_a_message_and_an_exit_code(
 def test_debug_variable_exposes_internal_errors(embedq, monkeypatch):
     embedq.ok("put", "q", "x")
     monkeypatch.setenv("EMBEDQ_DEBUG", "1")
-    monkeypatch.setattr(stats, "_read_counts", lambda _common: 1 / 0)
+    monkeypatch.setattr(stats.database, "open_reader", lambda _common: 1 / 0)
     assert isinstance(embedq("queues").exception, ZeroDivisionError)
 
 
