@@ -63,9 +63,13 @@ class Location(NamedTuple):
         return hide_password(self.path, label) if self.is_postgres else self.path
 
 
-@lru_cache(maxsize=64)
-def locate(path: str) -> Location:
+def locate(path: str | os.PathLike[str]) -> Location:
     """Return the location that a `path` setting names. This validates nothing."""
+    return _classify(os.fspath(path))
+
+
+@lru_cache(maxsize=64)
+def _classify(path: str) -> Location:
     if path == MEMORY:
         return Location(path, is_memory=True)
     if is_address(path):
