@@ -43,16 +43,10 @@ def reachable_host(url: str, folder: Path) -> tuple[PublishedHost, ClientKeys | 
 
 def _listens_in(host: PublishedHost, folder: Path) -> bool:
     """Return whether the host's socket file is in `folder`. Other machines have the same path."""
-    return _socket_path(host).parent == folder and _accepts_locally(host)
-
-
-def _socket_path(host: PublishedHost) -> Path:
-    return Path(host.socket.partition("://")[2])
-
-
-def _accepts_locally(host: PublishedHost) -> bool:
-    """Return whether this process can connect to the host's socket file, even if it is frozen."""
-    with suppress(OSError), connect(_socket_path(host), 0) as probe:
+    path = Path(host.socket.partition("://")[2])
+    if path.parent != folder:
+        return False
+    with suppress(OSError), connect(path, 0) as probe:
         return peer_pid(probe.fileno()) in {None, host.pid}
     return False
 
@@ -85,7 +79,7 @@ def _find_host_if_writable(url: str) -> PublishedHost | None:
 
 def _why_unreachable(url: str, host: PublishedHost) -> NoHost:
     subject = f"the host of {url}, {host.name},"
-    if host.silent_s > _SILENT_S or (host.endpoint and _accepts_locally(host)):
+    if host.silent_s > _SILENT_S:
         hint = "retry; PostgreSQL soon releases its lock, and another process takes over"
         return NoHost(f"{subject} does not respond", hint=hint, transient=True)
     if host.socket and not host.endpoint:

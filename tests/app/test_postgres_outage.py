@@ -1,6 +1,7 @@
 """Brokers while PostgreSQL is down, and after it has lost commits."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -228,6 +229,42 @@ def test_job_runs_once_while_its_process_gets_no_connection_to_find_the_host(
             wait_until(lambda: probes[:2] == [False, False])
             execute(postgres_url, f"ALTER ROLE {schema} CONNECTION LIMIT -1")
             is_limited.clear()
+            finish.set()
+            assert (handle.result(TIMEOUT_S), runs) == (True, [1])
+            worker.stop()
+
+
+def test_new_host_waits_for_a_client_that_is_delayed_by_another_server(postgres_url, monkeypatch):
+    """Without the further server in the URL, the grace period would end before the lookup."""
+    url = re.sub(r"(host|port)=([^&]+)", r"\1=\2,\2", postgres_url)
+    worker, runs, finish = Broker(on_another_machine(url), role="client"), [], threading.Event()
+    is_delayed, find_host, checks = threading.Event(), published_host.find_host, []
+
+    def find_unless_delayed(*args, **options):
+        return None if is_delayed.is_set() else find_host(*args, **options)
+
+    def count_check(_manager, _session):
+        checks.append(1)
+        return False
+
+    @worker.job(retry=RetryPolicy(max_attempts=1))
+    def work():
+        runs.append(1)
+        return finish.wait(TIMEOUT_S)
+
+    monkeypatch.setattr(session_manager, "AWAITED_GRACE_S", 0)
+    monkeypatch.setattr(session_manager, "_EXIT_CHECK_S", 0.02)
+    monkeypatch.setattr("embedq.storage.postgres.driver.RESPONSE_S", TIMEOUT_S)
+    monkeypatch.setattr(published_host, "find_host", find_unless_delayed)
+    with Broker(url) as first, worker:
+        handle = work.enqueue()
+        wait_until(lambda: runs)
+        is_delayed.set()
+        first.stop()
+        monkeypatch.setattr(session_manager.SessionManager, "_is_busy_worker", count_check)
+        with Broker(url):
+            wait_until(lambda: len(checks) > 60)  # more than in the usual grace period
+            is_delayed.clear()
             finish.set()
             assert (handle.result(TIMEOUT_S), runs) == (True, [1])
             worker.stop()

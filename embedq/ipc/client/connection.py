@@ -410,6 +410,8 @@ class Connection:
         self._on_missing = on_missing
         self._on_failure = on_failure
         self._on_login_refused = on_login_refused
+        #: The host of the latest attempt to connect, if it is on this machine.
+        self._local_host: HostInfo | None = None
         self._errors = 0
         self._epoch = 0
         self._store_key = b""
@@ -725,6 +727,7 @@ class Connection:
 
         self._refusal = None
         host = self._find_host()
+        self._local_host = host if host is not None and host.keys is None else None
         if host is None:
             self._on_missing()
             return False
@@ -785,7 +788,10 @@ class Connection:
         if self._url is not None:
             from embedq.ipc.published_host import why_no_host  # noqa: PLC0415  # lazy import
 
-            return why_no_host(self._url)
+            error, local = why_no_host(self._url), self._local_host
+            if local is None or error.details.get("transient") or local.pid == os.getpid():
+                return error
+            return unresponsive_host(local)
         host = self._find_host()
         if host is not None and host.keys is None:
             return unresponsive_host(host)

@@ -71,6 +71,7 @@ class SessionManager:
         self._engine = engine
         self._own_busy_workers = busy_workers
         self._admits_clients = getattr(engine.store, "admits_clients", None)
+        self._lookup_delay_s: float = getattr(engine.store, "lookup_delay_s", 0.0)
         self._send = send
         self._flush = flush
         self.cleanup = SessionCleanup(engine, folder)
@@ -246,7 +247,7 @@ class SessionManager:
         grace_s = self._grace_s
         # To find the host in PostgreSQL, a local client may also have to wait for a timeout.
         if session.recovering and (session.table_path is None or not self._engine.store.is_local):
-            grace_s = max(grace_s, AWAITED_GRACE_S)
+            grace_s = max(grace_s, AWAITED_GRACE_S) + self._lookup_delay_s
         deadline = min(self._loop.time() + grace_s, latest or math.inf)
 
         def schedule() -> None:

@@ -90,6 +90,14 @@ def connect(url: DatabaseUrl, *, writes: bool = False) -> psycopg.Connection[Any
     return connection
 
 
+def failover_delay_s(url: DatabaseUrl) -> float:
+    """Return how long the other servers of a URL can delay a connection by not responding."""
+    import psycopg  # noqa: PLC0415
+
+    hosts = psycopg.conninfo.conninfo_to_dict(url.address).get("host")
+    return RESPONSE_S * str(hosts).count(",")
+
+
 def _connect(url: DatabaseUrl, *, writes: bool = False) -> psycopg.Connection[Any]:
     try:
         return _connect_with(url, _DEFAULTS)

@@ -39,12 +39,14 @@ from embedq.storage.ops import (
 )
 from embedq.storage.postgres import connection_errors, election, lost_ids, schema
 from embedq.storage.postgres.connection import PostgresConnection
+from embedq.storage.postgres.driver import failover_delay_s
 from embedq.storage.postgres.privileges import missing_privileges
 from embedq.storage.postgres.readers import BEGIN_SNAPSHOT, ConnectionPool
 from embedq.storage.read import queries
 from embedq.storage.rows import SESSION_ENDED, CrashReport, GroupRow, Tally
 from embedq.storage.schema import TABLES
 from embedq.storage.sql_store import SqlStore
+from embedq.support.database_url import parse_url
 from embedq.support.fork import on_fork
 from embedq.support.locks import new_lock, new_rlock
 
@@ -289,6 +291,11 @@ class PostgresStore(SqlStore):
             raise self._stopped or error from None
         self._refused_since = None
         return connection
+
+    @property
+    def lookup_delay_s(self) -> float:
+        """How long a server that does not respond can keep a client from finding this host."""
+        return failover_delay_s(parse_url(self.path))
 
     def admits_clients(self) -> bool:
         """Return false if the server refuses new connections, and then give up the idle ones."""
