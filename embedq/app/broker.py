@@ -89,7 +89,10 @@ class Broker:
         redact_args: The names of job arguments and of fields in JSON bodies whose values are
             hidden in the same places.
         sidecar: Run the host in a separate process, so that it does not share this process's GIL.
-        endpoint: A "tcp://address:port" on which the host also accepts remote clients.
+        endpoint: A "tcp://address:port" on which the host also accepts remote clients. With
+            PostgreSQL, the default is a free port, and "off" opens none.
+        public_endpoint: The address at which other machines reach the `endpoint` of a PostgreSQL
+            store's host, if it differs because of a port mapping.
         keys: The key directory for TCP connections, or a client's secret key file in it. A client
             can also read its key from an environment variable, given as "env:NAME".
         clock: The time source. Tests can pass a `VirtualClock`.
@@ -111,6 +114,7 @@ class Broker:
         redact_args: Sequence[str] | None = None,
         sidecar: bool | None = None,
         endpoint: str | None = None,
+        public_endpoint: str | None = None,
         keys: str | os.PathLike[str] | None = None,
         clock: Clock | None = None,
         limits: Limits = LIMITS,
@@ -124,6 +128,7 @@ class Broker:
             "redact_args": redact_args,
             "sidecar": sidecar,
             "endpoint": endpoint,
+            "public_endpoint": public_endpoint,
             "keys": keys,
         }
         self.holder = BackendHolder(arguments, clock, limits)

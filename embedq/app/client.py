@@ -12,10 +12,12 @@ from embedq.app.failover import Failover, HostHandle
 from embedq.app.host import Host
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError
+from embedq.ipc.routes import IN_PROCESS
 from embedq.limits import Limits
 from embedq.support.database_url import OUTAGE_REPORT_S
 
 if TYPE_CHECKING:
+    from embedq.app.host_preference import Candidate
     from embedq.events import Events
     from embedq.ipc.client.engine import RemoteEngine
     from embedq.ipc.keys import ClientKeys
@@ -91,6 +93,24 @@ def _own_address(failover: Failover) -> HostInfo | None:
     return host.address if isinstance(host, Host) and locate(host.path).is_postgres else None
 
 
+def _watch(host: HostHandle, failover: Failover, candidate: Candidate | None) -> None:
+    """Close a host of this process when its store fails, or when a worker gets its lock."""
+    if isinstance(host, Host):  # a sidecar exits by itself
+        host.backend.events.on("store_failed", lambda _: failover.host_failed(host))
+        if host.backend.failure is not None:
+            failover.host_failed(host)
+        elif candidate is not None:
+            host.prefer_workers(candidate.is_preferred, partial(failover.close_host, host))
+
+
+def _on_missing(backend: RemoteEngine, failover: Failover, candidate: Candidate | None) -> None:
+    is_due = candidate is None or candidate.may_take_over(
+        backend.handshakes, is_handover=backend.is_handover
+    )
+    if is_due and not _own_address(failover):
+        failover.trigger()
+
+
 class Client:
     """A connection to the host, with the same interface as `Host`.
 
@@ -106,6 +126,7 @@ class Client:
         self._failover = failover
         self._shared = shared
         self._endpoint_check: _EndpointCheck | None = None
+        self._candidate: Candidate | None = None
 
     @classmethod
     def connect(
@@ -119,11 +140,13 @@ class Client:
         start_host: Callable[[], HostHandle] | None = None,
         host: HostHandle | None = None,
         endpoint: str | None = None,
+        candidate: Candidate | None = None,
     ) -> Self:
         """Connect to the host of `path`, or raise NoHost after `timeout` seconds.
 
         Passing `start_host` enables failover. See `Failover` for it and for `host`.
-        `endpoint` is the TCP address that this process expects the host to serve.
+        `endpoint` is the TCP address that this process expects the host to serve. A `candidate`
+        decides when this process hosts a PostgreSQL store.
         """
         from embedq.ipc.client.engine import RemoteEngine  # noqa: PLC0415  # loads asyncio
 
@@ -134,15 +157,9 @@ class Client:
             backend.open(timeout)
             return cls(backend)
 
-        def watch(started: HostHandle) -> HostHandle:
-            if isinstance(started, Host):  # a sidecar exits when its store fails
-                started.backend.events.on("store_failed", lambda _: failover.host_failed(started))
-                if started.backend.failure is not None:
-                    failover.host_failed(started)
-            return started
-
         def take_over() -> HostHandle:
-            started = watch(start_host())
+            started = start_host()
+            _watch(started, failover, candidate)
             if client is not None:  # otherwise `serve` announces it
                 client._announce(started)
             return started
@@ -153,17 +170,17 @@ class Client:
         check = _EndpointCheck(path, endpoint)
         backend = create(
             find=lambda: _own_address(failover) or check.find_host(),
-            on_missing=lambda: None if _own_address(failover) else failover.trigger(),
+            on_missing=lambda: _on_missing(backend, failover, candidate),
         )
         if host is not None:
-            watch(host)
+            _watch(host, failover, candidate)
         try:
             backend.open(timeout)
         except BaseException:
             failover.close()
             raise
         client = cls(backend, failover)
-        client._endpoint_check = check
+        client._endpoint_check, client._candidate = check, candidate
         if locate(path).is_postgres:
             backend.put_directly = client._put_directly
         return client
@@ -177,6 +194,21 @@ class Client:
         """The host, if it runs in this process."""
         started = None if self._failover is None else self._failover.host
         return started if isinstance(started, Host) else None
+
+    @property
+    def route(self) -> str:
+        """The name of the route to the host."""
+        return IN_PROCESS if self.host is not None else self.backend.route
+
+    @property
+    def wants_lock(self) -> bool:
+        """Whether a host without consumers should hand its lock over to this process."""
+        return self._candidate is not None and self._candidate.wants_lock
+
+    def set_consumers(self, has_consumers: Callable[[], bool]) -> None:
+        """Prefer this process as the host of a PostgreSQL store while it has consumers."""
+        if self._candidate is not None:
+            self._candidate.has_consumers = has_consumers
 
     def _announce(self, host: HostHandle | None) -> None:
         """Give this process the events of its PostgreSQL host, which the host of a file has."""

@@ -69,13 +69,17 @@ class Failover:
 
     def host_failed(self, host: HostHandle) -> None:
         """Close a host of this process whose store has failed, so that a new one can start."""
+        self.close_host(host, _NOTIFY_S)
+
+    def close_host(self, host: HostHandle, delay_s: float = 0.0) -> None:
+        """Close a host of this process in the background."""
 
         def close() -> None:
             if previous is not None:
                 previous.join()
             if self.host is host:
-                time.sleep(_NOTIFY_S)
-                self._close_failed_host()
+                time.sleep(delay_s)
+                self._close_previous_host()
 
         with self._lock:
             previous = self._thread
@@ -96,16 +100,16 @@ class Failover:
         self._not_before = self._monotonic() + _RETRY_S
         self._on_error(error)
 
-    def _close_failed_host(self) -> None:
+    def _close_previous_host(self) -> None:
         previous, self.host = self.host, None
         try:
             if previous is not None:
                 previous.close()
         except Exception:  # noqa: BLE001 - must not prevent the takeover
-            _log.debug("error while closing the failed host", exc_info=True)
+            _log.debug("error while closing the previous host", exc_info=True)
 
     def _take_over(self) -> None:
-        self._close_failed_host()  # the client would have found a host that works
+        self._close_previous_host()  # the client would have found a host that works
         try:
             host = self._start_host()
         except StoreInUse:

@@ -11,9 +11,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from embedq.access.location import locate
-from embedq.app.settings import Durability, Settings
+from embedq.app.host_preference import Handover
+from embedq.app.settings import NO_ENDPOINT, Durability, Settings
 from embedq.clock import Clock
 from embedq.errors import EmbedqError, StoreClosed
+from embedq.ipc.routes import IN_PROCESS
 from embedq.limits import Limits
 from embedq.support.fork import finish_before_fork
 from embedq.support.lazy import paused_gc
@@ -43,6 +45,7 @@ def open_server(
     limits: Limits,
     endpoint: str | None,
     keys: str | None,
+    public_endpoint: str | None = None,
     clock: Clock | None = None,
     redact: Redact | None = None,
     on_empty: Callable[[bool], None] = lambda _: None,
@@ -54,11 +57,12 @@ def open_server(
     """
     from embedq.ipc.host.server import Server  # noqa: PLC0415
 
-    tcp = _tcp_config(endpoint, keys)
+    tcp = None if endpoint == NO_ENDPOINT else _tcp_config(endpoint, keys)
     engine = _open_engine(path, durability, limits, clock, redact)
     try:
-        if locate(path).is_postgres:
-            tcp = _published_tcp_config(cast("PostgresStore", engine.store), endpoint, tcp)
+        if locate(path).is_postgres and endpoint != NO_ENDPOINT:
+            store = cast("PostgresStore", engine.store)
+            tcp = _published_tcp_config(store, endpoint, public_endpoint, tcp)
         return engine, Server(engine, path, tcp=tcp, on_empty=on_empty)
     except BaseException:
         engine.close()  # otherwise the file lock would block every other process
@@ -95,7 +99,7 @@ def _may_be_short_script(settings: Settings) -> bool:
     from embedq.ipc.runtime_dir import previous_sessions  # noqa: PLC0415
 
     # uWSGI forks without Python's hooks, so it would not wait for imports in another thread.
-    if "asyncio" in sys.modules or "uwsgi" in sys.modules or settings.endpoint is not None:
+    if "asyncio" in sys.modules or "uwsgi" in sys.modules or settings.tcp_endpoint is not None:
         return False
     return not (settings.location.is_postgres or previous_sessions(settings.path))
 
@@ -110,7 +114,7 @@ def _tcp_config(endpoint: str | None, keys: str | None) -> TcpConfig | None:
 
 
 def _published_tcp_config(
-    store: PostgresStore, endpoint: str | None, configured: TcpConfig | None
+    store: PostgresStore, endpoint: str | None, public: str | None, configured: TcpConfig | None
 ) -> TcpConfig:
     """Return an endpoint that accepts the key in the database, and any `configured` keys."""
     from embedq.ipc import keys, published_host  # noqa: PLC0415
@@ -120,11 +124,13 @@ def _published_tcp_config(
     pair = keys.pair_of(os.urandom(32)) if configured is None else configured.keys.pair
     clients = None if configured is None else configured.keys.clients
     store.public_key = pair.public
+    step_down = partial(store.step_down, hint=published_host.BIND_HINT)
     return TcpConfig(
         endpoint or published_host.default_endpoint(store.local_address),
         keys.HostKeys(pair, clients, keys.pair_of(store.client_secret).public),
-        partial(published_host.published_endpoint, local_address=store.local_address),
-        partial(store.step_down, hint=published_host.BIND_HINT),
+        lambda bound: public or published_host.published_endpoint(bound, store.local_address),
+        # Clients without access to the database can depend only on a configured endpoint.
+        (lambda _: None) if endpoint is None else step_down,
     )
 
 
@@ -135,6 +141,8 @@ class Host:
     _delay: threading.Event | None = None
     _closing = False
     _is_served = False
+    route = IN_PROCESS
+    wants_lock = False
 
     def __init__(self, settings: Settings, clock: Clock | None, limits: Limits) -> None:
         self._server: Server | None = None
@@ -163,6 +171,7 @@ class Host:
                 limits=limits,
                 endpoint=settings.endpoint,
                 keys=settings.keys,
+                public_endpoint=settings.public_endpoint,
                 clock=clock,
                 redact=settings.redact,
             )
@@ -231,6 +240,14 @@ class Host:
             self.serve_now()
         if self._startup is not None:
             self._startup.join()
+
+    def set_consumers(self, has_consumers: Callable[[], bool]) -> None:
+        """Do nothing, because the host of a file keeps its lock."""
+
+    def prefer_workers(self, keeps_lock: Callable[[], bool], close: Callable[[], object]) -> None:
+        """Hand the lock of a PostgreSQL store over to a worker; see `Handover`."""
+        if self._server is not None:
+            Handover(self.backend, self._server, keeps_lock, close)
 
     def supervise(self, busy_workers: BusyWorkers) -> None:
         """Keep the leases of this process's busy workers while they are disconnected."""

@@ -114,6 +114,7 @@ class Lifecycle:
                     manager = self._holder.runtime.consumer_manager(node, self._consumers, loop)
                     manager.grace_s = self._holder.settings.grace
                     self._holder.runner, self.loop = manager, loop
+                node.set_consumers(manager.has_consumers)
                 _running[self] = self._broker
                 if signals is not None:  # before the first handler, which may call `stop`
                     manager.request_stop = self.request_stop
@@ -124,7 +125,7 @@ class Lifecycle:
                 if self.manager is manager:
                     self._state = State.STARTING
                     manager.start()
-                    manager.add_service(ProcessReporter(manager, self._listener_stats))
+                    manager.add_service(ProcessReporter(node, manager, self._listener_stats))
                     self._state, started = State.RUNNING, True
                     return manager
             manager.run_stop_hooks()

@@ -28,6 +28,7 @@ from embedq.version import __version__
 from embedq.workers.services import Service, ServiceFactory, ServiceThread
 
 if TYPE_CHECKING:
+    from embedq.app.roles import Node
     from embedq.broker.backend import Backend
     from embedq.ipc.client.engine import RemoteEngine
     from embedq.net.listener import ListenerStats
@@ -45,8 +46,12 @@ class ProcessReporter(ServiceFactory):
     """Lists this process in `Admin.processes` during one run of the broker."""
 
     def __init__(
-        self, manager: ConsumerManager, listeners: Callable[[], Iterable[ListenerStats]]
+        self,
+        node: Node,
+        manager: ConsumerManager,
+        listeners: Callable[[], Iterable[ListenerStats]],
     ) -> None:
+        self._node = node
         self._manager = manager
         self._listeners = listeners
         self._started_ms = 0
@@ -85,6 +90,8 @@ class ProcessReporter(ServiceFactory):
             program=_program(),
             version=__version__,
             started_ms=self._started_ms,
+            route=self._node.route,
+            wants_lock=self._node.wants_lock,
             consumers=tuple(map(_consumer_info, pools.values())),
             listeners=tuple(
                 ListenerInfo(

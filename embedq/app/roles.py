@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final, cast
@@ -13,6 +13,7 @@ from embedq.access.location import locate
 from embedq.app.client import Client
 from embedq.app.failover import HostHandle
 from embedq.app.host import Host
+from embedq.app.host_preference import Candidate
 from embedq.app.settings import Settings
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError, ForkedBroker, InvalidOption, NoHost, StoreInUse
@@ -30,8 +31,6 @@ OPEN_ATTEMPTS: Final = 100
 #: How long to wait for a host that is suspended, or that listens but does not respond.
 SUSPENDED_TIMEOUT_S: Final = 2.0
 UNRESPONSIVE_TIMEOUT_S: Final = 20.0
-#: The advantage in a failover over a process that cannot listen on its TCP endpoint.
-UNBOUND_DELAY_S: Final = 2.0
 _BACKOFF_STEP_S: Final = 0.05
 _BACKOFF_MAX_S: Final = 0.2
 
@@ -139,7 +138,7 @@ def _host_or_connect(settings: Settings, clock: Clock | None, limits: Limits) ->
                     timeout=1.0,
                     clock=clock,
                     start_host=start_host,
-                    endpoint=settings.endpoint,
+                    endpoint=settings.tcp_endpoint,
                 )
             except EmbedqError as error:
                 if not error.retryable:
@@ -157,44 +156,54 @@ def _connect_to_postgres(settings: Settings, clock: Clock | None, limits: Limits
     from embedq.ipc.runtime_dir import find_host  # noqa: PLC0415
 
     if settings.role == "client":
-        find_host(settings.path)  # raises at once if the URL or the server is unsuitable
-        return _connect(settings, clock, limits)
+        # This raises at once if the URL or the server is unsuitable.
+        was_held = find_host(settings.path) is not None
+        return _wait_for_postgres_host(
+            partial(_connect, settings, clock, limits), was_held=was_held
+        )
     connect = Client.connect
     if settings.sidecar:
         from embedq.app.sidecar_launcher import SidecarClient  # noqa: PLC0415
 
         connect = SidecarClient.connect
     start_host = partial(_start_host, settings, clock, limits)
+    candidate = Candidate(settings, start_host)
 
-    def take_over() -> HostHandle:
-        from embedq.ipc.host.router import can_bind  # noqa: PLC0415
-
-        # If no other process takes over, this one can still serve its own machine.
-        if settings.endpoint is not None and not can_bind(settings.endpoint):
-            time.sleep(UNBOUND_DELAY_S)
-        return start_host()
-
-    monotonic = SystemClock().monotonic
-    deadline = monotonic() + UNRESPONSIVE_TIMEOUT_S
-    while True:
+    def host_or_connect() -> Client:
         try:
             host = start_host()
         except StoreInUse:
             if settings.role == "host":
                 raise
             host = None
+        return connect(
+            settings.path,
+            limits,
+            CONNECT_TIMEOUT_S,
+            clock=clock,
+            start_host=candidate.take_over,
+            host=host,
+            candidate=candidate,
+        )
+
+    return _wait_for_postgres_host(host_or_connect, can_host=True)
+
+
+def _wait_for_postgres_host(
+    connect: Callable[[], Client], *, can_host: bool = False, was_held: bool = False
+) -> Client:
+    """Repeat `connect` while the lock's holder does not respond, until the next host does."""
+    monotonic = SystemClock().monotonic
+    deadline = monotonic() + UNRESPONSIVE_TIMEOUT_S
+    while True:
         try:
-            return connect(
-                settings.path,
-                limits,
-                CONNECT_TIMEOUT_S,
-                clock=clock,
-                start_host=take_over,
-                host=host,
-            )
+            return connect()
         except NoHost as error:
-            if not error.details.get("transient") or monotonic() >= deadline:
+            is_held = not error.details.get("vacant")
+            is_expected = can_host or is_held or was_held
+            if not (is_expected and error.details.get("transient")) or monotonic() >= deadline:
                 raise
+            was_held = is_held
 
 
 def _needs_sidecar(settings: Settings) -> bool:
@@ -245,7 +254,7 @@ def _connect_to_sidecar(settings: Settings, clock: Clock | None, limits: Limits)
                 clock=clock,
                 start_host=start,
                 host=started,
-                endpoint=settings.endpoint,
+                endpoint=settings.tcp_endpoint,
             )
         except StoreInUse as error:
             deadline.check(error)

@@ -36,6 +36,8 @@ DEFAULT_GRACE_S: Final = 30.0
 #: `embedq.testing` sets this variable to a directory that replaces the location of every database.
 #: Worker processes and other subprocesses inherit it.
 TEST_DIRECTORY: Final = "EMBEDQ_TEST_DIRECTORY"
+#: The value of `endpoint` with which the host of a PostgreSQL store opens no TCP port.
+NO_ENDPOINT: Final = "off"
 #: In pyproject.toml, these settings are relative to the directory of that file.
 _PATH_SETTINGS: Final = ("path", "keys")
 
@@ -58,6 +60,12 @@ class Settings:
     keys: str | None
     sources: Mapping[str, str]
     redact_args: tuple[str, ...] = ()
+    public_endpoint: str | None = None
+
+    @property
+    def tcp_endpoint(self) -> str | None:
+        """The configured address on which the host listens."""
+        return None if self.endpoint == NO_ENDPOINT else self.endpoint
 
     @property
     def location(self) -> Location:
@@ -147,8 +155,18 @@ def expand_home(path: str, label: str) -> str:
 
 
 def _parse_endpoint(value: object, label: str) -> str:
+    if isinstance(value, str) and value.strip().lower() == NO_ENDPOINT:
+        return NO_ENDPOINT
     if not isinstance(value, str) or not is_endpoint(value, to_bind=True):
-        raise invalid_value(label, value, "a TCP address", "for example, tcp://127.0.0.1:5555")
+        hint = f"for example, tcp://127.0.0.1:5555; use {NO_ENDPOINT!r} for no TCP port"
+        raise invalid_value(label, value, "a TCP address", hint)
+    return value
+
+
+def _parse_public_endpoint(value: object, label: str) -> str:
+    if not isinstance(value, str) or not is_endpoint(value, to_bind=False):
+        hint = "give the address and port that other machines use, as in tcp://10.0.0.5:5555"
+        raise invalid_value(label, value, "a TCP address without * or port 0", hint)
     return value
 
 
@@ -245,6 +263,7 @@ _PARSERS: Final[Mapping[str, Callable[[object, str], object]]] = {
     "redact_args": _parse_names,
     "sidecar": _parse_boolean,
     "endpoint": _parse_endpoint,
+    "public_endpoint": _parse_public_endpoint,
     "keys": _parse_keys,
 }
 _DEFAULTS: Final[Mapping[str, object]] = {
@@ -255,6 +274,7 @@ _DEFAULTS: Final[Mapping[str, object]] = {
     "redact_args": (),
     "sidecar": False,
     "endpoint": None,
+    "public_endpoint": None,
     "keys": None,
 }
 
@@ -329,6 +349,7 @@ def resolve(
         replaced = _test_settings(str(values["path"]), Path(directory))
         values |= replaced
         sources |= dict.fromkeys(replaced, TEST_DIRECTORY)
+    _check_public_endpoint(values, sources)
     _check_conflicts(values)
     if values["sidecar"]:
         _check_sidecar(values, sources)
@@ -342,6 +363,7 @@ def resolve(
         sidecar=cast("bool", values["sidecar"]),
         endpoint=cast("str | None", values["endpoint"]),
         keys=cast("str | None", values["keys"]),
+        public_endpoint=cast("str | None", values["public_endpoint"]),
         sources=sources,
     )
 
@@ -351,7 +373,8 @@ def _test_settings(path: str, directory: Path) -> dict[str, object]:
     location = locate(path)
     if not location.is_memory and Path(path).parent != directory:
         path = str(directory / f"{zlib.crc32(os.fsencode(location.identity)):08x}.db")
-    defaults = {name: _DEFAULTS[name] for name in ("role", "sidecar", "endpoint", "keys")}
+    names = ("role", "sidecar", "endpoint", "public_endpoint", "keys")
+    defaults = {name: _DEFAULTS[name] for name in names}
     return {**defaults, "path": path, "durability": "normal"}
 
 
@@ -359,6 +382,7 @@ def _check_conflicts(values: Mapping[str, object]) -> None:
     """Raise InvalidOption or InsecureListener for settings that contradict each other."""
     path, endpoint, keys = str(values["path"]), values["endpoint"], values["keys"]
     location = locate(path)
+    endpoint = None if endpoint == NO_ENDPOINT else endpoint
     if location.is_remote:
         if keys is None:
             raise InvalidOption(
@@ -386,6 +410,25 @@ def _check_conflicts(values: Mapping[str, object]) -> None:
                 'create keys with `embedq keys new host`, then set keys="keys" or EMBEDQ_KEYS; '
                 "local processes of the same user do not need an endpoint"
             ),
+        )
+
+
+def _check_public_endpoint(values: Mapping[str, object], sources: Mapping[str, str]) -> None:
+    """Raise InvalidOption unless the host publishes its address, and listens on a fixed port."""
+    setting, endpoint = f"public_endpoint ({sources['public_endpoint']})", values["endpoint"]
+    if values["public_endpoint"] is None:
+        return
+    if not locate(str(values["path"])).is_postgres:
+        raise InvalidOption(
+            f"{setting} requires a PostgreSQL URL, got {values['path']}",
+            hint="remove it; the remote clients of a file are given the host's address themselves",
+            argument="public_endpoint",
+        )
+    if endpoint in {None, NO_ENDPOINT} or int(str(endpoint).rpartition(":")[2]) == 0:
+        raise InvalidOption(
+            f"{setting} requires an endpoint with a fixed port, got {endpoint!r}",
+            hint="set endpoint to the target of the port mapping, as in tcp://*:5555",
+            argument="endpoint",
         )
 
 

@@ -12,12 +12,14 @@ import signal
 import sys
 import time
 from contextlib import suppress
+from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Final, Literal
 
 import msgspec
 
 from embedq.app.host import open_server
+from embedq.app.host_preference import Handover, serves_local_worker
 from embedq.broker.redaction import Patterns
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError
@@ -41,8 +43,8 @@ _POLL_S: Final = 0.1
 _NOTIFY_S: Final = 0.2
 
 #: Why the main thread is woken: the last client disconnected cleanly ("empty") or was lost
-#: ("lost"), the store failed, or SIGTERM arrived.
-Wakeup = Literal["empty", "lost", "failed", "sigterm"]
+#: ("lost"), the store failed, SIGTERM arrived, or a worker gets the lock.
+Wakeup = Literal["empty", "lost", "failed", "sigterm", "handover"]
 
 
 class SidecarConfig(msgspec.Struct, frozen=True):
@@ -58,6 +60,7 @@ class SidecarConfig(msgspec.Struct, frozen=True):
     keys: str | None = None
     #: Set if `path` is a PostgreSQL URL. It contains the password.
     complete_url: str | None = None
+    public_endpoint: str | None = None
 
 
 def main() -> int:
@@ -102,6 +105,7 @@ class Sidecar:
             limits=config.limits,
             endpoint=config.endpoint,
             keys=config.keys,
+            public_endpoint=config.public_endpoint,
             redact=redact,
             on_empty=self._on_empty,
         )
@@ -109,6 +113,8 @@ class Sidecar:
         try:
             engine.redact = engine.events.hide = redact
             engine.events.on("store_failed", lambda _: wakeups.put("failed"))
+            keeps_lock = partial(serves_local_worker, engine)
+            Handover(engine, self._server, keeps_lock, lambda: wakeups.put("handover"))
             engine.record_crashes()
             engine.announce()
             self._server.start()
@@ -126,7 +132,7 @@ class Sidecar:
             self._server.stop("" if stopped is None else stopped.message)
         finally:
             with suppress(EmbedqError):  # already reported when it occurred
-                self._engine.close()
+                self._engine.close(keep=self._server.surviving_leases)
         return 0 if stopped is None else STORE_STOPPED
 
     def _on_empty(self, clean: bool) -> None:  # noqa: FBT001
@@ -149,7 +155,7 @@ class Sidecar:
         while True:
             wakeup = self._next_wakeup(None if deadline is None else _POLL_S)
             now = monotonic()
-            if wakeup == "failed":
+            if wakeup in {"failed", "handover"}:
                 return
             if self._server.stats.sessions:
                 has_served, deadline = True, None

@@ -56,6 +56,7 @@ def make_config(settings: Settings, limits: Limits) -> SidecarConfig:
         parent_pid=os.getpid(),
         endpoint=settings.endpoint,
         keys=settings.keys,
+        public_endpoint=settings.public_endpoint,
         complete_url=settings.location.complete_url,
     )
 

@@ -83,6 +83,9 @@ class WorkerInfo(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         start_failures: The `consumer`, `queue`, `failed`, `concurrency` and `error` of each
             process pool whose worker processes cannot start. This and `stuck_jobs` are empty if
             the process or the host runs embedq 0.4.0 or earlier.
+        route: How the process reaches the host: "host" if it is the host, "socket" on the host's
+            machine, "tcp", or "database" through PostgreSQL. It is None in the same cases, and
+            for a process without consumers.
     """
 
     pid: int
@@ -97,6 +100,7 @@ class WorkerInfo(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     stuck: int = 0
     stuck_jobs: list[RunningJob] = []
     start_failures: list[StartFailure] = []
+    route: str | None = None
 
 
 def list_workers(host: Backend) -> list[WorkerInfo]:
@@ -132,6 +136,7 @@ def _worker(activity: ProcessActivity, host: Backend) -> WorkerInfo:
         running=activity.running,
         jobs=None if activity.listed is None else list(map(job, activity.listed)),
         stuck=sum(each.stuck for each in process.consumers),
+        route=process.route or None,
         stuck_jobs=list(map(job, activity.stuck)),
         start_failures=[
             StartFailure(

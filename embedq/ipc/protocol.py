@@ -397,9 +397,14 @@ class LeasesLost(Response, frozen=True, tag=10):
 
 
 class Shutdown(Response, frozen=True, tag=11):
-    """Notification that the host is stopping and will not process further requests."""
+    """Notification that the host is stopping and will not process further requests.
+
+    With `handover`, a worker is about to become the host, and this host has responded to every
+    call that it has run and that is not idempotent.
+    """
 
     reason: str = ""
+    handover: bool = False
 
 
 class Refused(Response, frozen=True, tag=12):

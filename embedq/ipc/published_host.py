@@ -17,11 +17,12 @@ from embedq.storage.postgres.election import PublishedHost, find_host
 
 #: A running host uses its database connection every second.
 _SILENT_S: Final = 2.5
-#: The format of the first release in which a host that cannot listen gives up the lock.
-_STEP_DOWN_FORMAT: Final = 5
+#: The format of the first release whose host can be reached through PostgreSQL.
+_DATABASE_ROUTE_FORMAT: Final = 5
+_UPGRADE_HINT: Final = "upgrade embedq in that process, which then needs no open port"
 BIND_HINT: Final = (
     "free the port, or give that process an endpoint= with a free port and an address of its own "
-    "machine or container; if it cannot accept connections, give it role='client'"
+    "machine or container; if it cannot accept connections, give it endpoint='off'"
 )
 
 
@@ -35,10 +36,15 @@ def reachable_host(url: str, folder: Path) -> tuple[PublishedHost, ClientKeys | 
         return None
     if _listens_in(host, folder):
         return host, None
-    if not host.endpoint:
+    if not (host.endpoint or serves_through_database(host)):
         return None
     source = f"the key in {url}"
     return host, ClientKeys(pair_of(host.client_secret), host.public_key, url, source)
+
+
+def serves_through_database(host: PublishedHost) -> bool:
+    """Return whether a host's release has the route through PostgreSQL."""
+    return host.format >= _DATABASE_ROUTE_FORMAT
 
 
 def _listens_in(host: PublishedHost, folder: Path) -> bool:
@@ -51,11 +57,12 @@ def _listens_in(host: PublishedHost, folder: Path) -> bool:
     return False
 
 
-def why_no_host(url: str) -> NoHost:
+def why_no_host(url: str, diagnosis: str = "") -> NoHost:
     """Return the error for a client that has not reached a host.
 
-    Its detail `transient` is true if waiting for longer can help, and `unbound` if the host
-    cannot serve any other machine.
+    Its detail `transient` is true if waiting for longer can help, `vacant` if no process holds the
+    lock, and `unbound` if the host's TCP endpoint has failed. `diagnosis` is the reason why the
+    client's last connection through PostgreSQL has ended, if it is known.
     """
     try:
         host = _find_host_if_writable(url)
@@ -63,8 +70,8 @@ def why_no_host(url: str) -> NoHost:
         return NoHost(error.message, hint=error.hint)
     if host is None:
         hint = "start a process that has role='auto', which is the default"
-        return NoHost(f"no process is hosting {url}", hint=hint, transient=True)
-    return _why_unreachable(url, host)
+        return NoHost(f"no process is hosting {url}", hint=hint, transient=True, vacant=True)
+    return _why_unreachable(url, host, diagnosis)
 
 
 def _find_host_if_writable(url: str) -> PublishedHost | None:
@@ -77,35 +84,39 @@ def _find_host_if_writable(url: str) -> PublishedHost | None:
         raise
 
 
-def _why_unreachable(url: str, host: PublishedHost) -> NoHost:
+def _why_unreachable(url: str, host: PublishedHost, diagnosis: str) -> NoHost:
     subject = f"the host of {url}, {host.name},"
     if host.silent_s > _SILENT_S:
         hint = "retry; PostgreSQL soon releases its lock, and another process takes over"
         return NoHost(f"{subject} does not respond", hint=hint, transient=True)
-    if host.socket and not host.endpoint:
-        effect = "will give up the lock"
-        if host.format < _STEP_DOWN_FORMAT:
-            effect = "keeps the lock until it is stopped, because it runs embedq 0.4.0"
+    if not host.socket:
+        hint = "retry; if this persists, see its log, or wait for a database copy to finish"
+        return NoHost(f"{subject} does not accept connections yet", hint=hint, transient=True)
+    is_current = serves_through_database(host)
+    if host.public_key and not host.endpoint:
         return NoHost(
-            f"{subject} cannot listen on its TCP endpoint, and {effect}",
-            hint=f"its log has the address and the reason; {BIND_HINT}",
+            f"{subject} cannot listen on its TCP endpoint",
+            hint="its log has the address and the reason; "
+            + (BIND_HINT if is_current else f"free the port, or {_UPGRADE_HINT}"),
             transient=True,
             unbound=True,
         )
-    if not host.endpoint:
-        hint = "retry; if this persists, see its log, or wait for a database copy to finish"
-        return NoHost(f"{subject} does not accept connections yet", hint=hint, transient=True)
+    if is_current:
+        return NoHost(
+            f"{subject} has not responded, directly or through PostgreSQL"
+            + (diagnosis and f": {diagnosis}"),
+            hint="retry; if this persists, see its log, and check that PostgreSQL has a free "
+            "connection for each process",
+            transient=True,
+        )
     if _is_loopback(host.endpoint):
         return NoHost(
             f"{subject} listens on {host.endpoint}, which other machines cannot reach",
-            hint="give that process a URL with the network address of PostgreSQL, or "
-            "endpoint='tcp://ADDRESS:0' with the address of its own machine",
+            hint=f"{_UPGRADE_HINT}, or give it a URL with the network address of PostgreSQL",
         )
     return NoHost(
         f"{subject} is running, but cannot be reached at {host.endpoint}",
-        hint="allow connections to that address; to use a fixed port or another interface, give "
-        "that process endpoint='tcp://ADDRESS:5555' with one of its own addresses; if it is "
-        "behind a port mapping, or cannot accept connections, give it role='client'",
+        hint=f"allow connections to that address, or {_UPGRADE_HINT}",
     )
 
 

@@ -58,13 +58,16 @@ _URL_DEFAULTS: Final = ("PGHOST", "PGHOSTADDR", "PGPORT", "PGDATABASE", "PGUSER"
 class HostInfo(NamedTuple):
     """The address of a running host.
 
-    `pid` is None if the host is in another container or on another machine. `keys` is set for TCP.
+    `pid` is None if the host is in another container or on another machine. `keys` is set unless
+    `endpoint` is a local socket. If the host can also be reached through PostgreSQL, `backend` is
+    its server process, and `endpoint` can be empty.
     """
 
     pid: int | None
     epoch: int
     endpoint: str
     keys: ClientKeys | None = None
+    backend: int = 0
 
 
 def resolve_runtime_dir(
@@ -270,7 +273,7 @@ def find_host(path: str | os.PathLike[str]) -> HostInfo | None:
 
 
 def _find_postgres_host(url: str) -> HostInfo | None:
-    from embedq.ipc.published_host import reachable_host  # noqa: PLC0415  # lazy import
+    from embedq.ipc.published_host import reachable_host, serves_through_database  # noqa: PLC0415
 
     found = reachable_host(url, resolve_runtime_dir(url))
     if found is None:
@@ -278,7 +281,8 @@ def _find_postgres_host(url: str) -> HostInfo | None:
     host, keys = found
     if keys is None:
         return HostInfo(host.pid, host.epoch, host.socket)
-    return HostInfo(None, host.epoch, host.endpoint, keys)
+    backend = host.backend if serves_through_database(host) else 0
+    return HostInfo(None, host.epoch, host.endpoint, keys, backend)
 
 
 def _listens_beside(host: HostInfo, database: Path) -> bool:

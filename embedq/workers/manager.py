@@ -101,6 +101,10 @@ class ConsumerManager:
         """The number of abandoned handlers that are still running."""
         return sum(pool.stuck for pool in self.pools)
 
+    def has_consumers(self) -> bool:
+        """Return whether consumers are starting or running, and have not been told to stop."""
+        return bool(self._pending or self.pools) and not self._halted and self._drain is None
+
     def run_start_hooks(self) -> None:
         """Call the start hooks, unless they have been called."""
         if is_worker():

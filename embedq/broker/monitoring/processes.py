@@ -76,6 +76,10 @@ class ProcessInfo(msgspec.Struct, frozen=True, kw_only=True):
     listeners: tuple[ListenerInfo, ...] = ()
     #: The session of a client. It is 0 in the host, and in releases up to 0.3.0.
     session: int = 0
+    #: How the process reaches the host. Releases up to 0.4.0 neither report nor relay it.
+    route: str = ""
+    #: The process has consumers and can become the host of a PostgreSQL store.
+    wants_lock: bool = False
 
 
 class ClientSession(Protocol):
@@ -103,6 +107,8 @@ class ProcessRegistry:
         self.describe_host: Callable[[], ProcessInfo] | None = None
         #: Replaced by the IPC server.
         self.client_sessions: Callable[[], Sequence[ClientSession]] = tuple
+        #: Called with each report, once it is stored.
+        self.on_report: Callable[[ProcessInfo], object] = lambda _: None
 
     def report(self, key: str, info: ProcessInfo | None) -> None:
         """Replace the report stored under `key`, or remove it if `info` is None."""
@@ -112,6 +118,8 @@ class ProcessRegistry:
                 self._reports.pop(key, None)
             else:
                 self._reports[key] = (self._monotonic() + REPORT_TTL_S, info)
+        if info is not None:
+            self.on_report(info)
 
     def processes(self) -> list[ProcessInfo]:
         """Return the host's own broker, if it is running, and then the connected clients."""

@@ -56,7 +56,15 @@ def _settings(common: GlobalOptions) -> list[tuple[str, object, str]]:
     rows: list[tuple[str, object, str]] = [("path", path, source)]
     rows += [
         (name, getattr(found, name), found.sources[name])
-        for name in ("durability", "role", "grace", "sidecar", "endpoint", "keys")
+        for name in (
+            "durability",
+            "role",
+            "grace",
+            "sidecar",
+            "endpoint",
+            "public_endpoint",
+            "keys",
+        )
     ]
     patterns = list(found.redact.texts) if isinstance(found.redact, Patterns) else None
     rows.append(("redact", patterns, found.sources["redact"]))

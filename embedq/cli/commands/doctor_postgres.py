@@ -8,6 +8,7 @@ from embedq.access.view import StoreView
 from embedq.cli.formatting import size
 from embedq.errors import NoHost
 from embedq.ipc.published_host import why_no_host
+from embedq.ipc.routes import DATABASE
 from embedq.ipc.runtime_dir import find_host
 from embedq.storage.inspect import Finding, Severity
 from embedq.storage.postgres.inspect import check_server
@@ -28,12 +29,20 @@ def check_postgres(
     try:
         with view.host() as backend:
             host = None if backend is None else find_host(view.store.path)
+            route = getattr(backend, "route", "")
     except NoHost as error:
         problem = error
     else:
         if host is not None:
-            facts.append(("host reachable", f"yes, at {host.endpoint}"))
+            facts.append(("host reachable", f"yes, {_describe_route(route, host.endpoint)}"))
             return
         problem = why_no_host(view.store.path)
     facts.append(("host reachable", "no"))
     yield Finding(Severity.WARNING, problem.message, problem.hint or "")
+
+
+def _describe_route(route: str, endpoint: str) -> str:
+    if route != DATABASE.name:
+        return f"at {endpoint}"
+    reason = f"no response from {endpoint}" if endpoint else "it has no TCP endpoint"
+    return f"through PostgreSQL ({reason})"

@@ -13,6 +13,12 @@ from embedq.cli.options import GlobalOptions, global_options, pass_global_option
 from embedq.support.printable import escape_controls
 
 _JOB_COLUMNS = ("ID", "JOB", "QUEUE", "ATTEMPT", "RUNNING", "WORKER", "PID")
+_ROUTES = {
+    "host": "is the host",
+    "socket": "connected by a local socket",
+    "tcp": "connected by TCP",
+    "database": "connected through PostgreSQL",
+}
 
 
 @click.command()
@@ -45,6 +51,8 @@ def _lines(worker: WorkerInfo) -> Iterator[str]:
     if worker.queues:
         title += f", concurrency {number(worker.concurrency)}"
         title += f", queues {truncate(', '.join(worker.queues), 100)}"
+    if worker.route in _ROUTES:
+        title += f", {_ROUTES[worker.route]}"
     yield escape_controls(title)
     for each in worker.start_failures:
         yield escape_controls(

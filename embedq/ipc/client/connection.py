@@ -19,7 +19,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from embedq.broker.features import Feature
 from embedq.clock import Clock, SystemClock
@@ -51,6 +51,7 @@ from embedq.ipc.protocol import (
     error_from_wire,
     no_host,
 )
+from embedq.ipc.routes import DATABASE
 from embedq.ipc.rpc import OnProgress
 from embedq.ipc.runtime_dir import HostInfo
 from embedq.platform.waits import interruptible
@@ -59,7 +60,10 @@ from embedq.support.fork import detect_fork, on_fork
 from embedq.support.wakeup import Wakeup
 
 if TYPE_CHECKING:
+    from embedq.ipc.client.database_socket import DatabaseSocket
     from embedq.ipc.client.dealer import Borrowing, DealerSocket
+
+    _Socket = DealerSocket | DatabaseSocket
 
 
 OnResponse = Callable[["PendingRequest"], object]
@@ -183,6 +187,16 @@ class RequestTable:
     def is_idle(self) -> bool:
         """Whether a new request could overtake only long polls."""
         return self.watermark == self._last and not self.abandoned
+
+    @property
+    def can_resend_all(self) -> bool:
+        """Whether a reconnect would fail no request."""
+        return not any(each.sent and not each.idempotent for each in self._pending.values())
+
+    def mark_unsent(self) -> None:
+        """Record that the host has run none of the requests that are not idempotent."""
+        for pending in self._pending.values():
+            pending.sent &= pending.idempotent
 
     def add(self, pending: PendingRequest) -> None:
         """Queue a request. It must have the most recently issued number."""
@@ -427,8 +441,14 @@ class Connection:
         self._has_subscribed = False
         self._closing = False
         self._fatal_error: Exception | None = None
-        #: Why the last TCP connection attempt failed.
+        #: Why the last attempt to connect to another machine failed.
         self._diagnosis = ""
+        #: The name of the latest session's route.
+        self.route = ""
+        #: Whether the latest host has handed its lock over to a worker.
+        self.is_handover = False
+        #: A direct connection that replaces the current route through PostgreSQL.
+        self._direct: DealerSocket | None = None
         #: The error with which the host refused the last attempt to reconnect.
         self._refusal: EmbedqError | None = None
         #: The errors of a stopped store that their callers get at the given times, unless the host
@@ -722,22 +742,34 @@ class Connection:
 
     def _connect_once(self) -> bool:
         """Connect and run until the connection ends. Return whether a host accepted it."""
-        # Imported lazily and off the caller's thread, because zmq takes 30 ms to import.
-        from embedq.ipc.client.dealer import DealerSocket  # noqa: PLC0415
-
         self._refusal = None
-        host = self._find_host()
-        self._local_host = host if host is not None and host.keys is None else None
-        if host is None:
+        if (opened := self._open_socket()) is None:
             self._on_missing()
             return False
-        with DealerSocket(host.endpoint, self._wakeup.reader, host.keys) as dealer:
+        with opened as dealer:
             accepted = self._run_session(dealer)
-            self._diagnosis = dealer.diagnosis
+            is_explained = self._url is None or dealer.route is DATABASE
+            self._diagnosis = dealer.diagnosis if is_explained else ""
             # The secret in PostgreSQL may have been rotated since the lookup.
             if dealer.refusal is not None and not (self._url and self._connected.is_set()):
                 self._fatal_error, self._closing = dealer.refusal, True
         return accepted
+
+    def _open_socket(self) -> _Socket | None:
+        """Start to connect on the best route, or return None if there is no host."""
+        # Imported lazily and off the caller's thread, because zmq takes 30 ms to import.
+        from embedq.ipc.client.dealer import DealerSocket  # noqa: PLC0415
+
+        direct, self._direct = self._direct, None
+        if direct is not None:
+            return direct
+        host = self._find_host()
+        self._local_host = host if host is not None and host.keys is None else None
+        if host is not None and host.backend and self._url is not None:
+            from embedq.ipc.client.database_socket import connect  # noqa: PLC0415
+
+            return connect(self._url, host, self._wakeup)
+        return host and DealerSocket(host.endpoint, self._wakeup.reader, host.keys)
 
     def abort(self, component: str, error: BaseException) -> None:
         """Disconnect because a thread failed. Pending and later requests raise StoreFailed."""
@@ -757,7 +789,7 @@ class Connection:
         self._on_failure(failure)
         self._wakeup.send()
 
-    def _run_session(self, dealer: DealerSocket) -> bool:
+    def _run_session(self, dealer: _Socket) -> bool:
         """Run until disconnected. Return False after a failed handshake or a protocol error."""
         try:
             if not self._handshake(dealer):
@@ -788,7 +820,7 @@ class Connection:
         if self._url is not None:
             from embedq.ipc.published_host import why_no_host  # noqa: PLC0415  # lazy import
 
-            error, local = why_no_host(self._url), self._local_host
+            error, local = why_no_host(self._url, self._diagnosis), self._local_host
             if local is None or error.details.get("transient") or local.pid == os.getpid():
                 return error
             return unresponsive_host(local)
@@ -799,7 +831,7 @@ class Connection:
 
     def _wait_before_reconnect(self, connected_at: float) -> None:
         """Pause between attempts, and fail all requests once `host_timeout` has passed."""
-        if self._closing:
+        if self._closing or self._direct is not None:
             return
         gives_up = self.is_stopping and self._is_server_down
         timeout = _STOPPING_TIMEOUT_S if gives_up else self._host_timeout
@@ -811,7 +843,7 @@ class Connection:
                 self._fail_all(self._refusal or self._no_host())
         self._wakeup.wait(_RECONNECT_INTERVAL_S if self._url is None else _DISCOVERY_INTERVAL_S)
 
-    def _handshake(self, dealer: DealerSocket) -> bool:
+    def _handshake(self, dealer: _Socket) -> bool:
         """Send Hello and return whether the host accepted it in time."""
         dealer.send(protocol.encode([self._hello()]))
         welcome: protocol.Welcome | None = None
@@ -833,6 +865,7 @@ class Connection:
                 self.features = features
                 self._max_bytes = welcome.max_bytes
                 dealer.sends_parts = dealer.is_remote and welcome.max_bytes > 0
+                self.route, self.is_handover = dealer.route.name, False
                 self._handle_welcome(welcome)
                 for response in later:
                     self._dispatch(response)
@@ -848,7 +881,7 @@ class Connection:
         self._fail_permanently(StoreFailed(message, hint="restart this process"))
         return True
 
-    def _handshake_frames(self, dealer: DealerSocket) -> Iterator[list[protocol.AnyResponse]]:
+    def _handshake_frames(self, dealer: _Socket) -> Iterator[list[protocol.AnyResponse]]:
         """Yield the frames of each read until the handshake times out or the connection ends."""
         deadline = self._monotonic() + _HANDSHAKE_TIMEOUT_S
         while not self._closing and not dealer.disconnected:
@@ -887,7 +920,7 @@ class Connection:
             _log.info("reconnected to the host, process %d (epoch %d)", welcome.pid, welcome.epoch)
         self._connected.set()
 
-    def _serve(self, dealer: DealerSocket) -> None:
+    def _serve(self, dealer: _Socket) -> None:
         """Send and receive frames until the connection is lost or closed."""
         interval = TICK_S
         tick_at = self._monotonic() + interval
@@ -899,28 +932,41 @@ class Connection:
                 interval = self._on_tick()
                 self._errors = 0
                 tick_at = self._monotonic() + interval
-            for data in dealer.receive_all():
-                for response in protocol.decode_responses(data):
-                    if not isinstance(response, protocol.Refused):
-                        self._dispatch(response)
-                    elif response.code == ProtocolError.code:
-                        raise ProtocolError(response.message)
-                    else:
-                        dealer.disconnected = True  # the host dropped the session; open a new one
+            self._receive(dealer)
             if self._deferred:
                 self._complete_deferred()
+            if dealer.has_direct_route and self._switch_route(dealer):
+                break
             self._flush(dealer)
         if self._closing:
             self._send_bye(dealer)
         else:
+            self._receive(dealer)  # a send can notice the disconnect before the last messages
             self._handle_disconnect()
 
-    def _wait(self, dealer: DealerSocket, seconds: float) -> None:
+    def _receive(self, dealer: _Socket) -> None:
+        for data in dealer.receive_all():
+            for response in protocol.decode_responses(data):
+                if not isinstance(response, protocol.Refused):
+                    self._dispatch(response)
+                elif response.code == ProtocolError.code:
+                    raise ProtocolError(response.message)
+                else:
+                    dealer.disconnected = True  # the host dropped the session; open a new one
+
+    def _switch_route(self, dealer: _Socket) -> bool:
+        """Choose the direct connection for a reconnect, unless that would fail a request."""
+        with self._lock:
+            if not self._closing and self._requests.can_resend_all:
+                self._direct = cast("DatabaseSocket", dealer).take_direct_route()
+        return self._direct is not None
+
+    def _wait(self, dealer: _Socket, seconds: float) -> None:
         """Wait for work. Callers may borrow the socket in the meantime."""
         if dealer.is_ready(to_send=bool(self._requests.outbox)):
             woken = dealer.wait(0)
         else:
-            self._idle_dealer = dealer
+            self._idle_dealer = cast("DealerSocket", dealer)  # only used if it has `borrowing`
             try:
                 woken = dealer.wait(seconds)
             finally:
@@ -932,7 +978,7 @@ class Connection:
         if woken:
             self._wakeup.clear()
 
-    def _flush(self, dealer: DealerSocket) -> None:
+    def _flush(self, dealer: _Socket) -> None:
         while dealer.can_send and self._requests.outbox:
             with self._lock:
                 message = self._requests.next_message()
@@ -955,6 +1001,7 @@ class Connection:
     def _dispatch(self, response: Response) -> None:
         n = getattr(response, "n", None)
         if n is None:
+            self.is_handover |= isinstance(response, protocol.Shutdown) and response.handover
             self._on_push(response)
             return
         if isinstance(response, protocol.CallProgress):
@@ -1005,6 +1052,9 @@ class Connection:
         self.welcome = None
         self._deferred.clear()  # the requests are resent
         self._on_lost()
+        if self.is_handover:
+            with self._lock:
+                self._requests.mark_unsent()
         self._fail(self._requests.pop_non_idempotent, _host_gone)
 
     def _fail_all(self, error: Exception) -> None:
@@ -1036,7 +1086,7 @@ class Connection:
         elif wait and self._thread is not threading.current_thread():
             self._thread.join(timeout)
 
-    def _send_bye(self, dealer: DealerSocket) -> None:
+    def _send_bye(self, dealer: _Socket) -> None:
         self._flush(dealer)
         with self._lock:
             n = self._requests.next_number()
@@ -1057,6 +1107,8 @@ class Connection:
         self.welcome = None
         self._fail_all(self._fatal_error or StoreClosed("the broker was stopped"))
         self._connected.set()
+        if self._direct is not None:
+            self._direct.close()
         self._wakeup.close()
 
     def forked_in_child(self) -> None:

@@ -13,6 +13,7 @@ from embedq.errors import KeyRefused
 from embedq.ipc.client.wakeup import WakeupSocket
 from embedq.ipc.keys import ClientKeys
 from embedq.ipc.protocol import PART_BYTES, split
+from embedq.ipc.routes import SOCKET, TCP
 from embedq.platform.endpoint import locate
 from embedq.platform.sockets import READABLE, new_poll_set, new_poller
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
@@ -111,13 +112,19 @@ class DealerSocket:
     may borrow the socket. `Connection` serializes the transfer with its lock.
     """
 
+    #: Whether a better route has appeared; see `DatabaseSocket`.
+    has_direct_route = False
+
     def __init__(
         self, address: str, wakeup: socket.socket, keys: ClientKeys | None = None
     ) -> None:
         self.is_remote = keys is not None
+        self.route = TCP if self.is_remote else SOCKET
         #: Whether a large message is sent in parts.
         self.sends_parts = False
         self.disconnected = False
+        #: Whether a TCP connection has been made, and whether the host has proved its identity.
+        self.is_connected = self.is_established = False
         self.handshake_failed = False
         self.refusal: KeyRefused | None = None
         self._address = address
@@ -136,7 +143,8 @@ class DealerSocket:
             dealer.setsockopt(zmq.CURVE_PUBLICKEY, keys.pair.public)
             dealer.setsockopt(zmq.CURVE_SECRETKEY, keys.pair.secret)
             dealer.setsockopt(zmq.IPV6, int("[" in address))
-        self._monitor = dealer.get_monitor_socket(_DISCONNECT_EVENTS)
+        progress = 0 if keys is None else zmq.EVENT_CONNECTED | zmq.EVENT_HANDSHAKE_SUCCEEDED
+        self._monitor = dealer.get_monitor_socket(_DISCONNECT_EVENTS | progress)
         self._wakeup_fd = wakeup.fileno()
         # zmq.Poller blocks in C, which would stop every greenlet; gevent patches this poller.
         self._poller = new_poller()
@@ -169,6 +177,10 @@ class DealerSocket:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the connection. Queued messages are still sent for a short time."""
         self._socket.disable_monitor()
         self._monitor.close(0)
         self._socket.close()
@@ -229,6 +241,10 @@ class DealerSocket:
             self._on_monitor_event(*_EVENT.unpack(self._monitor.recv_multipart(zmq.NOBLOCK)[0]))
 
     def _on_monitor_event(self, event: int, value: int) -> None:
+        if not event & _DISCONNECT_EVENTS:
+            self.is_connected = True
+            self.is_established |= event == zmq.EVENT_HANDSHAKE_SUCCEEDED
+            return
         self.disconnected = True
         if event & _HANDSHAKE_FAILED:
             self.handshake_failed = True

@@ -500,6 +500,16 @@ class RemoteEngine:
         return None if welcome is None else welcome.pid
 
     @property
+    def route(self) -> str:
+        """The name of the route to the most recent host."""
+        return self._connection.route
+
+    @property
+    def is_handover(self) -> bool:
+        """Whether the most recent host has handed its lock over to a worker."""
+        return self._connection.is_handover
+
+    @property
     def version(self) -> int:
         """The negotiated protocol version, or 0 while disconnected."""
         welcome = self._connection.welcome

@@ -66,6 +66,20 @@ class CallHandler:
         self._loop = asyncio.get_running_loop()
         self._executor = ThreadPoolExecutor(_CALL_THREADS, "embedq-call")
         self._serial_executor = ThreadPoolExecutor(1, "embedq-read")
+        #: The number of running calls that are not idempotent.
+        self._unrepeatable = 0
+        self._on_finished: Callable[[], object] | None = None
+
+    def finish(self, on_finished: Callable[[], object]) -> None:
+        """Ignore further calls that are not idempotent, and report when none is running."""
+        self._on_finished = on_finished
+        if not self._unrepeatable:
+            on_finished()
+
+    def _end_unrepeatable(self) -> None:
+        self._unrepeatable -= 1
+        if self._on_finished is not None:
+            self.finish(self._on_finished)
 
     def close(self) -> None:
         """Cancel queued calls without waiting for running ones."""
@@ -74,6 +88,17 @@ class CallHandler:
 
     async def call(self, session: Session, request: protocol.Call) -> None:
         """Run a call and send its result."""
+        handler = self._handlers.get(request.verb)
+        if handler is None or is_idempotent(handler):
+            await self._call(session, request)
+        elif self._on_finished is None or session.cached_result(request.n) is not None:
+            self._unrepeatable += 1
+            try:
+                await self._call(session, request)
+            finally:
+                self._loop.call_soon(self._end_unrepeatable)  # after an error is queued too
+
+    async def _call(self, session: Session, request: protocol.Call) -> None:
         n = request.n
         sends, size = session.large_results.get(n, (0, 0))
         if sends >= _MAX_SENDS:

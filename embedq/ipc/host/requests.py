@@ -123,14 +123,14 @@ class RequestHandler:
         self._put_requests: list[tuple[Session, int]] = []
         self._queues: dict[int, QueueState] = {}
         self._groups: dict[int, GroupState] = {}
-        self._calls = CallHandler(engine, handlers, on_worker_exit, self.respond)
+        self.calls = CallHandler(engine, handlers, on_worker_exit, self.respond)
         self._settlements: list[_SettleRequest] = []
         self._claims = ClaimCombiner(engine, self.respond, self._claim_alone)
         self._linger_timer: asyncio.TimerHandle | None = None
         self._commits: list[tuple[Task, _OnDone]] = []
         #: Tasks that were submitted to the writer thread and have not completed.
         self._submitted = 0
-        self._start_call = self._as_task(self._calls.call)
+        self._start_call = self._as_task(self.calls.call)
         self._dispatch: dict[type[protocol.Request], Callable[[Session, Any], object]] = {
             protocol.Put: self._put,
             protocol.PutRows: self._put_rows,
@@ -140,7 +140,7 @@ class RequestHandler:
             protocol.Bye: self._as_task(self._bye),
             protocol.Cancel: self._cancel,
             protocol.AutoRenew: self._auto_renew,
-            protocol.Subscribe: self._calls.subscribe,
+            protocol.Subscribe: self.calls.subscribe,
         }
 
     def handle(self, session: Session, request: protocol.Request) -> None:
@@ -158,7 +158,7 @@ class RequestHandler:
     def close(self) -> None:
         """Stop starting RPC calls and commits."""
         self._stop_lingering()
-        self._calls.close()
+        self.calls.close()
 
     def respond(self, session: Session, response: protocol.Response, size: int = 64) -> None:
         """Queue a response, to be sent at the end of this loop iteration."""

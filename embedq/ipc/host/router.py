@@ -17,6 +17,7 @@ from embedq.errors import EmbedqError
 from embedq.ipc import keys
 from embedq.ipc.keys import HostKeys, KeyPair
 from embedq.ipc.protocol import PART_BYTES, REQUIRED_DESCRIPTORS, split
+from embedq.ipc.routes import SOCKET, TCP
 from embedq.ipc.runtime_dir import socket_of
 from embedq.platform.endpoint import allowed_user, bind_address, publish
 from embedq.platform.types import Location
@@ -39,8 +40,8 @@ _HANDSHAKE_FAILED: Final = (
 _POLLIN: Final = int(zmq.POLLIN)
 _NOBLOCK: Final = int(zmq.NOBLOCK)
 _NOBLOCK_MORE: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
-LOCAL: Final = b"l"
-REMOTE: Final = b"r"
+LOCAL: Final = SOCKET.prefix
+REMOTE: Final = TCP.prefix
 #: Messages that libzmq queues per connection, in addition to the session's outbox.
 _HIGH_WATER_MARK: Final = 16
 #: A fallback for peers that do not send heartbeats themselves.
@@ -158,6 +159,15 @@ class RouterSocket:
             parts.append(recv(_NOBLOCK, copy=False))
         return self.prefix + address, parts
 
+    @staticmethod
+    def sender(part: Any) -> tuple[int, str]:  # noqa: ANN401
+        """Return the descriptor of a `zmq.Frame`, and the name of its key if it has one."""
+        try:
+            name = str(part.get("User-Id"))
+        except zmq.ZMQError:
+            name = ""
+        return int(part.get(zmq.SRCFD)), name
+
     def send(self, address: bytes, data: bytes, *, in_parts: bool = False) -> bool:
         """Send a message without blocking. Return False if the client's queue is full."""
         if self._socket.closed:
@@ -215,19 +225,6 @@ class _LocalRouter(RouterSocket):
 def _is_readable(socket: zmq.Socket[Any]) -> bool:
     """Return whether a message is waiting. This also rearms the socket's descriptor."""
     return bool(int(socket.getsockopt(zmq.EVENTS)) & _POLLIN)
-
-
-def source_fd(part: Any) -> int:  # noqa: ANN401
-    """Return the descriptor on which a `zmq.Frame` was received."""
-    return int(part.get(zmq.SRCFD))
-
-
-def key_name(part: Any) -> str:  # noqa: ANN401
-    """Return the name of the key that authenticated a `zmq.Frame`, or an empty string."""
-    try:
-        return str(part.get("User-Id"))
-    except zmq.ZMQError:
-        return ""
 
 
 def _event_kind(event: int) -> str:

@@ -7,11 +7,11 @@ import logging
 import math
 import os
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 import msgspec
 
@@ -24,6 +24,7 @@ from embedq.ipc.host.session import MAX_UNSENT_BYTES, Session
 from embedq.ipc.host.session_manager import RECONNECT_GRACE_S, OnEmpty, SessionManager
 from embedq.ipc.liveness import is_bound_to
 from embedq.ipc.protocol import REQUIRED_DESCRIPTORS, ProtocolError, WorkerExit, error_to_wire
+from embedq.ipc.routes import SOCKET
 from embedq.ipc.rpc import Handler, rpc_handlers
 from embedq.platform.sockets import SELECTOR_LOOP
 from embedq.storage.disk import descriptors
@@ -31,7 +32,11 @@ from embedq.support.fork import on_fork
 
 if TYPE_CHECKING:
     from embedq.broker.state import Lease
+    from embedq.ipc.host.database_router import DatabaseRouter
     from embedq.ipc.host.router import RouterSocket, TcpConfig, TcpEndpoint
+    from embedq.storage.postgres.store import PostgresStore
+
+    _Router = RouterSocket | DatabaseRouter
 
 
 _log = logging.getLogger("embedq.ipc")
@@ -159,7 +164,7 @@ class Server:
         self._on_empty = on_empty
         self._tcp: TcpEndpoint | None = None
         self._watchdog: SocketWatchdog | None = None
-        self._routers: dict[bytes, RouterSocket] = {}
+        self._routers: dict[bytes, _Router] = {}
         self._thread: threading.Thread | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._started = threading.Event()
@@ -175,7 +180,7 @@ class Server:
         self._blocked: dict[Session, bytes] = {}
         self._flushing: dict[Session, None] = {}
         self._flush_scheduled = False
-        self._retrying = False
+        self._retrying = self._is_handover = False
 
     def start(self, busy_workers: protocol.BusyWorkers = frozenset) -> None:
         """Start the server thread and publish the socket in the lock file.
@@ -241,6 +246,21 @@ class Server:
         if loop is not None:
             with suppress(RuntimeError):  # the loop is closed
                 loop.call_soon_threadsafe(self._sessions.on_worker_exit, report)
+
+    def prepare_handover(self, on_ready: Callable[[], object]) -> None:
+        """Call `on_ready` on the server thread once `stop` would fail no call. Thread-safe.
+
+        From now on, the calls that are not idempotent are left to the next host.
+        """
+
+        def ready() -> None:
+            if not (self._is_handover or self._stopped.done()):
+                self._is_handover = True
+                on_ready()
+
+        if (loop := self._loop) is not None:
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(self._requests.calls.finish, ready)
 
     def put_directly(self, token: bytes, request: protocol.Request) -> protocol.Response | None:
         """Run a put of a client in this process on the calling thread; see `RunDirectly`."""
@@ -348,11 +368,17 @@ class Server:
             self._tcp = tcp
             self._routers[tcp.router.prefix] = tcp.router
             tcp.open(self._read, self._read_monitor)
+        if not self._engine.store.is_local:
+            from embedq.ipc.host.database_router import DatabaseRouter  # noqa: PLC0415
+
+            database = DatabaseRouter(cast("PostgresStore", self._engine.store), limit)
+            self._routers[database.prefix] = database
+            database.open(self._read, self._read_monitor)
 
     def _shut_down(self, reason: str) -> None:
         for session in list(self._sessions.by_token.values()):
             if session.address is not None:
-                session.enqueue(protocol.Shutdown(reason))
+                session.enqueue(protocol.Shutdown(reason, self._is_handover))
                 self._flush(session)
         if not self._stopped.done():
             self._stopped.set_result(None)
@@ -361,7 +387,7 @@ class Server:
         for router in self._routers.values():
             self._read_monitor(router)
 
-    def _read_monitor(self, router: RouterSocket) -> None:
+    def _read_monitor(self, router: _Router) -> None:
         connections = self._sessions.connections
         for kind, fd in router.monitor_events():
             disconnected = None
@@ -377,7 +403,7 @@ class Server:
             if disconnected is not None:
                 self._sessions.on_connection_closed(disconnected)
 
-    def _read(self, router: RouterSocket) -> None:
+    def _read(self, router: _Router) -> None:
         if self._stopped.done():
             return
         self._flush_scheduled = True  # done below, which saves a loop iteration
@@ -394,7 +420,7 @@ class Server:
         for session in list(self._blocked):
             self._flush(session)
 
-    def _on_message(self, router: RouterSocket, address: bytes, parts: list[Any]) -> None:
+    def _on_message(self, router: _Router, address: bytes, parts: list[Any]) -> None:
         sessions = self._sessions
         session = sessions.by_address.get(address)
         try:
@@ -417,24 +443,25 @@ class Server:
             self._reject(address, None, "no_session", "the first frame must be Hello")
 
     def _on_hello(
-        self, router: RouterSocket, address: bytes, part: object, hello: protocol.Hello
+        self,
+        router: _Router,
+        address: bytes,
+        part: Any,
+        hello: protocol.Hello,
     ) -> None:
-        from embedq.ipc.host.router import key_name, source_fd  # noqa: PLC0415  # imports zmq
-
         self._read_monitor(router)
         name = hello.name[:_MAX_NAME_LENGTH]
-        if self._tcp is not None and router is self._tcp.router:
+        fd, key = router.sender(part)
+        if router.prefix != SOCKET.prefix:
             # Never open a local path supplied by a remote client.
-            name = f"{key}/{name}" if (key := key_name(part)) else name
+            name = f"{key}/{name}" if key else name
             hello = msgspec.structs.replace(hello, marks=None, name=name)
         else:
             # A client in another container may know the runtime directory by another path.
             table = str(runtime_dir.progress_path(self._progress_dirs, hello.session))
             marks = table if hello.marks and os.path.exists(table) else hello.marks  # noqa: PTH110
             hello = msgspec.structs.replace(hello, marks=marks, name=name, parts=False)
-        self._sessions.on_hello(
-            address, source_fd(part), hello, lambda s: self._on_session_open(address, s)
-        )
+        self._sessions.on_hello(address, fd, hello, lambda s: self._on_session_open(address, s))
 
     def _on_session_open(self, address: bytes, session: Session) -> None:
         early = self._sessions.opening.pop(address, [])

@@ -25,6 +25,7 @@ from embedq.ipc.progress.table import (
     saved_results,
 )
 from embedq.ipc.protocol import Hello, LeaseToken, Response, WireDisposition
+from embedq.ipc.routes import SOCKET
 from embedq.message import ErrorInfo
 from embedq.storage.rows import DeliveryRow
 
@@ -63,6 +64,8 @@ class Session:
         self.id = request_log.session
         #: The client's routing address, or None while it is disconnected.
         self.address: bytes | None = None
+        #: The route of the latest connection.
+        self.route = SOCKET
         #: True once the connection has closed. `address` stays set until its frames are read.
         self.connection_closed = False
         self.ended = False

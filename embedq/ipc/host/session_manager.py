@@ -23,6 +23,7 @@ from embedq.ipc.host.session import Session
 from embedq.ipc.liveness import ConnectionTable, connected_before
 from embedq.ipc.progress.table import is_alive, owner_pid, read_slots
 from embedq.ipc.protocol import BusyWorkers, WorkerExit
+from embedq.ipc.routes import BY_PREFIX
 from embedq.platform.processes import has_ended, watch_process
 from embedq.platform.sockets import peer_pid
 from embedq.storage.ops import CloseSession, OpenSession, decode_put_results
@@ -184,6 +185,7 @@ class SessionManager:
         session.begin_connection()
         session.update(hello)
         session.address, session.connection_closed = address, False
+        session.route = BY_PREFIX[address[:1]]
         self.by_address[address] = session
         self._watch(session, fd)
         session.enqueue(self._welcome(session, hello, version), 1024 + 16 * len(hello.held))
@@ -248,6 +250,8 @@ class SessionManager:
         # To find the host in PostgreSQL, a local client may also have to wait for a timeout.
         if session.recovering and (session.table_path is None or not self._engine.store.is_local):
             grace_s = max(grace_s, AWAITED_GRACE_S) + self._lookup_delay_s
+        elif not self._engine.store.is_local:
+            grace_s = max(grace_s, session.route.lookup_s)
         deadline = min(self._loop.time() + grace_s, latest or math.inf)
 
         def schedule() -> None:

@@ -393,9 +393,9 @@ class PostgresConnection:
             if result is not None and result.status == _FATAL_ERROR:
                 self._error_of(result)
 
-    def _read_results(self) -> ServerError | None:
+    def _read_results(self, *, wait: bool = True) -> ServerError | None:
         error = None
-        while self._pending:
+        while self._pending and (wait or not self._pg.is_busy()):
             if (result := self._next_result()) is None:
                 continue
             status, receiver = result.status, self._pending.popleft()

@@ -16,7 +16,7 @@ from zlib import crc32
 from embedq.errors import StoreInUse
 from embedq.limits import LIMITS, Limits
 from embedq.storage.database import ServerError
-from embedq.storage.postgres.connection import PostgresConnection
+from embedq.storage.postgres.connection import PostgresConnection, PostgresCursor
 from embedq.storage.postgres.driver import SILENCE_S
 from embedq.storage.schema import APPLICATION_ID
 
@@ -42,8 +42,14 @@ AND database=(SELECT oid FROM pg_database WHERE datname=current_database())
 """
 _PUBLISHED: Final = """
 SELECT (SELECT value FROM meta WHERE key='epoch'),pid,machine,endpoint,socket,public_key,
-  client_secret,format
+  client_secret,format,backend
 FROM host WHERE backend=?
+"""
+#: A session that has waited this long for the rest of a message is ended by `current_host`.
+_STUCK_MS: Final = (SILENCE_S + 1) * 1000
+_WATCH: Final = f"""
+SELECT endpoint FROM host,({_HOLDER}) holder(session,silent_ms)
+WHERE session=backend AND backend=? AND coalesce(silent_ms,0)<={_STUCK_MS}
 """
 
 
@@ -60,6 +66,8 @@ class PublishedHost(NamedTuple):
     client_secret: bytes = b""
     #: The format of the schema, which is also that of the host's release.
     format: int = 0
+    #: The server process of the session that holds the lock.
+    backend: int = 0
 
     @property
     def name(self) -> str:
@@ -128,13 +136,18 @@ def current_host(db: PostgresConnection) -> PublishedHost | None:
     if backend is None:
         return None
     silent_s = (silent_ms or 0) / 1000
-    if silent_s > SILENCE_S + 1 and not db.in_transaction:
+    if (silent_ms or 0) > _STUCK_MS and not db.in_transaction:
         with suppress(ServerError):  # this role may lack the privilege
             db.execute("SELECT pg_terminate_backend(CAST(? AS INTEGER))", (backend,)).fetchone()
     # A qualified name raises an error if this role cannot use the schema.
     if not db.execute("SELECT to_regclass(?) IS NOT NULL", (f'"{db.schema}".host',)).fetchone()[0]:
         return PublishedHost(silent_s)
     return PublishedHost(silent_s, *db.execute(_PUBLISHED, (backend,)).fetchone() or ())
+
+
+def watch_host(db: PostgresConnection, backend: int) -> PostgresCursor:
+    """Queue a query for the TCP endpoint of a host. It has no row once that host has ended."""
+    return db.execute(_WATCH, (*_lock_key(db), backend))
 
 
 def find_host(url: str, *, writes: bool = False) -> PublishedHost | None:

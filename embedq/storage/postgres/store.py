@@ -116,7 +116,7 @@ class PostgresStore(SqlStore):
 
     def __init__(self, connection: PostgresConnection, durability: Durability) -> None:
         self.path = connection.url
-        #: The host's CURVE key, which `announce` publishes.
+        #: The host's CURVE key, which `announce` publishes. It is empty without a TCP endpoint.
         self.public_key = b""
         #: Called, on any thread, when the connection is lost.
         self.on_lost: Callable[[], object] = lambda: None
@@ -279,9 +279,12 @@ class PostgresStore(SqlStore):
         self.stop(error)
 
     def _connect(self) -> PostgresConnection:
+        return self.connect(PostgresConnection)
+
+    def connect(self, kind: Callable[[str], T]) -> T:
         """Open a connection. The session with the lock can outlive the login that opened it."""
         try:
-            connection = PostgresConnection(self.path)
+            connection = kind(self.path)
         except EmbedqError as error:
             if self._stopped is None and connection_errors.is_refusal(error):
                 now = SystemClock.monotonic()
