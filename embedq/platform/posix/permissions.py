@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import stat
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -18,6 +19,9 @@ CHANGE_OWNER: Final[str] = "chown"
 
 #: The bits that the kubelet adds to each folder of a volume for `fsGroup`.
 _GROUP_VOLUME: Final = stat.S_ISGID | stat.S_IRWXG
+_PASSWD: Final = Path("/etc/passwd")
+_GROUP: Final = Path("/etc/group")
+_FIELDS: Final = 4
 
 
 def current_user() -> str:
@@ -54,15 +58,42 @@ def _is_member(group: int) -> bool:
 
 
 def _has_other_members(group: int) -> bool:
-    """Return whether an account other than this one and the superuser belongs to a group."""
+    """Return whether an account other than this one and the superuser may belong to a group.
+
+    Only the local files are searched, because listing a directory service can take minutes. If
+    the group or this user comes from such a service, the group counts as shared.
+    """
     import grp  # noqa: PLC0415  # rarely needed
     import pwd  # noqa: PLC0415
 
-    accounts = pwd.getpwall()
-    members = {each.pw_name for each in accounts if each.pw_gid == group}
-    with suppress(KeyError):
-        members.update(grp.getgrgid(group).gr_mem)
-    return bool(members - {each.pw_name for each in accounts if each.pw_uid in {0, os.geteuid()}})
+    user, accounts = os.geteuid(), _read_entries(_PASSWD)
+    groups = [each for each in _read_entries(_GROUP) if each[2] == str(group)]
+    is_local_user = any(each[2] == str(user) for each in accounts)
+    if (not groups and _exists(grp.getgrgid, group)) or (
+        not is_local_user and _exists(pwd.getpwuid, user)
+    ):
+        return True
+    members = {name for name, _, _, primary in accounts if primary == str(group)}
+    members.update(name for each in groups for name in each[3].split(",") if name)
+    return bool(members - {name for name, _, uid, _ in accounts if uid in {"0", str(user)}})
+
+
+def _read_entries(path: Path) -> list[list[str]]:
+    """Return the first four fields of each entry in a file of accounts or groups."""
+    try:
+        lines = os.fsdecode(path.read_bytes()).splitlines()
+    except OSError:
+        return []
+    entries = (line.strip().split(":")[:_FIELDS] for line in lines if not line.startswith("#"))
+    return [each for each in entries if len(each) == _FIELDS]
+
+
+def _exists(look_up: Callable[[int], object], number: int) -> bool:
+    try:
+        look_up(number)
+    except KeyError:
+        return False
+    return True
 
 
 def secret_access(path: Path, found: os.stat_result, /) -> Access:
