@@ -415,7 +415,8 @@ class StoreCorrupt(StorageError):
 
     code = "store_corrupt"
     hint = (
-        "stop the host, copy the file, then run `embedq salvage SOURCE TARGET` or restore a backup"
+        "stop the host, copy the file and its -wal file, then run `embedq salvage SOURCE TARGET` "
+        "or restore a backup"
     )
 
 

@@ -5,6 +5,8 @@
 import os
 import re
 import stat
+import sys
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -22,6 +24,7 @@ from embedq.ipc import keys
 from embedq.net.auth import TokenFile, UsersFile, change_user
 from embedq.platform.posix import permissions
 from embedq.storage.disk.files import AUXILIARY_SUFFIXES, prepare
+from tests.processes import PYTHONPATH, run
 from tests.storage.file_modes import mode
 from tests.storage.volumes import apply_fs_group, project_secret
 
@@ -35,11 +38,25 @@ CREDENTIALS = {
 
 
 @pytest.fixture(autouse=True)
-def accounts(monkeypatch):
-    """The accounts of the system. By default, the group of the tests has no other."""
-    found = SimpleNamespace(primary=[], supplementary=[])
-    monkeypatch.setattr(pwd, "getpwall", lambda: found.primary)
-    monkeypatch.setattr(grp, "getgrgid", lambda _: SimpleNamespace(gr_mem=found.supplementary))
+def accounts(monkeypatch, tmp_path):
+    """The local account files, and the directory service, which has no entries by default."""
+    found = SimpleNamespace(passwd=tmp_path / "passwd", group=tmp_path / "group", directory=set())
+    found.passwd.write_text(
+        f"# comment\n\nroot:x:0:{os.getegid()}::/:/bin/sh\n"
+        f"app:x:{os.geteuid()}:{os.getegid()}::/:/bin/sh\n"
+        f"bob:x:{os.geteuid() + 1}:{os.getegid() + 1}::/:/bin/sh\n"
+    )
+    found.group.write_text(f"app:x:{os.getegid()}:root,app\nbob:x:{os.getegid() + 1}:bob\n")
+
+    def look_up(kind, _id):
+        if kind not in found.directory:
+            raise KeyError(kind)
+
+    monkeypatch.setattr(permissions, "_PASSWD", found.passwd)
+    monkeypatch.setattr(permissions, "_GROUP", found.group)
+    monkeypatch.setattr(pwd, "getpwall", lambda: pytest.fail("listed all accounts"))
+    monkeypatch.setattr(pwd, "getpwuid", partial(look_up, "user"))
+    monkeypatch.setattr(grp, "getgrgid", partial(look_up, "group"))
     return found
 
 
@@ -137,32 +154,77 @@ def test_the_hint_for_an_empty_dir_can_be_followed(volume, monkeypatch, is_own):
     assert (path.parent.parent, mode(path.parent)) == (volume.resolve(), 0o700)
 
 
-def test_the_hint_says_to_move_a_database_that_exists(volume):
-    prepare(volume / "q.db")
+KILLED = """
+import os, sys
+from embedq import Broker
+
+broker = Broker(sys.argv[1], durability="normal")
+queue = broker.queue("q")
+queue.put_many(range(500))
+
+@queue.consumer(concurrency=1)
+def work(number: int):
+    if number == 400:
+        os._exit(9)
+
+broker.run()
+"""
+
+
+@pytest.mark.slow
+def test_following_the_hint_after_a_kill_repeats_no_finished_message(volume):
+    command = [sys.executable, "-c", KILLED, str(volume / "q.db")]
+    assert run(command, env={**os.environ, "PYTHONPATH": PYTHONPATH}).returncode == 9
     volume.chmod(0o777)
     with pytest.raises(InsecurePermissions) as caught:
         prepare(volume / "q.db")
-    assert "move q.db and any q.db-wal" in caught.value.hint
+    path = Path(re.search(r"such as (\S+q\.db)", caught.value.hint)[1])
+    path.parent.mkdir(0o700)
+    for name in set(re.findall(r" (q\.db[-.\w]*)", caught.value.hint)):
+        if (volume / name).exists():
+            (volume / name).rename(path.with_name(name))
+    broker, handled = Broker(path, durability="normal"), []
+
+    @broker.queue("q").consumer(concurrency=1)
+    def work(number: int):
+        handled.append(number)
+
+    broker.run(burst=True)
+    assert sorted(handled) == list(range(400, 500))
+    assert list(volume.iterdir()) == [path.parent]
 
 
 @pytest.mark.parametrize("name", CREDENTIALS)
-def test_credentials_in_a_group_volume_become_private(volume, credentials, name):
+@pytest.mark.parametrize("is_listed", [True, False])
+def test_credentials_in_a_group_volume_become_private(
+    volume, credentials, accounts, name, is_listed
+):
+    if not is_listed:  # as in most pods
+        accounts.passwd.write_text("root:x:0:0::/:/bin/sh\n")
+        accounts.group.unlink()
     apply_fs_group(volume)
     assert CREDENTIALS[name](credentials)
     assert mode(credentials / name) == 0o600
 
 
 @pytest.mark.parametrize("name", CREDENTIALS)
-@pytest.mark.parametrize("difference", ["primary", "supplementary", "world-readable", "owner"])
+@pytest.mark.parametrize(
+    "difference", ["primary", "supplementary", "user", "group", "world-readable", "owner"]
+)
 def test_credentials_that_another_account_can_access_are_refused(
     volume, credentials, accounts, monkeypatch, name, difference
 ):
     apply_fs_group(volume)
     if difference == "primary":
-        other = SimpleNamespace(pw_name="bob", pw_uid=os.geteuid() + 1, pw_gid=os.getegid())
-        accounts.primary.append(other)
+        accounts.passwd.write_text(f"bob:x:{os.geteuid() + 1}:{os.getegid()}::/:/bin/sh\n")
+        accounts.group.write_text("")
     elif difference == "supplementary":
-        accounts.supplementary.append("bob")
+        accounts.group.write_text(f"app:x:{os.getegid()}:app,bob\n")
+    elif difference in {"user", "group"}:  # It comes from a directory service.
+        accounts.directory.add(difference)
+        accounts.group.write_text("")
+        if difference == "user":
+            accounts.passwd.write_text("")
     elif difference == "world-readable":
         (credentials / name).chmod(0o664)
     else:

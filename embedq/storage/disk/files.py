@@ -56,6 +56,8 @@ _BALLAST: Final = ".ballast"
 _CRASH_LOG: Final = ".fatal"
 _WAL_SUFFIXES: Final = ("-wal", "-shm")
 AUXILIARY_SUFFIXES: Final = ("-journal", *_WAL_SUFFIXES, _LOCK, _BALLAST, _CRASH_LOG)
+#: The folder with the sockets, and with the outcomes of jobs that are not committed yet.
+RUNTIME_SUFFIX: Final = ".ipc"
 _LONGEST_SUFFIX: Final = max(map(len, AUXILIARY_SUFFIXES))
 #: The length of ".ipc/<session>.results.removed", which is the longest path beside a database.
 _LONGEST_RUNTIME_SUFFIX: Final = 53
@@ -211,7 +213,7 @@ def _check_same(path: Path, identity: tuple[int, int], subject: str) -> None:
     change = "was deleted or moved" if now is None else "was replaced by another file"
     raise StoreFailed(
         f"{subject} {change} while it was in use",
-        hint="restore the original file together with its -wal file, then restart",
+        hint="restore the original file together with its -wal file and .ipc folder, then restart",
     )
 
 
@@ -357,7 +359,11 @@ def world_writable_hint(path: Path, folder: Access) -> str:
     target = path.parent / "embedq" / path.name
     hint = f"put the database in a private subfolder, such as {target}"
     if os.path.lexists(path):
-        hint += f" (stop the application, and move {path.name} and any {path.name}-wal there)"
+        others = ", ".join(path.name + each for each in (*AUXILIARY_SUFFIXES, RUNTIME_SUFFIX))
+        hint += (
+            f" (stop the application, create the folder with mode 0700, and move {path.name} "
+            f"there together with those of {others} that exist)"
+        )
     if folder.is_own:
         hint += f", or change the permissions: {restrict_command(path.parent, folder, 'o-w')}"
     return hint
