@@ -67,7 +67,6 @@ from embedq.errors import (
 from embedq.limits import LIMITS, Limits
 from embedq.message import AttemptRecord, DeadLetter, ErrorInfo, Message, Receipt
 from embedq.policy import QueuePolicy, RetryPolicy
-from embedq.support import moved_modules as _moved_modules
 from embedq.support.lazy import lazy_getattr
 from embedq.version import __version__
 
@@ -221,7 +220,6 @@ _LAZY = {
 }
 
 __getattr__ = lazy_getattr(__name__, _LAZY)
-_moved_modules.install()
 
 
 def __dir__() -> list[str]:

@@ -1,6 +1,8 @@
 """Modules that have moved can be imported by their released paths."""
 
 import importlib
+import sys
+from unittest import mock
 
 import pytest
 
@@ -36,3 +38,20 @@ def test_module_that_moved_to_access_is_importable(module, name):
 def test_unknown_module_is_not_found():
     with pytest.raises(ModuleNotFoundError):
         importlib.import_module("embedq.jobs.missing")
+
+
+def test_no_import_hook_is_installed():
+    hooks = [*sys.meta_path, *sys.path_hooks, *sys.path_importer_cache.values()]
+    assert not [each for each in hooks if getattr(each, "__module__", "").startswith("embedq")]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "name"),
+    [
+        ("jobs.scheduler", "jobs.schedules.scheduler", "Scheduler"),
+        ("web.messages", "access.messages", "MessageScanner"),
+    ],
+)
+def test_patch_of_a_released_path_changes_the_moved_module(old, new, name):
+    with mock.patch(f"embedq.{old}.{name}") as replacement:
+        assert getattr(importlib.import_module(f"embedq.{new}"), name) is replacement

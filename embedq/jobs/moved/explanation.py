@@ -1,0 +1,5 @@
+"""The released import path of a module that has moved."""
+
+from embedq.support.moved_modules import alias
+
+alias(__name__, "embedq.jobs.inspection.explanation")
