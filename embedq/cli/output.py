@@ -243,24 +243,32 @@ class _WarningHandler(TextHandler):
         note(text, as_json=self._as_json, keep="\n\t")
 
 
+#: A false value for `Logger.propagate` that differs from the application's own False.
+_SUSPENDED: Final = 0
+
+
 def show_warnings(*, as_json: bool) -> None:
     """Print embedq's log warnings to standard error. Changes process-wide logging."""
     logger = logging.getLogger("embedq")
     logger.addHandler(_WarningHandler(as_json=as_json))
-    logger.propagate = False
+    if logger.propagate:
+        logger.propagate = _SUSPENDED  # type: ignore[assignment]
 
 
 def restore_logging(*, always: bool = False) -> None:
     """Pass embedq's records to the application's handlers, including those that it adds later.
 
     The handler of `show_warnings` is removed if the application has configured logging, and with
-    `always`, because the caller then prints events itself.
+    `always`, because the caller then prints events itself. If the application has turned
+    propagation off, it stays off.
     """
     logger = logging.getLogger("embedq")
+    if logger.propagate is not False:
+        logger.propagate = True
     own_handlers = [handler for handler in logger.handlers if isinstance(handler, _WarningHandler)]
     if always:
         logger.addHandler(logging.NullHandler())
-    if logging.getLogger().handlers or len(logger.handlers) > len(own_handlers):
+    reaches_root_handler = logger.propagate and logging.getLogger().handlers
+    if reaches_root_handler or len(logger.handlers) > len(own_handlers):
         for handler in own_handlers:
             logger.removeHandler(handler)
-    logger.propagate = True

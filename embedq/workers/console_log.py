@@ -54,15 +54,18 @@ class ConsoleHandler(TextHandler):
         Call this after importing the application: `logging.basicConfig` has no effect once the
         root logger has a handler.
         """
-        handler, root = cls(options, hide), logging.getLogger()
+        handler, root, own = cls(options, hide), logging.getLogger(), logging.getLogger("embedq")
         if options.overrides:
-            for logger in (root, logging.getLogger("embedq")):
+            for logger in (root, own):
                 logger.setLevel(handler.level)
         else:
             root.setLevel(min(root.level, handler.level))
-        for previous in [each for each in root.handlers if isinstance(each, cls)]:
-            root.removeHandler(previous)
+        for logger in (root, own):
+            for previous in [each for each in logger.handlers if isinstance(each, cls)]:
+                logger.removeHandler(previous)
         keep_root_handler(handler)
+        if own.propagate is False:
+            own.addHandler(handler)
         redact_before_escaping(hide)
         cls.installed = options
 
