@@ -269,7 +269,8 @@ class ProcessPool:
     def _start(self, slot: _Slot) -> None:
         reserve_standard_descriptors()
         try:
-            worker = WorkerHandle(self._worker_config(slot.number), self._monotonic)
+            config = self._worker_config(slot.number)
+            worker = WorkerHandle(config, self._monotonic, self._application.report_worker_exit)
             with _spawn_lock, _allow_children(), valid_working_directory(self._directories):
                 multiprocessing.set_executable(python_executable())
                 block_interrupts_in_workers()

@@ -72,10 +72,17 @@ class State(Enum):
 
 
 class WorkerHandle:
-    """One worker process, from `start` to `reap`. Used only by the supervisor thread."""
+    """One worker process, from `start` to `reap`. Used only by the supervisor thread.
+
+    `report_kill` receives the exit report just before the worker is killed. The host waits only
+    briefly for a report after an exit, and counts a crash if there is none.
+    """
 
     def __init__(
-        self, config: worker_process.WorkerConfig, monotonic: Callable[[], float]
+        self,
+        config: worker_process.WorkerConfig,
+        monotonic: Callable[[], float],
+        report_kill: Callable[[WorkerExit], object],
     ) -> None:
         self.state = State.STARTING
         #: The monotonic times of the start and of the last change of state.
@@ -88,6 +95,7 @@ class WorkerHandle:
         self.recycle_reason = ""
         self._config = config
         self._monotonic = monotonic
+        self._report_kill = report_kill
         self._process: Any = None
         self._pipe = self._crash_pipe = PipeReader(None)
         self._pidfd: int | None = None
@@ -141,7 +149,7 @@ class WorkerHandle:
         """Kill the worker and its subprocesses. The default reason releases its messages."""
         if self.state is not State.KILLED:
             self._killed_for = self._killed_for or reason
-            self._send(KILL)
+            self._send_kill()
             self._enter(State.KILLED)
 
     def check(self, grace_s: float) -> None:
@@ -192,9 +200,16 @@ class WorkerHandle:
 
     def _send(self, number: int) -> None:
         if self._process.exitcode is None:
-            # A killed worker cannot clean up, and its subprocesses are untraceable afterwards.
-            subprocesses = descendants([self.pid]) if number == KILL else ()
-            send_signal([self.pid, *subprocesses], number)
+            send_signal([self.pid], number)
+
+    def _send_kill(self) -> None:
+        # A killed worker cannot clean up, and its subprocesses are untraceable afterwards.
+        subprocesses = descendants([self.pid]) if self._process.exitcode is None else ()
+        if self._process.exitcode is None:  # It may have crashed during the search.
+            try:
+                self._report_kill(self._exit_report(-KILL))
+            finally:
+                send_signal([self.pid, *subprocesses], KILL)
 
     # Deadlines
 
@@ -256,10 +271,6 @@ class WorkerHandle:
         self._process.join(_REAP_S)
         code = self._process.exitcode and exit_status(self._process.exitcode)
         fatal, frames = parse_fatal_error(self._crash_pipe.read().decode("utf-8", "replace"))
-        # With a reason, the host does not count a crash.
-        killed_for = self._killed_for if code == -KILL else ""
-        timeout_s, delay_s = self.status.timeout
-        timed_out = killed_for == KILLED_FOR_TIMEOUT
         if code is None:
             self._disown()
         else:
@@ -268,6 +279,13 @@ class WorkerHandle:
         self._crash_pipe.close()
         if self._pidfd is not None:
             os.close(self._pidfd)
+        return self._exit_report(code, fatal, frames)
+
+    def _exit_report(self, code: int | None, fatal: str = "", frames: str = "") -> WorkerExit:
+        # With a reason, the host does not count a crash.
+        killed_for = self._killed_for if code == -KILL else ""
+        timeout_s, delay_s = self.status.timeout
+        timed_out = killed_for == KILLED_FOR_TIMEOUT
         return WorkerExit(
             self._config.session,
             code,

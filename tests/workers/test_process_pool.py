@@ -10,6 +10,7 @@ import sys
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -18,6 +19,7 @@ from embedq.errors import UsageError
 from embedq.events import Notice
 from embedq.ipc.progress.table import ProgressTable
 from embedq.lifecycle import Outcome
+from embedq.workers.worker_handle import State, WorkerHandle
 from tests.platforms import WINDOWS, needs
 from tests.workers.process_app import App, until
 from tests.workers.test_crash_reports import SEGFAULT_TEXT
@@ -163,7 +165,14 @@ async def wait(how: str) -> None:
 
 
 @pytest.mark.essential
-def test_timeout_stops_any_handler(tmp_path: Path) -> None:
+def test_timeout_stops_any_handler(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def reap_late(worker: WorkerHandle, reap: Any = WorkerHandle.reap) -> object:
+        """Like a supervisor on a loaded machine, reap only after the host has handled the exit."""
+        if worker.state is State.KILLED:
+            until(lambda: any(each["pid"] == worker.pid for each in app.events("worker_died")))
+        return reap(worker)
+
+    monkeypatch.setattr(WorkerHandle, "reap", reap_late)
     kinds = ["sleep", "spin", "socket", "swallow", "suppress", "regex", "gil"]
     with App(tmp_path, TIMEOUTS) as app:
         app.put("calm", 0)

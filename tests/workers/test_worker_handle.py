@@ -44,7 +44,13 @@ class FakeWorker:
         config = WorkerConfig("x.db", reference, "worker", b"session", b"parent")
         self.now = 100.0
         self.suspended = False
-        self.worker = WorkerHandle(config, lambda: self.now)
+        #: The reason of each reported kill, and whether SIGKILL had already been sent.
+        self.reports: list[tuple[str, bool]] = []
+        self.worker = WorkerHandle(
+            config,
+            lambda: self.now,
+            lambda report: self.reports.append((report.killed_for, signal.SIGKILL in self.sent)),
+        )
         self.process = FakeProcess()
         self.worker._process = self.process
         self.sent: list[signal.Signals] = []
@@ -96,7 +102,7 @@ def test_nothing_is_sent_to_a_process_that_has_ended(fake: FakeWorker) -> None:
     assert fake.check_at(200.0) == []
     fake.worker.stop()
     fake.worker.kill()
-    assert fake.sent == []
+    assert fake.sent == fake.reports == []
 
 
 def test_stop_signals_once_and_interrupt_uses_sigusr2(fake: FakeWorker) -> None:
@@ -112,6 +118,15 @@ def time_out(fake: FakeWorker) -> None:
     fake.worker.status.deadline = 102.0
     for step in range(3):
         fake.check_at(102.0 + step * ESCALATION_S)
+
+
+@pytest.mark.parametrize("reason", ["timeout", "drain"])
+def test_kill_is_reported_before_the_signal(fake: FakeWorker, reason: str) -> None:
+    if reason == "timeout":
+        time_out(fake)
+    fake.worker.kill()
+    assert fake.reports == [(reason, False)]
+    assert fake.sent[-1] == signal.SIGKILL
 
 
 @pytest.mark.parametrize(
