@@ -17,21 +17,26 @@ _log = logging.getLogger("embedq")
 #: How long a client's shutdown waits for the counts. The host may be unreachable.
 _TIMEOUT_S: Final = 0.5
 
+_Groups = Collection[tuple[str, str]]
 
-def log_backlog(node: Node, groups: Collection[tuple[str, str]]) -> None:
-    """Log how many messages are waiting in each of the (queue, group) pairs."""
+
+def log_backlog(node: Node, groups: _Groups, failed: _Groups) -> None:
+    """Log how many messages are waiting in each of the (queue, group) pairs.
+
+    The groups in `failed` have worker processes that cannot start.
+    """
     if isinstance(node, Host):
-        _log_groups(node, groups)
+        _log_groups(node, groups, failed)
     elif groups:
         thread = threading.Thread(
-            target=_log_groups, args=(node, groups), name="embedq-backlog", daemon=True
+            target=_log_groups, args=(node, groups, failed), name="embedq-backlog", daemon=True
         )
         with suppress(RuntimeError):  # The interpreter is exiting.
             thread.start()
             thread.join(_TIMEOUT_S)
 
 
-def _log_groups(node: Node, groups: Collection[tuple[str, str]]) -> None:
+def _log_groups(node: Node, groups: _Groups, failed: _Groups) -> None:
     for queue, group in sorted(groups):
         try:
             stats = node.backend.admin.group_stats(queue, group)
@@ -43,6 +48,8 @@ def _log_groups(node: Node, groups: Collection[tuple[str, str]]) -> None:
             hint = (
                 "; the queue is paused, so call resume() or run `embedq resume QUEUE`"
                 if paused
+                else "; its worker processes cannot start, so correct the error that they report"
+                if (queue, group) in failed
                 else "; use broker.join() or --burst to finish the backlog first"
             )
             _log.log(

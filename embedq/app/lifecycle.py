@@ -17,6 +17,7 @@ from embedq.errors import UsageError
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.policy import Duration
 from embedq.storage import reentry
+from embedq.storage.disk.descriptors import restore_limit
 from embedq.support.fork import detect_fork
 from embedq.support.locks import LazyRLock
 
@@ -153,6 +154,7 @@ class Lifecycle:
         self, grace: Duration | None, finish_burst: Callable[[], object], *, burst: bool
     ) -> Report:
         """Start, wait for a signal or `request_stop`, and stop. See `Broker.run`."""
+        from embedq.app.burst import stop_on_start_failure  # noqa: PLC0415
         from embedq.workers.shutdown import Signals, drain_on_signal  # noqa: PLC0415
 
         seconds = self._grace_period(grace)
@@ -163,9 +165,13 @@ class Lifecycle:
                 with interrupts.allow():
                     manager = self.start(None, signals)
                 assert manager is not None  # noqa: S101 - a stop only notifies `signals`
+                node = self._holder.node
                 with (
-                    self._holder.node.stop_on_failure(signals.stop),
+                    node.stop_on_failure(signals.stop),
                     stop_after(finish_burst, signals.stop) if burst else nullcontext(),
+                    stop_on_start_failure(manager, node.backend, signals.stop)
+                    if burst
+                    else nullcontext(),
                 ):
                     return drain_on_signal(self._with_listeners(manager), signals, seconds)
             finally:
@@ -308,7 +314,12 @@ class Lifecycle:
             if self.listeners is not None:
                 self.listeners.close()
             if close_database and manager is not None and node is not None:
-                log_backlog(node, {(pool.spec.queue, pool.spec.group) for pool in manager.pools})
+                failed = [pool.spec for pool in manager.process_pools if pool.start_errors()]
+                log_backlog(
+                    node,
+                    {(pool.spec.queue, pool.spec.group) for pool in manager.pools},
+                    {(spec.queue, spec.group) for spec in failed},
+                )
         finally:
             try:
                 if close_database:
@@ -317,6 +328,7 @@ class Lifecycle:
                 self._state = State.STOPPED
                 self._holder.runner = self.loop = self._signals = None
                 _running.pop(self, None)
+                restore_limit(lambda: _running)
 
 
 #: Keeps running brokers reachable, because their threads outlive the application's references.

@@ -129,7 +129,7 @@ def _consumer_info(pools: Sequence[ThreadPool | TaskPool | ProcessPool]) -> Cons
         queue=pool.spec.queue,
         group=pool.spec.group,
         pool=_pool_kind(pool.spec),
-        concurrency=pool.spec.concurrency,
+        concurrency=getattr(pool, "size", pool.spec.concurrency),
         running=pool.running,
         stuck=len(stuck),
         pids=tuple(getattr(pool, "pids", ())),

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from embedq.broker.backend import Backend
 from embedq.broker.host import MEMORY
@@ -17,7 +17,7 @@ from embedq.support.locks import new_rlock
 from embedq.workers.groups import declare_group
 from embedq.workers.hooks import Hooks
 from embedq.workers.metrics_reporter import MetricsReporter
-from embedq.workers.open_files import fit_process_pools
+from embedq.workers.open_files import check_pools_can_run, fit_process_pools
 from embedq.workers.prefetch import Prefetcher
 from embedq.workers.registry import Consumers
 from embedq.workers.runner import Runner
@@ -105,6 +105,11 @@ class ConsumerManager:
         """Return whether consumers are starting or running, and have not been told to stop."""
         return bool(self._pending or self.pools) and not self._halted and self._drain is None
 
+    @property
+    def process_pools(self) -> list[ProcessPool]:
+        """The pools that have worker processes."""
+        return [cast("ProcessPool", pool) for pool in self.pools if pool.spec.uses_processes]
+
     def run_start_hooks(self) -> None:
         """Call the start hooks, unless they have been called."""
         if is_worker():
@@ -131,11 +136,18 @@ class ConsumerManager:
             self._started = True
             specs, self._pending = self._pending, []
             services, self._pending_services = self._pending_services, []
-        fit_process_pools(specs, self._backend)
+        sizes = self._fit(specs)
         for spec in specs:
-            self._start(spec)
+            self._start(spec, sizes.get(spec))
         for service in services:
             self._start_service(service)
+        if sizes and self.pools and len(self.process_pools) == len(self.pools):
+            check_pools_can_run(self.process_pools, self._backend)
+
+    def _fit(self, specs: Iterable[ConsumerSpec]) -> dict[ConsumerSpec, int]:
+        if self._application is None:
+            return {}
+        return fit_process_pools(specs, self._backend, self._application.wait_until_served)
 
     def add_service(self, service: Service | ServiceFactory) -> None:
         """Start and stop `service` with the consumers. If they are running, start it now."""
@@ -179,19 +191,19 @@ class ConsumerManager:
             if not self._started:
                 self._pending.append(spec)
                 return
-        fit_process_pools([spec], self._backend)
+        sizes = self._fit([spec])
         for pool in replaced:
             pool.close()
-        self._start(spec)
+        self._start(spec, sizes.get(spec))
 
-    def _start(self, spec: ConsumerSpec) -> None:
+    def _start(self, spec: ConsumerSpec, size: int | None) -> None:
         if self._drain is not None:
             return
         self._backend.record_crashes()
         self._backend.events.consumers_started()
         group = declare_group(self._backend, spec)
         runner = Runner(self._backend, group, spec, self._rng, self._hooks)
-        pool = self._make_pool(spec, runner)
+        pool = self._make_pool(spec, runner, size)
         with self._lock:
             if self._drain is not None:
                 return  # type: ignore[unreachable]
@@ -207,20 +219,22 @@ class ConsumerManager:
         kind = "async" if spec.signature.is_async else "thread"
         runner.emit(
             "consumer_registered",
-            concurrency=spec.concurrency,
+            concurrency=size or spec.concurrency,
             kind="process" if spec.uses_processes else kind,
         )
 
     def _make_pool(
-        self, spec: ConsumerSpec, runner: Runner
+        self, spec: ConsumerSpec, runner: Runner, size: int | None
     ) -> ThreadPool | TaskPool | ProcessPool:
         if spec.uses_processes:
-            return self._make_process_pool(spec, runner)
+            return self._make_process_pool(spec, runner, size)
         if spec.signature.is_async and spec.batch is None:
             return TaskPool(runner, self._notifier, self._prefetcher, self._event_loop())
         return ThreadPool(runner, self._notifier, self._prefetcher, self._event_loop)
 
-    def _make_process_pool(self, spec: ConsumerSpec, runner: Runner) -> ProcessPool:
+    def _make_process_pool(
+        self, spec: ConsumerSpec, runner: Runner, size: int | None
+    ) -> ProcessPool:
         from embedq.workers.process_pool import ProcessPool  # noqa: PLC0415  # loads multiprocessing
 
         if self._application is None or self._application.path == MEMORY:
@@ -229,7 +243,7 @@ class ConsumerManager:
                 hint="give the broker a file path, or remove pool=",
             )
         return ProcessPool(
-            runner, self._application, self._notifier, self.request_stop, self.grace_s
+            runner, self._application, self._notifier, self.request_stop, self.grace_s, size=size
         )
 
     def _event_loop(self) -> asyncio.AbstractEventLoop:

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
-from contextlib import suppress
-from typing import Final
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, Final
 
 from embedq.broker.backend import Backend
 from embedq.errors import EmbedqError, StoreFailed
-from embedq.platform.open_files import count_open_files
 from embedq.storage.disk import descriptors
 from embedq.workers.spec import ConsumerSpec
+
+if TYPE_CHECKING:
+    from embedq.workers.process_pool import ProcessPool
 
 _log = logging.getLogger("embedq")
 
@@ -23,47 +24,69 @@ _PER_SESSION: Final = 2
 #: The shared memory and the resource tracker of `multiprocessing`.
 _PER_PROCESS: Final = 3
 _IPC_SERVER: Final = 13
-#: The child's ends of the pipes, which are open while a worker is spawned.
-_SPAWN: Final = 4
 #: A host with fewer free descriptors stops accepting connections.
 _HOST_FREE: Final = 12
-#: Enough for both, and to reconnect to a host, or to recycle a worker.
+#: Enough for that, and to spawn or recycle a worker, or to reconnect to a host.
 _FREE: Final = 24
+_SETTINGS: Final = "(ulimit -Hn, LimitNOFILE=, --ulimit nofile=)"
 
 
-def fit_process_pools(specs: Iterable[ConsumerSpec], backend: Backend) -> None:
+def fit_process_pools(
+    specs: Iterable[ConsumerSpec], backend: Backend, wait_until_served: Callable[[], object]
+) -> dict[ConsumerSpec, int]:
     """Raise the soft limit as far as the process pools that are about to start need it.
 
-    If the hard limit is too low, reduce their `concurrency`. Raises StoreFailed if it does not
-    allow one worker for each pool.
+    If the hard limit is too low, return the number of workers that each pool should start, which
+    is at least one. Otherwise the result is empty.
     """
-    pools = [each for each in specs if each.uses_processes]
-    if not pools:
-        return
+    sizes = {each: each.concurrency for each in specs if each.uses_processes}
+    if not sizes:
+        return {}
     is_host = backend.local_engine is not None
     per_worker = _PER_WORKER + _PER_SESSION * is_host
-    workers = sum(each.concurrency for each in pools)
-    reserved = _PER_PROCESS + _PER_POOL * len(pools) + per_worker * _unstarted_workers()
-    used = count_open_files() + reserved + _IPC_SERVER * is_host
-    needed = used + per_worker * workers + _FREE
-    limit = descriptors.raise_limit(needed)
-    if limit >= needed:
-        return
-    if is_host and _is_served(backend):  # The server starts in the background, so count again.
-        used = count_open_files() + reserved
-    problem = (
-        f"the process pools need {needed} open files for {workers} workers, but this process "
-        f"cannot raise its limit above {limit}"
-    )
-    hint = f"raise the hard limit to {needed} or more (ulimit -Hn, LimitNOFILE=, --ulimit nofile=)"
-    if used + per_worker * len(pools) + _SPAWN + _HOST_FREE * is_host > limit:
-        raise StoreFailed(f"{problem}, which is too low for one worker in each pool", hint=hint)
-    fitting = max(len(pools), (limit - used - _FREE) // per_worker)
+    workers = sum(sizes.values())
+    reserved = _PER_PROCESS + _PER_POOL * len(sizes) + per_worker * _unstarted_workers()
+    rest = reserved + per_worker * workers + _FREE
+    needed = descriptors.count_open() + _IPC_SERVER * is_host + rest
+    if (limit := descriptors.raise_limit(needed)) >= needed:
+        return {}
+    wait_until_served()  # The server gets its descriptors first, and they can be counted.
+    used = descriptors.count_open()
+    fitting = max(len(sizes), (limit - used - reserved - _FREE) // per_worker)
     for _ in range(workers - fitting):
-        max(pools, key=lambda each: each.concurrency).concurrency -= 1
+        sizes[max(sizes, key=sizes.__getitem__)] -= 1
     if fitting < workers:
-        sizes = ", ".join(f"{each.concurrency} for {each.name}" for each in pools)
-        _log.warning("%s, so it starts fewer workers (%s); %s", problem, sizes, hint)
+        _log.warning(
+            "the process pools need %d open files for %d workers, but this process cannot raise "
+            "its limit above %d, so it starts fewer workers (%s); raise the hard limit to %d or "
+            "more %s",
+            used + rest,
+            workers,
+            limit,
+            ", ".join(f"{size} for {spec.name}" for spec, size in sizes.items()),
+            needed,
+            _SETTINGS,
+        )
+    return sizes
+
+
+def check_pools_can_run(pools: Sequence[ProcessPool], backend: Backend) -> None:
+    """Raise StoreFailed if pools that have just started have too few descriptors for any job."""
+    if all([each.lacks_descriptors() for each in pools]):  # noqa: C419  # waits for every pool
+        problem = "no worker process can be spawned"
+    elif backend.local_engine is not None and (
+        descriptors.count_free() < _HOST_FREE or not _is_served(backend)
+    ):
+        problem = "the host cannot accept connections from its worker processes"
+    else:
+        return
+    workers = sum(each.spec.concurrency for each in pools)
+    needed = descriptors.count_open() + _IPC_SERVER + _FREE + _PER_POOL * len(pools)
+    needed += (_PER_WORKER + _PER_SESSION) * workers
+    raise StoreFailed(
+        f"the limit of open files is too low for the process pools: {problem}",
+        hint=f"raise the hard limit to {needed} or more {_SETTINGS}",
+    )
 
 
 def _unstarted_workers() -> int:
@@ -72,12 +95,13 @@ def _unstarted_workers() -> int:
 
     with _pools_lock:
         running = [each for each in _pools if not each.ended]
-    return sum(max(0, each.spec.concurrency - len(each.pids)) for each in running)
+    return sum(max(0, each.size - len(each.pids)) for each in running)
 
 
 def _is_served(backend: Backend) -> bool:
     from embedq.ipc.runtime_dir import find_host  # noqa: PLC0415  # lazy import
 
-    with suppress(EmbedqError):
+    try:
         return find_host(backend.path) is not None
-    return False
+    except EmbedqError:
+        return True  # An unknown state is no reason to refuse.

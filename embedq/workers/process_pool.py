@@ -8,6 +8,7 @@ ready, so capacity does not drop. `worker_handle` has the states and deadlines o
 from __future__ import annotations
 
 import atexit
+import errno
 import math
 import multiprocessing
 import multiprocessing.util  # Imported first so that its atexit hook runs after ours.
@@ -69,6 +70,9 @@ MIN_GRACE_S: Final = 30.0
 #: Seconds per shutdown stage when the program exits without stopping its broker.
 _EXIT_S: Final = 0.5
 _START_ERROR_CHARS: Final = 500
+#: After this many failed starts of each worker, a pool counts as unable to start.
+_START_ATTEMPTS: Final = 6
+_SPAWN_TIMEOUT_S: Final = 10.0
 #: Shutdown stages, in order.
 _RUN, _STOP, _INTERRUPT, _KILL = range(4)
 
@@ -86,12 +90,16 @@ class Application(Protocol):
         """The session token of this process."""
         ...
 
+    def wait_until_served(self) -> None:
+        """Wait until this process's server, if it has one, has started or failed to start."""
+        ...
+
     def supervise(self, busy_workers: BusyWorkers) -> None:
         """Have the host keep the leases of busy workers while they are disconnected."""
         ...
 
     def report_worker_exit(self, worker_exit: WorkerExit) -> None:
-        """Report a worker's exit to the host."""
+        """Report a worker's exit, or its imminent kill, to the host."""
         ...
 
 
@@ -108,12 +116,15 @@ class _Slot:
     start_at: float = 0.0
     #: Why its latest worker could not start. It remains until a worker is ready.
     start_error: str = ""
+    #: The failed starts since a worker was last ready.
+    failed_starts: int = 0
 
 
 class ProcessPool:
     """The worker processes of one consumer. See `ConsumerManager` for `request_stop`.
 
     `grace_s` is the broker's grace period, which also limits the exit of a recycled worker.
+    `size` replaces the consumer's concurrency.
     """
 
     def __init__(
@@ -123,9 +134,12 @@ class ProcessPool:
         notifier: Notifier,
         request_stop: Callable[[], object] | None = None,
         grace_s: float = 0.0,
+        *,
+        size: int | None = None,
     ) -> None:
         self.runner = runner
         self.spec = runner.spec
+        self.size = size or self.spec.concurrency
         self.stuck = 0
         self.cancel_grace_s = 0.0
         self.ended = False
@@ -141,6 +155,8 @@ class ProcessPool:
         self._monotonic = runner.backend.monotonic
         self._requested_stage = self._applied_stage = _RUN
         self._spawning_disabled = False
+        self._has_tried_spawning = threading.Event()
+        self._spawn_errno: int | None = None
         self._reported_hooks: set[str] = set()
         #: Where workers start if the application's working directory has been removed.
         location = "/" if is_postgres_url(application.path) else application.path
@@ -149,7 +165,7 @@ class ProcessPool:
             self._directories.insert(0, Path.cwd())
         #: Totals of the workers that have been reaped.
         self._finished = self._released = 0
-        self._slots = [_Slot(n + 1) for n in range(self.spec.concurrency)]
+        self._slots = [_Slot(n + 1) for n in range(self.size)]
         #: Every process that has not been reaped, and the slot for which it was started.
         self._workers: dict[WorkerHandle, _Slot] = {}
         self._watchdog = Watchdog()
@@ -174,6 +190,20 @@ class ProcessPool:
     def start_errors(self) -> list[str]:
         """Return the redacted error of each worker process whose latest start has failed."""
         return [error for slot in self._slots if (error := slot.start_error)]
+
+    def start_failure(self) -> str | None:
+        """Return an error if no worker is ready, and repeating the starts has not helped."""
+        is_persistent = self._spawning_disabled or all(
+            slot.failed_starts >= _START_ATTEMPTS for slot in self._slots
+        )
+        if not is_persistent or any(worker.was_ready for worker in list(self._workers)):
+            return None
+        return next(iter(self.start_errors()), None)
+
+    def lacks_descriptors(self) -> bool:
+        """Wait for the first spawns, and return whether all have hit the limit of open files."""
+        self._has_tried_spawning.wait(_SPAWN_TIMEOUT_S)
+        return not self._workers and self._spawn_errno == errno.EMFILE
 
     @property
     def finished(self) -> int:
@@ -216,6 +246,7 @@ class ProcessPool:
         try:
             run_with_restart(self._supervise)
         finally:
+            self._has_tried_spawning.set()
             self._watchdog.close()
             self.ended = True
             self._wake_writer.close()
@@ -226,6 +257,7 @@ class ProcessPool:
         while self._workers or not self._requested_stage:
             self._apply_stage()
             self._spawn_missing()
+            self._has_tried_spawning.set()
             self._wait()
             for worker in list(self._workers):
                 self._check_worker(worker)
@@ -276,6 +308,7 @@ class ProcessPool:
                 block_interrupts_in_workers()
                 worker.start(self._halt_flag)
         except Exception as error:  # noqa: BLE001 - reported, then retried with backoff
+            self._spawn_errno = getattr(error, "errno", None)
             text = f"cannot spawn the process: {type(error).__name__}: {error}"
             self._report_failed_start(slot, text, final=False)
             self._schedule_restart(slot, failed=True)
@@ -362,7 +395,7 @@ class ProcessPool:
             self._report_failed_start(slot, notification.text, str(summary), final=bool(final))
         elif notification.kind == "ready":
             worker.on_ready()
-            slot.start_error = ""
+            slot.start_error, slot.failed_starts = "", 0
             if worker is slot.worker and slot.predecessor is not None:
                 slot.predecessor.stop()
                 slot.predecessor = None
@@ -387,7 +420,7 @@ class ProcessPool:
         now = self._monotonic()
         return (
             any(slot.predecessor for slot in self._slots)
-            or len(self._workers) > 2 * self.spec.concurrency
+            or len(self._workers) > 2 * self.size
             or any(
                 worker.state is State.EXITING
                 or (worker.state is State.STOPPING and now < worker.changed_at + self._grace_s)
@@ -436,6 +469,7 @@ class ProcessPool:
         # Redact first: a truncated secret might not match its pattern.
         summary = safe_redactor(self.runner.backend.redact)(summary or error)
         slot.start_error = " ".join(summary.split())[:_START_ERROR_CHARS]
+        slot.failed_starts += 1
         if not (final and self._spawning_disabled):
             self._spawning_disabled |= final
             self._emit("worker_refused", number=slot.number, error=error)

@@ -19,12 +19,21 @@ def open_file_limits() -> tuple[int, int]:
     return (soft if soft >= 0 else sys.maxsize), (hard if hard >= 0 else sys.maxsize)
 
 
-def count_open_files() -> int:
-    """Return the number of open descriptors, or 0 if the system does not list them."""
+def open_descriptors() -> list[int] | None:
+    """Return the open descriptors, or None if the system does not list them."""
     try:
-        return len(os.listdir("/dev/fd")) - 1  # noqa: PTH208  # without that of the listing
+        names = os.listdir("/dev/fd")  # noqa: PTH208
     except OSError as error:
-        return open_file_limits()[0] if error.errno == errno.EMFILE else 0
+        return list(range(open_file_limits()[0])) if error.errno == errno.EMFILE else None
+    return list(filter(_is_open, map(int, names)))  # without that of the listing
+
+
+def _is_open(descriptor: int) -> bool:
+    try:
+        os.get_inheritable(descriptor)
+    except OSError:
+        return False
+    return True
 
 
 def set_open_file_limit(soft: int, /) -> bool:

@@ -11,8 +11,8 @@ def open_file_limits() -> tuple[int, int]:
     return sys.maxsize, sys.maxsize
 
 
-def count_open_files() -> int:
-    return 0
+def open_descriptors() -> list[int] | None:
+    return None
 
 
 def set_open_file_limit(_soft: int, /) -> bool:
