@@ -11,13 +11,13 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from embedq.app.settings import NO_ENDPOINT, Settings
 from embedq.clock import SystemClock
 from embedq.errors import StoreInUse
 from embedq.ipc.routes import SOCKET
 
 if TYPE_CHECKING:
     from embedq.app.failover import HostHandle
-    from embedq.app.settings import Settings
     from embedq.broker.engine import Engine
     from embedq.broker.monitoring.processes import ProcessInfo
     from embedq.ipc.host.server import Server
@@ -52,7 +52,9 @@ class Candidate:
 
     def is_preferred(self) -> bool:
         """Return whether this process competes at once, and keeps the lock."""
-        return self._settings.role == "host" or self.has_consumers()
+        settings = self._settings
+        is_pinned = settings.role == "host" or has_fixed_clients(settings.endpoint, settings.keys)
+        return is_pinned or self.has_consumers()
 
     @property
     def wants_lock(self) -> bool:
@@ -117,6 +119,11 @@ class Handover:
                 worker.hostname,
             )
             self._server.prepare_handover(self._close)
+
+
+def has_fixed_clients(endpoint: str | None, keys: str | None) -> bool:
+    """Return whether a host admits clients with a `tcp://` path, which cannot find another one."""
+    return keys is not None and endpoint not in {None, NO_ENDPOINT}
 
 
 def serves_local_worker(engine: Engine) -> bool:

@@ -19,7 +19,7 @@ from typing import Final, Literal
 import msgspec
 
 from embedq.app.host import open_server
-from embedq.app.host_preference import Handover, serves_local_worker
+from embedq.app.host_preference import Handover, has_fixed_clients, serves_local_worker
 from embedq.broker.redaction import Patterns
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError
@@ -113,8 +113,9 @@ class Sidecar:
         try:
             engine.redact = engine.events.hide = redact
             engine.events.on("store_failed", lambda _: wakeups.put("failed"))
-            keeps_lock = partial(serves_local_worker, engine)
-            Handover(engine, self._server, keeps_lock, lambda: wakeups.put("handover"))
+            if not has_fixed_clients(config.endpoint, config.keys):
+                keeps_lock = partial(serves_local_worker, engine)
+                Handover(engine, self._server, keeps_lock, lambda: wakeups.put("handover"))
             engine.record_crashes()
             engine.announce()
             self._server.start()

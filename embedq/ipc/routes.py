@@ -21,7 +21,7 @@ class Route(NamedTuple):
 
 
 SOCKET: Final = Route("socket", b"l", 0.0)
-TCP: Final = Route("tcp", b"r", 2.5)
+TCP: Final = Route("tcp", b"r", 3.0)
 DATABASE: Final = Route("database", b"d", 5.0)
 BY_PREFIX: Final = {each.prefix: each for each in (SOCKET, TCP, DATABASE)}
 #: The name of the route of a process that is the host itself.

@@ -2,6 +2,7 @@
 
 import shutil
 import sys
+from functools import partial
 
 import pytest
 
@@ -19,8 +20,10 @@ from embedq.errors import (
 )
 from embedq.ipc import published_host
 from embedq.ipc.keys import pair_of
+from embedq.support.database_url import parse_url
 from tests.app.postgres_cluster import execute, on_another_machine
 from tests.ipc.tcp import free_port
+from tests.processes import TIMEOUT_S
 
 every_role = pytest.mark.parametrize("role", ["auto", "host", "client"])
 
@@ -134,6 +137,19 @@ def test_transaction_pooler(postgres, postgres_url, pgbouncer, round_robin):
         for role in ("auto", "host", "client"):
             error = error_of(InvalidOption, convert(postgres_url), role=role)
             assert "session mode" in error.hint
+        assert "outbox" in error.hint
+        import psycopg
+
+        address = parse_url(postgres.create_database()).address
+        pooled = partial(psycopg.connect, convert(address), prepare_threshold=None)
+        function = Broker(convert(postgres_url))
+        function.outbox(pooled).create_table()
+        with pooled() as db:
+            function.queue("q").put(b"without a host", transaction=db)
+    worker = Broker(postgres_url)
+    worker.outbox(partial(psycopg.connect, address))
+    with worker:
+        assert worker.queue("q").get(TIMEOUT_S).body == b"without a host"
 
 
 def test_session_pooler(postgres, postgres_url, pgbouncer, monkeypatch):
@@ -150,14 +166,16 @@ def test_session_pooler(postgres, postgres_url, pgbouncer, monkeypatch):
 @pytest.mark.parametrize(
     ("address", "remedy"), [("127.0.0.1", "network address"), ("localhost", "allow connections")]
 )
-def test_unreachable_host(postgres_url, monkeypatch, address, remedy):
+def test_unreachable_host_of_an_earlier_release(postgres_url, monkeypatch, address, remedy):
     with Broker(postgres_url):
         monkeypatch.setattr(roles, "CONNECT_TIMEOUT_S", 0.1)
         endpoint = f"tcp://{address}:{free_port()}"
         execute(postgres_url, f"UPDATE host SET endpoint='{endpoint}'")
+        monkeypatch.setattr(published_host, "_DATABASE_ROUTE_FORMAT", 99)
         error = error_of(NoHost, on_another_machine(postgres_url))
     assert endpoint in error.message
     assert remedy in error.hint
+    assert "upgrade embedq" in error.hint
 
 
 def test_client_without_a_host(postgres_url, monkeypatch):

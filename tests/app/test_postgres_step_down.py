@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from embedq import Broker, RetryPolicy, step
-from embedq.app import roles
+from embedq.app import host_preference
 from embedq.cli.exits import Exit
 from embedq.errors import KeyRefused, StoreBusy, UnsupportedOption
 from embedq.ipc import published_host
@@ -164,7 +164,8 @@ def test_processes_that_cannot_bind_leave_the_lock_to_another_machine(
     remote = stack.enter_context(Broker(on_another_machine(postgres_url)))
     remote.queue("q").put(b"1")
     assert [bodies(each) for each in local] == [[b"1"]] * 3
-    assert execute(postgres_url, "SELECT endpoint FROM host")[0][0] not in {"", taken_endpoint}
+    wait_until(lambda: execute(postgres_url, "SELECT endpoint FROM host")[0][0], interval=0.1)
+    assert remote.holder.node.host is not None
     assert f"gives up the host's lock, because it cannot listen on {taken_endpoint}" in caplog.text
 
 
@@ -172,7 +173,7 @@ def test_only_process_keeps_working_although_it_cannot_bind(
     postgres_url, taken_endpoint, monkeypatch
 ):
     monkeypatch.setattr(router, "_MAX_BINDS", 2)
-    monkeypatch.setattr(roles, "UNBOUND_DELAY_S", 0.1)
+    monkeypatch.setattr(host_preference, "UNBOUND_DELAY_S", 0.1)
     broker, runs = Broker(postgres_url, endpoint=taken_endpoint), []
 
     @broker.job(retry=RetryPolicy(max_attempts=1))
@@ -189,9 +190,9 @@ def test_doctor_fails_for_a_host_that_cannot_bind(postgres_url, taken_endpoint, 
     with Broker(postgres_url, endpoint=taken_endpoint):
         done = embedq("doctor", "--db", postgres_url)
         execute(postgres_url, "UPDATE host SET format=4")
-        assert "keeps the lock" in published_host.why_no_host(postgres_url).message
+        assert "upgrade embedq" in published_host.why_no_host(postgres_url).hint
     assert done.returncode == Exit.STORE
-    assert "cannot listen on its TCP endpoint, and will give up the lock" in done.stderr
+    assert "cannot listen on its TCP endpoint" in done.stderr
 
 
 def test_explanation_for_a_missing_host_needs_one_connection(postgres_url, monkeypatch):

@@ -446,7 +446,7 @@ class Server:
         self,
         router: _Router,
         address: bytes,
-        part: Any,
+        part: Any,  # noqa: ANN401
         hello: protocol.Hello,
     ) -> None:
         self._read_monitor(router)

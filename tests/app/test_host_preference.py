@@ -1,0 +1,191 @@
+"""A process with consumers is preferred as the host of a PostgreSQL store."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from types import SimpleNamespace
+
+import pytest
+
+from embedq import Broker, RetryPolicy
+from embedq.app import host_preference, process_reporter, roles
+from embedq.app.settings import resolve
+from embedq.errors import StoreFailed, StoreInUse
+from embedq.ipc.client import connection
+from tests.app.postgres_cluster import epoch_of, on_another_machine
+from tests.ipc.tcp import make_keys
+from tests.polling import wait_until
+from tests.processes import TIMEOUT_S
+
+#: The number of reports after which a handover would have begun.
+REPORTS = 5
+
+
+@pytest.fixture
+def stack(monkeypatch):
+    monkeypatch.setattr(process_reporter, "REPORT_INTERVAL_S", 0.05)
+    monkeypatch.setattr(host_preference, "STABLE_S", 0.0)
+    monkeypatch.setattr(connection, "_DISCOVERY_INTERVAL_S", 0.02)
+    with ExitStack() as stack:
+        yield stack
+
+
+def worker_of(url, **options):
+    worker = Broker(url, **options)
+    worker.queue("unused").consumer(lambda message: None)
+    return worker
+
+
+def is_host(broker):
+    return broker.holder.node.host is not None
+
+
+def wait_for_reports(monkeypatch):
+    reports, describe = [], process_reporter.ProcessReporter._describe
+
+    def count(reporter):
+        info = describe(reporter)
+        reports.extend([info] if info.consumers and info.route != "host" else [])
+        return info
+
+    monkeypatch.setattr(process_reporter.ProcessReporter, "_describe", count)
+    wait_until(lambda: len(reports) > REPORTS)
+    return reports[-1]
+
+
+@pytest.mark.parametrize("route", ["socket", "tcp", "database", "sidecar"])
+def test_handover_fails_no_call_and_repeats_no_job(postgres_url, stack, route, caplog):
+    options = {"database": {"endpoint": "off"}, "sidecar": {"sidecar": True}}.get(route, {})
+    place = str if route == "socket" else on_another_machine
+    monkeypatch = stack.enter_context(pytest.MonkeyPatch.context())
+    monkeypatch.setattr(host_preference, "HANDOVER_DELAY_S", TIMEOUT_S)
+    web = stack.enter_context(Broker(postgres_url, **options))
+    client, runs, finish = Broker(place(postgres_url), role="client"), [], threading.Event()
+
+    @client.job(retry=RetryPolicy(max_attempts=1))
+    def work():
+        runs.append(1)
+        return finish.wait(TIMEOUT_S)
+
+    def put_and_cancel(broker):
+        """A reconnect would fail `cancel`, and a repetition would make it return False."""
+        queue = broker.queue("q")
+        while not finish.is_set():
+            assert queue.cancel(queue.put(b"x").id)
+
+    stack.enter_context(client)
+    handle = work.enqueue()
+    wait_until(lambda: runs)
+    web.queue("held").put(b"1")
+    held = web.queue("held").get(TIMEOUT_S)
+    with ThreadPoolExecutor(4) as threads:
+        try:
+            calls = [threads.submit(put_and_cancel, each) for each in (web, client) * 2]
+            worker = stack.enter_context(worker_of(place(postgres_url), **options))
+            wait_until(lambda: web.backend.epoch == client.backend.epoch == 2)
+        finally:
+            finish.set()
+    for each in calls:
+        each.result()
+    held.ack()
+    assert (handle.result(TIMEOUT_S), runs, web.queue("q").stats().length) == (True, [1], 0)
+    assert (is_host(web), is_host(worker)) == (False, route != "sidecar")
+    assert not caplog.records
+    worker.stop()
+    web.queue("q").put(b"without a worker")
+
+
+@pytest.mark.parametrize("reason", ["role of host", "role of worker", "consumers", "keys", "file"])
+def test_host_keeps_its_lock(postgres_url, path, stack, reason, monkeypatch):
+    url = str(path) if reason == "file" else postgres_url
+    create = worker_of if reason == "consumers" else Broker
+    options = {"role": "host"} if reason == "role of host" else {}
+    if reason == "keys":
+        options = {"endpoint": "tcp://127.0.0.1:0", "keys": make_keys(path.parent / "keys")}
+    host = stack.enter_context(create(url, **options))
+    role = "client" if reason == "role of worker" else "auto"
+    worker = stack.enter_context(worker_of(url, role=role))
+    assert wait_for_reports(monkeypatch).wants_lock == (reason not in {"role of worker", "file"})
+    assert (host.stats().epoch, is_host(worker)) == (1, False)
+
+
+def test_worker_that_cannot_host_stops_asking(postgres_url, stack, monkeypatch):
+    start_host = roles._start_host
+
+    def fail_in_worker(settings, *arguments):
+        if settings.path != postgres_url and worker.holder.current is not None:
+            raise StoreFailed("the role lacks a privilege")
+        return start_host(settings, *arguments)
+
+    monkeypatch.setattr(roles, "_start_host", fail_in_worker)
+    monkeypatch.setattr(host_preference, "HANDOVER_DELAY_S", 0.3)
+    web, worker = Broker(postgres_url), worker_of(on_another_machine(postgres_url))
+    postgres_url = web.settings.path
+    stack.enter_context(web)
+    stack.enter_context(worker)
+    wait_until(lambda: not worker.holder.node.wants_lock and worker.backend.epoch > 1)
+    assert not wait_for_reports(monkeypatch).wants_lock
+    assert is_host(web)
+    assert epoch_of(postgres_url) == worker.backend.epoch
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=100.0)
+    monkeypatch.setattr(host_preference, "_monotonic", lambda: clock.now)
+    return clock
+
+
+def candidate_of(start_host=None, role="auto", *, has_consumers=False):
+    candidate = host_preference.Candidate(
+        resolve({"path": "postgresql://db/shop", "role": role}), start_host
+    )
+    candidate.has_consumers = lambda: has_consumers
+    return candidate
+
+
+@pytest.mark.parametrize(
+    ("options", "handshakes", "is_handover", "delay"),
+    [
+        ({"has_consumers": True}, 1, True, 0),
+        ({"role": "host"}, 1, False, 0),
+        ({}, 0, False, 0),
+        ({}, 1, False, 1),
+        ({}, 1, True, 5),
+    ],
+)
+def test_workers_compete_first(clock, options, handshakes, is_handover, delay):
+    candidate = candidate_of(**options)
+    while not candidate.may_take_over(handshakes, is_handover=is_handover):
+        clock.now += 0.5
+    assert clock.now == 100 + delay
+
+
+@pytest.mark.parametrize(
+    ("error", "is_handover", "asks"),
+    [(StoreFailed, True, False), (StoreFailed, False, True), (StoreInUse, True, True)],
+)
+def test_only_a_failed_handover_suspends_the_request(clock, error, is_handover, asks):
+    def fail():
+        raise error("no")
+
+    candidate = candidate_of(fail, has_consumers=True)
+    candidate.may_take_over(1, is_handover=is_handover)
+    with pytest.raises(error):
+        candidate.take_over()
+    assert candidate.wants_lock == asks
+    clock.now += 300
+    assert candidate.wants_lock
+
+
+def test_worker_that_restarts_often_causes_no_handover(clock):
+    workers, closed = [], []
+    registry = SimpleNamespace(processes=lambda: workers)
+    server = SimpleNamespace(prepare_handover=lambda close: close())
+    engine = SimpleNamespace(process_registry=registry)
+    host_preference.Handover(engine, server, lambda: False, lambda: closed.append(clock.now))
+    for session in (1, 1, 2, 2, 3, 3, 3, 3):
+        workers[:] = [SimpleNamespace(session=session, wants_lock=True, pid=1, hostname="")]
+        registry.on_report(workers[0])
+        clock.now += 2
+    assert closed == [112]
