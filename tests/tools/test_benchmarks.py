@@ -31,7 +31,14 @@ def test_case_prints_a_row(suite, case, tmp_path, capsys):
 
 
 @pytest.mark.usefixtures("postgres")
-def test_postgres_case_prints_its_rows(tmp_path, capsys):
-    options = ["--only=1 ms", "--rounds=1", "--scale=0.01", f"--dir={tmp_path}"]
-    assert runner.main(["postgres", *options]) == 0
-    assert "| jobs, 32 threads, 1 ms" in capsys.readouterr().out
+@pytest.mark.parametrize(
+    ("suite", "case", "row"),
+    [
+        ("postgres", "1 ms", "jobs, 32 threads, 1 ms"),
+        ("postgres_route", "16 MiB, database", "get of 16 MiB s, database"),
+    ],
+)
+def test_postgres_case_prints_its_rows(suite, case, row, tmp_path, capsys):
+    options = [f"--only={case}", "--rounds=1", "--scale=0.01", f"--dir={tmp_path}"]
+    assert runner.main([suite, *options]) == 0
+    assert f"| {row}" in capsys.readouterr().out

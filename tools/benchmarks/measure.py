@@ -17,10 +17,14 @@ TIMEOUT_S = 300.0
 
 
 class Run(NamedTuple):
-    """The empty folder and the size factor of one measurement."""
+    """The empty folder and the size factor of one measurement.
+
+    `is_reversed` is true in every second round, for a case that alternates several measurements.
+    """
 
     folder: Path
     scale: float
+    is_reversed: bool = False
 
     @property
     def path(self) -> Path:

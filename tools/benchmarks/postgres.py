@@ -4,29 +4,18 @@ Each case has a new server with the default settings, which sync each commit. Jo
 on eight threads, and their results are stored.
 """
 
-import os
-import subprocess
-import sys
-from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing
 from functools import partial
 from importlib import import_module
-from tempfile import TemporaryDirectory
 from time import perf_counter, sleep
 from typing import Any
 
 from benchmarks import postgres_libraries as libraries
 from benchmarks.measure import BODY, TIMEOUT_S, Case, Run, Starts, rate
+from benchmarks.postgres_processes import remote_client, remote_host
 from benchmarks.postgres_server import database, delayed
 from embedq import Broker
 
-_HOST = """
-import sys, embedq
-with embedq.Broker(sys.argv[1], role="host") as broker:
-    broker.stats()
-    print(flush=True)
-    sys.stdin.read()
-"""
 _BATCH = 1000
 
 
@@ -56,27 +45,10 @@ def host(run: Run) -> dict[str, float]:
         return workload("host", run, Broker(url))
 
 
-@contextmanager
-def remote_host(url: str) -> Iterator[None]:
-    """Run a host with a runtime directory of its own, so that this process connects over TCP."""
-    with (
-        TemporaryDirectory() as folder,
-        subprocess.Popen(
-            [sys.executable, "-c", _HOST, url],
-            env={**os.environ, "XDG_RUNTIME_DIR": folder},
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-        ) as process,
-    ):
-        if process.stdout is None or not process.stdout.readline():
-            raise RuntimeError("the host did not start; see its error above")
-        yield
-
-
 def client(label: str, workers: int, run: Run) -> dict[str, float]:
     """The producer and the workers are in a TCP client."""
-    with database() as url, remote_host(url):
-        return workload(label, run, Broker(url, role="client"), batches=3, workers=workers)
+    with database() as url, remote_host(url, "tcp"), remote_client(url, "tcp") as broker:
+        return workload(label, run, broker, batches=3, workers=workers)
 
 
 def threads(label: str, delay_s: float, run: Run) -> dict[str, float]:

@@ -4,6 +4,7 @@ All use logged tables and synchronous commits. Only DBOS stores the results.
 """
 
 import asyncio
+from functools import partial
 from importlib import import_module
 from time import perf_counter
 
@@ -11,8 +12,13 @@ from benchmarks.measure import Run, Starts, rate
 from benchmarks.postgres_server import database
 
 
-def procrastinate(label: str, concurrency: int, run: Run) -> dict[str, float]:
-    """Defer with the synchronous connector, and run a coroutine in the asynchronous worker."""
+def procrastinate_rates(
+    url: str, run: Run, concurrency: int, threads: int = 0
+) -> dict[str, float]:
+    """Defer with the synchronous connector, and run a coroutine in the asynchronous worker.
+
+    Finally, defer from `threads` threads, with a connection for each.
+    """
     library, starts, count = import_module("procrastinate"), Starts(), run.count(400)
 
     async def add(a: int, b: int) -> int:
@@ -22,14 +28,25 @@ def procrastinate(label: str, concurrency: int, run: Run) -> dict[str, float]:
         async with app.open_async():
             await app.run_worker_async(concurrency=concurrency, wait=False)
 
+    app = library.App(connector=library.PsycopgConnector(conninfo=url))
+    defer = partial(app.task(name="add")(add).defer, a=1, b=2)
+    with app.replace_connector(library.SyncPsycopgConnector(conninfo=url)), app.open():
+        app.schema_manager.apply_schema()
+        rates = {"enqueue": rate(defer, count)}
+    asyncio.run(work())
+    rates["jobs"] = starts.rate(2 * count)
+    if threads:
+        connector = library.SyncPsycopgConnector(conninfo=url, min_size=threads)
+        with app.replace_connector(connector), app.open():
+            rates[f"enqueue with {threads} threads"] = rate(defer, run.count(40), threads)
+    return rates
+
+
+def procrastinate(label: str, concurrency: int, run: Run) -> dict[str, float]:
+    """Measure procrastinate on a new server."""
     with database() as url:
-        app = library.App(connector=library.PsycopgConnector(conninfo=url))
-        task = app.task(name="add")(add)
-        with app.replace_connector(library.SyncPsycopgConnector(conninfo=url)), app.open():
-            app.schema_manager.apply_schema()
-            enqueued = rate(lambda: task.defer(a=1, b=2), count)
-        asyncio.run(work())
-    return {f"{label} enqueue": enqueued, f"{label} jobs": starts.rate(2 * count)}
+        rates = procrastinate_rates(url, run, concurrency)
+    return {f"{label} {name}": value for name, value in rates.items()}
 
 
 def pgqueuer(label: str, batch_size: int, run: Run) -> dict[str, float]:

@@ -38,20 +38,21 @@ DEFAULT_SUITES = (
     "outbox",
     "web",
 )
-SUITES = (*DEFAULT_SUITES, "migration", "postgres", "spark")
+SUITES = (*DEFAULT_SUITES, "migration", "postgres", "postgres_route", "spark")
 BASELINE = " [baseline]"
 
 Samples = dict[str, list[float]]
 
 
 def measure(
-    suite: str, case: str, checkout: Path, options: argparse.Namespace
+    suite: str, case: str, checkout: Path, options: argparse.Namespace, round_number: int
 ) -> dict[str, float]:
     """Run one case in a child process that imports embedq from `checkout`."""
     paths = os.pathsep.join(map(str, (checkout, checkout / "transports", PACKAGE.parent)))
+    arguments = [f"--child={case}", f"--scale={options.scale}", f"--round-number={round_number}"]
     with TemporaryDirectory(dir=options.dir) as folder:
         subprocess.run(
-            [sys.executable, PACKAGE, suite, f"--child={case}", f"--scale={options.scale}"],
+            [sys.executable, PACKAGE, suite, *arguments],
             cwd=folder,
             env={**os.environ, "PYTHONPATH": paths},
             stdout=sys.__stderr__,
@@ -70,9 +71,9 @@ def collect(suite: str, options: argparse.Namespace) -> Samples:
     cases = import_module(f"benchmarks.{suite}").CASES
     plan = [(case, tag) for case in cases if re.search(options.only, case) for tag in checkouts]
     samples: Samples = defaultdict(list)
-    for _ in range(options.rounds):
+    for number in range(options.rounds):
         for case, tag in plan:
-            for name, value in measure(suite, case, checkouts[tag], options).items():
+            for name, value in measure(suite, case, checkouts[tag], options, number).items():
                 samples[name + tag].append(value)
         plan.reverse()
     return samples
@@ -104,13 +105,14 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--dir", type=Path, default=Path.cwd(), help="folder on the disk to test")
     parser.add_argument("--baseline", type=Path, help="another checkout to compare with")
     parser.add_argument("--child", help=argparse.SUPPRESS)
+    parser.add_argument("--round-number", type=int, default=0, help=argparse.SUPPRESS)
     options = parser.parse_args(argv)
     if unknown := set(options.suites) - set(SUITES):
         parser.error(f"unknown suite {min(unknown)!r}; choose from {', '.join(SUITES)}")
     options.rounds = options.rounds or (2 if options.suites == ["postgres"] else 3)
     if options.child:
         case = import_module(f"benchmarks.{options.suites[0]}").CASES[options.child]
-        result = case(Run(Path.cwd(), options.scale))
+        result = case(Run(Path.cwd(), options.scale, is_reversed=options.round_number % 2 == 1))
         Path("result.json").write_text(json.dumps(result), encoding="utf-8")
         return 0
     print(
