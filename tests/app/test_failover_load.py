@@ -93,7 +93,9 @@ def test_consumers_continue_with_the_next_host(hosts: Hosts) -> None:
     assert sum(count - 1 for count in seen.values()) <= 8
 
 
-def test_idle_consumer_stops_without_a_host(hosts: Hosts) -> None:
+def test_idle_consumer_stops_without_a_host(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("embedq.ipc.client.connection._STOPPING_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("embedq.app.client._HOST_TIMEOUT_S", 1.0)
     host = hosts.start()
     broker = Broker(hosts.path, role="client")
 

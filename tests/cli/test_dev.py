@@ -45,6 +45,7 @@ def ship(order: str, delivery: Delivery) -> None:
     with open("records.txt", "a") as file:
         file.write(f"{version} done {{order}}\\n")
 """
+QUICK_RESTART = "from embedq.cli.commands import dev; dev._RESTART_DELAY_S = 0.05"
 
 
 def alive(pid: int) -> bool:
@@ -67,11 +68,14 @@ class Project:
         (self.folder / "shop.tmp").write_text(source)
         (self.folder / "shop.tmp").replace(self.folder / "shop.py")
 
-    def start(self, until: str = "running") -> None:
+    def start(self, until: str = "running", *, setup: str = "") -> None:
+        """Start the command, after running the statements `setup` in its process."""
+        program = f"{setup}\nfrom embedq.cli import main\nmain()"
+        entry = ["-c", program] if setup else ["-m", "embedq"]
         env = {name: value for name, value in os.environ.items() if not name.startswith("EMBEDQ_")}
         with self.log.open("wb") as log:
             self.process = subprocess.Popen(
-                [sys.executable, "-W", "error", "-m", "embedq", "dev", "shop:broker"],
+                [sys.executable, "-W", "error", *entry, "dev", "shop:broker"],
                 cwd=self.folder,
                 env={**env, "PYTHONPATH": f"{PYTHONPATH}{os.pathsep}{ROOT / 'transports'}"},
                 stdout=log,
@@ -205,7 +209,13 @@ def test_worker_processes_are_reloaded_and_ctrl_c_stops_everything(project):
 
 
 def test_killed_child_is_restarted_and_exits_when_its_parent_is_killed(project):
-    project.start()
+    quick_stop = (
+        "import embedq.app.client, embedq.ipc.client.connection\n"
+        "embedq.app.client._HOST_TIMEOUT_S = 1.0\n"
+        "embedq.ipc.client.connection._STOPPING_TIMEOUT_S = 0.2\n"
+    )
+    project.write("v1", extra=quick_stop)
+    project.start(setup=QUICK_RESTART)
     os.kill(project.child, signal.SIGKILL)
     project.wait("died")
     project.wait("running", 2)

@@ -4,9 +4,7 @@ import json
 import os
 import signal
 import sys
-import threading
 import time
-from contextlib import suppress
 from pathlib import Path
 
 from embedq import Broker, RetryPolicy, current_job, step
@@ -15,7 +13,8 @@ RATE = 5
 PER_KEY = 2
 TICK_MS = 100
 RETRY = RetryPolicy(None, base=0.01, cap=0.01)
-too_many = threading.Barrier(PER_KEY + 1, timeout=5)
+OVERLAPPED = Path("overlapped")
+overlapping = []
 
 broker = Broker(os.environ["TEST_JOB_DATABASE"], durability="normal")
 for name in ("square", "pipeline", "keyed", "rated", "tick"):
@@ -55,8 +54,11 @@ def pipeline(*, crash: bool):
 def keyed(*, overlap: bool = False):
     started = time.monotonic()
     if overlap:  # The calls must overlap however late their threads start.
-        with suppress(threading.BrokenBarrierError):
-            too_many.wait()
+        overlapping.append(started)
+        if len(overlapping) > PER_KEY:
+            OVERLAPPED.touch()  # This also releases the calls in the other process.
+        while not OVERLAPPED.exists() and time.monotonic() < started + 5:
+            time.sleep(0.01)
     time.sleep(0.05)
     return started, time.monotonic()
 

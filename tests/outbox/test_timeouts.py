@@ -144,6 +144,8 @@ def test_process_exits_while_the_server_is_silent(tmp_path):
     code = """
 import asyncio, sys, psycopg, pytest, embedq
 from sqlalchemy.ext.asyncio import create_async_engine
+from embedq.app.outbox import lookups, relay
+lookups.MIN_WAIT_S = relay._STOP_TIMEOUT_S = 0.3
 address = f"://test@127.0.0.1:{sys.argv[1]}/test"
 for database in (
     lambda: psycopg.connect("postgresql" + address),

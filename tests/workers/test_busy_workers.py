@@ -22,6 +22,12 @@ LEASE_S = 1
 APPLICATION = f"""
 import ctypes, os, sys, embedq
 
+if "HEARTBEAT_MS" in os.environ:
+    from embedq.ipc.client import dealer
+
+    dealer.HEARTBEAT_MS = int(os.environ["HEARTBEAT_MS"])
+    dealer.HEARTBEAT_TIMEOUT_MS = 3 * dealer.HEARTBEAT_MS
+
 broker = embedq.Broker(os.environ["LOCATION"], role=os.environ["ROLE"])
 broker.queue("renders", lease={LEASE_S})
 
@@ -94,10 +100,11 @@ def test_job_runs_once_across_changes_of_host(stack, tmp_path, location, storage
     assert len(application.runs) == 1
 
 
-def test_job_runs_once_after_its_host_was_suspended(stack, tmp_path, path):
+def test_job_runs_once_after_its_host_was_suspended(stack, tmp_path, path, monkeypatch):
+    monkeypatch.setenv("HEARTBEAT_MS", "200")
     application = Application(stack, tmp_path, path, "host")
     application.process.send_signal(signal.SIGSTOP)
-    assert application.runs_once_for(5)  # until the worker's heartbeats have timed out
+    assert application.runs_once_for(1.8)  # until the worker's heartbeats have timed out
     application.process.send_signal(signal.SIGCONT)
     assert application.runs_once_for(RECONNECT_GRACE_S + 2 * LEASE_S)
 

@@ -387,6 +387,7 @@ def work(n: int, delivery: Delivery) -> None:
 @pytest.mark.skipif(sys.platform != "linux", reason="only on Linux is a heartbeat this quick")
 def test_suspended_worker_loses_its_lease_and_resumes_later(tmp_path, monkeypatch):
     monkeypatch.setattr("embedq.ipc.host.router._HEARTBEAT_MS", 200)
+    monkeypatch.setattr("embedq.ipc.host.router._HEARTBEAT_TIMEOUT_MS", 1000)
     with App(tmp_path, STOPPED) as app:
         app.put("jobs", 0)
         until(app.records)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.test_dev import Project, alive
+from tests.cli.test_dev import QUICK_RESTART, Project, alive
 from tests.platforms import needs
 from tests.workers.process_app import until
 
@@ -22,6 +22,11 @@ import ctypes, threading
 def note(word):
     with open("records.txt", "a") as file:
         print(word, os.getpid(), file=file)
+"""
+QUICK_WATCHDOG = """
+import sys
+from embedq.platform.watchdog import Watchdog
+sys.modules[Watchdog.__module__]._KILL_DELAY_S = 0.2
 """
 
 
@@ -37,7 +42,7 @@ def project(tmp_path: Path) -> Iterator[Project]:
 
 def test_child_that_is_importing_exits_when_its_parent_is_killed(project):
     project.write("v1")
-    project.start()
+    project.start(setup=QUICK_WATCHDOG)
     project.write("v2", extra=HELPERS + "note('importing')\nctypes.PyDLL(None).sleep(600)")
     child = int(project.wait_for_record("importing")[1])
     project.process.kill()
@@ -46,7 +51,7 @@ def test_child_that_is_importing_exits_when_its_parent_is_killed(project):
 
 def test_child_that_cannot_finish_its_exit_is_restarted(project):
     project.write("v1", extra=HELPERS + "threading.Thread(target=time.sleep, args=[600]).start()")
-    project.start()
+    project.start(setup=f"{QUICK_RESTART}; dev.GRACE_S = dev._KILL_DELAY_S = 0.2")
     os.kill(project.child, signal.SIGTERM)
     project.wait("running", 2)
 

@@ -208,7 +208,8 @@ def test_only_the_named_failure_is_reopened(app, box):
 
 
 @pytest.mark.slow  # the replay waits for the alert, which the job no longer reaches
-def test_alert_of_a_concurrent_job_is_skipped_after_reopening(app, box):
+def test_alert_of_a_concurrent_job_is_skipped_after_reopening(app, box, monkeypatch):
+    monkeypatch.setattr("embedq.jobs.workflows.turns.UNREACHED_S", 0.2)
     child, alert = flaky_job(app), Service()
 
     @app.job
