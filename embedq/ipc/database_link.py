@@ -20,6 +20,8 @@ from embedq.storage.postgres.notifications import PAYLOAD_BYTES
 
 #: Seconds between the checks whether the other side's session still exists.
 CHECK_S: Final = 1.0
+#: A connection is given up if the server has not answered a check after this many further ones.
+MAX_LATE_CHECKS: Final = 5
 #: The host closes a link on which it has received nothing during this many checks. It cannot tell
 #: a frozen client from one whose handler holds the GIL.
 MAX_SILENT_CHECKS: Final = 60

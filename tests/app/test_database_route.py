@@ -1,6 +1,7 @@
 """The route through PostgreSQL: its selection, the end of its sessions, and its protection."""
 
 import base64
+import os
 import signal
 import socket
 import sys
@@ -35,7 +36,7 @@ LISTENERS = "SELECT pid FROM pg_locks WHERE locktype='advisory' AND objsubid=1 A
 @pytest.fixture
 def stack(monkeypatch):
     monkeypatch.setattr(database_socket, "CHECK_S", 0.05)
-    monkeypatch.setattr(database_socket, "_MAX_LATE_CHECKS", 200)
+    monkeypatch.setattr(database_socket, "MAX_LATE_CHECKS", 200)
     monkeypatch.setattr(database_socket, "_PROBE_CHECKS", 20)
     with ExitStack() as stack:
         yield stack
@@ -107,7 +108,7 @@ def embedq(*arguments):
     return done.stdout + done.stderr
 
 
-@pytest.mark.parametrize("port", ["off", "closed", "silent", "unknown name"])
+@pytest.mark.parametrize("port", ["off", "closed", "silent", "invalid name"])
 def test_client_that_cannot_reach_the_port_needs_no_setting(postgres_url, stack, port):
     options = {"endpoint": "off"}
     if port != "off":
@@ -115,8 +116,8 @@ def test_client_that_cannot_reach_the_port_needs_no_setting(postgres_url, stack,
         if port == "silent":
             listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
             public = f"tcp://127.0.0.1:{listener.getsockname()[1]}"
-        elif port == "unknown name":
-            public = f"tcp://{'a' * 64}.invalid:1"  # too long for a query to a name server
+        elif port == "invalid name":
+            public = "tcp://-:1"
         options = {"endpoint": f"tcp://127.0.0.1:{free_port()}", "public_endpoint": public}
     host = stack.enter_context(Broker(postgres_url, **options))
     published = execute(postgres_url, "SELECT endpoint FROM host")
@@ -157,7 +158,7 @@ def test_route_follows_the_network_without_failing_a_call(postgres_url, stack, m
     assert (count_runs(), epoch_of(postgres_url), backend.handshakes) == (1, 1, 3)
 
 
-@pytest.mark.parametrize("ended", ["client", "host", "link"])
+@pytest.mark.parametrize("ended", ["client", "host", "link", "hung client", "hung host"])
 def test_client_continues_after_the_end_of_a_session(postgres_url, stack, ended, monkeypatch):
     monkeypatch.setattr(database_router, "CHECK_S", 0.05)
     monkeypatch.setattr(database_router, "MAX_SILENT_CHECKS", 10_000)
@@ -169,11 +170,44 @@ def test_client_continues_after_the_end_of_a_session(postgres_url, stack, ended,
     with monkeypatch.context() as patch:
         if ended == "link":
             patch.setattr(database_router, "MAX_SILENT_CHECKS", 2)
+        elif ended.startswith("hung"):
+            side, (pid,) = (
+                (database_router, host) if "host" in ended else (database_socket, client)
+            )
+            patch.setattr(side, "MAX_LATE_CHECKS", 10)
+            os.kill(pid, signal.SIGSTOP)
+            stack.callback(os.kill, pid, signal.SIGCONT)
         else:
             (pid,) = host if ended == "host" else client
             execute(postgres_url, f"SELECT pg_terminate_backend({pid})")
         wait_until(lambda: worker.backend.handshakes > 1)
     assert (count_runs(), epoch_of(postgres_url)) == (1, 1)
+
+
+IDLE_WORKER = """
+import sys, embedq
+broker = embedq.Broker(sys.argv[1], role="client")
+broker.queue("q").consumer(concurrency=4)(lambda message: None)
+with broker:
+    sys.stdin.read()
+"""
+
+
+@pytest.mark.parametrize("size", [1, 100_000])
+def test_worker_that_was_killed_while_idle_costs_no_attempt(
+    postgres_url, stack, size, monkeypatch
+):
+    monkeypatch.setattr(database_router, "CHECK_S", TIMEOUT_S)
+    host = stack.enter_context(Broker(postgres_url, endpoint="off", role="host"))
+    queue = host.queue("q", retry=RetryPolicy(max_attempts=1))
+    worker = spawn(stack, IDLE_WORKER, on_another_machine(postgres_url))
+    wait_until(lambda: any(each.waiters == 4 for each in queue.stats().groups), interval=0.05)
+    listeners = len(execute(postgres_url, LISTENERS))
+    worker.kill()
+    wait_until(lambda: len(execute(postgres_url, LISTENERS)) < listeners)
+    for _ in range(4):
+        queue.put(bytes(size))
+    assert [queue.get(20).attempt for _ in range(4)] == [1] * 4
 
 
 def test_role_without_access_can_neither_read_nor_use_the_route(postgres_url, stack):

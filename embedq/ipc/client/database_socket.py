@@ -9,7 +9,15 @@ from typing import TYPE_CHECKING, Final, Self
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError
 from embedq.ipc.client.dealer import DealerSocket
-from embedq.ipc.database_link import CHECK_S, MAX_SILENT_CHECKS, Channel, Kind, Link, Packet
+from embedq.ipc.database_link import (
+    CHECK_S,
+    MAX_LATE_CHECKS,
+    MAX_SILENT_CHECKS,
+    Channel,
+    Kind,
+    Link,
+    Packet,
+)
 from embedq.ipc.protocol import REQUIRED_DESCRIPTORS, ProtocolError
 from embedq.ipc.routes import DATABASE
 from embedq.platform.sockets import READABLE, new_poller
@@ -32,8 +40,6 @@ _CONNECT_S: Final = 0.25
 _ESTABLISH_S: Final = 1.0
 #: Seconds between the requests for a link, which are lost while the host is not listening.
 _OPEN_INTERVAL_S: Final = 0.1
-#: The link ends if the server has not answered a check after this many further checks.
-_MAX_LATE_CHECKS: Final = 5
 #: An attempt to connect directly lasts this many checks. The pause after it doubles up to a limit.
 _PROBE_CHECKS: Final = 3
 _MAX_PAUSE_CHECKS: Final = 24
@@ -223,7 +229,7 @@ class DatabaseSocket:
         if self._check is None:
             keys = [] if self._host_key is None else [self._host_key]
             self._check = db.released(keys), watch_host(db, self._backend)
-        elif self._late_checks >= _MAX_LATE_CHECKS:
+        elif self._late_checks >= MAX_LATE_CHECKS:
             raise db.abandon(NO_RESPONSE)
 
     def _process(self, payloads: list[bytes]) -> None:

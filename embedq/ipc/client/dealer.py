@@ -158,7 +158,10 @@ class DealerSocket:
         if keys is None:
             self._connect_locally()
         else:
-            dealer.connect(address)
+            try:
+                dealer.connect(address)
+            except zmq.ZMQError:  # a host can publish a machine's name that ZeroMQ rejects
+                self.disconnected = True
 
     def _connect_locally(self) -> None:
         try:

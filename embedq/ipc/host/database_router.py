@@ -6,21 +6,30 @@ import asyncio
 import logging
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from embedq.errors import EmbedqError
-from embedq.ipc.database_link import CHECK_S, MAX_SILENT_CHECKS, Channel, Kind, Link, Packet
+from embedq.ipc.database_link import (
+    CHECK_S,
+    MAX_LATE_CHECKS,
+    MAX_SILENT_CHECKS,
+    Channel,
+    Kind,
+    Link,
+    Packet,
+)
 from embedq.ipc.host.router import MonitorEvent
 from embedq.ipc.protocol import ProtocolError
 from embedq.ipc.routes import DATABASE
 from embedq.platform.sockets import WRITABLE, new_poller
 from embedq.storage.database import ServerError
 from embedq.storage.postgres.connection_errors import is_running
+from embedq.storage.postgres.driver import NO_RESPONSE
 from embedq.storage.postgres.notifications import ListeningConnection, new_key
 from embedq.support.locks import new_lock
 
@@ -31,6 +40,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger("embedq.ipc")
 
 _RETRY_S: Final = 1.0
+_TRUE: Final = b"\1"
 #: Time allowed for sending the last packets, and for a connection attempt to end.
 _LINGER_S: Final = 0.5
 
@@ -50,17 +60,26 @@ class _Client:
     #: Identifies the link in place of a descriptor. It is negative.
     fd: int
     silent_checks: int = 0
+    #: The messages that the client cannot have received if its session turns out to have ended.
+    undelivered: deque[bytes] = field(default_factory=deque)
 
 
 class DatabaseRouter:
     """Serves clients through one listening connection, which is reopened whenever it ends.
 
-    A client that sends a message larger than `max_bytes` is disconnected.
+    A client that sends a message larger than `max_bytes` is disconnected. `on_undelivered` is
+    called with the address of a client whose session has ended, and the messages it has missed.
     """
 
     prefix = DATABASE.prefix
 
-    def __init__(self, store: PostgresStore, max_bytes: int) -> None:
+    def __init__(
+        self,
+        store: PostgresStore,
+        max_bytes: int,
+        on_undelivered: Callable[[bytes, Sequence[bytes]], object],
+    ) -> None:
+        self._on_undelivered = on_undelivered
         self._store = store
         self._max_bytes = max_bytes
         self._channel_of = partial(
@@ -81,7 +100,10 @@ class DatabaseRouter:
         self._inbox: deque[tuple[bytes, list[Any]]] = deque()
         #: The clients that may have packets to send.
         self._active: dict[_Client, None] = {}
+        #: The packets whose statements have not completed, and whether each ends a message.
+        self._sending: deque[tuple[PostgresCursor, _Client, bool]] = deque()
         self._released: PostgresCursor | None = None
+        self._late_checks = 0
         self._timer: asyncio.TimerHandle | None = None
         self._is_writing = self._flush_scheduled = False
 
@@ -135,7 +157,10 @@ class DatabaseRouter:
             client.silent_checks += 1
             if client.silent_checks > MAX_SILENT_CHECKS:
                 self._close_link(client)
-        if self._db is not None and self._by_key and self._released is None:
+        self._late_checks = 0 if self._released is None else self._late_checks + 1
+        if self._db is not None and self._late_checks >= MAX_LATE_CHECKS:
+            self._db.abandon(NO_RESPONSE)
+        elif self._db is not None and self._by_key and self._released is None:
             with suppress(ServerError):  # `_exchange` raises it again
                 self._released = self._db.released(self._by_key)
         self._exchange(ListeningConnection.flush)
@@ -151,10 +176,7 @@ class DatabaseRouter:
             for payload in payloads:
                 if (packet := self._channel.decrypt(payload)) is not None:
                     self._on_packet(packet)
-            if self._released is not None and self._released.result is not None:
-                keys, self._released = self._released.fetchall(), None
-                for (key,) in keys:
-                    self._remove(key)
+            self._read_results()
             self._watch_output(db)
         except ServerError as error:
             _log.debug("the connection for clients has ended: %s", error)
@@ -169,7 +191,27 @@ class DatabaseRouter:
         active, self._active = self._active, {}
         for client in active:
             for packet in client.link.packets():
-                db.notify(client.channel.name, client.channel.encrypt(packet))
+                payload = client.channel.encrypt(packet)
+                cursor = db.notify_holder(packet.client, client.channel.name, payload)
+                self._sending.append((cursor, client, packet.kind == Kind.END))
+
+    def _read_results(self) -> None:
+        while self._sending and (result := self._sending[0][0].result) is not None:
+            _, client, ends_message = self._sending.popleft()
+            if result.get_value(0, 1) == _TRUE:
+                self._on_session_end(client.link.client)
+            elif ends_message:
+                client.undelivered.popleft()
+        if self._released is not None and self._released.result is not None:
+            keys, self._released = self._released.fetchall(), None
+            for (key,) in keys:
+                self._on_session_end(key)
+
+    def _on_session_end(self, key: int) -> None:
+        if (client := self._by_key.get(key)) is not None:
+            self._remove(key)
+            self._read_monitor(self)
+            self._on_undelivered(client.address, client.undelivered)
 
     def _watch_output(self, db: ListeningConnection) -> None:
         if self._is_writing != bool(db.events & WRITABLE):
@@ -263,11 +305,13 @@ class DatabaseRouter:
         if not client.link.can_send:
             return False
         client.link.send(data)
+        client.undelivered.append(data)
         self._flush_later(client)
         return True
 
     def _disconnect(self, db: ListeningConnection) -> None:
         self._db = None
+        self._sending.clear()
         if self._timer is not None:
             self._timer.cancel()
         self._loop.remove_reader(db.fileno())

@@ -7,9 +7,10 @@ import logging
 import math
 import os
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
@@ -371,9 +372,20 @@ class Server:
         if not self._engine.store.is_local:
             from embedq.ipc.host.database_router import DatabaseRouter  # noqa: PLC0415
 
-            database = DatabaseRouter(cast("PostgresStore", self._engine.store), limit)
+            store = cast("PostgresStore", self._engine.store)
+            database = DatabaseRouter(store, limit, self._release_undelivered)
             self._routers[database.prefix] = database
             database.open(self._read, self._read_monitor)
+
+    def _release_undelivered(self, address: bytes, messages: Sequence[bytes]) -> None:
+        """Release, without an attempt, the leases that a disconnected client has not received."""
+        if (session := self._sessions.by_address.get(address)) is None:
+            return
+        encoded = filter(None, [*messages, self._blocked.pop(session, None)])
+        frames = chain(*map(protocol.decode_responses, encoded), *iter(session.next_message, []))
+        claims = [each for each in frames if isinstance(each, protocol.SettleAndClaimResult)]
+        if counters := [lease.counter for claim in claims for lease in claim.leases]:
+            self._sessions.cleanup.spawn(self._sessions.cleanup.release(session, counters))
 
     def _shut_down(self, reason: str) -> None:
         for session in list(self._sessions.by_token.values()):

@@ -13,13 +13,16 @@ from typing import Final
 
 from embedq.platform.sockets import READABLE, WRITABLE
 from embedq.storage.postgres.connection import PostgresConnection, PostgresCursor
-from embedq.storage.postgres.driver import SILENCE_S
+from embedq.storage.postgres.driver import RESPONSE_S, SILENCE_S
 
 #: The size limit of a notification's payload.
 PAYLOAD_BYTES: Final = 7_999
 
 #: With the TCP settings, the server ends the session of a machine that has stopped responding.
+#: Notifying commits share a lock. Without a timeout, abandoned sessions would accumulate behind an
+#: application's commit that waits for a standby.
 _SETTINGS: Final = {
+    "lock_timeout": f"{RESPONSE_S}s",
     "synchronous_commit": "off",
     "tcp_keepalives_idle": "2",
     "tcp_keepalives_interval": "1",
@@ -28,6 +31,9 @@ _SETTINGS: Final = {
 }
 #: LISTEN accepts no parameter, and monitoring roles can read the text of every statement.
 _LISTEN: Final = "DO $$BEGIN EXECUTE format('LISTEN %I',current_setting('embedq.channel')); END$$"
+_NOTIFY_HOLDER: Final = """
+SELECT pg_notify(?,encode(?,'escape')),pg_try_advisory_xact_lock_shared(?)
+"""
 _RELEASED: Final = """
 SELECT key FROM unnest(CAST(string_to_array(?,',') AS BIGINT[])) key
 WHERE pg_try_advisory_xact_lock_shared(key)
@@ -73,6 +79,10 @@ class ListeningConnection(PostgresConnection):
     def notify(self, channel: str, payload: bytes) -> None:
         """Queue a notification. The payload must be ASCII."""
         self._queue("SELECT pg_notify(?,encode(?,'escape'))", (channel, payload))
+
+    def notify_holder(self, key: int, channel: str, payload: bytes) -> PostgresCursor:
+        """Like `notify`. The result's last column says whether the holder of `key` has ended."""
+        return self._queue(_NOTIFY_HOLDER, (channel, payload, key))
 
     def released(self, keys: Iterable[int]) -> PostgresCursor:
         """Queue a query for those of the keys whose sessions have ended."""
