@@ -1,6 +1,7 @@
-"""Three machines share a PostgreSQL store while they, the network and the database fail.
+"""Four machines share a PostgreSQL store while they, the network and the database fail.
 
-EMBEDQ_TEST_LONG=1 injects 200 more faults. `tools/cluster_faults.py` also reports the pauses.
+EMBEDQ_TEST_LONG=1 injects 200 more faults, half of them with machines that reach only PostgreSQL.
+`tools/cluster_faults.py` also reports the pauses.
 """
 
 import os
@@ -22,11 +23,13 @@ FAULTS_PER_SEED = 10
 #: The cheapest case is first.
 CASES = {
     "short": ["kill-host", "lock-steps", "rotate-password"],
+    "database-only": ["database-only", "kill-host", "end-host-listener", "handover"],
     "failovers": [
         "isolate-host",
         "crash-postgres",
         "freeze-primary",
         "short-outage",
+        "host-without-clients",
         "use-wildcard",
     ],
     "long": ["long-outage", "lock-queues", "lock-groups", "lock-any-table"],
@@ -49,9 +52,11 @@ def faults():
 @pytest.mark.parametrize("case", [*CASES, *range(20 if LONG else 0)])
 def test_guarantees_hold_through_faults(faults, tmp_path, case):
     if (steps := CASES.get(case)) is None:
-        first = case * FAULTS_PER_SEED
-        steps = list(islice(cycle(faults.FAULTS), first, first + FAULTS_PER_SEED))
+        first, database_only = case // 2 * FAULTS_PER_SEED, case % 2
+        names = faults.applicable_faults(database_only=database_only)
+        steps = list(islice(cycle(names), first, first + FAULTS_PER_SEED))
         random.Random(case).shuffle(steps)
+        steps += [faults.DATABASE_ONLY] * database_only
     report = faults.run_faults(tmp_path, steps)
     assert report.problems == []
     assert [each.fault for each in report.outcomes] == [x for x in steps if x in faults.FAULTS]

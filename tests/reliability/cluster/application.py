@@ -1,7 +1,8 @@
 """The application that runs on every machine. EMBEDQ_PATH is its only setting.
 
 It appends its calls to the file `journal`, and produces jobs until the file `finish` exists.
-While the file `hold` exists, its jobs stop just before a write to the store.
+While the file `hold` exists, its jobs stop just before a write to the store. With the argument
+`--no-consumers`, it only produces jobs.
 """
 
 import asyncio
@@ -11,6 +12,7 @@ import os
 import random
 import signal
 import socket
+import sys
 import threading
 import time
 import uuid
@@ -22,7 +24,7 @@ from pathlib import Path
 import embedq
 from embedq.jobs import attempt
 
-PUT_INTERVAL_S = 0.25
+PUT_INTERVAL_S = 0.33
 PUTS_PER_WORKFLOW = 10
 #: Shorter than an outage, which must not count towards it.
 TIMEOUT = "30s"
@@ -181,6 +183,8 @@ def produce():
         try:
             handle = chosen.enqueue(tag)
             record("confirmed", chosen.name, tag, handle.id)
+            if (node := broker.holder.current) is not None:  # otherwise the process is stopping
+                record("route", "", "", node.route)
             if chosen in WORKFLOWS:
                 unsignalled.append(handle)
             elif unsignalled:
@@ -196,5 +200,10 @@ def produce():
 if __name__ == "__main__":
     logging.basicConfig(level=logging.WARNING, format="%(asctime)s %(levelname)s %(message)s")
     signal.signal(signal.SIGTERM, lambda *_: stopping.set())
-    threading.Thread(target=produce, daemon=True).start()
-    broker.run()
+    if sys.argv[1:] == ["--no-consumers"]:
+        produce()
+        stopping.wait()
+        broker.stop()
+    else:
+        threading.Thread(target=produce, daemon=True).start()
+        broker.run()

@@ -1,6 +1,7 @@
 """Compare the applications' journal with an audit of what PostgreSQL has committed."""
 
 import json
+from bisect import bisect_left
 from collections import Counter, defaultdict
 from itertools import pairwise, product
 from pathlib import Path
@@ -40,6 +41,8 @@ CREATE TRIGGER audit AFTER UPDATE OF backend ON embedq.host
 FOR EACH ROW EXECUTE FUNCTION audit.on_host();
 """
 POOLS = ("thread", "process", "async")
+#: The machine whose process has no consumers.
+WEB = "web"
 
 
 class Entry(NamedTuple):
@@ -48,10 +51,14 @@ class Entry(NamedTuple):
     event: str
     kind: str
     tag: str
-    #: The job id, the result of a step, an error, or the place where a job is held.
+    #: The job id, the result of a step, an error, a route, or the place where a job is held.
     detail: str
     #: When the job's function was called, if a job has written the entry.
     started: float = 0.0
+
+
+def _pools_of(machines):
+    return set(product(set(machines) - {WEB}, POOLS))
 
 
 class Journal:
@@ -60,11 +67,16 @@ class Journal:
         self._file = Path("journal").open("rb")  # noqa: SIM115
         self._partial = b""
         self._entries = []
+        #: The latest time up to each entry. The entries themselves are only roughly in order.
+        self._latest = []
 
     def since(self, start=0.0):
         *lines, self._partial = (self._partial + self._file.read()).split(b"\n")
-        self._entries += [Entry(*json.loads(line)) for line in lines]
-        return [each for each in self._entries if each.at >= start]
+        for line in lines:
+            self._entries.append(entry := Entry(*json.loads(line)))
+            self._latest.append(max([entry.at, *self._latest[-1:]]))
+        recent = self._entries[bisect_left(self._latest, start) :]
+        return [each for each in recent if each.at >= start]
 
     def idle(self, machines, start):
         """Return the producers and consumers that have done nothing since `start`."""
@@ -72,7 +84,7 @@ class Journal:
         active = {(each.machine, each.kind) for each in entries if each.event == "ran"}
         active |= {(each.machine, "producer") for each in entries if each.event == "confirmed"}
         active |= {("any", kind) for _, kind in active}
-        expected = {(name, kind) for name in machines for kind in ("producer", *POOLS)}
+        expected = {(name, "producer") for name in machines} | _pools_of(machines)
         return sorted((expected | {("any", "tick")}) - active)
 
     def is_holding(self, machines, start):
@@ -80,21 +92,25 @@ class Journal:
         held = [each for each in self.since(start) if each.event == "held"]
         pools = {(each.machine, each.kind) for each in held}
         places = {each.detail for each in held}
-        return pools >= set(product(machines, POOLS)) and places >= {"step", "gather"}
+        return pools >= _pools_of(machines) and places >= {"step", "gather"}
 
-    def pause(self, machines, start, end):
-        """Return the longest time without a put on one of `machines` or a job in one pool."""
+    def routes(self, start):
+        """Return the latest route of each machine that has put a job since `start`."""
+        return {each.machine: each.detail for each in self.since(start) if each.event == "route"}
+
+    def pauses(self, machines, start, end):
+        """Return the longest times without a put on one of `machines`, and a job in one pool."""
         times = defaultdict(list)
         for each in self.since(start):
             if each.machine in machines and each.event == "confirmed":
                 times[each.machine].append(each.at)
             elif each.event == "ran":
                 times[each.kind].append(each.at)
-        return max(
-            later - earlier
+        longest = {
+            key: max(b - a for a, b in pairwise(sorted([start, *times[key], end])))
             for key in (*machines, *POOLS)
-            for earlier, later in pairwise(sorted([start, *times[key], end]))
-        )
+        }
+        return [round(max(map(longest.get, keys)), 2) for keys in (machines, POOLS)]
 
     def unfinished(self):
         """Return the confirmed jobs that have not run."""

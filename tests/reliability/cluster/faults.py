@@ -1,4 +1,4 @@
-"""Run an application on three machines, inject faults one at a time, and check the guarantees.
+"""Run an application on four machines, inject faults one at a time, and check the guarantees.
 
 `run_faults` starts this module as a program in new namespaces, where it prints a `Report`.
 """
@@ -40,8 +40,11 @@ poll = partial(wait_until, interval=0.1)
 
 class Outcome(NamedTuple):
     fault: str
-    pause_s: float
+    put_pause_s: float
+    job_pause_s: float
     unexplained_hosts: int
+    #: The load average of the last minute.
+    load: float
 
 
 class Report(NamedTuple):
@@ -54,23 +57,39 @@ class Report(NamedTuple):
 
 
 class Cluster:
-    """The first machine has the password in a pgpass file, and the others have it in the URL."""
+    """Three workers, and a web process without consumers. Each of them can become the host.
 
-    def __init__(self, seed):
+    The first machine has the password in a pgpass file, and the others have it in the URL.
+    """
+
+    def __init__(self, seed, *, database_only):
         create_bridge()
         self.database = Database()
-        self.machines = [Machine(f"app{n}", 10 + n) for n in (1, 2, 3)]
+        self.workers = [Machine(f"app{n}", 10 + n) for n in (1, 2, 3)]
+        self.web = Machine(checker.WEB, 14)
+        self.machines = [*self.workers, self.web]
+        #: The route of every client while there is no fault.
+        self.route = "database" if database_only else "tcp"
+        if database_only:
+            for machine in self.machines:
+                machine.isolate()
         self.journal = checker.Journal()
         self.processes = {}
         self.interruptions = []
+        self.errors = []
+        #: When the measurement of the current fault's pauses has started.
+        self.measured_from = 0.0
         self.random = random.Random(seed)
         self._write_pgpass()
         create = [sys.executable, "-m", __spec__.name, "--create"]
         assert self.machines[0].start(create, EMBEDQ_PATH=self.database.url()).wait(TIMEOUT_S) == 0
         self.query(checker.AUDIT)
-        for machine in self.machines:
+        for machine in self.workers:
             self.start(machine)
+        poll(self.count_hosts)
+        self.start(self.web)
         self.wait_for_work(self.machines)
+        self.wait_for_routes()
         listening = [at for each in self.machines for at in each.listening_addresses()]
         assert listening == [self.host().address], listening
 
@@ -81,7 +100,8 @@ class Cluster:
         env["EMBEDQ_PATH"] = self.database.url(with_password=machine is not self.machines[0])
         if machine is self.machines[0]:
             env["PGPASSFILE"] = str(Path("pgpass").resolve())
-        self.processes[machine] = machine.start([sys.executable, APPLICATION], **env)
+        arguments = ["--no-consumers"] * (machine is self.web)
+        self.processes[machine] = machine.start([sys.executable, APPLICATION, *arguments], **env)
 
     def stop(self, machine, number):
         process = self.processes.pop(machine)
@@ -127,6 +147,15 @@ class Cluster:
         end = time.monotonic()
         self.interruptions += [Interruption(each.name, start, end, died) for each in machines]
 
+    @contextmanager
+    def without_errors(self, fault):
+        """Report even a retryable error of a producer, until all machines have worked again."""
+        start = time.monotonic()
+        yield
+        self.wait_for_work(self.machines)
+        raised = [each for each in self.journal.since(start) if each.event == "retryable"]
+        self.errors += [f"error during {fault}: {each}" for each in raised]
+
     def host(self):
         [(name,)] = self.query("SELECT machine FROM embedq.host")
         return next(each for each in self.machines if each.name == name)
@@ -152,6 +181,21 @@ class Cluster:
         except AssertionError as error:
             raise AssertionError(f"did not resume: {idle()}: {error}") from None
 
+    def wait_for_routes(self, through_database=()):
+        """Wait until a worker is the host, and each client has put a job on the expected route."""
+        start = time.monotonic()
+        expected = {each.name: self.route for each in self.machines}
+        expected |= {each.name: "database" for each in through_database}
+
+        def are_expected():
+            routes = self.journal.routes(start)
+            return any(routes == expected | {each.name: "host"} for each in self.workers)
+
+        try:
+            poll(are_expected)
+        except AssertionError:
+            raise AssertionError(f"unexpected routes: {self.journal.routes(start)}") from None
+
     def wait_for_settlements(self):
         """Wait until every delivery that is open now has ended."""
         remaining = checker.open_deliveries(self.query)
@@ -169,23 +213,30 @@ class Cluster:
         self.hold_jobs(self.machines)
         host, hosts = self.host(), self.count_hosts()
         victim = host if target == "host" else self.others(host)[hosts % 2]
-        start = time.monotonic()
-        healthy = fault(self, victim)
+        self.measured_from = time.monotonic()
+        healthy = [each.name for each in fault(self, victim)]
         self.wait_for_work(self.machines)
-        pause_s = self.journal.pause([each.name for each in healthy], start, time.monotonic())
+        self.wait_for_routes()
+        pauses = self.journal.pauses(healthy, self.measured_from, time.monotonic())
         self.wait_for_settlements()
-        return Outcome(name, round(pause_s, 2), self.count_hosts() - hosts - new_hosts)
+        unexplained_hosts = self.count_hosts() - hosts - new_hosts
+        return Outcome(name, *pauses, unexplained_hosts, round(os.getloadavg()[0], 1))
 
     def finish(self):
         """Stop the producers, let the consumers finish, and return the violated guarantees."""
         Path("finish").touch()
         journal = self.journal
-        poll(lambda: sum(each.event == "finished" for each in journal.since()) == 3)
+        poll(
+            lambda: sum(each.event == "finished" for each in journal.since()) == len(self.machines)
+        )
         with suppress(AssertionError):  # reported below
             poll(lambda: not (journal.unfinished() or journal.missed_ticks()))
         self.wait_for_settlements()
         found = list(checker.problems(journal, self.query, self.interruptions))
-        for machine in self.machines:
+        routes = {each.detail for each in journal.since() if each.event == "route"}
+        if self.route == "database" and "tcp" in routes:
+            found.append("a client used TCP, although the machines must not reach each other")
+        for machine in (self.web, *self.workers):
             self.stop(machine, signal.SIGTERM)
             log = Path(f"{machine.name}.log").read_text()
             found += [f"{machine.name} logged {x!r}" for x in (PASSWORD, "Traceback") if x in log]
@@ -224,15 +275,54 @@ def freeze(cluster, victim):
     return cluster.others(victim)
 
 
-def partition(cluster, victim, *, peers, postgres):
-    unreachable = cluster.others(victim) * peers + cluster.database.machines * postgres
-    # A host that still reaches PostgreSQL keeps its lock, so the others wait for the network.
-    working = cluster.others(victim) if postgres else [victim]
-    with cluster.interrupting([each for each in cluster.machines if each not in working]):
+def partition(cluster, victim, *, peers):
+    """Disconnect a machine from PostgreSQL, and optionally from the other machines."""
+    unreachable = cluster.others(victim) * peers + cluster.database.machines
+    with cluster.interrupting([victim]):
         victim.disconnect(unreachable)
-        cluster.wait_for_work(working, DISCONNECTED_S)
+        cluster.wait_for_work(cluster.others(victim), DISCONNECTED_S)
         victim.reconnect(unreachable)
     return cluster.others(victim)
+
+
+def change_routes(cluster, victim):
+    """Disconnect a machine from the others only. Clients go through PostgreSQL, and return."""
+    others = cluster.others(victim)
+    clients = others if victim is cluster.host() else [victim]
+    with cluster.without_errors("a change of route"):
+        victim.disconnect(others)
+        cluster.release_jobs()
+        cluster.wait_for_routes(through_database=clients)
+        cluster.wait_for_work(cluster.machines)
+        victim.reconnect(others)
+        cluster.wait_for_routes()
+    return cluster.machines
+
+
+def end_listening_sessions(cluster, victim):
+    """Terminate the sessions in which the processes of a machine receive notifications."""
+    with cluster.without_errors("the end of a listening session"):
+        ended = cluster.query(_END_LISTENERS.format(victim.address))
+        assert ended, f"{victim.name} has no listening session"
+    return cluster.machines
+
+
+def hand_over(cluster, victim):
+    """Restart all workers, so that the web process becomes the host and then yields to one."""
+    for machine in sorted(cluster.workers, key=lambda each: each is victim):
+        cluster.stop(machine, signal.SIGTERM)
+    start = time.monotonic()
+    poll(lambda: cluster.journal.routes(start).get(checker.WEB) == "host")
+    with cluster.without_errors("a handover"):
+        if cluster.random.random() < 0.5:  # otherwise jobs start and finish during the handover
+            HOLD.touch()
+        start = time.monotonic()
+        for machine in cluster.workers:
+            cluster.start(machine)
+        poll(lambda: len(cluster.journal.routes(start)) == len(cluster.machines))
+        cluster.measured_from = time.monotonic()
+        cluster.wait_for_routes()
+    return cluster.machines
 
 
 def restart_postgres(cluster, _, number, outage_s=0.0):
@@ -262,7 +352,7 @@ def lose_lock(cluster, victim):
     """Release the lock in the middle of a commit, which continues once there is another host."""
     hosts = cluster.count_hosts()
     cluster.query("INSERT INTO audit.unlock SELECT backend FROM embedq.host")
-    poll(lambda: not cluster.query("SELECT 1 FROM pg_locks WHERE locktype='advisory'"))
+    poll(lambda: not cluster.query(_LOCK_TO_RELEASE))
     cluster.query("DELETE FROM audit.unlock")
     with cluster.interrupting([victim]):
         victim.signal_all(signal.SIGSTOP)  # clients look for a host only when theirs is silent
@@ -292,7 +382,8 @@ def rotate_password(cluster, victim):
             with cluster.interrupting(others[:1]):
                 cluster.database.rotate_password()
                 cluster.deploy_password(others[0])
-            cluster.deploy_password(others[1])
+            for machine in others[1:]:
+                cluster.deploy_password(machine)
         cluster.hold_jobs(others)
         cluster.query(_END_READERS.format(victim.address))
         cluster.wait_for_work(others)
@@ -306,6 +397,15 @@ _END_READERS = """
 SELECT pg_terminate_backend(pid) FROM pg_stat_activity
 WHERE client_addr='{}' AND pid NOT IN (SELECT backend FROM embedq.host)
 """
+#: A listening session holds an advisory lock with one key. The host's lock has two.
+_END_LISTENERS = """
+SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+WHERE client_addr='{}' AND pid IN (
+  SELECT pid FROM pg_locks WHERE locktype='advisory' AND objsubid=1 AND mode='ExclusiveLock')
+"""
+_LOCK_TO_RELEASE = (
+    "SELECT 1 FROM pg_locks JOIN audit.unlock ON pid=backend AND locktype='advisory'"
+)
 _outage = partial(restart_postgres, number=signal.SIGINT)
 
 
@@ -317,10 +417,14 @@ FAULTS = {
     "power-off-host": (power_off, "host", 1),
     "freeze-host": (freeze, "host", 1),
     "freeze-client": (freeze, "client", 0),
-    "isolate-host": (partial(partition, peers=True, postgres=True), "host", 1),
-    "isolate-client": (partial(partition, peers=True, postgres=True), "client", 0),
-    "host-without-postgres": (partial(partition, peers=False, postgres=True), "host", 1),
-    "host-without-clients": (partial(partition, peers=True, postgres=False), "host", 0),
+    "isolate-host": (partial(partition, peers=True), "host", 1),
+    "isolate-client": (partial(partition, peers=True), "client", 0),
+    "host-without-postgres": (partial(partition, peers=False), "host", 1),
+    "host-without-clients": (change_routes, "host", 0),
+    "client-without-host": (change_routes, "client", 0),
+    "end-host-listener": (end_listening_sessions, "host", 0),
+    "end-client-listeners": (end_listening_sessions, "client", 0),
+    "handover": (hand_over, "host", 2),
     "restart-postgres": (partial(restart_postgres, number=signal.SIGINT), "host", 1),
     "crash-postgres": (partial(restart_postgres, number=signal.SIGQUIT), "host", 1),
     "kill-primary": (partial(promote, number=signal.SIGKILL), "host", 1),
@@ -335,6 +439,16 @@ FAULTS = {
     "lock-any-table": (lock_table, "host", 0),
     "rotate-password": (rotate_password, "host", 1),
 }
+#: The faults that have no effect, or that of another fault, unless clients use this route.
+_REQUIRED_ROUTES = {
+    "host-without-postgres": "tcp",
+    "host-without-clients": "tcp",
+    "client-without-host": "tcp",
+    "end-host-listener": "database",
+    "end-client-listeners": "database",
+}
+#: This step applies to the whole run: the machines reach PostgreSQL, but not each other.
+DATABASE_ONLY = "database-only"
 #: This step moves the host to a wildcard endpoint, which a test may bind only in a namespace.
 USE_WILDCARD = "use-wildcard"
 #: This step plants a bug, which the checks must detect.
@@ -345,6 +459,11 @@ _NO_CHECK = """
 CREATE OR REPLACE FUNCTION embedq.check_epoch(expected BIGINT) RETURNS void
 LANGUAGE plpgsql AS 'BEGIN END'
 """
+
+
+def applicable_faults(*, database_only):
+    route = "database" if database_only else "tcp"
+    return [name for name in FAULTS if _REQUIRED_ROUTES.get(name, route) == route]
 
 
 def _use_wildcard(cluster):
@@ -364,7 +483,8 @@ def _run(steps):
     if REMOVE_STORE_WAIT in steps:
         steps.remove(REMOVE_STORE_WAIT)
         Path("no-store-wait").touch()
-    cluster = Cluster(seed=" ".join(steps))
+    cluster = Cluster(seed=" ".join(steps), database_only=DATABASE_ONLY in steps)
+    steps = [step for step in steps if step != DATABASE_ONLY]
     outcomes, problems = [], []
     try:
         for step in steps:
@@ -387,7 +507,7 @@ def _run(steps):
     events = Counter(each.event for each in cluster.journal.since())
     ran = len({each.tag for each in cluster.journal.since() if each.event == "effect"})
     counts = events["confirmed"], events["retryable"], ran, events["effect"] - ran
-    return Report(outcomes, problems, *counts)
+    return Report(outcomes, problems + cluster.errors, *counts)
 
 
 def run_faults(folder, steps):

@@ -63,6 +63,10 @@ class Machine:
         done = run([*self._enter, "ss", "-Hltn"], capture_output=True, text=True, check=True)
         return [line.split()[3].rpartition(":")[0] for line in done.stdout.splitlines()]
 
+    def isolate(self):
+        """Make the bridge drop all packets between this machine and other isolated ones."""
+        run(["ip", "link", "set", self.name, "type", "bridge_slave", "isolated", "on"], check=True)
+
     def disconnect(self, others):
         """Drop all packets between this machine and `others`."""
         self._set_neighbors(others, f"replace {{}} lladdr {_UNUSED_MAC} nud permanent")
