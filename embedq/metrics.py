@@ -44,6 +44,7 @@ if TYPE_CHECKING:
 __all__ = ["Collector", "render"]
 
 _CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+_HOST_TIMEOUT_S: Final = 5.0
 _GROUP_LABELS: Final = ("queue", "group")
 # (metric name, statistics attribute, help text)
 _QUEUE_GAUGES: Final = (
@@ -161,7 +162,7 @@ class Collector:
         holder = broker.holder
         try:
             # A permanent connection would keep a sidecar running after its application stops.
-            with closing(Observer("metrics")) as observer:
+            with closing(Observer("metrics", _HOST_TIMEOUT_S)) as observer:
                 backend, stats = _host_stats(broker, observer)
                 stats = stats or detached_view(holder.path).without_host().stats()
                 return list(_Scrape(backend, holder.path, stats).collect())

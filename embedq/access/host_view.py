@@ -47,6 +47,8 @@ class HostView:
         """Provide the host."""
         return nullcontext(self._backend)
 
+    optional_host = host
+
     # Queues and messages
 
     def queues(self) -> list[str]:

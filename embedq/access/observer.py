@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Final, TypeAlias, cast
 
 from embedq.access.location import locate
-from embedq.errors import HostGone, NoHost, StoreClosed
+from embedq.errors import EmbedqError, HostGone, NoHost, StoreClosed
 from embedq.ipc.diagnosis import unresponsive_host
 from embedq.ipc.runtime_dir import HostInfo, find_host
 from embedq.platform.processes import is_suspended
@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 #: A host that neither accepts a connection nor answers a ping in this time is not responding.
 TIMEOUT_S = 2.0
+#: The same limit for a caller that fails without the host's answer.
+REQUIRED_TIMEOUT_S = 3.0
 #: The errors of a host that is not responding.
 NO_RESPONSE: Final = (NoHost, HostGone, StoreClosed)
 
@@ -29,9 +31,14 @@ Connect: TypeAlias = "Callable[[], AbstractContextManager[Backend | None]]"
 
 
 class Observer:
-    """Keeps a connection to the current host, and takes no part in failover. Thread-safe."""
+    """Keeps a connection to the current host, and takes no part in failover. Thread-safe.
 
-    def __init__(self, name: str = "observer") -> None:
+    By default, it waits `TIMEOUT_S` for the host, and does not connect to a suspended one. With a
+    `timeout`, it waits that long for any host, because a suspended process can resume.
+    """
+
+    def __init__(self, name: str = "observer", timeout: float | None = None) -> None:
+        self.timeout = timeout
         self._name = name
         self._lock = new_lock()
         self._host: HostInfo | None = None
@@ -51,7 +58,7 @@ class Observer:
             if host != self._host:
                 self._disconnect()
             if host is not None and self._client is None:
-                if host.pid is not None and is_suspended(host.pid):
+                if self.timeout is None and host.pid is not None and is_suspended(host.pid):
                     raise unresponsive_host(host)
                 self._client = self._open(path)
                 self._host = None if self._client is None else host
@@ -60,14 +67,15 @@ class Observer:
     def host(self, path: str) -> Backend | None:
         """Like `connect`, but with `for_reading`."""
         connection = self.connect(path)
-        return connection and for_reading(connection)
+        return connection and for_reading(connection, self.timeout)
 
     def _open(self, path: str) -> RemoteEngine | None:
         from embedq.ipc.client.engine import RemoteEngine  # noqa: PLC0415  # imports zmq
 
-        client = RemoteEngine(path, name=f"{self._name}-{os.getpid()}", host_timeout=TIMEOUT_S)
+        timeout = self.timeout or TIMEOUT_S
+        client = RemoteEngine(path, name=f"{self._name}-{os.getpid()}", host_timeout=timeout)
         try:
-            client.open(TIMEOUT_S)
+            client.open(timeout)
         except NoHost:
             if find_host(path) is not None:
                 raise
@@ -86,20 +94,41 @@ class Observer:
 
 
 @contextmanager
-def observe_host(path: str) -> Iterator[Backend | None]:
-    """Like `Observer.host`, with a connection that lasts for the block."""
-    with closing(Observer()) as observer:
+def observe_host(path: str, *, required: bool = False) -> Iterator[Backend | None]:
+    """Like `Observer.host`, for one block. A `required` host has `REQUIRED_TIMEOUT_S`."""
+    with closing(Observer(timeout=REQUIRED_TIMEOUT_S if required else None)) as observer:
         yield observer.host(path)
 
 
-def for_reading(backend: Backend) -> Backend:
+@contextmanager
+def shared_connection(path: str) -> Iterator[Connect]:
+    """Provide a `Connect` function whose calls share one connection.
+
+    It raises HostGone if the host that is running now has disappeared. What was read in the
+    meantime has that host's leases, and PostgreSQL also releases the lock of a frozen host.
+    """
+    first = None
+    with suppress(EmbedqError, OSError):  # `connect` raises it again
+        first = find_host(path)
+
+    def connect() -> AbstractContextManager[Backend | None]:
+        host = observer.host(path)
+        if host is None and first is not None:
+            raise HostGone("it stopped or lost its lock during the command")
+        return nullcontext(host)
+
+    with closing(Observer()) as observer:
+        yield connect
+
+
+def for_reading(backend: Backend, timeout: float | None = None) -> Backend:
     """Return a backend whose `admin` raises NoHost instead of waiting for a frozen host."""
     if backend.local_engine is not None:
         return backend
-    return cast("Backend", _ReadingClient(cast("RemoteEngine", backend)))
+    return cast("Backend", _ReadingClient(cast("RemoteEngine", backend), timeout or TIMEOUT_S))
 
 
-def host_of(backend: Backend) -> Backend | None:
+def host_of(backend: Backend, timeout: float | None) -> Backend | None:
     """Return an application's backend `for_reading`, or None if it has lost its host.
 
     Raises at once if PostgreSQL is unavailable, whereas the backend would wait for it.
@@ -107,13 +136,13 @@ def host_of(backend: Backend) -> Backend | None:
     location, is_local = locate(backend.path), backend.local_engine is not None
     is_published = location.is_postgres or (location.is_file and not is_local)
     is_missing = is_published and find_host(location.path) is None
-    return None if is_missing and not is_local else for_reading(backend)
+    return None if is_missing and not is_local else for_reading(backend, timeout)
 
 
 class _ReadingClient:
-    def __init__(self, client: RemoteEngine) -> None:
+    def __init__(self, client: RemoteEngine, timeout: float) -> None:
         self._client = client
-        self.admin = client.probing_admin(TIMEOUT_S)
+        self.admin = client.probing_admin(timeout)
 
     def __getattr__(self, name: str) -> object:
         return getattr(self._client, name)

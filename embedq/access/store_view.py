@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -20,6 +20,7 @@ from embedq.broker.monitoring.counts_report import CountsReport, counts_report
 from embedq.errors import GroupNotFound, QueueNotFound, StorageError
 from embedq.ids import SEQ_MAX
 from embedq.ipc.runtime_dir import find_host
+from embedq.storage.ownership import find_owner
 from embedq.storage.read import browse, jobs
 from embedq.storage.read.open_deliveries import may_have_open
 from embedq.storage.read.reader import DatabaseReader
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from embedq.broker.dead_letters import DeadLetters
     from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
     from embedq.broker.redaction import Redact
+    from embedq.storage.disk.lockfile import Owner
     from embedq.storage.read.job_scan import JobFilter, LiveSpans, ScanResult
     from embedq.storage.read.timeline import TimelineRecord
     from embedq.storage.rows import DeliveryRow, Stored
@@ -50,16 +52,22 @@ class StoreView(StoreQueries):
         store: The reader of the database.
         connect: Provides the host. By default, the view has only the stored answers.
         redact: The application's function for the errors of `dead_letters`.
+        require: Provides the host for `host`, if that should wait longer than `connect`.
     """
 
     def __init__(
-        self, store: DatabaseReader, connect: Connect = nullcontext, redact: Redact | None = None
+        self,
+        store: DatabaseReader,
+        connect: Connect = nullcontext,
+        redact: Redact | None = None,
+        require: Connect | None = None,
     ) -> None:
         super().__init__(store.read, store.ids, store.clock, store.identity[1])
         self.read_status = store.read_status  # type: ignore[method-assign]
         self._store = store
         self._connect = connect
         self._redact = redact
+        self._require = require
         self._connect_error: Exception | None = None
         #: Why a stored answer was returned instead of the host's, if that has happened.
         self.host_error: Exception | None = None
@@ -74,6 +82,10 @@ class StoreView(StoreQueries):
         """Return a value that changes when the database is written or its host changes."""
         return self.store.signature(), find_host(self.store.path)
 
+    def owner(self) -> Owner | None:
+        """Return the process that holds the database, or that held it last."""
+        return find_owner(self.store.path)[0]
+
     def with_host(self, connect: Connect) -> StoreView:
         """Return a view of the same store that asks the host from `connect`."""
         return StoreView(self._store, connect, self._redact)
@@ -84,23 +96,27 @@ class StoreView(StoreQueries):
 
     # The host
 
-    @contextmanager
-    def host(self) -> Iterator[Backend | None]:
+    def host(self) -> AbstractContextManager[Backend | None]:
         """Provide the running host, or None. Raises an error of `NO_RESPONSE` if it is frozen."""
+        return (self._require or self.optional_host)()
+
+    @contextmanager
+    def optional_host(self) -> Iterator[Backend | None]:
+        """Like `host`, for a caller that uses the stored answer if the host does not respond."""
         if self._connect_error is not None:
             raise self._connect_error
         try:
             with self._connect() as host:
                 yield host
         except NO_RESPONSE as error:
-            self._connect_error = error
+            self._connect_error = self.host_error = error
             raise
 
     def _ask(self, question: Callable[[Backend], T], stored: Callable[[], T]) -> T:
         """Return the answer of the host, or else the stored one."""
         is_connected = False
         try:
-            with self.host() as host:
+            with self.optional_host() as host:
                 is_connected = True
                 if host is not None:
                     return question(host)

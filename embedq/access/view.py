@@ -11,12 +11,12 @@ A process that has joined the database, or cannot read it, asks the host through
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, TypeAlias
 
 from embedq.access.host_view import HostView
-from embedq.access.observer import Observer, observe_host
+from embedq.access.observer import observe_host, shared_connection
 from embedq.access.status_reader import open_reader
 from embedq.access.store_view import StoreView
 
@@ -31,16 +31,18 @@ View: TypeAlias = HostView | StoreView
 
 @contextmanager
 def open_view(path: str) -> Iterator[StoreView]:
-    """Provide the view of a file or a PostgreSQL URL. It connects to the host at most once.
+    """Provide the view of a file or a PostgreSQL URL. Its questions share one connection.
 
     Raises InvalidOption if the database does not exist.
     """
-    with closing(Observer()) as observer:
-        yield StoreView(open_reader(path), lambda: nullcontext(observer.host(path)))
+    store = open_reader(path)
+    with shared_connection(path) as connect:
+        yield StoreView(store, connect, require=partial(observe_host, path, required=True))
 
 
 def detached_view(
     path: str, clock: Clock | None = None, redact: Redact | None = None
 ) -> StoreView:
     """Like `open_view`, for a caller that cannot close the view. Each question connects again."""
-    return StoreView(open_reader(path, clock), partial(observe_host, path), redact)
+    connect = partial(observe_host, path)
+    return StoreView(open_reader(path, clock), connect, redact, partial(connect, required=True))

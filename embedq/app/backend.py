@@ -242,7 +242,7 @@ class BackendHolder:
         if self.may_become_host:
             return observer.host(self.path)
         observer.close()
-        return host_of(self.backend)
+        return host_of(self.backend, observer.timeout)
 
     @contextmanager
     def temporary_backend(self) -> Iterator[Backend]:

@@ -185,14 +185,13 @@ def open_readonly(common: GlobalOptions) -> StoreView:
 
 def open_reader(common: GlobalOptions) -> View:
     """Return the view of any database, which lasts until the command ends."""
-    from embedq.access.observer import for_reading  # noqa: PLC0415
     from embedq.access.view import HostView, open_view  # noqa: PLC0415
 
     context = click.get_current_context()
     if _VIEW not in context.meta:
         view: View
         if load_settings(common).location.is_remote:
-            view = HostView(for_reading(context.with_resource(open_backend(common))))
+            view = HostView(context.with_resource(open_backend(common)))
         else:
             view = context.with_resource(open_view(_readable_location(common).path))
         context.meta[_VIEW] = view

@@ -48,11 +48,17 @@ INTERFACES = {
 }
 
 
+def set_timeouts(monkeypatch, seconds):
+    monkeypatch.setattr(observer, "TIMEOUT_S", seconds)
+    monkeypatch.setattr(observer, "REQUIRED_TIMEOUT_S", seconds)
+    monkeypatch.setattr("embedq.metrics._HOST_TIMEOUT_S", seconds)
+
+
 @pytest.fixture(autouse=True)
 def settings(monkeypatch):
     for name, value in SETTINGS.items():
         monkeypatch.setattr(f"embedq.workers.prefetch.{name}", value)
-    monkeypatch.setattr(observer, "TIMEOUT_S", TIMEOUT_S)
+    set_timeouts(monkeypatch, TIMEOUT_S)
     monkeypatch.setattr("embedq.cli.database.WAIT_S", TIMEOUT_S)
 
 
@@ -182,7 +188,7 @@ def test_frozen_host(location, stack, monkeypatch, name):
     interface = connect(name, location, stack)
     if isinstance(interface, Pages):
         interface.client.page("/schedules")  # the connection exists before the host is frozen
-    monkeypatch.setattr(observer, "TIMEOUT_S", 0.02)
+    set_timeouts(monkeypatch, 0.02)
     if name == "commands":  # as for a paused container, whose state is not visible
         monkeypatch.setattr(observer, "is_suspended", lambda _: False)
     host.send_signal(signal.SIGSTOP)
@@ -206,6 +212,7 @@ def test_frozen_host(location, stack, monkeypatch, name):
         assert re.search("suspended|not respond", interface.run.error("workers")[1]["message"])
         for command in (["stats"], ["jobs", "list"]):
             assert interface.run.json(*command)["exact"] is False
-        for command in (["stats"], ["jobs", "count"], ["history"], ["jobs", "stats"]):
+        for command in (["stats"], ["jobs", "count"]):
             result = interface.run(*command)
             assert (result.exit_code, "stored state" in result.stderr) == (0, True), command
+        assert interface.run("history").exit_code == 3

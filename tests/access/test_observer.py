@@ -71,6 +71,25 @@ def test_requests_do_not_accumulate_while_the_host_is_blocked(watcher, path, mon
     assert received.count("job_queues") == 1
 
 
+def test_request_has_a_deadline_although_pings_are_answered(watcher, path, monkeypatch):
+    resume, stats = threading.Event(), admin.broker_stats
+
+    def blocked_stats(*args, **options):
+        resume.wait(TIMEOUT_S)
+        return stats(*args, **options)
+
+    client = watcher.connect(str(path))
+    with monkeypatch.context() as patch:
+        patch.setattr(admin, "broker_stats", blocked_stats)
+        patch.setattr(probe, "_DEADLINE_S", 0.01)
+        with pytest.raises(NoHost):
+            client.probing_admin(TIMEOUT_S).stats()
+        assert client.probe.is_silent
+        resume.set()
+    wait_until(lambda: not client.probe.is_silent)
+    assert client.probing_admin(TIMEOUT_S).queues() == []
+
+
 def test_threads_share_one_connection(watcher, path):
     with ThreadPoolExecutor(4) as threads:
         clients = set(threads.map(watcher.connect, [str(path)] * 8))

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import TYPE_CHECKING, TypeVar
 
 import click
 
 from embedq.access.records import PERIODS
+from embedq.access.view import HostView, View
 from embedq.cli import database, output
 from embedq.cli.formatting import number, table
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.errors import NoHost, StoreInUse
 from embedq.jobs.inspection.suggestions import name_hint
 from embedq.names import check_key, check_queue_name
 from embedq.support.humanize import elapsed
 
 if TYPE_CHECKING:
     from embedq.broker.monitoring.history import JobStats, QueueInterval
+
+T = TypeVar("T")
 
 _period_option = click.option(
     "--period",
@@ -40,10 +45,11 @@ def history(common: GlobalOptions, queue: str | None, period: str) -> None:
     view = database.open_reader(common)
     if queue is not None and check_queue_name(queue) not in (names := view.queues()):
         raise database.queue_not_found(queue, names)
-    intervals = view.queue_history(queue, period)
+    intervals = _from_host(common, lambda source: source.queue_history(queue, period))
     if common.json:
         data = [each.to_dict() for each in intervals]
-        output.print_json({"queue": queue, "period": period, "intervals": data})
+        exact = not view.host_error
+        output.print_json({"queue": queue, "period": period, "intervals": data, "exact": exact})
         return
     rows = [
         (_start(each), *map(number, (each.put, each.acked, each.failed, each.backlog)))
@@ -69,12 +75,14 @@ def job_stats(common: GlobalOptions, name: str | None, period: str) -> None:
     """
     view = database.open_reader(common)
     if name is None:
-        found = view.job_stats(period)
+        found = _from_host(common, lambda source: source.job_stats(period))
     else:
-        found = view.job_history(check_key(name, "job name"), period)
+        job = check_key(name, "job name")
+        found = _from_host(common, lambda source: source.job_history(job, period))
     if common.json:
         key = "jobs" if name is None else "intervals"
-        output.print_json({"period": period, key: [each.to_dict() for each in found]})
+        data = [each.to_dict() for each in found]
+        output.print_json({"period": period, key: data, "exact": not view.host_error})
         return
     rows = [
         (
@@ -91,6 +99,20 @@ def job_stats(common: GlobalOptions, name: str | None, period: str) -> None:
     if not rows and (hint := name_hint(view, name)):
         empty += f": {hint}"
     output.echo(table(head, rows, right=" ".join(head[1:])) if rows else empty)
+
+
+def _from_host(common: GlobalOptions, question: Callable[[View], T]) -> T:
+    """Ask the host if there is one, because it also has the history that it has not saved yet."""
+    view = database.open_reader(common)
+    if isinstance(view, HostView):
+        return question(view)
+    try:
+        with view.host() as host:
+            return question(view if host is None else HostView(host))
+    except NoHost as error:  # the commands that write report an unresponsive host in the same way
+        owner = view.owner()
+        pid, started_ms = (None, None) if owner is None else (owner.pid, owner.started_ms)
+        raise StoreInUse(error.message, hint=error.hint, pid=pid, started_ms=started_ms) from error
 
 
 def _start(interval: QueueInterval | JobStats) -> str:

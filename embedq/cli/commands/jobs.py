@@ -136,7 +136,8 @@ def count(common: GlobalOptions, /, **filters: Any) -> None:  # noqa: ANN401
     search = JobSearch(view.job_scan, view.ids, redactor, selection)
     counts = {key: each.jobs for key, each in search.counts().items()}
     if common.json:
-        output.print_json(counts)
+        # Scripts iterate over the counts, so the usual output has no other key.
+        output.print_json({**counts, "exact": False} if view.host_error else counts)
     else:
         output.echo(table(("STATE", "JOBS"), [(k, number(v)) for k, v in counts.items()], "JOBS"))
     if not any(counts.values()):
@@ -175,6 +176,7 @@ def show(common: GlobalOptions, job_id: str) -> None:
         document.update(
             why_waiting=why, worker=history.worker or None, timeline=timeline.to_dict()
         )
+        document["exact"] = not view.host_error
         for failure, worker in zip(document["failures"], workers, strict=True):
             failure["worker"] = worker
         if status.expired:

@@ -38,7 +38,8 @@ def list_schedules(common: GlobalOptions) -> None:
     records = list(map(database.output_redactor(common, view).schedule, view.schedule_list()))
     statuses = [schedule_status(record, view.ids, view.now_ms()) for record in records]
     if common.json:
-        output.print_json({"schedules": [status.to_dict() for status in statuses]})
+        data = [status.to_dict() for status in statuses]
+        output.print_json({"schedules": data, "exact": not view.host_error})
         return
     rows = [
         (

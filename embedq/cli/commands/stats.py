@@ -80,7 +80,7 @@ def peek(common: GlobalOptions, queue: str, count: int, after: str | None, *, fu
             {**json_message(view.ids, queue, message), "attempts": attempts, "last_error": error}
             for message, attempts, error in found
         ]
-        output.print_json({"queue": queue, "messages": data})
+        output.print_json({"queue": queue, "messages": data, "exact": not view.host_error})
         return
     if not messages:
         output.echo("no messages")

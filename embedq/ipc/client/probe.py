@@ -6,6 +6,7 @@ from typing import Final
 
 import msgspec
 
+from embedq.clock import SystemClock
 from embedq.errors import NoHost
 from embedq.ipc import protocol
 from embedq.ipc.client.connection import BuildRequest, Connection, PendingRequest, result_of
@@ -13,6 +14,8 @@ from embedq.support.wakeup import Wakeup
 
 #: The time between the pings during a slow request.
 _PING_INTERVAL_S: Final = 0.1
+#: The longest wait for a response while the host answers pings.
+_DEADLINE_S: Final = 30.0
 _NO_ARGUMENTS: Final = msgspec.Raw(msgspec.msgpack.encode([]))
 
 
@@ -22,42 +25,51 @@ class HostProbe:
     def __init__(self, connection: Connection, path: str) -> None:
         self._connection = connection
         self._path = path
-        #: Receives the response to the last ping that has timed out.
+        #: Receives the response to the last ping or request that has timed out.
         self._late: list[PendingRequest] | None = None
+        self._waited_s = 0.0
 
     @property
     def is_silent(self) -> bool:
-        """Whether a ping has timed out and is still unanswered."""
+        """Whether a ping or a request has timed out and is still unanswered."""
         return self._late == []
 
     def request(self, build: BuildRequest, timeout: float) -> protocol.Response:
-        """Return the response to an idempotent request, however long it takes.
+        """Return the response to an idempotent request.
 
-        Raises NoHost if a ping takes longer than `timeout`. Until the host has answered that ping,
-        later calls raise at once, so that requests do not accumulate.
+        Raises NoHost if a ping takes longer than `timeout`, or the request longer than 30 seconds.
+        Until the host has sent that response, later calls raise at once, so that requests do not
+        accumulate.
         """
         if not self.is_silent:
-            done = Wakeup()
-            pending = self._connection.send(build, lambda _: done.set())
-            while not (is_done := done.wait(_PING_INTERVAL_S)) and self._ping(timeout):
-                pass
-            if is_done or done.wait(0):
-                return result_of(pending)
+            deadline = SystemClock.monotonic() + _DEADLINE_S
+            responses, done = self._send(build)
+            while not done.wait(_PING_INTERVAL_S) and self._ping(timeout):
+                if SystemClock.monotonic() >= deadline:
+                    self._late, self._waited_s = responses, _DEADLINE_S
+                    break
+            if responses:
+                return result_of(responses[0])
         raise NoHost(
-            f"the host of {self._path} has not responded in {timeout:g} s",
+            f"the host of {self._path} has not responded in {self._waited_s:g} s",
             hint="check whether its process is blocked, and try again",
         )
 
     def _ping(self, timeout: float) -> bool:
+        # Every release refuses an unknown method at once, without waiting for one of its threads.
+        responses, done = self._send(lambda n, _: protocol.Call(n, "ping", _NO_ARGUMENTS))
+        if not done.wait(timeout):
+            self._late, self._waited_s = responses, timeout
+        return bool(responses)
+
+    def _send(self, build: BuildRequest) -> tuple[list[PendingRequest], Wakeup]:
+        """Return a list that receives the response, and the signal of its arrival."""
         responses: list[PendingRequest] = []
-        answered = Wakeup()
+        done = Wakeup()
 
         def receive(response: PendingRequest) -> None:
             responses.append(response)
-            answered.set()
+            done.set()
 
-        # Every release refuses an unknown method at once, without waiting for one of its threads.
-        self._connection.send(lambda n, _: protocol.Call(n, "ping", _NO_ARGUMENTS), receive)
-        if not answered.wait(timeout):
-            self._late = responses
-        return bool(responses)
+        self._connection.send(build, receive)
+        return responses, done

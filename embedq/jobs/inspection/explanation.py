@@ -71,7 +71,7 @@ def explain(
     clauses: list[Parts] | None = None
     last: Parts = ["the application is not running"]
     try:
-        with view.host() as host:
+        with view.optional_host() as host:
             if host is not None:
                 ask = partial(_ask_host, host, is_sandbox=is_sandbox)
                 clauses = _with_child(record, ask, hide)
