@@ -7,6 +7,7 @@ the incremental check that the host runs.
 from __future__ import annotations
 
 import os
+import re
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing
@@ -242,6 +243,15 @@ _SEQ_COLUMNS: Final = (
 )
 
 
+def _counted(count: object, text: str) -> str:
+    """Prefix a count to a plural noun and "have" or "belong", which become singular for 1."""
+    if count == 1:
+        noun, verb, rest = re.split(r" (belong|have)\b", text, maxsplit=1)
+        noun = re.sub("ies$", "y", noun).removesuffix("s")
+        text = f"{noun} {'has' if verb == 'have' else 'belongs'}{rest}"
+    return f"{count} {text}"
+
+
 def _name(step: Callable[[], bool | None]) -> str:
     return step.__name__.removeprefix("_check_")
 
@@ -358,7 +368,9 @@ class _Check:
         for severity, what, sql, hint in _INVARIANTS:
             count, first = self._one(sql)
             if count:
-                self._report(severity, f"{count} {what} (the first is number {first})", hint)
+                self._report(
+                    severity, f"{_counted(count, what)} (the first is number {first})", hint
+                )
 
     def _check_seqs(self) -> None:
         reserved = self._meta.get("seq_reserved")
@@ -369,7 +381,8 @@ class _Check:
                 f"WHERE {column} NOT BETWEEN {lowest} AND {highest}"
             )
             if count:
-                text = f"{count} {what} have a seq that was never assigned, such as {first}"
+                subject = _counted(count, f"{what} have")
+                text = f"{subject} a seq that was never assigned, such as {first}"
                 self._report(Severity.DAMAGE, text, _SALVAGE)
 
     def _check_settings(self) -> None:
@@ -393,7 +406,7 @@ class _Check:
             "dead letters", damaged, "inspect their bodies before you redrive them"
         )
         if known:
-            text = f"{known} dead letters have the reason 'corrupt'"
+            text = _counted(known, "dead letters have the reason 'corrupt'")
             self._report(Severity.NOTE, text)
         for table in sorted(schema.definitions(self._connection).keys() & schema.RESULT_TABLES):
             rows = self._connection.execute(f"SELECT seq, crc, result FROM {table}")
@@ -420,7 +433,7 @@ class _Check:
         if damaged:
             named = ", ".join(map(str, damaged[:_MAX_LISTED]))
             more = ", …" if len(damaged) > _MAX_LISTED else ""
-            text = f"{len(damaged)} {what} have a checksum mismatch ({named}{more})"
+            text = _counted(len(damaged), f"{what} have a checksum mismatch ({named}{more})")
             self._report(Severity.DAMAGE, text, hint)
 
     def _find_stranded(self) -> None:
@@ -433,9 +446,10 @@ class _Check:
         if clean:
             found += [(n, f"queue {name!r}", first) for name, n, first in execute(_BEYOND_LAST)]
         for count, where, first in found:
+            state = "is stranded: it is" if count == 1 else "are stranded: they are"
             self._report(
                 Severity.DAMAGE,
-                f"{count} messages in {where} are stranded: they are stored but will not be "
+                f"{count} message{'s' * (count != 1)} in {where} {state} stored but will not be "
                 f"delivered (first seq: {first})",
                 "two hosts may have written to this file; stop the host and run "
                 "`embedq salvage SOURCE TARGET` to recover the messages before you start it again",
@@ -450,9 +464,8 @@ class _Check:
             for name, saved, count in self._connection.execute(
                 f"SELECT name, {column}, {counted} FROM queue WHERE {column} <> {counted}"
             ):
-                text = (
-                    f"queue {name!r} has {count} rows in {table}, but its saved count is {saved}"
-                )
+                rows = f"{count} row{'s' * (count != 1)}"
+                text = f"queue {name!r} has {rows} in {table}, but its saved count is {saved}"
                 self._report(
                     Severity.WARNING, text, "`embedq salvage SOURCE TARGET` recomputes the counts"
                 )

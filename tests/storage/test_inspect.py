@@ -90,13 +90,13 @@ WRONG = [
     (
         "DELETE FROM msg WHERE seq=1",
         "damage",
-        "1 deliveries belong to no message (the first is number 1)",
+        "1 delivery belongs to no message (the first is number 1)",
     ),
-    ("UPDATE msg SET queue=77 WHERE seq=2", "damage", "1 messages belong to no queue"),
-    ("UPDATE dead SET queue=77 WHERE id=2", "damage", "1 dead letters belong to no queue"),
-    ("UPDATE consumer_group SET queue=77 WHERE id=2", "damage", "1 groups belong to no queue"),
-    ("UPDATE dedup SET queue=77 WHERE seq=7", "warning", "1 dedup keys belong to no queue"),
-    ("UPDATE delivery SET grp=77 WHERE seq=1", "warning", "deliveries belong to no group"),
+    ("UPDATE msg SET queue=77 WHERE seq=2", "damage", "1 message belongs to no queue"),
+    ("UPDATE dead SET queue=77 WHERE id=2", "damage", "1 dead letter belongs to no queue"),
+    ("UPDATE consumer_group SET queue=77 WHERE id=2", "damage", "1 group belongs to no queue"),
+    ("UPDATE dedup SET queue=77 WHERE seq=7", "warning", "1 dedup key belongs to no queue"),
+    ("UPDATE delivery SET grp=77 WHERE seq=1", "warning", "1 delivery belongs to no group"),
     ("UPDATE delivery SET outcome=5, ended=1 WHERE seq=1", "damage", "invalid outcome"),
     (
         "UPDATE delivery SET outcome=NULL, ended=1 WHERE seq=1",
@@ -112,17 +112,17 @@ WRONG = [
     (
         "UPDATE msg SET seq=99999 WHERE seq=2",
         "damage",
-        "1 messages have a seq",
+        "1 message has a seq",
     ),
     (
         "UPDATE dead SET seq=-4 WHERE id=2",
         "damage",
-        "1 dead letters have a seq",
+        "1 dead letter has a seq",
     ),
     (
         "UPDATE consumer_group SET floor=99999 WHERE id=2",
         "damage",
-        "1 groups have a seq",
+        "1 group has a seq",
     ),
     ("UPDATE queue SET policy='{' WHERE id=1", "damage", "queue 'orders':"),
     ("UPDATE queue SET retained=1 WHERE id=1", "warning", "`retained`"),
@@ -136,9 +136,9 @@ WRONG = [
     (
         "UPDATE msg SET body=X'00' WHERE seq=2",
         "damage",
-        "1 messages have a checksum mismatch (2)",
+        "1 message has a checksum mismatch (2)",
     ),
-    ("UPDATE msg SET headers='t' WHERE seq=2", "damage", "1 messages have a checksum mismatch"),
+    ("UPDATE msg SET headers='t' WHERE seq=2", "damage", "1 message has a checksum mismatch"),
     (
         "UPDATE dead SET body=X'00' WHERE id<8",
         "damage",
@@ -147,7 +147,7 @@ WRONG = [
     (
         "UPDATE dead SET body=X'00', reason='corrupt' WHERE id=2",
         "note",
-        "1 dead letters have the reason 'corrupt'",
+        "1 dead letter has the reason 'corrupt'",
     ),
     (
         "UPDATE meta SET value=1 WHERE key='clean'",
