@@ -189,6 +189,11 @@ class Monitor:
         consuming = snapshot.concurrency[key] or group.waiters or group.leased or active
         return group.waiting > 0 and not (consuming or snapshot.unresponsive)
 
+    def is_active(self, snapshot: Snapshot, queue: str, group: str) -> bool:
+        """Return whether a group has received messages in the last seconds."""
+        at = self._active_at.get((queue, group))
+        return at is not None and snapshot.at - at < _RATE_WINDOW_S
+
     def alerts(self, snapshot: Snapshot, queue: QueueStats) -> list[Alert]:
         """Return a queue's problems, most severe first, or else one neutral or healthy status."""
         history = self.history(queue.name)

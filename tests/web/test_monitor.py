@@ -1,10 +1,13 @@
 """Rates, history, charts and queue warnings."""
 
+import os
+import re
 from types import SimpleNamespace
 
 import pytest
 
 from embedq import Broker
+from embedq.broker.monitoring.processes import ConsumerInfo, ProcessInfo
 from embedq.web.charts import chart
 from embedq.web.monitor import Monitor, rate
 from embedq.web.source import BrokerSource
@@ -80,3 +83,31 @@ def test_chart_coordinates():
     result = chart([SimpleNamespace(value=each) for each in (0, 35, None, None, 10)], "value")
     assert result.top == 40
     assert result.lines[0].points == "0,100.0 250,12.5 1000,75.0"
+
+
+def test_consumer_is_active_between_its_messages(broker, dashboard, client, orders, clock):
+    def status_after(seconds):
+        clock.advance(seconds)
+        broker.backend.admin.report_process("key", process)
+        return re.search(r'class="badge[^>]*>(Idle|Active)', client.page("/workers"))[1]
+
+    consumer = ConsumerInfo(
+        name="a", queue="orders", group="default", pool="thread", concurrency=1, running=0, stuck=0
+    )
+    process = ProcessInfo(
+        pid=os.getpid(),
+        hostname="a",
+        program="a",
+        version="1",
+        started_ms=0,
+        consumers=(consumer,),
+    )
+    broker.backend.process_registry.client_sessions = lambda: [
+        SimpleNamespace(id=0, pid=os.getpid(), is_connected=True, name="a")
+    ]
+    dashboard.shared.monitor = Monitor(dashboard.shared.source, clock.monotonic)
+    orders.group(start="beginning")
+    orders.put(1)
+    assert status_after(0) == "Idle"
+    orders.get().ack()
+    assert [status_after(2), status_after(11)] == ["Active", "Idle"]
