@@ -1,12 +1,13 @@
 """Read-only access that does not report the deliveries of exited processes as running.
 
 A host records interrupted attempts when it opens the database. Until then they are still open in
-the file, so the status queries read a temporary view that takes the place of the delivery table.
+the file, so the status queries read temporary views in place of the delivery and job tables.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -15,7 +16,12 @@ from embedq.clock import Clock
 from embedq.errors import EmbedqError
 from embedq.ipc import runtime_dir
 from embedq.storage.disk.lockfile import owner_of
-from embedq.storage.read.interrupted import SessionProgress, close_interrupted
+from embedq.storage.read.interrupted import (
+    SavedResult,
+    SessionProgress,
+    Started,
+    close_interrupted,
+)
 from embedq.storage.read.readonly import ReadOnlyStore
 from embedq.storage.read.standalone import StandaloneReader
 
@@ -50,16 +56,23 @@ class StatusReader(ReadOnlyStore):
     ) -> T:
         """Like `read`, but without the open deliveries that no running process holds.
 
-        Those that have started appear as crashed attempts, and the others are omitted.
+        Those that have succeeded appear as acknowledged, with the results of jobs. The others
+        appear as crashed attempts if they have started, and are otherwise omitted.
         """
 
         def run(db: Any) -> T:  # noqa: ANN401  # only storage imports sqlite3
             # The snapshot has begun, so it has no deliveries of a host that starts later.
             if not self._has_host():
-                close_interrupted(db, partial(_read_progress, self.path))
+                progress = partial(_read_progress, self.path, now_ms=self.now_ms())
+                db = close_interrupted(db, progress, self._sessions)
             return query(db, *args, **kwargs)
 
         return self.read(run)
+
+    def _sessions(self) -> set[bytes]:
+        with suppress(OSError, EmbedqError):
+            return runtime_dir.previous_sessions(self.path)
+        return set()
 
     def _has_host(self) -> bool:
         try:
@@ -69,7 +82,7 @@ class StatusReader(ReadOnlyStore):
         return owner is not None and owner.alive
 
 
-def _read_progress(path: str, token: bytes) -> SessionProgress:
+def _read_progress(path: str, token: bytes, now_ms: int = 0) -> SessionProgress:
     """Read the progress table of a session. A session without one has no local process."""
     from embedq.ipc.progress import table  # noqa: PLC0415  # needed only after a crash
 
@@ -78,6 +91,17 @@ def _read_progress(path: str, token: bytes) -> SessionProgress:
         if table.is_alive(file):
             return "running"
         words = table.read_slots(file)
+        results = table.saved_results(file, words)
     except (OSError, EmbedqError):
         return "running"  # unknown, so report what is stored
-    return table.decode_words(words) if words else "interrupted"
+    if not words:
+        return "interrupted"
+    found: dict[int, Started] = {
+        counter: "acked" if progress is table.DONE else "interrupted"
+        for counter, progress in table.decode_words(words).items()
+    }
+    for counter, ack in results.items():
+        name, value, started, ttl_ms = ack.result
+        finished = now_ms if ack.run_us is None else started + (ack.run_us + 500) // 1000
+        found[counter] = SavedResult(name, value, started, min(finished, now_ms), now_ms + ttl_ms)
+    return found

@@ -12,6 +12,7 @@ from embedq.broker.dispositions import Nack
 from embedq.broker.host import open_engine
 from embedq.broker.refill import refill_index
 from embedq.ipc.host.progress_recovery import recover_progress
+from embedq.ipc.progress.table import Progress
 from embedq.ipc.progress.tracker import HostTracker
 from embedq.ipc.runtime_dir import previous_sessions
 from embedq.lifecycle import Outcome
@@ -277,3 +278,14 @@ def test_client_that_never_reconnects_loses_its_deliveries(tmp_path, monkeypatch
         hosts.engine.set_max_attempts(hosts.group, 2)
         (lease,) = wait_until(lambda: hosts.engine.claim(hosts.group, 1))
         assert (lease.seq, lease.attempt, lease.max_attempts) == (1, 2, 2)
+
+
+def test_finished_prefetched_message_is_shown_as_acked_before_recovery(host):
+    seqs = host.put()
+    tracker = HostTracker(host.engine)
+    tracker.open()
+    (lease,) = host.engine.claim(host.group, 1, session=tracker.claim_options["session"])
+    tracker._table.end(0, lease.counter, Progress.DONE)
+    tracker._table.close(remove=False)
+    host.die()
+    assert [row.outcome for row in StatusReader(host.path).deliveries(seqs)] == [Outcome.ACKED]
