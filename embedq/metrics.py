@@ -197,7 +197,10 @@ def _labelled(brokers: Sequence[tuple[str | None, Broker]]) -> list[tuple[dict[s
 
 
 def render(
-    backend: Backend | None, path: str, stats: BrokerStats | None = None
+    backend: Backend | None,
+    path: str,
+    stats: BrokerStats | None = None,
+    processes: list[ProcessInfo] | None = None,
 ) -> tuple[bytes, str]:
     """Return the body and content type of a /metrics response.
 
@@ -205,20 +208,22 @@ def render(
         backend: The connection to the host, or None if no host is running.
         path: The database path or URL.
         stats: Statistics that the caller has already read, from the host or the database.
+        processes: The host's list of processes, if the caller has already read it.
     """
     if stats is None and backend is not None:
         with suppress(EmbedqError):
             stats = backend.admin.stats()
-    return generate_latest(_Scrape(backend, path, stats)), _CONTENT_TYPE
+    return generate_latest(_Scrape(backend, path, stats, processes)), _CONTENT_TYPE
 
 
 class _Scrape(NamedTuple):
     backend: Backend | None
     path: str
     stats: BrokerStats | None
+    processes: list[ProcessInfo] | None = None
 
     def collect(self) -> Iterator[Metric]:
-        backend, path, stats = self
+        backend, path, stats, processes = self
         yield _up(healthy=backend is not None and stats is not None and not stats.trouble)
         if stats is None:
             return
@@ -231,7 +236,8 @@ class _Scrape(NamedTuple):
             yield from _counters(stats)
             with suppress(EmbedqError):  # A 0.1.0 host does not have them.
                 yield from _consumers(stats.queues, backend.admin.consumer_metrics())
-                yield from _worker_problems(stats.queues, backend.admin.processes())
+                processes = backend.admin.processes() if processes is None else processes
+                yield from _worker_problems(stats.queues, processes)
             with suppress(EmbedqError):  # A 0.2.0 host does not have them.
                 yield from _jobs(backend)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -21,8 +22,9 @@ from embedq.errors import GroupNotFound, QueueNotFound, StorageError
 from embedq.ids import SEQ_MAX
 from embedq.ipc.runtime_dir import find_host
 from embedq.storage.ownership import find_owner
-from embedq.storage.read import browse, jobs
-from embedq.storage.read.open_deliveries import may_have_open
+from embedq.storage.read import browse, job_scan, jobs
+from embedq.storage.read.job_scan import JobFilter, LiveSpans, ScanResult
+from embedq.storage.read.open_deliveries import last_possibly_open, may_have_open
 from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.read.standalone import StandaloneReader
 
@@ -31,15 +33,15 @@ if TYPE_CHECKING:
     from embedq.broker.dead_letters import DeadLetters
     from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
     from embedq.broker.redaction import Redact
+    from embedq.storage.database import Connection
     from embedq.storage.disk.lockfile import Owner
-    from embedq.storage.read.job_scan import JobFilter, LiveSpans, ScanResult
     from embedq.storage.read.timeline import TimelineRecord
     from embedq.storage.rows import DeliveryRow, Stored
 
 T = TypeVar("T")
 
-#: The states, other than "running", that a prefetched job can really have.
-_PREFETCHED_STATES: Final = frozenset({"queued", "retrying", "succeeded"})
+#: The states that a prefetched job can really have. The store shows it as "running".
+_PREFETCHED_STATES: Final = frozenset({"queued", "running", "retrying", "succeeded"})
 
 
 class StoreView(StoreQueries):
@@ -264,23 +266,34 @@ class StoreView(StoreQueries):
         candidates: list[int] | None = None,
         live_spans: LiveSpans | None = None,
     ) -> ScanResult:
-        """Return up to `limit` of the next jobs that may match, or count them if it is 0."""
+        """Return up to `limit` of the next jobs that may match, or count them if it is 0.
 
-        def read(reader: DatabaseReader) -> tuple[ScanResult, bool]:
-            found = reader.job_scan(
-                selection, before, limit, candidates=candidates, live_spans=live_spans
-            )
-            if selection.state in _PREFETCHED_STATES:  # the store omits the prefetched ones
-                scanned = (found.before or 1) - 1, before - 1 if before else SEQ_MAX
-                return found, reader.read(may_have_open, *scanned)
-            if selection.state == "running":
-                return found, found.count > 0
-            return found, any(record.state == "running" for record in found.records)
+        For a state that prefetching affects, the store scans the jobs above the last open
+        delivery, and the host continues from there.
+        """
+        scan = partial(super().job_scan, candidates=candidates, live_spans=live_spans)
+        if selection.state not in _PREFETCHED_STATES:
+            found = scan(selection, before, limit)
+            if all(record.state != "running" for record in found.records):
+                return found
+            return self._corrected(found, lambda h: h.admin.job_scan(selection, before, limit))
 
-        found, has_leases = self.read_together(read)
-        if not has_leases:
-            return found
-        return self._corrected(found, lambda host: host.admin.job_scan(selection, before, limit))
+        def read(db: Connection) -> tuple[int, ScanResult]:
+            last = last_possibly_open(db, before - 1 if before else SEQ_MAX)
+            query = db, self.ids, self.now_ms(), selection, before, limit
+            found = job_scan.scan(*query, after=last, candidates=candidates, live_spans=live_spans)
+            return last, found
+
+        leased, first = self.read_status(read)
+        if first.before != leased + 1 or not leased or 0 < limit == first.count:
+            return first
+        remaining = selection, first.before, limit and limit - first.count
+        stored = partial(scan, *remaining)
+        rest = self._ask(
+            lambda h: h.admin.job_scan(*remaining) if h.supports(Feature.PREFETCH) else stored(),
+            stored,
+        )
+        return ScanResult(first.records + rest.records, first.count + rest.count, rest.before)
 
     def job_timeline(self, seq: int) -> TimelineRecord:
         """Return the latest steps and waits of a job, and the workers of its attempts."""

@@ -19,12 +19,13 @@ from embedq.access.host_view import HostView
 from embedq.access.observer import observe_host, shared_connection
 from embedq.access.status_reader import open_reader
 from embedq.access.store_view import StoreView
+from embedq.storage.read.reuse import reusing_connections
 
 if TYPE_CHECKING:
     from embedq.broker.redaction import Redact
     from embedq.clock import Clock
 
-__all__ = ["HostView", "StoreView", "View", "detached_view", "open_view"]
+__all__ = ["HostView", "StoreView", "View", "detached_view", "open_view", "reusing_connections"]
 
 View: TypeAlias = HostView | StoreView
 

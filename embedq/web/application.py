@@ -16,6 +16,7 @@ from starlette.routing import Route, Router
 from starlette.types import Receive, Scope, Send
 
 from embedq import errors
+from embedq.access.view import reusing_connections
 from embedq.app.broker import Broker
 from embedq.web import security
 from embedq.web.context import Context, SharedState
@@ -127,7 +128,10 @@ class Dashboard:
     def _run(self, view: View, context: Context) -> Response:
         if self._declarations is not None and view is not _sign_out:
             self._declarations.store(context)
-        return view(context)
+        if context.request.method == "POST":  # an action can open and close the database
+            return view(context)
+        with reusing_connections():
+            return view(context)
 
     def _view(self, path: str, *, is_post: bool) -> View:
         if path in ACTIONS:

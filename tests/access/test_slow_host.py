@@ -76,13 +76,13 @@ def test_exit_codes_for_a_silent_host(path, backlog, delay, delays):
 
 
 @pytest.mark.parametrize("is_client", [False, True])
-@pytest.mark.parametrize(("seconds", "up"), [(5, 1), (5.1, 0)])
-def test_collector_waits_for_5_seconds(path, backlog, delay, monkeypatch, is_client, seconds, up):
+@pytest.mark.parametrize("seconds", [5, 5.1])
+def test_collector_waits_for_5_seconds(path, backlog, delay, monkeypatch, is_client, seconds):
     monkeypatch.setattr(observer, "is_suspended", lambda _: True)
     with ExitStack() as stack:
         broker = stack.enter_context(Broker(path)) if is_client else Broker(path)
         delay(seconds, seconds)
-        assert Metrics(broker).value("up") == up
+        assert Metrics(broker).value("up") == (seconds == 5)
 
 
 def test_command_waits_for_a_remote_host_that_it_has_reached(path, tmp_path, monkeypatch, delay):

@@ -121,20 +121,21 @@ def scan(
     before: int | None,
     limit: int,
     *,
+    after: int = 0,
     candidates: Sequence[int] | None = None,
     live_spans: LiveSpans | None = None,
 ) -> ScanResult:
     """Return up to `limit` jobs below the seq `before`, or only count jobs if `limit` is 0.
 
     Large arguments are omitted, unless they are needed to search the job or to redact its errors.
-    See `jobs.list_jobs` for `candidates` and `live_spans`.
+    The scan ends above the seq `after`. See `jobs.list_jobs` for `candidates` and `live_spans`.
     """
     deadline = SystemClock.monotonic() + _SCAN_S
     scanner = _Scanner(db, ids, now, selection, candidates, live_spans)
     result = ScanResult([], 0, None)
     high, rows, size = (before or _UNLIMITED) - 1, _FIRST_WINDOW, 0
     while True:
-        low = scanner.window_start(high, rows)
+        low = max(after, scanner.window_start(high, rows))
         if not limit:
             result.count += scanner.count(low, high)
         for row in scanner.rows(low, high, limit - result.count) if limit else ():
@@ -145,7 +146,7 @@ def scan(
             if result.count == limit or size > _RESULT_BYTES:
                 result.before = record.seq
                 return result
-        if not low or SystemClock.monotonic() >= deadline:
+        if low == after or SystemClock.monotonic() >= deadline:
             result.before = low + 1 if low else None
             return result
         high, rows = low, min(4 * rows, _LAST_WINDOW)

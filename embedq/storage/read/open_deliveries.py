@@ -17,6 +17,10 @@ _ENDED = (
     "SELECT count(*),count(ended) FROM "
     "(SELECT ended FROM delivery WHERE seq>? AND seq<=? ORDER BY seq LIMIT ?) d"
 )
+_NEWEST = (
+    "SELECT count(*),min(seq),max(CASE WHEN ended IS NULL THEN seq END) FROM "
+    "(SELECT seq,ended FROM delivery WHERE seq<=? ORDER BY seq DESC LIMIT ?) d"
+)
 #: Open deliveries have no index, and a queue with `retain` can have millions of ended ones.
 _ROWS_CHECKED = 10_000
 
@@ -25,6 +29,12 @@ def may_have_open(db: Connection, after: int, upto: int) -> bool:
     """Return False only if no message with a seq in (after, upto] has an open delivery."""
     rows, ended = db.execute(_ENDED, (after, upto, _ROWS_CHECKED)).fetchone()
     return bool(ended < rows or rows == _ROWS_CHECKED)
+
+
+def last_possibly_open(db: Connection, upto: int) -> int:
+    """Return a seq above which no message up to `upto` has an open delivery. It can be 0."""
+    rows, lowest, last_open = db.execute(_NEWEST, (upto, _ROWS_CHECKED)).fetchone()
+    return int(last_open or (lowest if rows == _ROWS_CHECKED else 0))
 
 
 def open_before(db: Connection, spans: Iterable[Range], epoch: int) -> list[DeliveryRow]:

@@ -20,6 +20,7 @@ from embedq.storage import schema
 from embedq.storage.backup import BackupReport, backup
 from embedq.storage.connection import open_immutable, open_reader, translate_error
 from embedq.storage.read.legacy import emulate_current_format
+from embedq.storage.read.reuse import snapshot
 from embedq.storage.read.standalone import StandaloneReader
 
 T = TypeVar("T")
@@ -77,17 +78,14 @@ class ReadOnlyStore(StandaloneReader):
             before = self._signature()
             if before[0]:
                 break
-            with closing(open_immutable(self._file)) as connection:
+            with snapshot((self.path, before), lambda: open_immutable(self._file)) as connection:
                 emulate_current_format(connection)
                 result = query(connection)
             # Every write goes through the WAL, so an unchanged signature rules out a write.
             if self._signature() == before:
                 return result
-        return self._read_with_wal(query)
-
-    def _read_with_wal(self, query: Callable[[sqlite3.Connection], T]) -> T:
-        with closing(open_reader(self.path)) as connection:
-            connection.execute("BEGIN")
+        _, inode, *_ = before
+        with snapshot((self.path, inode), lambda: open_reader(self.path)) as connection:
             emulate_current_format(connection)
             return query(connection)
 

@@ -35,7 +35,7 @@ def metrics(context: Context) -> Response:
             raise
         body, content_type = render(None, path)
     else:
-        body, content_type = render(snapshot.backend, path, snapshot.stats)
+        body, content_type = render(snapshot.backend, path, snapshot.stats, snapshot.processes)
     return Response(body, media_type=content_type)
 
 
