@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from embedq import Broker
 from embedq.access.status_reader import open_reader
+from embedq.support.database_url import is_postgres_url
 from embedq.workers import prefetch
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
@@ -58,6 +59,10 @@ def busy_host(location, **options):
 
 if __name__ == "__main__":
     vars(prefetch).update(SETTINGS)
+    if is_postgres_url(sys.argv[1]):  # a frozen host keeps its lock, however long a test takes
+        from embedq.storage.postgres import election
+
+        election._HOST_SETTINGS.update(dict.fromkeys(election._HOST_SETTINGS, "0"))
     with busy_host(sys.argv[1]) as (_, backlog):
         print(json.dumps(backlog), flush=True)  # noqa: T201
         sys.stdin.read()
