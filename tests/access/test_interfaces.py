@@ -200,7 +200,7 @@ def test_frozen_host(location, stack, monkeypatch, name):
             assert ask(interface, question, backlog) == ask(expected, question, backlog), question
     if isinstance(interface, Api):
         assert not interface.broker.stats().exact
-        with pytest.raises(NoHost, match="suspended|not respond"):
+        with pytest.raises(NoHost, match=r"suspended|not respond"):
             interface.broker.workers()
     elif isinstance(interface, Metrics):
         assert interface.value("up") == 0
