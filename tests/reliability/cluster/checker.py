@@ -123,6 +123,9 @@ class Journal:
         ticks = {int(each.tag) for each in self.since() if each.kind == "tick"}
         return sorted(set(range(min(ticks), max(ticks))) - ticks)
 
+    def backlog(self):
+        return len(self.unfinished()) + len(self.missed_ticks())
+
 
 def deposed_commits(query):
     rows = query("SELECT epoch FROM audit.message GROUP BY 1 HAVING count(DISTINCT backend)>1")

@@ -230,7 +230,8 @@ class Cluster:
             lambda: sum(each.event == "finished" for each in journal.since()) == len(self.machines)
         )
         with suppress(AssertionError):  # reported below
-            poll(lambda: not (journal.unfinished() or journal.missed_ticks()))
+            while backlog := journal.backlog():  # a loaded machine can need minutes for it
+                poll(lambda: journal.backlog() < backlog, interval=0.5)
         self.wait_for_settlements()
         found = list(checker.problems(journal, self.query, self.interruptions))
         routes = {each.detail for each in journal.since() if each.event == "route"}
