@@ -691,6 +691,7 @@ class Broker:
         Raises:
             StoreFailed: The database or an internal thread failed.
             StoreCorrupt: The database is corrupt.
+            QueueError: In a burst, the remaining messages need a process pool that cannot start.
         """
         check_flag(burst, "burst")
         self._prepare_start()

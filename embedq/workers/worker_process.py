@@ -82,6 +82,8 @@ if TYPE_CHECKING:
 ORPHAN_GRACE_S: Final = 4.0
 EXIT_ORPHANED: Final = 71
 CONNECT_TIMEOUT_S: Final = 10.0
+#: With PostgreSQL, that includes the time until a frozen host is replaced.
+POSTGRES_CONNECT_TIMEOUT_S: Final = 30.0
 _FLUSH_TIMEOUT_S: Final = 1.0
 
 
@@ -184,7 +186,7 @@ class Worker:
         if config.console is not None:
             ConsoleHandler.install(config.console, consumers.redact_line)
         backend = self._backend = self._make_backend(consumers)
-        backend.open(CONNECT_TIMEOUT_S)
+        backend.open(POSTGRES_CONNECT_TIMEOUT_S if config.complete_url else CONNECT_TIMEOUT_S)
         CURRENT_WORKER.backend = backend
         CURRENT_WORKER.queue = spec.queue
         self._hooks.run_start()

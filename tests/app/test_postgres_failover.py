@@ -10,8 +10,8 @@ import pytest
 from embedq import Broker, Delivery, RetryPolicy
 from embedq.errors import KeyRefused, StoreBusy, StoreInUse
 from embedq.ipc import published_host
-from embedq.storage.postgres import connection, driver
-from embedq.storage.postgres.store import PostgresStore
+from embedq.storage.postgres import connection, driver, election
+from embedq.storage.postgres.store import PostgresStore, open_postgres_store
 from tests.app.harness import spawn
 from tests.app.postgres_cluster import end_host_session, epoch_of, execute, on_another_machine
 from tests.ipc.tcp import free_port, make_keys
@@ -293,3 +293,38 @@ def test_last_attempts_keep_their_order_among_prefetched_messages(postgres_url, 
     with broker:
         broker.join(timeout=TIMEOUT_S)
     assert received == [(n, 1) for n in range(90)]
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_session_in_the_middle_of_a_message_is_ended_only_if_its_host_is_frozen(
+    postgres_url, monkeypatch, is_frozen
+):
+    monkeypatch.setattr(election, "_HEARTBEAT_S", 0.02)
+    monkeypatch.setattr(election, "_LONG_CALL_MS", 100 if is_frozen else 2_000)
+    monkeypatch.setattr(election, "_STUCK_MS", 0)
+    thaw, execute_ = threading.Event(), connection.PostgresConnection.execute
+
+    def freeze_after_report(db, statement, *parameters):
+        cursor = execute_(db, statement, *parameters)
+        if "lock_shared" in statement:
+            cursor.rowcount  # noqa: B018
+            has_reported.set()
+            if is_frozen:
+                thaw.wait(TIMEOUT_S)
+        return cursor
+
+    has_reported = threading.Event()
+    monkeypatch.setattr(connection.PostgresConnection, "execute", freeze_after_report)
+    host = open_postgres_store(postgres_url)
+    try:
+        with host._mutex:
+            os.write(host.connection._socket, b"Q\0\0\1\0")
+            assert has_reported.wait(TIMEOUT_S)
+            if is_frozen:
+                wait_until(lambda: election.find_host(postgres_url) is None, interval=0.05)
+            else:
+                assert election.find_host(postgres_url).silent_s == 0
+            host.connection.abandon("the test has written to its socket")
+    finally:
+        thaw.set()
+        host.close(clean=False)

@@ -67,7 +67,7 @@ class PostgresDatabase:
         self._reader = connection
         #: Keeps the heartbeat out of other calls.
         self._mutex = new_lock()
-        self._heartbeat = election.Heartbeat(self._beat)
+        self._heartbeat = election.Heartbeat(connection, self._mutex, self._beat)
         self._heartbeat.start()
 
     def _beat(self) -> None:

@@ -3,6 +3,7 @@
 The lock belongs to the host's server session, so it is released when that session ends. The server
 ends the session of a host that is silent for `SILENCE_S`. That timeout does not apply while a
 message is only partly transferred, so the processes that look for the host also end the session.
+A host that is only transferring slowly prevents that with a second session; see `Heartbeat`.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from contextlib import closing, suppress
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from embedq.errors import StoreInUse
+from embedq.errors import EmbedqError, StoreInUse
 from embedq.limits import LIMITS, Limits
 from embedq.storage.database import ServerError
 from embedq.storage.postgres.connection import PostgresConnection, PostgresCursor
@@ -21,6 +22,10 @@ from embedq.storage.postgres.driver import SILENCE_S
 from embedq.storage.schema import APPLICATION_ID
 
 _HEARTBEAT_S: Final = 1.0
+#: After a call of this length, the host opens a second session, which times out as quickly.
+_LONG_CALL_MS: Final = 3_000
+#: The first key of that session's lock. The second is the server process of the host's lock.
+_RUNNING_CLASS: Final = APPLICATION_ID + 1
 #: The settings of the session that holds the lock.
 _HOST_SETTINGS: Final = {
     "idle_session_timeout": f"{SILENCE_S}s",
@@ -30,12 +35,14 @@ _HOST_SETTINGS: Final = {
 #: How often the server checks for a lost host during a statement. Windows does not support that.
 _CONNECTION_CHECK: Final = "1s"
 #: The session that holds the lock, and for how many milliseconds it has waited for its client.
-#: Only the same role can see that time.
-_HOLDER: Final = """
+#: Only the same role can see that time. It is NULL while a second session says that the host runs.
+_HOLDER: Final = f"""
 SELECT l.pid, (
   SELECT CAST(
     extract(epoch FROM clock_timestamp()-greatest(state_change,query_start))*1000 AS BIGINT)
-  FROM pg_stat_get_activity(l.pid) WHERE wait_event_type='Client')
+  FROM pg_stat_get_activity(l.pid) WHERE wait_event_type='Client' AND NOT EXISTS (
+    SELECT FROM pg_locks WHERE locktype='advisory' AND objsubid=2 AND database=l.database
+    AND CAST(classid AS BIGINT)={_RUNNING_CLASS} AND CAST(objid AS BIGINT)=l.pid))
 FROM pg_locks l WHERE locktype='advisory' AND granted AND objsubid=2
 AND CAST(classid AS BIGINT)=? AND CAST(objid AS BIGINT)=?
 AND database=(SELECT oid FROM pg_database WHERE datname=current_database())
@@ -79,10 +86,23 @@ class PublishedHost(NamedTuple):
 
 
 class Heartbeat:
-    """Calls `beat` every second, so that the session with the lock does not time out."""
+    """Calls `beat` every second, so that the session with the lock does not time out.
 
-    def __init__(self, beat: Callable[[], object]) -> None:
+    `beat` needs `mutex`. While a long call holds that, the server cannot tell a slow transfer from
+    a frozen host, so a second session holds a lock that refers to the session of `db`.
+    """
+
+    def __init__(
+        self,
+        db: PostgresConnection,
+        mutex: threading.Lock | threading.RLock,
+        beat: Callable[[], object],
+    ) -> None:
         self._beat = beat
+        self._mutex = mutex
+        self._url = db.url
+        self._backend: int = db.execute("SELECT pg_backend_pid()").fetchone()[0]
+        self._is_reporting = False
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="embedq-lock", daemon=True)
 
@@ -92,12 +112,29 @@ class Heartbeat:
 
     def _run(self) -> None:
         while not self._stopping.wait(_HEARTBEAT_S):
-            self._beat()
+            if self._mutex.acquire(timeout=_LONG_CALL_MS / 1000):
+                self._mutex.release()
+                self._beat()
+            else:
+                self._is_reporting = True
+                with suppress(EmbedqError, ServerError):
+                    self._report_running()
+                self._is_reporting = False
+
+    def _report_running(self) -> None:
+        settings = {"idle_session_timeout": f"{_LONG_CALL_MS}ms"}
+        query = "SELECT pg_advisory_lock_shared(CAST(? AS INTEGER),CAST(? AS INTEGER))"
+        with closing(PostgresConnection(self._url, settings)) as db:
+            while not self._stopping.is_set():
+                db.execute(query, (_RUNNING_CLASS, self._backend)).fetchone()
+                if self._mutex.acquire(timeout=_HEARTBEAT_S):
+                    self._mutex.release()
+                    return
 
     def stop(self) -> None:
-        """End the thread, and wait for it unless `beat` is the caller."""
+        """End the thread, and wait for it if it can be in `beat` and is not the caller."""
         self._stopping.set()
-        if self._thread is not threading.current_thread():
+        if not self._is_reporting and self._thread is not threading.current_thread():
             self._thread.join()
 
 

@@ -138,7 +138,7 @@ class PostgresStore(SqlStore):
         self.client_secret: bytes = self._execute("SELECT client_secret FROM host").fetchone()[0]
         self.local_address = connection.local_address
         on_fork(self)
-        self._heartbeat = election.Heartbeat(self._check_lock)
+        self._heartbeat = election.Heartbeat(connection, self._mutex, self._check_lock)
         self._heartbeat.start()
 
     @staticmethod
