@@ -21,9 +21,11 @@ from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
 from embedq.ipc.rpc import method_specs
 from embedq.platform.processes import python_command
-from tests import processes, released
+from tests import processes, released, routes
+from tests.app.postgres_cluster import client_location
 from tests.platforms import MACOS, WINDOWS, needs
 from tests.postgres import Server, find_programs
+from tests.postgres_tls import TlsServer
 from tests.storages import NAMES, SQLITE, Postgres
 
 IN_CI = bool(os.environ.get("CI"))
@@ -147,13 +149,25 @@ def engine(clock):
         yield opened
 
 
-@pytest.fixture(scope="session")
-def postgres():
+def _postgres_programs():
     pytest.importorskip("psycopg")
     programs = find_programs()
     if programs is None:
         pytest.skip("the PostgreSQL server is not installed: initdb was not found")
-    with Server(programs) as server:
+    return programs
+
+
+@pytest.fixture(scope="session")
+def postgres():
+    with Server(_postgres_programs()) as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def postgres_with_tls():
+    programs = _postgres_programs()
+    openssl = shutil.which("openssl") or pytest.skip("openssl is not installed")
+    with TlsServer(programs, openssl) as server:
         yield server
 
 
@@ -183,6 +197,39 @@ def location(storage, path):
             yield url
     else:
         yield path
+
+
+@pytest.fixture(params=routes.NAMES)
+def route(request, monkeypatch):
+    """Runs a test with clients on the local socket, and through PostgreSQL. See `tests.routes`."""
+    if request.param == "database":
+        monkeypatch.setenv("EMBEDQ_ENDPOINT", "off")
+    return request.param
+
+
+@pytest.fixture
+def host_path(request, route, path, monkeypatch):
+    """The path or URL of an empty database, for the host."""
+    connection = getattr(request, "param", None)
+    if route != "database":
+        yield path
+    elif connection == "tls":
+        yield request.getfixturevalue("postgres_with_tls").new_schema()
+    elif connection == "pgbouncer":
+        program = shutil.which("pgbouncer") or pytest.skip("pgbouncer is not installed")
+        server = request.getfixturevalue("postgres")
+        monkeypatch.setattr("embedq.storage.postgres.driver._session_proxies", set())
+        with server.pgbouncer(program, pool_mode="session") as convert:
+            yield convert(server.new_schema())
+    else:
+        with request.getfixturevalue("postgres_storage").database() as url:
+            yield url
+
+
+@pytest.fixture
+def client_path(host_path, route):
+    """The same database, for a client that must use `route`."""
+    return client_location(host_path, route)
 
 
 @pytest.fixture

@@ -19,8 +19,13 @@ def execute(url, statement):
 
 
 def on_another_machine(url):
-    """Return an equivalent URL. It has its own runtime directory, so its broker must use TCP."""
+    """Return an equivalent URL with its own runtime directory, which has no socket of a host."""
     return f"{url}&application_name=machine{next(_machines)}"
+
+
+def client_location(location, route):
+    """Return the path or URL for a client. On the route "database", the host has no port."""
+    return location if route == "socket" else on_another_machine(location)
 
 
 def epoch_of(url):

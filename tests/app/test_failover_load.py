@@ -6,7 +6,7 @@ import itertools
 import os
 import threading
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -21,17 +21,29 @@ pytestmark = pytest.mark.reliability
 
 
 @pytest.fixture
-def hosts(tmp_path: Path) -> Iterator[Hosts]:
+def hosts(host_path: Path) -> Iterator[Hosts]:
     with ExitStack() as stack:
-        yield Hosts(tmp_path / "app.db", stack)
+        yield Hosts(host_path, stack)
+
+
+@pytest.fixture
+def connect(route: str, client_path: Path) -> Callable[..., Broker]:
+    """Return a function that connects a client on the route, without starting its consumers."""
+
+    def connect(role: str = "auto") -> Broker:
+        broker = Broker(client_path, role=role)
+        assert broker.backend.route == route
+        return broker
+
+    return connect
 
 
 @pytest.mark.parametrize("role", ["auto", "client"])
 def test_killing_the_host_neither_loses_nor_duplicates_concurrent_puts(
-    hosts: Hosts, role: str
+    hosts: Hosts, connect, role: str
 ) -> None:
     host = hosts.start()
-    with Broker(hosts.path, role=role) as broker:
+    with connect(role) as broker:
         orders = broker.queue("orders")
         confirmed: list[list[int]] = [[] for _ in range(16)]
         stop = threading.Event()
@@ -70,11 +82,11 @@ def test_killing_the_host_neither_loses_nor_duplicates_concurrent_puts(
         assert hosted_here == (role == "auto")
 
 
-def test_consumers_continue_with_the_next_host(hosts: Hosts) -> None:
+def test_consumers_continue_with_the_next_host(hosts: Hosts, connect) -> None:
     host = hosts.start()
     seen: Counter[int] = Counter()
     lock = threading.Lock()
-    broker = Broker(hosts.path)
+    broker = connect()
     orders = broker.queue("orders", int)
 
     @orders.consumer(concurrency=4)
@@ -93,11 +105,11 @@ def test_consumers_continue_with_the_next_host(hosts: Hosts) -> None:
     assert sum(count - 1 for count in seen.values()) <= 8
 
 
-def test_idle_consumer_stops_without_a_host(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_consumer_stops_without_a_host(hosts: Hosts, connect, monkeypatch) -> None:
     monkeypatch.setattr("embedq.ipc.client.connection._STOPPING_TIMEOUT_S", 0.2)
     monkeypatch.setattr("embedq.app.client._HOST_TIMEOUT_S", 1.0)
     host = hosts.start()
-    broker = Broker(hosts.path, role="client")
+    broker = connect("client")
 
     @broker.queue("orders", int).consumer
     def handle(number: int) -> None: ...
@@ -111,10 +123,10 @@ def test_idle_consumer_stops_without_a_host(hosts: Hosts, monkeypatch: pytest.Mo
     assert not stopper.is_alive()
 
 
-def test_event_subscriptions_survive_failover(hosts: Hosts) -> None:
+def test_event_subscriptions_survive_failover(hosts: Hosts, connect) -> None:
     host = hosts.start()
     received: list[str | None] = []
-    with Broker(hosts.path, role="client") as broker:
+    with connect("client") as broker:
         broker.on("paused", lambda notice: received.append(notice.queue))
         orders = broker.queue("orders")
         orders.pause()

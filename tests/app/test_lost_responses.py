@@ -16,6 +16,7 @@ from embedq import Broker, Delivery, Empty, Queue, StaleLease
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.storage.read.readonly import ReadOnlyStore
 from tests.app.harness import spawn, wait_until
+from tests.app.postgres_cluster import client_location, execute
 
 pytestmark = pytest.mark.reliability
 
@@ -25,11 +26,13 @@ HOST = """
 import os, signal, sys
 from embedq import Broker
 from embedq.ipc import protocol
+from embedq.ipc.host.database_router import DatabaseRouter
 from embedq.ipc.host.router import RouterSocket
 from embedq.storage import ops
 
 fatal_type = [""]
-send = RouterSocket.send
+router = DatabaseRouter if sys.argv[3] == "database" else RouterSocket
+send = router.send
 
 def sends(self, address, data, **options):
     kinds = {type(response).__name__ for response in protocol.decode_responses(data)}
@@ -37,7 +40,7 @@ def sends(self, address, data, **options):
         os.kill(os.getpid(), signal.SIGKILL)
     return send(self, address, data, **options)
 
-RouterSocket.send = sends
+router.send = sends
 if sys.argv[2] == "forgetful":
     ops.decode_put_results = lambda data: {}
 broker = Broker(sys.argv[1], role="host")
@@ -53,15 +56,20 @@ for line in sys.stdin:
 class Scenario:
     """A series of host processes for a client in this process."""
 
-    def __init__(self, path: Path, stack: ExitStack) -> None:
-        self.path = path
+    def __init__(self, path: Path, route: str, stack: ExitStack) -> None:
+        self.path, self._route = path, route
         self._stack = stack
 
     def host(self, how: str = "normal") -> subprocess.Popen[str]:
-        process = spawn(self._stack, HOST, self.path, how)
+        process = spawn(self._stack, HOST, self.path, how, self._route)
         assert process.stdout is not None
         assert process.stdout.readline() == "serving\n"
         return process
+
+    def client(self) -> Broker:
+        broker = Broker(client_location(self.path, self._route), role="client")
+        assert broker.backend.route == self._route
+        return broker
 
     def lose(self, host: subprocess.Popen[str], response: str, act: Callable[[], Any]) -> None:
         """Run `act` in a thread, and wait until the host has committed it and died."""
@@ -89,21 +97,25 @@ class Scenario:
         (result,) = self._results
         return result
 
-    def stored(self) -> list[bytes]:
-        """Read the stored bodies directly from the file."""
+    def stored(self, column: str = "body") -> list[Any]:
+        """Read a column of the stored messages directly from the database."""
+        if self._route == "database":
+            return [
+                value for (value,) in execute(self.path, f"SELECT {column} FROM msg ORDER BY seq")
+            ]
         view = ReadOnlyStore(self.path)
         (queue,), _ = view.catalogue()
-        return [message.body for message in view.range(queue.id, 0, 100)]
+        return [getattr(message, column) for message in view.range(queue.id, 0, 100)]
 
 
 @pytest.fixture
-def scenario(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scenario]:
+def scenario(route: str, host_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scenario]:
     # Wait indefinitely, because the next host may be slow to start.
     defaults = RemoteEngine.__init__.__kwdefaults__
     assert defaults is not None
     monkeypatch.setitem(defaults, "host_timeout", None)
     with ExitStack() as stack:
-        yield Scenario(tmp_path / "app.db", stack)
+        yield Scenario(host_path, route, stack)
 
 
 def put_once(
@@ -111,7 +123,7 @@ def put_once(
 ) -> Any:
     """Lose the response to a put, start the next host, and return the result of the put."""
     host = scenario.host()
-    with Broker(scenario.path, role="client") as broker:
+    with scenario.client() as broker:
         orders = broker.queue("orders")
         orders.put("before")
         scenario.lose(host, response, lambda: act(orders))
@@ -140,10 +152,7 @@ PUTS: dict[str, tuple[str, Callable[[Queue[Any]], Any]]] = {
 def test_put_with_a_lost_response_is_stored_once(scenario: Scenario, what: str) -> None:
     response, act = PUTS[what]
     seqs = put_once(scenario, act, response, "normal")
-    view = ReadOnlyStore(scenario.path)
-    (queue,), _ = view.catalogue()
-    stored = [message.seq for message in view.range(queue.id, 0, 100)]
-    assert stored[1:-1] == seqs
+    assert scenario.stored("seq")[1:-1] == seqs
 
 
 def test_planted_fault_forgetting_completed_requests_is_detected(scenario: Scenario) -> None:
@@ -164,7 +173,7 @@ def test_settlement_with_a_lost_response_returns_normally_and_applies_once(
     scenario: Scenario, what: str
 ) -> None:
     host = scenario.host()
-    with Broker(scenario.path, role="client") as broker:
+    with scenario.client() as broker:
         orders = broker.queue("orders")
         orders.put_many(["x", "next"])
         delivery = orders.get(20)

@@ -1,6 +1,7 @@
 """The features of an application work on a PostgreSQL URL, on the host's machine and on another.
 
-A process with another XDG_RUNTIME_DIR cannot use the host's Unix socket, so it connects by TCP.
+A process with another XDG_RUNTIME_DIR cannot use the host's Unix socket, so it connects by TCP,
+or through PostgreSQL if the host has no port.
 """
 
 import json
@@ -9,7 +10,7 @@ import signal
 import subprocess
 import sys
 import tempfile
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
@@ -24,6 +25,7 @@ from embedq.support.database_url import hide_password
 from embedq.testing import Sandbox, temporary_databases
 from tests.app import test_preforking_servers as preforking
 from tests.app.harness import LONG, all_messages
+from tests.app.postgres_cluster import on_another_machine
 from tests.app.web_server import run_server
 from tests.interop.adapters import ADAPTERS, QUEUE
 from tests.polling import wait_until
@@ -31,6 +33,10 @@ from tests.postgres_passwords import SECRET, command_lines, protected_url
 from tests.processes import PYTHONPATH, TIMEOUT_S, kill, lines_until, run
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only on Linux: /proc")
+
+every_route = pytest.mark.parametrize("route", ["host", "tcp", "database"], indirect=True)
+host_or_database = pytest.mark.parametrize("route", ["host", "database"], indirect=True)
+remote_routes = pytest.mark.parametrize("route", ["tcp", "database"], indirect=True)
 
 
 @pytest.fixture
@@ -44,15 +50,27 @@ def other_machine():
         yield folder
 
 
-@pytest.fixture(params=["host", "remote"])
-def broker(request, url, other_machine, monkeypatch):
-    """A broker that is not started, and is either the host or a TCP client."""
+@pytest.fixture
+def host(url, route):
+    """A host in this process, unless the application under test is the host."""
+    with nullcontext() if route == "host" else Broker(url, role="host") as started:
+        yield started
+
+
+@pytest.fixture
+def application_url(url, host):
+    """The URL for an application that has `route`."""
+    return url if host is None else on_another_machine(url)
+
+
+@pytest.fixture
+def broker(application_url, route):
+    """A broker that is not started, and is either the host or a client on another machine."""
     with ExitStack() as stack:
-        if request.param == "remote":
-            stack.enter_context(Broker(url))
-            monkeypatch.setenv("XDG_RUNTIME_DIR", other_machine)
-        broker = Broker(url)
+        broker = Broker(application_url, role="auto" if route == "host" else "client")
         stack.callback(broker.stop)
+        if route != "host":
+            assert broker.backend.route == route
         yield broker
     assert not list(Path.cwd().glob("postgresql:*"))
 
@@ -93,8 +111,8 @@ def end_host(url):
     wait_until(lambda: (host := find_host(url)) and host.epoch > epoch and host.socket)
 
 
-@pytest.mark.parametrize("place", ["host", "remote"])
-def test_pools_survive_a_change_of_host(url, other_machine, tmp_path, place):
+@every_route
+def test_pools_survive_a_change_of_host(url, other_machine, tmp_path, route):
     from tests.app import postgres_shop as shop
 
     def enter(jobs, name):
@@ -105,13 +123,13 @@ def test_pools_survive_a_change_of_host(url, other_machine, tmp_path, place):
 
     variables = {"EMBEDQ_PATH": url}
     with ExitStack() as stack:
-        shop.broker.override(path=url, role="client" if place == "host" else "auto")
+        shop.broker.override(path=url, role="client" if route == "host" else "host")
         stack.callback(shop.broker.holder.reset)
-        if place == "remote":
+        if route != "host":
             shop.broker.wait_until_served()
             variables |= {"XDG_RUNTIME_DIR": other_machine, "EMBEDQ_ROLE": "client"}
         worker = stack.enter_context(command("worker", shop.__name__, **variables))
-        role = "host" if place == "host" else "client"
+        role = "host" if route == "host" else "client"
         assert f"database  {hide_password(url)} ({role})" in worker.banner
 
         # Running calls and prefetched ones end in their only attempt.
@@ -135,9 +153,43 @@ def test_pools_survive_a_change_of_host(url, other_machine, tmp_path, place):
         with pytest.raises(JobFailed, match="SIGKILL"):
             shop.CRASH.enqueue().result(TIMEOUT_S)
         assert all(job.enqueue("").result(TIMEOUT_S) for job in shop.JOBS)
-        assert worker.pid in {each.pid for each in shop.broker.workers()}
+        assert {each.pid: each.route for each in shop.broker.workers()}[worker.pid] == route
 
 
+DRAINING = """
+from embedq import Broker, current_job
+broker = Broker(grace="1h")
+
+@broker.job(name="work", pool=POOL)
+def work() -> str:
+    print("working", current_job().id, flush=True)
+    return broker.queue("gate", str).get().body + broker.backend.route
+
+@broker.queue("start").consumer
+def start(body):
+    work.enqueue()
+"""
+
+
+@remote_routes
+@pytest.mark.parametrize("pool", [None, "process"])
+def test_ctrl_c_lets_the_running_job_finish(host, application_url, tmp_path, route, pool):
+    (tmp_path / "shop.py").write_text(DRAINING.replace("POOL", repr(pool)))
+    with command("run", "shop", cwd=tmp_path, EMBEDQ_PATH=application_url) as worker:
+        host.queue("start").put(0)
+        call = host.jobs.get(lines_until(worker, "working")[-1].split()[-1])
+        engine = host.holder.node.host.backend
+        idle = engine.group(engine.existing_queue("start"))
+        wait_until(lambda: idle.waiters)
+        os.killpg(worker.pid, signal.SIGINT)
+        wait_until(lambda: not idle.waiters)  # the drain has begun
+        host.queue("gate", str).put("through ")
+        assert call.result(TIMEOUT_S) == f"through {route}"
+        worker.wait(TIMEOUT_S)
+    assert call.status().attempts == 1
+
+
+@every_route
 def test_listeners_survive_a_change_of_host(broker, url):
     queue = broker.queue(QUEUE, bytes)
     listeners = {kind: broker.listen(kind.url) for kind in ADAPTERS.values() if kind.url}
@@ -163,6 +215,7 @@ def test_listeners_survive_a_change_of_host(broker, url):
         wait_until(lambda: not listener.stats.connections)  # noqa: B023
 
 
+@every_route
 def test_outbox_in_the_same_database_is_relayed_once(broker, url, postgres):
     import psycopg
 
@@ -194,6 +247,7 @@ def test_outbox_in_the_same_database_is_relayed_once(broker, url, postgres):
     assert other.holder.current is None
 
 
+@every_route
 def test_folder_watch_join_and_burst(broker, tmp_path):
     files, seen = broker.queue("files"), []
     files.watch_folder(tmp_path, settle="10ms")
@@ -237,7 +291,10 @@ def test_events_of_the_hosting_process_are_redacted(url):
         assert "1234" not in wait_until(lambda: notices)[0].text
 
 
-def test_sidecar_is_replaced_and_exits_with_its_last_client(url, other_machine, monkeypatch):
+@remote_routes
+def test_sidecar_is_replaced_and_exits_with_its_last_client(
+    url, other_machine, monkeypatch, route
+):
     with Broker(url, sidecar=True) as broker:
         queue, first = broker.queue("q", int), find_host(url).pid
         queue.put(1)
@@ -251,6 +308,7 @@ def test_sidecar_is_replaced_and_exits_with_its_last_client(url, other_machine, 
             patch.setenv("XDG_RUNTIME_DIR", other_machine)
             with Broker(url, sidecar=True) as remote:
                 remote.queue("q", int).put(2)
+                assert remote.backend.route == route
         assert [each.body for each in queue.peek(9)] == [b"1", b"2"]
     assert find_host(url) is None
 
@@ -283,8 +341,9 @@ def test_serve_reads_a_url_from_its_configuration(url, tmp_path):
         assert find_host(url).pid == server.pid
 
 
+@host_or_database
 @pytest.mark.parametrize("server", ["gunicorn", "uwsgi"])
-def test_preforking_server_replaces_its_host(url, tmp_path, server):
+def test_preforking_server_replaces_its_host(url, host, application_url, tmp_path, server):
     def request():
         sent.append(text := f"/{len(sent)}")
         with closing(HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)) as connection:
@@ -301,13 +360,20 @@ def test_preforking_server_replaces_its_host(url, tmp_path, server):
         words = [Path(program).absolute().as_posix(), *preforking.UWSGI[1:]]
     (tmp_path / "queues.py").write_text(preforking.QUEUES.format(arguments="", pool=""))
     (tmp_path / "wsgi.py").write_text(preforking.WSGI.format(startup=preforking.START))
-    with run_server(tmp_path, words, EMBEDQ_PATH=url) as (process, port):
+    variables = {"EMBEDQ_PATH": application_url, "EMBEDQ_ROLE": "client" if host else "auto"}
+    with run_server(tmp_path, words, **variables) as (process, port):
         wait_until(lambda: request() == 2)
-        assert (find_host(url).pid == process.pid) == (server == "gunicorn")
+        if host is None:
+            assert (find_host(url).pid == process.pid) == (server == "gunicorn")
+        else:
+            routes = {each.route for each in host.workers() if each.pid != os.getpid()}
+            assert routes == {"database"}
         end_host(url)
         request()
         process.send_signal(signal.SIGTERM)
         process.wait(TIMEOUT_S)
+        if host is not None:
+            host.stop()
         wait_until(lambda: find_host(url) is None)
         assert "Traceback" not in (tmp_path / "log.txt").read_text()
     with Broker(url) as broker:
@@ -343,15 +409,19 @@ def name_of_app():
 
 init_app(flask.Flask("shop"), get_broker())
 result = name_of_app.enqueue()
+print("route:", get_broker().holder.node.route)
 call_command("runconsumers", burst=True)
 result.refresh()
 print(result.return_value)
 """
 
 
-def test_django_tasks_and_flask(url):
+@host_or_database
+def test_django_tasks_and_flask(application_url, route):
+    url = application_url
     done = run([sys.executable, "-c", FRAMEWORKS], input=url, capture_output=True, text=True)
     assert done.stdout.endswith("Stopped.\nshop\n"), done.stderr
+    assert f"route: {route}\n" in done.stdout
     assert done.stdout.count("got a URL") == 2
     assert f"Using {hide_password(url)}" in done.stdout
     assert SECRET not in done.stdout + done.stderr

@@ -1,4 +1,4 @@
-"""The API behaves the same on a host, on a client and with a sidecar."""
+"""The API behaves the same on a host, on a client of each route and with a sidecar."""
 
 from __future__ import annotations
 
@@ -12,12 +12,15 @@ import pytest
 
 from embedq import Broker, DuplicateConsumer, Empty, Queue, QueueFull, RetryPolicy
 from tests.app.harness import wait_until
+from tests.app.postgres_cluster import on_another_machine
+from tests.routes import DATABASE
 
 ONCE = RetryPolicy(max_attempts=1)
 
 
 @pytest.fixture(
-    scope="module", params=["host", "client", pytest.param("sidecar", marks=pytest.mark.slow)]
+    scope="module",
+    params=["host", "client", pytest.param("sidecar", marks=pytest.mark.slow), DATABASE],
 )
 def broker(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
@@ -28,6 +31,11 @@ def broker(
         if request.param == "client":
             stack.enter_context(Broker(path, role="host"))
             broker = Broker(path, role="client")
+        elif request.param == "database":
+            url = request.getfixturevalue("postgres").new_schema()
+            stack.enter_context(Broker(url, role="host", endpoint="off"))
+            broker = Broker(on_another_machine(url), role="client")
+            assert broker.backend.route == "database"
         else:
             broker = Broker(path, sidecar=request.param == "sidecar")
         yield stack.enter_context(broker)

@@ -14,18 +14,22 @@ from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.broker.state import GroupState, QueueState
 from embedq.ipc.host.server import Server
+from embedq.ipc.routes import BY_PREFIX
+from embedq.limits import LIMITS, Limits
 from embedq.platform.endpoint import SHORT_FOLDERS
-from tests.ipc.peer import Peer
+from tests.app.postgres_cluster import client_location
+from tests.ipc.peer import Peer, peer_of
 from tests.ipc.scripted import ScriptedHosts
 
 
 class Host:
-    """An engine with one queue and one group, and its IPC server."""
+    """An engine with one queue and one group, and its IPC server. Clients use `client_path`."""
 
-    def __init__(self, path: Path) -> None:
-        self.path = path
+    def __init__(self, path: Path | str, route: str = "socket", limits: Limits = LIMITS) -> None:
+        self.path, self.route = path, route
+        self.client_path = client_location(path, route)
         self.stack = ExitStack()
-        self.engine: Engine = open_engine(path)
+        self.engine: Engine = open_engine(path, limits=limits)
         self.stack.callback(self.engine.close)
         self.queue: QueueState = self.engine.queue("orders")
         self.group: GroupState = self.engine.group(self.queue)
@@ -38,7 +42,7 @@ class Host:
         self.stack.callback(self.server.stop)
 
     def peer(self, *, hello: bool = True, **options: Any) -> Peer:
-        peer = self.stack.enter_context(Peer(self.server.endpoint, **options))
+        peer = self.stack.enter_context(peer_of(self.server, self.path, self.route, **options))
         if hello:
             peer.hello()
         return peer
@@ -53,8 +57,29 @@ class Host:
 
 
 @pytest.fixture
-def unstarted(tmp_path: Path) -> Iterator[Host]:
-    host = Host(tmp_path / "q.db")
+def checked_route(route: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """Like `route`, and fails unless the hosts of this process had clients on only that route."""
+    used, on_message = set(), Server._on_message
+
+    def record(server: Server, router: Any, *message: Any) -> None:
+        used.add(BY_PREFIX[router.prefix].name)
+        on_message(server, router, *message)
+
+    if route == "database":
+        monkeypatch.setattr(Server, "_on_message", record)
+    yield route
+    assert route != "database" or used == {route}
+
+
+@pytest.fixture
+def limits() -> Limits:
+    """The host's limits. A test can replace them with a parameter of this name."""
+    return LIMITS
+
+
+@pytest.fixture
+def unstarted(host_path: Path | str, checked_route: str, limits: Limits) -> Iterator[Host]:
+    host = Host(host_path, checked_route, limits)
     with host.stack:
         yield host
 

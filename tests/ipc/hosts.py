@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
 from embedq import QueuePolicy
 from embedq.broker.engine import Engine
@@ -14,12 +15,12 @@ from embedq.ipc import protocol
 from embedq.ipc.host.server import Server
 from embedq.ipc.progress.table import ProgressTable
 from embedq.ipc.runtime_dir import create_runtime_dir, previous_sessions, resolve_runtime_dir
-from tests.ipc.peer import Peer
+from tests.ipc.peer import Peer, peer_of
 
 
 class Hosts:
-    def __init__(self, path: Path) -> None:
-        self.path = path
+    def __init__(self, path: Path | str, route: str = "socket") -> None:
+        self.path, self.route = path, route
         self.stack = ExitStack()
         self.engine: Engine | None = None
         self.server: Server
@@ -40,6 +41,9 @@ class Hosts:
             self.server.start()
         return self.group
 
+    def peer(self, **options: Any) -> Peer:
+        return peer_of(self.server, self.path, self.route, **options)
+
     def close(self) -> None:
         self.stack.close()
         self.server.stop()
@@ -47,12 +51,12 @@ class Hosts:
 
 
 class Client:
-    """A raw client with a progress table."""
+    """A raw client with a progress table, which the host uses only on the local socket."""
 
     def __init__(self, hosts: Hosts) -> None:
         self.hosts = hosts
         self.numbers = itertools.count(1)
-        self.peer = Peer(hosts.server.endpoint, numbers=self.numbers)
+        self.peer = hosts.peer(numbers=self.numbers)
         self.table = ProgressTable.create(
             create_runtime_dir(resolve_runtime_dir(hosts.path)), self.peer.token
         )
@@ -73,13 +77,17 @@ class Client:
                 group=self.hosts.group.id, most=count - len(found), wait_ms=20_000, keep=True
             ).leases
         for lease in found[:started]:
-            self.table.start(lease.mark, lease.counter)
+            self.start(lease.mark, lease.counter)
         return found
+
+    def start(self, mark: int, counter: int) -> None:
+        if self.hosts.route == "socket":
+            self.table.start(mark, counter)
 
     def reconnect(self, held: list[protocol.HeldLease]) -> protocol.Welcome:
         token = self.peer.token
         self.peer.close()
-        self.peer = Peer(self.hosts.server.endpoint, session=token, numbers=self.numbers)
+        self.peer = self.hosts.peer(session=token, numbers=self.numbers)
         return self.hello(held)
 
     def close(self) -> None:

@@ -8,13 +8,22 @@ import secrets
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Self, TypeVar
+from contextlib import ExitStack
+from socket import socketpair
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 import zmq
 
 from embedq.ipc import protocol
+from embedq.ipc.client.database_socket import DatabaseSocket
 from embedq.ipc.client.dealer import HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS
+from embedq.ipc.runtime_dir import find_host
 from embedq.platform.endpoint import locate
+from tests.app.postgres_cluster import on_another_machine
+from tests.processes import TIMEOUT_S
+
+if TYPE_CHECKING:
+    from embedq.ipc.host.server import Server
 
 A = TypeVar("A", bound=protocol.Response)
 
@@ -37,6 +46,16 @@ class Peer:
         *,
         session: bytes | None = None,
         numbers: itertools.count[int] | None = None,
+        **options: Any,
+    ) -> None:
+        self.token = session or secrets.token_bytes(16)
+        self.numbers = numbers or itertools.count(1)
+        self.inbox: deque[protocol.AnyResponse] = deque()
+        self._connect(endpoint, **options)
+
+    def _connect(
+        self,
+        endpoint: str,
         rcvhwm: int = 1000,
         prepare: Callable[[zmq.Socket[bytes]], object] = lambda _: None,
     ) -> None:
@@ -49,9 +68,6 @@ class Peer:
         self.socket.setsockopt(zmq.HEARTBEAT_TTL, HEARTBEAT_TIMEOUT_MS)
         prepare(self.socket)
         connect(self.socket, endpoint)
-        self.token = session or secrets.token_bytes(16)
-        self.numbers = numbers or itertools.count(1)
-        self.inbox: deque[protocol.AnyResponse] = deque()
 
     def __enter__(self) -> Self:
         return self
@@ -65,7 +81,10 @@ class Peer:
             self.context.term()
 
     def send(self, *requests: protocol.Request) -> None:
-        self.socket.send(protocol.encode(requests))
+        self.send_bytes(protocol.encode(requests))
+
+    def send_bytes(self, data: bytes) -> None:
+        self.socket.send(data)
 
     def n(self) -> int:
         return next(self.numbers)
@@ -133,6 +152,49 @@ class Peer:
             timeout,
         )
         return found
+
+
+class DatabasePeer(Peer):
+    """A peer on the route through PostgreSQL, which takes a URL as its endpoint."""
+
+    def _connect(self, endpoint: str, rcvhwm: int = 0) -> None:
+        del rcvhwm  # the link's window limits the unread data
+        self._stack = ExitStack()
+        self._messages: deque[bytes] = deque()
+        wakeup, _ = map(self._stack.enter_context, socketpair())
+        self.socket = DatabaseSocket(endpoint, find_host(endpoint), wakeup)
+        self._stack.enter_context(self.socket)
+        assert self._run_until(lambda: self.socket._host_key is not None), self.socket.diagnosis
+
+    def _run_until(self, condition: Callable[[], object], timeout: float = TIMEOUT_S) -> bool:
+        """Send and receive until the condition is true, the link ends, or the time is up."""
+        deadline = time.monotonic() + timeout
+        while not (condition() or self.socket.disconnected):
+            if (remaining := deadline - time.monotonic()) < 0:
+                break
+            self.socket.wait(min(remaining, 0.01))
+            self._messages += self.socket.receive_all()
+        return bool(condition())
+
+    def close(self) -> None:
+        self._stack.close()
+
+    def send_bytes(self, data: bytes) -> None:
+        self.socket.send(data)
+        self._run_until(lambda: not self.socket._link._unsent and self.socket._db.is_idle)
+
+    def receive(self, timeout: float = 20.0) -> bool:
+        if not self._run_until(lambda: self._messages, timeout):
+            return False
+        self.inbox.extend(protocol.decode_responses(self._messages.popleft()))
+        return True
+
+
+def peer_of(server: Server, location: Any, route: str, **options: Any) -> Peer:
+    """Connect a peer to the server of a database."""
+    if route == "database":
+        return DatabasePeer(on_another_machine(location), **options)
+    return Peer(server.endpoint, **options)
 
 
 def done(lease: protocol.WireLease, group: int) -> protocol.WireDisposition:

@@ -26,7 +26,7 @@ with Broker(sys.argv[1]) as broker:
     jobs = broker.queue("jobs")
     jobs.put("before")
     {between}
-    print("connected", flush=True)
+    print(broker.backend.route, flush=True)
     sys.stdin.readline()
     jobs.put("after")
     for _ in range(2):
@@ -56,14 +56,14 @@ needs_descriptors = pytest.mark.skipif(
         pytest.param("import zmq", "zmq.Context.instance().term()", id="global context"),
     ],
 )
-def test_client_puts_and_takes_over(path, setup, between):
-    command = [sys.executable, "-c", setup + CLIENT.format(between=between), str(path)]
-    with Broker(path) as host:
+def test_client_puts_and_takes_over(route, host_path, client_path, setup, between):
+    command = [sys.executable, "-c", setup + CLIENT.format(between=between), client_path]
+    with Broker(host_path) as host:
         host.queue("jobs").stats()
         pipe = subprocess.PIPE
         with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as client:
             try:
-                assert client.stdout.readline() == "connected\n"
+                assert client.stdout.readline() == f"{route}\n"
                 host.stop()
                 assert client.communicate("\n", timeout=40)[0] == "before\nafter\n"
                 assert client.returncode == 0

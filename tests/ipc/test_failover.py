@@ -17,13 +17,14 @@ from embedq.ipc.runtime_dir import previous_sessions
 from embedq.lifecycle import Outcome
 from embedq.message import Draft
 from tests.ipc.hosts import Client, Hosts, presented, put
-from tests.ipc.peer import Peer, done
+from tests.ipc.peer import done
 from tests.polling import wait_until
+from tests.routes import socket_only
 
 
 @pytest.fixture
-def hosts(tmp_path: Path) -> Iterator[Hosts]:
-    opened = Hosts(tmp_path / "q.db")
+def hosts(host_path: Path | str, checked_route: str) -> Iterator[Hosts]:
+    opened = Hosts(host_path, checked_route)
     opened.open()
     yield opened
     opened.close()
@@ -122,6 +123,7 @@ def test_lease_survives_repeated_failovers(hosts: Hosts) -> None:
     )
 
 
+@socket_only
 def test_absent_client_is_settled_from_its_progress_table(hosts: Hosts) -> None:
     first, second = put(hosts, 2)
     client = Client(hosts)
@@ -137,6 +139,7 @@ def test_absent_client_is_settled_from_its_progress_table(hosts: Hosts) -> None:
     assert outcomes(hosts, first) == [(1, Outcome.CRASHED), (2, None)]
 
 
+@socket_only
 def test_exited_client_gets_no_grace_period(hosts: Hosts) -> None:
     first, second = put(hosts, 2)
     client = Client(hosts)
@@ -152,6 +155,7 @@ def test_exited_client_gets_no_grace_period(hosts: Hosts) -> None:
     wait_until(lambda: not client.table.path.exists())
 
 
+@socket_only
 def test_leases_of_the_crashed_host_itself_are_redelivered(hosts: Hosts) -> None:
     (first,) = put(hosts, 1)
     hosts.engine.claim(hosts.group)
@@ -188,7 +192,7 @@ def test_reissued_leases_end_with_their_session(hosts: Hosts) -> None:
     (lease,) = client.claim(1, 1)
     group = hosts.open()
     ((_, counter),) = client.reconnect([presented(group, lease, started=True)]).tokens
-    client.table.start(lease.mark, counter)
+    client.start(lease.mark, counter)
     hosts.server._sessions._grace_s = 0.05
     client.peer.close()
     (again,) = hosts.engine.wait_claim(group, 9, 20)
@@ -292,6 +296,7 @@ def still_stored(hosts: Hosts, leases: dict[str, protocol.WireLease]) -> list[in
 
 
 @pytest.mark.parametrize("between", [0, 2])
+@socket_only
 def test_progress_of_a_killed_client_is_applied_by_a_later_host(
     hosts: Hosts, between: int
 ) -> None:
@@ -307,6 +312,7 @@ def test_progress_of_a_killed_client_is_applied_by_a_later_host(
     assert not still_stored(hosts, leases)
 
 
+@socket_only
 def test_progress_is_applied_after_a_lost_welcome_frame(
     hosts: Hosts,
 ) -> None:
@@ -319,7 +325,7 @@ def test_progress_is_applied_after_a_lost_welcome_frame(
     ]
     token = client.peer.token
     client.peer.close()
-    client.peer = Peer(hosts.server.endpoint, session=token, numbers=client.numbers)
+    client.peer = hosts.peer(session=token, numbers=client.numbers)
     welcome = client.peer.hello(epoch=client.epoch, marks=str(client.table.path), held=held)
     assert len(welcome.tokens) == 4  # reissued, but the table still has the first epoch
     hosts.open(serve=False)
@@ -330,6 +336,7 @@ def test_progress_is_applied_after_a_lost_welcome_frame(
     assert not still_stored(hosts, leases)
 
 
+@socket_only
 def test_host_that_ignores_progress_tables_is_detected(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -344,6 +351,7 @@ def test_host_that_ignores_progress_tables_is_detected(
 
 
 @pytest.mark.parametrize("renamed", [0, 1, 2, 3, 4, 5])
+@socket_only
 def test_progress_survives_a_kill_during_rewrite(hosts: Hosts, renamed: int) -> None:
     put(hosts, 4)
     client = Client(hosts)
@@ -354,7 +362,7 @@ def test_progress_survives_a_kill_during_rewrite(hosts: Hosts, renamed: int) -> 
     ]
     token = client.peer.token
     client.peer.close()
-    client.peer = Peer(hosts.server.endpoint, session=token, numbers=client.numbers)
+    client.peer = hosts.peer(session=token, numbers=client.numbers)
     welcome = client.peer.hello(epoch=client.epoch, marks=str(client.table.path), held=held)
     counters = dict(welcome.tokens)
     how = [Progress.DONE, Progress.FAILED, Progress.STARTED]
@@ -368,11 +376,11 @@ def test_progress_survives_a_kill_during_rewrite(hosts: Hosts, renamed: int) -> 
 
 def test_client_without_a_progress_table_keeps_its_lease(hosts):
     put(hosts, 1)
-    with Peer(hosts.server.endpoint) as peer:
+    with hosts.peer() as peer:
         epoch = peer.hello().epoch
         (lease,) = peer.settle_and_claim(group=hosts.group.id, most=1).leases
         group = hosts.open()
-    with Peer(hosts.server.endpoint, session=peer.token, numbers=peer.numbers) as resumed:
+    with hosts.peer(session=peer.token, numbers=peer.numbers) as resumed:
         welcome = resumed.hello(epoch=epoch, held=[presented(group, lease, started=True)])
         assert welcome.tokens == [(0, lease.counter)]
         assert resumed.settle_and_claim(done(lease, group.id)).stale == []

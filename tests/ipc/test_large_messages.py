@@ -1,5 +1,6 @@
 """A request or response of any size arrives, or fails with an error that names its size."""
 
+import os
 import socket
 import threading
 import time
@@ -15,19 +16,22 @@ from embedq.errors import LimitExceeded
 from embedq.ipc import keys, protocol
 from embedq.ipc.client import dealer
 from embedq.ipc.client.engine import RemoteEngine
+from embedq.ipc.database_link import _DATA_BYTES
 from embedq.ipc.host.router import TcpConfig
 from embedq.ipc.host.server import Server
 from embedq.ipc.rpc import method_specs
 from embedq.limits import MIB, Limits
+from tests.app.postgres_cluster import client_location
 from tests.ipc.tcp import free_port, make_keys
 from tests.processes import TIMEOUT_S
+from tests.routes import DATABASE, every_connection, every_store_and_route
 
 pytestmark = pytest.mark.slow
 
 LOW = Limits(body_bytes=MIB, batch_bytes=MIB)
 #: More than a process with the limits `LOW` accepts in one message.
 LARGE = 6 * MIB
-every_route = pytest.mark.parametrize("route", ["local", "tcp"])
+every_route = pytest.mark.parametrize("route", ["socket", "tcp", DATABASE], indirect=True)
 
 
 def resize(args, _progress):
@@ -63,29 +67,31 @@ def slow_link(port, bytes_per_s):
 
 
 @pytest.fixture
-def connect(tmp_path):
+def connect(tmp_path, route, host_path, client_path):
     """Return a function that connects to a new host, in which every RPC method is `resize`."""
     with ExitStack() as stack:
 
-        def start(route, limits=LOW, bytes_per_s=None):
-            path, port = tmp_path / "q.db", free_port()
+        def start(limits=LOW, bytes_per_s=None):
+            path, port = host_path, free_port()
             folder = make_keys(tmp_path / "keys", "client")
             engine = open_engine(path, limits=limits)
             stack.callback(engine.close)
             tcp = TcpConfig(f"tcp://127.0.0.1:{port}", keys.host_keys(folder))
+            tcp = tcp if route == "tcp" else None
             server = Server(engine, path, handlers=dict.fromkeys(method_specs(), resize), tcp=tcp)
             server.max_unsent_bytes = 20 * MIB
             server.start()
             stack.callback(server.stop)
-            if bytes_per_s:
-                port = stack.enter_context(slow_link(port, bytes_per_s))
-            if route == "local":
-                client = RemoteEngine(path, limits=LOW)
+            if route != "tcp":
+                client = RemoteEngine(client_path, limits=LOW)
             else:
+                if bytes_per_s:
+                    port = stack.enter_context(slow_link(port, bytes_per_s))
                 key = keys.client_keys(folder / "client.secret")
                 client = RemoteEngine(f"tcp://127.0.0.1:{port}", keys=key, limits=LOW)
             stack.callback(client.close)
             client.open(TIMEOUT_S)
+            assert client.route == route
             return client
 
         yield start
@@ -99,8 +105,8 @@ def call(client, method, *, sends=0, receives=0):
 
 @every_route
 @pytest.mark.parametrize("method", ["queues", "redrive"], ids=["idempotent", "non-idempotent"])
-def test_large_result_arrives_and_large_request_is_refused(connect, route, method):
-    client = connect(route)
+def test_large_result_arrives_and_large_request_is_refused(connect, method):
+    client = connect()
     with pytest.raises(LimitExceeded, match=r"has 6,291,\d+ bytes.* at most 5,242,880"):
         call(client, method, sends=LARGE)
     assert call(client, method, receives=LARGE) == LARGE
@@ -109,32 +115,37 @@ def test_large_result_arrives_and_large_request_is_refused(connect, route, metho
 
 @every_route
 def test_sizes_around_the_boundary_of_a_part(connect, route):
-    client = connect(route)
-    for boundary in (protocol.PART_BYTES, 2 * protocol.PART_BYTES):
+    client, part = connect(), _DATA_BYTES if route == "database" else protocol.PART_BYTES
+    for boundary in (part, 2 * part):
         for size in range(boundary - 32, boundary + 2):
             assert call(client, "queues", sends=size, receives=size) == size
 
 
-def test_concurrent_results_above_the_unsent_limit_keep_the_session(connect):
-    client = connect("tcp", bytes_per_s=200 * MIB)
-    with ThreadPoolExecutor(24) as threads:
-        sizes = threads.map(lambda _: call(client, "queues", receives=LARGE), range(24))
-        assert list(sizes) == [LARGE] * 24
+@pytest.mark.parametrize("route", ["tcp", DATABASE], indirect=True)
+def test_concurrent_results_above_the_unsent_limit_keep_the_session(connect, route):
+    client = connect(bytes_per_s=200 * MIB)
+    count = 24 if route == "tcp" else 5  # a link has no socket buffers to fill first
+    with ThreadPoolExecutor(count) as threads:
+        sizes = threads.map(lambda _: call(client, "queues", receives=LARGE), range(count))
+        assert list(sizes) == [LARGE] * count
     assert client.handshakes == 1
 
 
+@pytest.mark.parametrize("route", ["tcp"])
 @pytest.mark.parametrize("direction", ["receives", "sends"])
 def test_transfer_may_take_longer_than_the_heartbeat_timeout(connect, direction):
     bytes_per_s = 8 * MIB
     size = bytes_per_s * (dealer.HEARTBEAT_MS + dealer.HEARTBEAT_TIMEOUT_MS + 1000) // 1000
-    client = connect("tcp", Limits(), bytes_per_s)
+    client = connect(Limits(), bytes_per_s)
     assert call(client, "queues", **{direction: size}) == (size if direction == "receives" else 0)
     assert client.handshakes == 1
 
 
-def test_client_with_lower_limits_than_the_host_reads_large_messages(location):
-    body = bytes(LARGE)
-    with Broker(location) as host, Broker(location, role="client", limits=LOW) as client:
+@every_store_and_route
+def test_client_with_lower_limits_than_the_host_reads_large_messages(location, route):
+    body, place = bytes(LARGE), client_location(location, route)
+    with Broker(location) as host, Broker(place, role="client", limits=LOW) as client:
+        assert client.backend.route == route
         host.queue("scans", bytes).put_many([body] * 2)
         scans = client.queue("scans", bytes)
         assert [each.body for each in scans.peek()] == [body] * 2
@@ -142,9 +153,27 @@ def test_client_with_lower_limits_than_the_host_reads_large_messages(location):
         assert [each.body for each in scans.dead.list()] == [body]
 
 
-def test_put_above_the_limit_of_the_host_fails(tmp_path):
-    path = tmp_path / "q.db"
-    with Broker(path, limits=LOW), Broker(path, role="client") as client:
+@every_connection
+def test_largest_body_and_job_result_arrive_unchanged(route, host_path, client_path):
+    body = os.urandom(Limits().body_bytes)
+    text = body[:MIB].hex()[: MIB - 2]  # the largest result, with the quotes of JSON
+    client = Broker(client_path, role="client")
+    render = client.job(lambda: text, name="render")
+    with Broker(host_path, role="host"), client:
+        scans = client.queue("scans", bytes)
+        scans.put(body)
+        # pytest would take minutes to show a difference.
+        is_unchanged = [scans.peek()[0].body == body]
+        with scans.get(TIMEOUT_S) as delivery:
+            is_unchanged.append(delivery.body == body)
+        is_unchanged.append(render.enqueue().result(TIMEOUT_S) == text)
+        assert is_unchanged == [True] * 3
+        assert (client.backend.route, client.backend.handshakes) == (route, 1)
+
+
+def test_put_above_the_limit_of_the_host_fails(route, host_path, client_path):
+    with Broker(host_path, limits=LOW), Broker(client_path, role="client") as client:
+        assert client.backend.route == route
         scans = client.queue("scans", bytes)
         with pytest.raises(LimitExceeded, match="the host accepts at most"):
             scans.put(bytes(LARGE))

@@ -8,8 +8,10 @@ import pytest
 from embedq.errors import StoreFailed
 from embedq.ipc import protocol
 from embedq.ipc.client.connection import Connection
+from embedq.ipc.client.database_socket import DatabaseSocket
 from embedq.ipc.client.dealer import DealerSocket
 from embedq.ipc.client.engine import RemoteEngine
+from embedq.ipc.host.database_router import DatabaseRouter
 from embedq.ipc.host.router import RouterSocket
 from embedq.ipc.host.session import Session
 from embedq.ipc.host.session_manager import SessionManager
@@ -24,11 +26,17 @@ def unrelated_threads():
     return set(threading.enumerate()) - {threading.current_thread()}
 
 
+#: The classes that have the same role on the route through PostgreSQL.
+DATABASE_CLASSES = {RouterSocket: DatabaseRouter, DealerSocket: DatabaseSocket}
+
+
 @pytest.fixture
-def fail_once(monkeypatch, unrelated_threads):
+def fail_once(monkeypatch, unrelated_threads, route):
     """Make the next call of a function raise, after it has had its effect."""
 
     def patch(owner, name, error=MemoryError):
+        if route == "database":
+            owner = DATABASE_CLASSES.get(owner, owner)
         original = getattr(owner, name)
 
         def failing(*args):
@@ -46,7 +54,7 @@ def fail_once(monkeypatch, unrelated_threads):
 @pytest.fixture
 def client(unstarted):
     unstarted.start()
-    remote = RemoteEngine(unstarted.path)
+    remote = RemoteEngine(unstarted.client_path)
     remote.open(20)
     yield remote
     remote.close()
@@ -69,7 +77,8 @@ def test_server_error_that_loses_work_fails_the_broker(host, fail_once, fault):
     peer = host.peer()
     fail_once(*fault)
     peer.send(protocol.Put(1, host.queue_id, 0, [b"x"]))
-    wait_until(lambda: events and find_host(host.path) is None)
+    # A failed PostgreSQL store keeps its lock until it is closed, or its session times out.
+    wait_until(lambda: events and (host.route == "database" or find_host(host.path) is None))
     with pytest.raises(StoreFailed) as caught:
         host.engine.put(host.queue, b"y")
     assert isinstance(caught.value.__cause__, MemoryError | SystemExit)

@@ -64,25 +64,25 @@ def test_version_1_responses_are_decoded(name: str) -> None:
 
 def test_version_1_client_is_served(host: Host) -> None:
     peer = host.peer(hello=False)
-    peer.socket.send(bytes.fromhex(golden.HELLO))
+    peer.send_bytes(bytes.fromhex(golden.HELLO))
     assert peer.get(protocol.Welcome).version == BEFORE
-    peer.socket.send(bytes.fromhex(golden.PUT))
+    peer.send_bytes(bytes.fromhex(golden.PUT))
     assert isinstance(peer.response_to(1), protocol.PutResult)
-    peer.socket.send(bytes.fromhex(golden.PUT_ROWS))
+    peer.send_bytes(bytes.fromhex(golden.PUT_ROWS))
     assert isinstance(peer.response_to(2), protocol.PutRowsResult)
-    peer.socket.send(bytes.fromhex(golden.CLAIM))
+    peer.send_bytes(bytes.fromhex(golden.CLAIM))
     claimed = peer.response_to(3)
     assert isinstance(claimed, protocol.SettleAndClaimResult)
     assert [each.message.body for each in claimed.leases] == [b"urgent", b"a", b"b"]
     seqs = [(each.message.seq, each.counter) for each in claimed.leases]
     ends = [golden.disposition(1, seq, counter, 0) for seq, counter in seqs[:2]]
     ends.append(golden.disposition(1, *seqs[2], 3))
-    peer.socket.send(msgspec.msgpack.encode([[4, 4, ends, 1, 0, 0, None, False, 3]]))
+    peer.send_bytes(msgspec.msgpack.encode([[4, 4, ends, 1, 0, 0, None, False, 3]]))
     settled = peer.response_to(4)
     assert isinstance(settled, protocol.SettleAndClaimResult)
     assert settled.stale == []
     assert [message.body for message in host.engine.peek(host.queue)] == [b"b"]
-    peer.socket.send(bytes.fromhex(golden.BYE))
+    peer.send_bytes(bytes.fromhex(golden.BYE))
     assert isinstance(peer.response_to(9), protocol.Ok)
 
 
@@ -90,11 +90,11 @@ def test_blocked_version_1_put_can_be_cancelled(host: Host) -> None:
     host.engine.queue("orders", QueuePolicy(max_length=2))
     host.engine.put(host.queue, b"first")
     peer = host.peer(hello=False)
-    peer.socket.send(bytes.fromhex(golden.HELLO))
+    peer.send_bytes(bytes.fromhex(golden.HELLO))
     peer.get(protocol.Welcome)
-    peer.socket.send(bytes.fromhex(golden.PUT))
+    peer.send_bytes(bytes.fromhex(golden.PUT))
     wait_until(lambda: host.queue.blocked_puts)
-    peer.socket.send(msgspec.msgpack.encode([[5, 99], [5, 1]]))
+    peer.send_bytes(msgspec.msgpack.encode([[5, 99], [5, 1]]))
     refused = peer.response_to(1)
     assert isinstance(refused, protocol.ErrorResponse)
     assert refused.code == QueueFull.code
@@ -103,7 +103,7 @@ def test_blocked_version_1_put_can_be_cancelled(host: Host) -> None:
 
 @pytest.mark.parametrize("versions", [(NOW,), (BEFORE,), (NOW + 1, NOW), (BEFORE, BEFORE - 1)])
 def test_highest_common_version_is_chosen(host: Host, versions: tuple[int, ...]) -> None:
-    with client(host.path, *versions) as engine:
+    with client(host.client_path, *versions) as engine:
         queue = engine.declare("orders", {})
         group = engine.group(queue)
         engine.put_many(queue, [b"one", b"two"])
@@ -116,7 +116,7 @@ def test_highest_common_version_is_chosen(host: Host, versions: tuple[int, ...])
 @pytest.mark.parametrize("versions", [(NOW + 1,), (BEFORE - 1,), (BEFORE - 1, BEFORE - 2), ()])
 def test_incompatible_version_is_refused(host: Host, versions: tuple[int, ...]) -> None:
     peer = host.peer()
-    with pytest.raises(WrongVersion) as caught, client(host.path, *versions):
+    with pytest.raises(WrongVersion) as caught, client(host.client_path, *versions):
         pass
     text = str(caught.value)
     assert f"{NOW} and {BEFORE}" in text
@@ -125,7 +125,7 @@ def test_incompatible_version_is_refused(host: Host, versions: tuple[int, ...]) 
     assert host.server.stats.refused == 1
 
 
-def test_version_1_refusal_has_the_same_error_code(host: Host) -> None:
+def test_version_1_refusal_has_the_same_error_code() -> None:
     (refused,) = protocol.decode_responses(bytes.fromhex(golden.RESPONSES["Refused"][0]))
     assert isinstance(refused, protocol.Refused)
     assert refused.code == WrongVersion.code

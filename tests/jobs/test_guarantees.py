@@ -19,12 +19,15 @@ from typing import NamedTuple
 import pytest
 
 import embedq
-from embedq import Reject, RetryPolicy, UniqueKeyHeld, astep, current_job, step
+from embedq import Broker, Reject, RetryPolicy, UniqueKeyHeld, astep, current_job, step
+from embedq.ipc.routes import BY_PREFIX, DATABASE
 from embedq.testing import Crash, Sandbox
 from tests import processes
-from tests.jobs.deploy import declare_in_worker, deploy, folder
+from tests.app.postgres_cluster import on_another_machine
+from tests.jobs.deploy import LOCATION, declare_in_worker, deploy, folder
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
+from tests.routes import every_store_and_route
 
 
 class Row(NamedTuple):
@@ -343,10 +346,15 @@ def test_sandbox(job_folder, row):
 
 
 @pytest.mark.slow
+@every_store_and_route
 @pytest.mark.parametrize("row", ROWS, ids=name_of)
-def test_real_broker(job_location, row):
-    broker, _ = deploy(Application, row, False)
+def test_real_broker(job_location, route, row, monkeypatch):
     with ExitStack() as stack:
+        if route == "database":  # the application has no host, so a failover replaces a worker
+            stack.enter_context(Broker(job_location, role="host"))
+            monkeypatch.setenv(LOCATION, on_another_machine(job_location))
+            monkeypatch.setitem(BY_PREFIX, DATABASE.prefix, DATABASE._replace(lookup_s=0))
+        broker, _ = deploy(Application, row, False)
         if row.event == "failover":
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
             host = subprocess.Popen([sys.executable, "-c", HOST], start_new_session=True, **pipes)
@@ -363,6 +371,8 @@ def test_real_broker(job_location, row):
             broker.start()
 
         assert observe(wait_until, take_over) == expected(row)
+        if route == "database":
+            assert broker.backend.route == route
 
 
 WORKER = declare_in_worker()

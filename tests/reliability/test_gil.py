@@ -1,4 +1,7 @@
-"""A client keeps its lease while a handler holds the GIL, because libzmq sends heartbeats."""
+"""A client keeps its lease while a handler holds the GIL.
+
+libzmq sends its heartbeats without the GIL. Through PostgreSQL, the client holds a lock.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,17 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker
-from tests.processes import kill, line_of, lines_until
+from embedq.storage.postgres.driver import SILENCE_S
+from tests.processes import TIMEOUT_S, kill, line_of, lines_until
+from tests.routes import MARKS
 
 pytestmark = pytest.mark.reliability
 
 ROOT = Path(__file__).resolve().parents[2]
+#: Several lease periods, but less than the heartbeat timeout.
+HELD_S = 1.5
+#: Longer than PostgreSQL and the client wait for an unresponsive peer.
+HELD_LONG_S = SILENCE_S + 2
 
 
 @contextmanager
@@ -38,24 +47,36 @@ def program(path: Path, *what: str) -> Iterator[subprocess.Popen[str]]:
         process.communicate()
 
 
-def starts_of(path: Path, *planted: str) -> list[str]:
+def starts_of(host_path: Path, client_path: Path, *handler: str, planted: str = "") -> list[str]:
     """Return the handler starts for a message that holds the GIL and the one after it."""
-    with program(path, "host", *planted) as host:
+    with program(host_path, "host", planted) as host:
         assert line_of(host) == "serving\n"
-        with Broker(path, role="client") as broker:
+        with Broker(host_path, role="client") as broker:
             broker.queue("orders", str).put("gil")
-            with program(path, "client") as client:
+            with program(client_path, "client", *handler) as client:
                 lines = lines_until(client, "start gil 1")
                 broker.queue("orders", str).put("last")
                 lines += lines_until(client, "start last")
+                if not planted:  # a lost lease could also be redelivered after the last message
+                    broker.queue("orders", str).join(TIMEOUT_S)
+                    assert not broker.stats().events.get("client_lost")
     return lines
 
 
-def test_client_that_holds_the_gil_keeps_its_lease(
-    tmp_path: Path,
-) -> None:
-    assert starts_of(tmp_path / "q.db") == ["start gil 1", "start last 1"]
+@pytest.mark.parametrize(
+    ("route", "pool", "seconds"),
+    [
+        ("socket", "thread", HELD_S),
+        pytest.param("database", "thread", HELD_LONG_S, marks=MARKS),
+        pytest.param("database", "process", HELD_LONG_S, marks=MARKS),
+    ],
+    indirect=["route"],
+)
+def test_client_that_holds_the_gil_keeps_its_lease(route, host_path, client_path, pool, seconds):
+    starts = starts_of(host_path, client_path, pool, str(seconds))
+    assert starts == [f"start gil 1 {route}", f"start last 1 {route}"]
 
 
-def test_missing_renewal_of_client_leases_is_detected(tmp_path: Path) -> None:
-    assert "start gil 2" in starts_of(tmp_path / "q.db", "no-renewal")
+def test_missing_renewal_of_client_leases_is_detected(path: Path) -> None:
+    starts = starts_of(path, path, "thread", str(HELD_S), planted="no-renewal")
+    assert "start gil 2 socket" in starts

@@ -8,6 +8,7 @@ import signal
 import threading
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ import pytest
 
 from embedq import Broker, Empty, Message, Queue, StaleLease
 from embedq.errors import HostGone, NoHost
+from tests.app.postgres_cluster import on_another_machine
 from tests.polling import wait_until
 
 pytestmark = pytest.mark.reliability
@@ -107,14 +109,18 @@ def everything(queue: Queue[Any]) -> Iterator[Message]:
         after = messages[-1].seq
 
 
-def faults_of_kills(path: Path, kills: int) -> list[str]:
-    with Broker(path, sidecar=True) as broker:
-        load = Load(broker)
+def faults_of_kills(path: Path, kills: int, route: str = "socket") -> list[str]:
+    with ExitStack() as stack:
+        broker = client = stack.enter_context(Broker(path, sidecar=True))
+        if route == "database":
+            client = stack.enter_context(Broker(on_another_machine(path), role="client"))
+        load = Load(client)
         try:
             for _ in range(kills):
                 load.wait_for_progress()
-                host = broker.backend.host_pid
-                assert host not in {None, os.getpid()}
+                assert client.backend.route == route
+                host = wait_until(lambda: broker.backend.host_pid)
+                assert host != os.getpid()
                 os.kill(host, signal.SIGKILL)
             load.wait_for_progress()
         finally:
@@ -122,8 +128,8 @@ def faults_of_kills(path: Path, kills: int) -> list[str]:
         return load.faults()
 
 
-def test_killed_sidecar_loses_and_repeats_nothing(tmp_path: Path) -> None:
-    assert faults_of_kills(tmp_path / "app.db", KILLS) == []
+def test_killed_sidecar_loses_and_repeats_nothing(route: str, host_path: Path) -> None:
+    assert faults_of_kills(host_path, KILLS, route) == []
 
 
 def test_sidecar_that_loses_commits_is_detected(

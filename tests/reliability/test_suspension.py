@@ -16,6 +16,8 @@ from typing import Any
 import pytest
 
 from embedq import Broker
+from embedq.ipc.database_link import MAX_SILENT_CHECKS
+from embedq.ipc.host import database_router
 from tests.platforms import needs
 from tests.processes import PYTHONPATH, kill, line_of
 from tests.reliability.harness.engine_kills import ROOT
@@ -101,7 +103,7 @@ CLIENT = (
 with Broker(sys.argv[1], role="client") as broker:
     try:
         with broker.queue("orders", str).get(30) as delivery:
-            say(f"start {delivery.body} {delivery.attempt}")
+            say(f"start {delivery.body} {delivery.attempt} {broker.backend.route}")
             sys.stdin.readline()
     except StaleLease:
         say("stale")
@@ -141,43 +143,41 @@ def stop(process: subprocess.Popen[Any]) -> None:
     assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1])
 
 
-def test_suspended_client_gets_stale_lease(
-    tmp_path: Path,
-) -> None:
-    path = tmp_path / "q.db"
-    with Broker(path, role="host") as broker:
+def test_suspended_client_gets_stale_lease(route, host_path, client_path, monkeypatch) -> None:
+    with Broker(host_path, role="host") as broker:
         orders = broker.queue("orders", str, lease="300ms")
         orders.put("x")
-        with program(CLIENT, path) as client:
-            assert line_of(client) == "start x 1\n"
+        with program(CLIENT, client_path) as client:
+            assert line_of(client) == f"start x 1 {route}\n"
             stop(client)
+            monkeypatch.setattr(database_router, "MAX_SILENT_CHECKS", 1)
             with orders.get(timeout=60) as again:
                 assert (again.body, again.attempt) == ("x", 2)
+            monkeypatch.setattr(database_router, "MAX_SILENT_CHECKS", MAX_SILENT_CHECKS)
             client.send_signal(signal.SIGCONT)
             assert go_on(client) == "stale\n"
         assert orders.stats().length == 0
         assert not list(orders.dead.list())
 
 
-def test_running_client_keeps_its_lease(tmp_path: Path) -> None:
-    path = tmp_path / "q.db"
-    with Broker(path, role="host") as broker:
+def test_running_client_keeps_its_lease(route, host_path, client_path) -> None:
+    with Broker(host_path, role="host") as broker:
         orders = broker.queue("orders", str, lease="300ms")
         orders.put("x")
-        with program(CLIENT, path) as client:
-            assert line_of(client) == "start x 1\n"
+        with program(CLIENT, client_path) as client:
+            assert line_of(client) == f"start x 1 {route}\n"
             assert orders.get_many(1, timeout=STOPPED_S) == []
             assert go_on(client) == "acked\n"
 
 
 @pytest.mark.parametrize("fate", ["stopped", "killed"])
 def test_failover_happens_for_a_killed_host_but_not_a_suspended_one(
-    tmp_path: Path, fate: str
+    route: str, host_path: Path, client_path: Path, fate: str
 ) -> None:
-    path = tmp_path / "q.db"
-    with program(HOST, path) as host:
+    with program(HOST, host_path) as host:
         assert line_of(host) == "serving\n"
-        with Broker(path) as broker:
+        with Broker(client_path) as broker:
+            assert broker.backend.route == route
             orders = broker.queue("orders", str)
             orders.put("held")
             with orders.get(timeout=30) as held:

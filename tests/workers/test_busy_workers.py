@@ -15,6 +15,7 @@ from tests.app.postgres_cluster import on_another_machine
 from tests.platforms import needs
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S, line_of
+from tests.routes import every_store_and_route
 
 pytestmark = [pytest.mark.slow, needs("SIGSTOP")]
 
@@ -41,7 +42,7 @@ def render() -> int:
 
 if __name__ == "__main__":
     with broker:
-        print(render.enqueue().id, flush=True)
+        print(render.enqueue().id, getattr(broker.backend, "route", "host"), flush=True)
         sys.stdin.read()
 """
 
@@ -62,7 +63,7 @@ class Application:
         )
         stack.callback(self.process.kill)
         stack.callback(self.finish)
-        self.job = line_of(self.process).strip()
+        self.job, self.route = line_of(self.process).split()
         wait_until(lambda: self.runs)
 
     @property
@@ -84,13 +85,15 @@ def stack():
         yield stack
 
 
+@every_store_and_route
 @pytest.mark.parametrize("role", ["auto", "client"], ids=["takes over", "stays a client"])
-def test_job_runs_once_across_changes_of_host(stack, tmp_path, location, storage, role):
+def test_job_runs_once_across_changes_of_host(stack, tmp_path, location, storage, route, role):
     grace_s = AWAITED_GRACE_S if storage.is_postgres else RECONNECT_GRACE_S
-    is_remote = storage.is_postgres and role == "client"
+    is_remote = storage.is_postgres and (role == "client" or route == "database")
     place = on_another_machine(location) if is_remote else location
-    broker = stack.enter_context(Broker(place))
+    broker = stack.enter_context(Broker(place, role="host"))
     application = Application(stack, tmp_path, location, role)
+    assert application.route == ("tcp" if is_remote and route == "socket" else route)
     for _ in range(2 if role == "client" else 1):
         broker.stop()
         broker = stack.enter_context(Broker(place, role="host" if role == "client" else "client"))

@@ -21,6 +21,7 @@ from embedq.ipc.runtime_dir import find_host
 from tests.platforms import needs
 from tests.polling import wait_until
 from tests.processes import line_of
+from tests.routes import socket_only
 
 
 class Client:
@@ -29,14 +30,16 @@ class Client:
     def __init__(self, host):
         self.host = host
         self.reachable = True
-        self.engine = RemoteEngine(host.path, find=self.find, host_timeout=None)
+        self.engine = RemoteEngine(host.client_path, find=self.find, host_timeout=None)
         self.engine.open(20)
         self.queue = self.engine.declare("orders", {})
         self.group = self.engine.group(self.queue)
 
     def find(self):
-        found = find_host(self.host.path)
-        return found if self.reachable else found._replace(endpoint=found.endpoint + "x")
+        found = find_host(self.host.client_path)
+        if self.reachable:
+            return found
+        return None if found.backend else found._replace(endpoint=found.endpoint + "x")
 
     @contextmanager
     def outage(self):
@@ -109,6 +112,7 @@ def test_late_response_is_released_without_an_attempt(client, threads, monkeypat
     assert [lease.attempt for lease in client.engine.wait_claim(client.group, 1, 20)] == [1]
 
 
+@socket_only
 def test_claim_of_a_client_that_closes_during_the_outage_costs_no_attempt(client, threads):
     host, engine = client.host, client.engine
     claiming = threads.submit(CLAIMS["get"], engine, client.group)

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import socket
-import sqlite3
 import subprocess
 import sys
 import threading
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +31,7 @@ from tests.ipc.tcp import free_port, make_keys
 from tests.platforms import needs
 from tests.polling import wait_until
 from tests.processes import line_of
+from tests.routes import socket_only
 
 ROOT = Path(__file__).parents[3]
 
@@ -47,8 +47,8 @@ sys.stdin.read()
 
 
 class Hosts:
-    def __init__(self, path, stack):
-        self.path, self.stack = path, stack
+    def __init__(self, path, client_path, stack):
+        self.path, self.client_path, self.stack = path, client_path, stack
 
     def start(self):
         command, pipe = [sys.executable, "-c", HOST, self.path], subprocess.PIPE
@@ -63,13 +63,22 @@ class Hosts:
 
 
 @pytest.fixture
-def hosts(path):
+def hosts(host_path, client_path, route, monkeypatch):
+    """Host processes. Fails unless every session of this process has used `route`."""
+    used, handle_welcome = set(), Connection._handle_welcome
+
+    def record(connection, welcome):
+        used.add(connection.route)
+        handle_welcome(connection, welcome)
+
+    monkeypatch.setattr(Connection, "_handle_welcome", record)
     with ExitStack() as stack:
-        yield Hosts(path, stack)
+        yield Hosts(host_path, client_path, stack)
+    assert used == {route}
 
 
 def test_remote_calls_match_local_calls(host: Host) -> None:
-    with connect_admin(host.path) as admin:
+    with connect_admin(host.client_path) as admin:
         assert admin.info("orders") == host.engine.admin.info("orders")
         with pytest.raises(QueueNotFound):
             admin.info("nothing")
@@ -81,12 +90,12 @@ def test_session_rows_are_kept_only_for_clients_that_claimed_messages(
     host: Host,
 ) -> None:
     def named() -> list[str]:
-        with closing(sqlite3.connect(f"file:{host.path}?mode=ro", uri=True)) as database:
-            return [name for (name,) in database.execute("SELECT name FROM session ORDER BY id")]
+        query = "SELECT name FROM session ORDER BY id"
+        return host.engine.reader.read(lambda db: [name for (name,) in db.execute(query)])
 
     before = named()
     for _ in range(3):
-        with connect_admin(host.path, name="admin") as admin:
+        with connect_admin(host.client_path, name="admin") as admin:
             admin.info("orders")
     wait_until(lambda: named() == before)
     worker = host.peer()
@@ -96,6 +105,7 @@ def test_session_rows_are_kept_only_for_clients_that_claimed_messages(
     wait_until(lambda: named() == [*before, "peer"])
 
 
+@socket_only
 def test_tcp_connection_requires_an_allowed_key(unstarted: Host, tmp_path: Path) -> None:
     folder = make_keys(tmp_path / "keys", "ada")
     keys.new_pair(folder, "eve")
@@ -116,7 +126,7 @@ def test_tcp_connection_requires_an_allowed_key(unstarted: Host, tmp_path: Path)
 @pytest.mark.slow
 def test_call_waits_for_the_next_host(hosts: Hosts) -> None:
     first = hosts.start()
-    with connect_admin(hosts.path, host_timeout=60.0) as admin:
+    with connect_admin(hosts.client_path, host_timeout=60.0) as admin:
         admin.declare("letters", {})
         hosts.end(first)
         responses: list[list[str]] = []
@@ -133,7 +143,7 @@ def test_batch_is_published_once_across_host_kills(hosts: Hosts) -> None:
     chunk = encode(PlainBodies(0, [b"a", b"b"]))
     part = Part("task", 1, 2)
     first = hosts.start()
-    with connect_admin(hosts.path, host_timeout=60.0) as admin:
+    with connect_admin(hosts.client_path, host_timeout=60.0) as admin:
         admin.stage_put("orders", "sink", "task", 0, chunk)
         hosts.end(first)
         second = hosts.start()
@@ -173,10 +183,10 @@ def test_call_raises_no_host_after_the_timeout(
 
     monkeypatch.setattr("embedq.ipc.client.admin.Connection", connection)
     process = hosts.start()
-    with connect_admin(hosts.path) as admin:
+    with connect_admin(hosts.client_path) as admin:
         created[0]._host_timeout = 0.1  # set after connecting, which may be slow
         hosts.end(process)
-        with pytest.raises(NoHost, match=r"q\.db"):
+        with pytest.raises(NoHost, match=r"q\.db|schema=store"):
             admin.queues()
 
 
@@ -228,14 +238,15 @@ with connect_admin(sys.argv[1]) as admin:
         os._exit(0)
     os.waitpid(pid, 0)
     print(admin.queues(), flush=True)
-assert not {"asyncio", "click", "embedq.app"} & set(sys.modules)
+assert not {"click", "embedq.app"} & set(sys.modules)
+assert "asyncio" not in sys.modules or sys.argv[1].startswith("postgresql:")  # psycopg imports it
 """
 
 
 @pytest.mark.slow
 @needs("fork")
 def test_forked_child_needs_its_own_connection(host: Host) -> None:
-    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORKING, str(host.path)]
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORKING, host.client_path]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
         assert [line_of(process), line_of(process)] == ["['orders']\n"] * 2
         assert process.wait(60) == 0

@@ -23,6 +23,7 @@ from embedq.ipc.client.engine import RemoteEngine, RemoteEvents
 from embedq.ipc.client.handles import HeldLeases, RemoteGroup, RemoteQueue
 from embedq.ipc.client.releases import PendingReleases
 from embedq.ipc.protocol import SettleAndClaim
+from embedq.limits import LIMITS, MIB, Limits
 from embedq.message import Draft, draft
 from embedq.policy import QueuePolicy
 from embedq.storage.rows import Stored
@@ -31,6 +32,19 @@ from tests.ipc.scripted import ScriptedHost, ScriptedHosts
 from tests.polling import wait_until
 from tests.processes import line_of
 from tests.reliability.interrupt_injection import Interruption, press_ctrl_c
+from tests.routes import MARKS, every_connection
+
+#: PostgreSQL carries large messages slowly. test_large_messages.py sends it the largest body.
+size_limits = pytest.mark.parametrize(
+    ("route", "limits"),
+    [
+        pytest.param("socket", LIMITS, id="socket"),
+        pytest.param(
+            "database", Limits(body_bytes=MIB, batch_bytes=4 * MIB), marks=MARKS, id="database"
+        ),
+    ],
+    indirect=["route"],
+)
 
 
 class Client:
@@ -38,7 +52,7 @@ class Client:
 
     def __init__(self, host: Host) -> None:
         self.host = host
-        self.engine = RemoteEngine(host.path)
+        self.engine = RemoteEngine(host.client_path, limits=host.engine.limits)
         self.engine.open(20)
         self.queue: RemoteQueue = self.engine.declare("orders", {})
         self.group: RemoteGroup = self.engine.group(self.queue)
@@ -216,6 +230,7 @@ def test_sigint_cancels_a_blocked_put(
     assert [message.body for message in client.host.engine.peek(client.host.queue)] == [b"last"]
 
 
+@every_connection
 def test_concurrent_threads_and_coroutines_store_each_message_once(client: Client) -> None:
     def work(number: int) -> None:
         async def main() -> None:
@@ -237,6 +252,7 @@ def test_concurrent_threads_and_coroutines_store_each_message_once(client: Clien
 
 
 @pytest.mark.slow
+@size_limits
 def test_size_limits_are_enforced_by_the_client(client: Client) -> None:
     limit = client.engine.limits.body_bytes
     body = bytes(limit)
@@ -267,6 +283,7 @@ def test_batch_of_the_maximum_count_is_accepted(client: Client) -> None:
 
 
 @pytest.mark.slow
+@size_limits
 def test_batch_of_the_maximum_size_is_accepted(client: Client) -> None:
     limits = client.engine.limits
     count = limits.batch_bytes // limits.body_bytes
@@ -317,7 +334,7 @@ orders.get()
 def test_leases_of_an_interrupted_process_are_redelivered(client: Client) -> None:
     client.engine.put_many(client.queue, [b"x"] * 3)
     process = subprocess.Popen(
-        [sys.executable, "-c", HOLDER, str(client.host.path)],
+        [sys.executable, "-c", HOLDER, str(client.host.client_path)],
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
         text=True,

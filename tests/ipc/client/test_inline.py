@@ -16,6 +16,7 @@ from embedq.message import Draft
 from tests.ipc.client.test_engine import Client
 from tests.polling import wait_until
 from tests.reliability.interrupt_injection import interruptions
+from tests.routes import socket_only
 
 pytestmark = pytest.mark.skipif(not hasattr(select, "epoll"), reason="only on systems with epoll")
 
@@ -60,6 +61,7 @@ def inject(monkeypatch, method, action):
     monkeypatch.setattr(DealerSocket, method, wrapper)
 
 
+@socket_only
 def test_uncontended_requests_bypass_the_connection_thread(client, monkeypatch):
     engine, dispatched, dispatch = client.engine, [], Connection._dispatch
     engine.put_many(client.queue, [b"x"] * 20)
@@ -111,6 +113,7 @@ def test_close_fails_a_blocked_put(client, blocked_put):
 
 @pytest.mark.parametrize("with_claim", [False, True])
 @pytest.mark.parametrize("method", ["send", "receive"])
+@socket_only
 def test_interruption_inside_zmq_stores_the_put_once(
     client, pool, monkeypatch, method, with_claim
 ):
@@ -133,6 +136,7 @@ def test_interruption_inside_zmq_stores_the_put_once(
     assert stored_bodies(client) == sent
 
 
+@socket_only
 def test_interruption_that_loses_a_late_claim_releases_its_lease(client, pool, monkeypatch):
     def lose_the_claim(dealer):
         client.host.engine.put(client.host.queue, b"late")
@@ -154,6 +158,7 @@ def test_interruption_that_loses_a_late_claim_releases_its_lease(client, pool, m
     assert [lease.attempt for lease in engine.wait_claim(client.group, timeout=20)] == [1]
 
 
+@socket_only
 def test_reentrant_call_raises_instead_of_deadlocking(client, monkeypatch):
     inject(monkeypatch, "send", lambda _: client.engine.put(client.queue, b"nested"))
     with pytest.raises(UsageError):  # noqa: PT012
@@ -177,7 +182,8 @@ def test_put_interrupted_at_any_point_is_stored_at_most_once(client):
         assert connection._inline is None
     bodies = stored_bodies(client)
     assert len(bodies) == len(set(bodies))
-    assert {"Connection._send_inline", "Connection._end_inline"} <= functions
+    inline = {"Connection._send_inline", "Connection._end_inline"}
+    assert (inline if client.host.route == "socket" else {"Connection.send"}) <= functions
 
 
 @pytest.mark.slow
@@ -228,6 +234,7 @@ def test_interruption_at_any_point_gives_a_waiting_consumer_one_message(
     monkeypatch.setattr(connection, "_on_welcome", before_resend)
     for _ in range(10):  # the points depend on the timing, so one pass may miss the read
         assert sum(1 for _ in takewhile(interrupt, interruptions())) > 30
-        if reconnects or call == "get_many":  # a claim never borrows the socket
+        # A claim never borrows the socket, and no call borrows a link.
+        if reconnects or call == "get_many" or host.route == "database":
             return
     pytest.fail("no interruption caused a reconnect")

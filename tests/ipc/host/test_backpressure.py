@@ -6,6 +6,7 @@ import pytest
 
 from embedq.ipc import protocol
 from embedq.ipc.host import session
+from embedq.limits import MIB, Limits
 from tests.ipc.conftest import Host
 from tests.polling import wait_until
 
@@ -51,10 +52,11 @@ def test_claims_pause_under_backpressure(host: Host, monkeypatch) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("limits", [Limits(body_bytes=MIB, batch_bytes=4 * MIB)], ids=["4 MiB"])
 def test_claim_respects_the_batch_size_limit(host: Host) -> None:
     peer = host.peer()
     limit = host.engine.limits.batch_bytes
-    body = bytes(10 << 20)
+    body = bytes(limit * 10 // 64)
     for _ in range(10):
         peer.put(host.queue_id, body)
     response = peer.settle_and_claim(group=host.group_id, most=10)
@@ -69,8 +71,7 @@ def test_claim_respects_the_batch_size_limit(host: Host) -> None:
 def test_client_is_dropped_above_the_unsent_limit(host: Host) -> None:
     good, slow = host.peer(), host.peer(rcvhwm=1)
     host.server.max_unsent_bytes = 4 * len(BODY)
-    for _ in range(6):
-        good.put(host.queue_id, *[BODY] * 10)
+    host.engine.put_many(host.queue, [BODY] * 60)
     for _ in range(60):
         slow.send(protocol.SettleAndClaim(slow.n(), [], host.group_id, 1, 0))
     wait_until(lambda: host.server.stats.sessions == 1, 20)

@@ -123,7 +123,7 @@ def test_resent_call_runs_once(rpc_host: Host) -> None:
         done.append(args)
         return args
 
-    rpc_host.server._requests._calls._handlers = {"once": once}
+    rpc_host.server._requests.calls._handlers = {"once": once}
     peer = rpc_host.peer()
     request = protocol.Call(peer.n(), "once", msgspec.Raw(b"\x90"))
     peer.send(request, request)
@@ -220,7 +220,7 @@ def test_call_after_executor_shutdown_is_left_for_the_next_host(
 ) -> None:
     peer = rpc_host.peer()
     # A pool thread does this when it notices interpreter shutdown.
-    rpc_host.server._requests._calls._executor.shutdown(wait=False)
+    rpc_host.server._requests.calls._executor.shutdown(wait=False)
     n = peer.n()
     peer.send(protocol.Call(n, "echo", msgspec.Raw(b"\x90")))
     peer.put(rpc_host.queue_id, b"answered later than a call would be")

@@ -27,8 +27,9 @@ from tests.ipc.peer import done
 from tests.platforms import needs
 from tests.polling import wait_until
 from tests.processes import line_of
+from tests.routes import socket_only
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, socket_only]
 
 ROOT = Path(__file__).resolve().parents[3]
 

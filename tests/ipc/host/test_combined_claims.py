@@ -13,19 +13,23 @@ from embedq.broker.retries import CrashTask
 from embedq.errors import StoreBusy, StoreFull
 from embedq.ipc import protocol
 from embedq.ipc.host import combined_claims
+from embedq.ipc.routes import SOCKET
 from embedq.message import Draft, ErrorInfo
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import Start
 from tests.ipc.conftest import Host
 from tests.ipc.hosts import Hosts, presented
-from tests.ipc.peer import Peer, done
+from tests.ipc.peer import done
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
+from tests.routes import every_store_and_route
+
+pytestmark = every_store_and_route
 
 
 @pytest.fixture
-def host(location):
-    host = Host(location)
+def host(location, checked_route):
+    host = Host(location, checked_route)
     with host.stack:
         host.start()
         yield host
@@ -110,6 +114,7 @@ def blocked_commit(host):
 def committer(request, host, monkeypatch):
     if request.param == "writer thread":
         monkeypatch.setattr(host.engine.writer, "try_run", lambda _: False)
+    return request.param
 
 
 @pytest.mark.usefixtures("committer")
@@ -242,12 +247,12 @@ def test_failed_check_of_the_messages_costs_no_attempt(host, consumer, monkeypat
     assert [each.stale for each in responses] == [[]] * 3
 
 
-@pytest.mark.usefixtures("committer")
-def test_client_that_exits_during_the_commit_costs_no_attempt(host, consumer):
+def test_client_that_exits_during_the_commit_costs_no_attempt(host, consumer, committer):
+    if (host.route, committer) == ("database", "server thread"):
+        pytest.skip("only on the local socket: a blocked server thread does not check its links")
     put(host)
     session = host.server._sessions.by_token[consumer.peer.token]
-    (router,) = host.server._routers.values()
-    monitor = router._monitor.fileno()
+    monitor = host.server._routers[SOCKET.prefix]._monitor.fileno()
     with blocked_commit(host) as started:
         consumer.peer.send(*consumer.requests())
         assert started.wait(TIMEOUT_S)
@@ -344,18 +349,18 @@ def test_messages_that_are_checked_after_bye_are_released(host, consumer, monkey
     assert [lease.attempt for lease in host.engine.claim(host.group, 9)] == [1] * 3
 
 
-def test_next_host_accepts_the_leases_of_a_combined_claim(location):
+def test_next_host_accepts_the_leases_of_a_combined_claim(location, checked_route):
     numbers = itertools.count(1)
-    with closing(Hosts(location)) as hosts:
+    with closing(Hosts(location, checked_route)) as hosts:
         hosts.open()
-        with Peer(hosts.server.endpoint, numbers=numbers) as peer:
+        with hosts.peer(numbers=numbers) as peer:
             epoch = peer.hello().epoch
             consumer = Consumer(peer, hosts.engine, hosts.group)
             put(hosts, *[b"held"] * 3, b"a", b"b", b"c")
             consumer.leases = [each.leases[0] for each in consumer.run(consumer.requests())]
         group = hosts.open()
         held = [presented(group, lease, started=True) for lease in consumer.leases]
-        with Peer(hosts.server.endpoint, session=peer.token, numbers=numbers) as consumer.peer:
+        with hosts.peer(session=peer.token, numbers=numbers) as consumer.peer:
             consumer.peer.hello(epoch=epoch, held=held)
             hosts.engine.release(hosts.engine.claim(group))  # loads the ready messages
             responses = consumer.run(consumer.requests())

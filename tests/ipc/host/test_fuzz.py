@@ -14,12 +14,11 @@ from collections.abc import Iterator
 
 import msgspec
 import pytest
-import zmq
 
 from embedq.ipc import protocol
 from embedq.storage.rows import Row
 from tests.ipc.conftest import Host
-from tests.ipc.peer import Peer
+from tests.ipc.peer import DatabasePeer, Peer
 from tests.polling import wait_until
 
 MESSAGES = 1_000_000 if os.environ.get("EMBEDQ_TEST_LONG") else 3_000
@@ -75,6 +74,15 @@ def _mutate(value: object, rng: random.Random) -> object:
     return [*value[:place], _mutate(value[place], rng), *value[place + 1 :]]
 
 
+def send(peer: Peer, message: bytes | list[bytes]) -> None:
+    """Send a message. Only ZeroMQ has messages of several parts."""
+    parts = message if isinstance(message, list) else [message]
+    if isinstance(peer, DatabasePeer):
+        peer.send_bytes(b"".join(parts))
+    else:
+        peer.socket.send_multipart(parts)
+
+
 def fuzz(host: Host, count: int, seed: int) -> None:
     """Send `count` malformed messages, and check that a valid client is unaffected."""
     rng = random.Random(seed)
@@ -90,7 +98,7 @@ def fuzz(host: Host, count: int, seed: int) -> None:
             bad = host.peer(hello=False, session=secrets.token_bytes(16))
             bad.hello()
         message = next(stream)
-        bad.socket.send_multipart(message if isinstance(message, list) else [message])
+        send(bad, message)
         if number % _GOOD_EVERY == 0:
             bodies.append(b"%d" % number)
             good.put(host.queue_id, bodies[-1])
@@ -107,8 +115,7 @@ def _drain(bad: Peer) -> None:
     """Wait until the host has read all input, by completing a new handshake."""
     bad.inbox.clear()
     bad.token = secrets.token_bytes(16)
-    bad.socket.setsockopt(zmq.LINGER, 0)
-    bad.socket.send(b"")
+    bad.send_bytes(b"")
     bad.hello()
 
 
@@ -141,5 +148,5 @@ def test_fuzzer_detects_an_unguarded_decoder(
     monkeypatch.setattr(protocol, "decode_requests", decode)
     peer = fuzz_host.peer()
     for message in itertools.islice(messages(fuzz_host, random.Random(1)), 20):
-        peer.socket.send_multipart(message if isinstance(message, list) else [message])
+        send(peer, message)
     wait_until(lambda: logged_errors(caplog))

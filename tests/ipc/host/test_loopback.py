@@ -15,8 +15,9 @@ from tests.ipc.peer import Peer
 from tests.ipc.tcp import make_keys
 from tests.platforms import windows_only
 from tests.polling import wait_until
+from tests.routes import socket_only
 
-pytestmark = windows_only
+pytestmark = [windows_only, socket_only]
 
 
 def test_endpoint_is_on_loopback_and_its_file_is_private(host):

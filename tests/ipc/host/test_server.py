@@ -1,4 +1,4 @@
-"""The IPC server, tested with raw clients over real sockets."""
+"""The IPC server, tested with raw clients on each route."""
 
 from __future__ import annotations
 
@@ -12,10 +12,12 @@ from embedq.ipc import protocol
 from embedq.ipc.host.server import Server
 from embedq.ipc.rows import Row
 from embedq.ipc.runtime_dir import find_host
+from embedq.limits import MIB, Limits
 from embedq.policy import QueuePolicy
 from tests.ipc.conftest import Host
-from tests.ipc.peer import Peer, done, released
+from tests.ipc.peer import Peer, done, peer_of, released
 from tests.polling import wait_until
+from tests.routes import socket_only
 
 
 def test_welcome_identifies_the_host(host: Host) -> None:
@@ -29,6 +31,7 @@ def test_welcome_identifies_the_host(host: Host) -> None:
     assert before <= welcome.now_ms <= host.engine.now_ms()
 
 
+@socket_only
 def test_lock_file_names_the_socket_while_serving(unstarted: Host) -> None:
     assert find_host(unstarted.path) is None
     unstarted.start()
@@ -327,11 +330,14 @@ def test_malformed_message_ends_only_its_session(host: Host) -> None:
     good, bad = host.peer(), host.peer()
     good.put(host.queue_id, b"a")
     (held,) = bad.settle_and_claim(group=host.group_id, most=1, keep=True).leases
-    bad.socket.send(b"\xc1 this is no MessagePack")
+    bad.send_bytes(b"\xc1 this is no MessagePack")
     assert bad.get(protocol.Refused).code == "protocol_error"
     (again,) = good.settle_and_claim(group=host.group_id, most=1, wait_ms=20_000).leases
     assert again.message.seq == held.message.seq
-    bad.socket.send_multipart([b"two", b"parts"])
+    if host.route == "socket":
+        bad.socket.send_multipart([b"two", b"parts"])
+    else:
+        bad.send_bytes(b"")
     assert bad.get(protocol.Refused).code == "protocol_error"
     bad.hello()
     assert bad.settle_and_claim(done(held, host.group_id)).stale == [0]
@@ -340,10 +346,11 @@ def test_malformed_message_ends_only_its_session(host: Host) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("limits", [Limits(body_bytes=MIB, batch_bytes=MIB)], ids=["1 MiB"])
 def test_oversized_message_closes_only_its_connection(host: Host) -> None:
     good, bad = host.peer(), host.peer(hello=False)
     bad.hello()
-    bad.socket.send(bytes(host.engine.limits.batch_bytes + protocol.OVERHEAD + 1))
+    bad.send_bytes(bytes(host.engine.limits.batch_bytes + protocol.OVERHEAD + 1))
     wait_until(lambda: host.server.stats.sessions == 1)
     good.put(host.queue_id, b"still served")
 
@@ -404,8 +411,7 @@ def test_server_survives_an_exception_in_a_request_task(host: Host) -> None:
 
 
 def test_stats_count_open_connections(host: Host) -> None:
-    with Peer(host.server.endpoint) as peer:
-        peer.hello()
+    with host.peer():
         wait_until(lambda: host.server.stats.connections == 1)
     wait_until(lambda: host.server.stats.connections == 0)
 
@@ -424,8 +430,9 @@ def test_put_resent_to_the_next_host_is_stored_once(host: Host) -> None:
     with open_engine(host.path) as engine:
         server = Server(engine, host.path)
         server.start()
+        resumed = {"session": peer.token, "numbers": numbers}
         try:
-            with Peer(server.endpoint, session=peer.token, numbers=numbers) as reconnected:
+            with peer_of(server, host.path, host.route, **resumed) as reconnected:
                 reconnected.hello()
                 reconnected.send(put, rows)
                 stored = reconnected.response_to(put.n)

@@ -17,6 +17,7 @@ from tests.ipc.conftest import Host
 from tests.ipc.peer import Peer
 from tests.platforms import WINDOWS, needs
 from tests.polling import wait_until
+from tests.routes import socket_only
 
 NOBODY = 65534
 
@@ -65,6 +66,7 @@ def open_to_all(host: Host, tmp_path: Path) -> Host:
 
 
 @needs("Unix sockets")
+@socket_only
 def test_other_user_is_refused_despite_open_permissions(open_to_all: Host) -> None:
     endpoint = open_to_all.server.endpoint
     peer = open_to_all.peer()
@@ -75,6 +77,7 @@ def test_other_user_is_refused_despite_open_permissions(open_to_all: Host) -> No
 
 
 @needs("Unix sockets")
+@socket_only
 def test_other_user_is_refused_by_default(host: Host) -> None:
     if os.geteuid() != 0:
         pytest.skip("only on a root account")
@@ -117,6 +120,7 @@ def test_stale_sockets_do_not_block_the_next_host(tmp_path: Path) -> None:
         assert {each.name for each in folder.glob("*.sock")} == {"2.sock"}
 
 
+@socket_only
 def test_deleted_runtime_directory_is_recreated(host: Host) -> None:
     peer = host.peer()
     folder = runtime_dir.resolve_runtime_dir(host.path)
