@@ -17,6 +17,7 @@ from embedq.ipc.routes import SOCKET
 from embedq.message import Draft, ErrorInfo
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import Start
+from tests.app.postgres_cluster import execute
 from tests.ipc.conftest import Host
 from tests.ipc.hosts import Hosts, presented
 from tests.ipc.peer import done
@@ -114,7 +115,6 @@ def blocked_commit(host):
 def committer(request, host, monkeypatch):
     if request.param == "writer thread":
         monkeypatch.setattr(host.engine.writer, "try_run", lambda _: False)
-    return request.param
 
 
 @pytest.mark.usefixtures("committer")
@@ -247,19 +247,27 @@ def test_failed_check_of_the_messages_costs_no_attempt(host, consumer, monkeypat
     assert [each.stale for each in responses] == [[]] * 3
 
 
-def test_client_that_exits_during_the_commit_costs_no_attempt(host, consumer, committer):
-    if (host.route, committer) == ("database", "server thread"):
-        pytest.skip("only on the local socket: a blocked server thread does not check its links")
+@pytest.mark.usefixtures("committer")
+def test_client_that_exits_during_the_commit_costs_no_attempt(host, consumer):
     put(host)
     session = host.server._sessions.by_token[consumer.peer.token]
     monitor = host.server._routers[SOCKET.prefix]._monitor.fileno()
+
+    def has_disconnected():
+        """A blocked server thread has not noticed it yet."""
+        if host.route == "database":
+            key = consumer.peer.socket._link.client
+            return execute(host.path, f"SELECT pg_try_advisory_xact_lock_shared({key})")[0][0]
+        return not session.is_connected or select.select([monitor], [], [], 0)[0]
+
     with blocked_commit(host) as started:
         consumer.peer.send(*consumer.requests())
         assert started.wait(TIMEOUT_S)
         consumer.peer.close()
-        # A blocked server thread has not read the event of the disconnect.
-        wait_until(lambda: not session.is_connected or select.select([monitor], [], [], 0)[0])
+        wait_until(has_disconnected)
     wait_until(lambda: host.group.acked == 3 and not (session.committing or session.tasks))
+    if host.route == "database":  # the host learns of the exit when it sends the responses
+        wait_until(lambda: not session.leases)
     assert session.leases == {}
     leases = []
     while len(leases) < 3:
