@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from embedq import Broker, Delivery, Empty, Queue, StaleLease
-from embedq.ipc.client.engine import RemoteEngine
 from embedq.storage.read.readonly import ReadOnlyStore
 from tests.app.harness import spawn, wait_until
 from tests.app.postgres_cluster import client_location, execute
+from tests.processes import TIMEOUT_S
 
 pytestmark = pytest.mark.reliability
 
@@ -110,10 +110,8 @@ class Scenario:
 
 @pytest.fixture
 def scenario(route: str, host_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scenario]:
-    # Wait indefinitely, because the next host may be slow to start.
-    defaults = RemoteEngine.__init__.__kwdefaults__
-    assert defaults is not None
-    monkeypatch.setitem(defaults, "host_timeout", None)
+    # The next host may be slow to start.
+    monkeypatch.setattr("embedq.app.client._HOST_TIMEOUT_S", TIMEOUT_S)
     with ExitStack() as stack:
         yield Scenario(host_path, route, stack)
 
