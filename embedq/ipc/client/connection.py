@@ -18,7 +18,6 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from operator import attrgetter
 from typing import TYPE_CHECKING, Final, cast
 
 from embedq.broker.features import Feature
@@ -40,6 +39,7 @@ from embedq.ipc.client.host_failure import (
     waits_for_next_host,
 )
 from embedq.ipc.client.negotiation import PROBE, feature_error, host_features
+from embedq.ipc.client.request_table import OnResponse, PendingRequest, RequestTable
 from embedq.ipc.client.wakeup import WakeupSocket
 from embedq.ipc.diagnosis import unresponsive_host
 from embedq.ipc.protocol import (
@@ -66,11 +66,6 @@ if TYPE_CHECKING:
     _Socket = DealerSocket | DatabaseSocket
 
 
-OnResponse = Callable[["PendingRequest"], object]
-
-#: A batch of frames is sent once it reaches either limit.
-_MESSAGE_BYTES: Final = 1 << 20
-_MESSAGE_FRAMES: Final = 1_000
 _log = logging.getLogger("embedq.ipc")
 _HANDSHAKE_TIMEOUT_S: Final = 2.0
 _RECONNECT_INTERVAL_S: Final = 0.05
@@ -89,232 +84,10 @@ _MAX_YIELDS: Final = 10
 _MAX_ERRORS: Final = 5
 #: Seconds after which an inline request leaves the waiting to the connection thread.
 _INLINE_WAIT_S: Final = 0.1
-#: Limit on remembered abandoned requests. A host runs at most this many for one session.
-_MAX_ABANDONED: Final = 4_096
-#: How often a host without a stated limit may disconnect during a large request before that fails.
-_MAX_DISCONNECTS: Final = 3
 BuildRequest = Callable[[int, int], Request]
 #: Runs a request in a host of this process. Returns None if it has done nothing, and raises
 #: HostGone if only the next host can tell whether the request took effect.
 RunDirectly = Callable[[Request], Response | None]
-
-
-class PendingRequest:
-    """An in-flight request. `on_response` is called once, after `response` or `error` is set.
-
-    An `idempotent` request is resent if the connection is lost before its response arrives.
-    """
-
-    __slots__ = (
-        "cancelled",
-        "disconnects",
-        "error",
-        "frame",
-        "idempotent",
-        "n",
-        "on_response",
-        "progress",
-        "response",
-        "sent",
-        "unchecked_bytes",
-    )
-
-    def __init__(
-        self,
-        n: int,
-        frame: Request,
-        on_response: OnResponse,
-        *,
-        idempotent: bool,
-        progress: OnProgress | None = None,
-    ) -> None:
-        self.n = n
-        self.frame = frame
-        self.on_response = on_response
-        self.idempotent = idempotent
-        self.progress = progress
-        self.response: Response | None = None
-        self.error: Exception | None = None
-        self.sent = False
-        self.cancelled = False
-        #: The size of its message, if the host may have a lower limit that it does not state.
-        self.unchecked_bytes = 0
-        self.disconnects = 0
-
-    def __repr__(self) -> str:
-        return f"<request {self.n}: {type(self.frame).__name__}>"
-
-
-class RequestTable:
-    """A session's in-flight requests and unsent frames. Guarded by the connection's lock."""
-
-    __slots__ = ("_last", "_pending", "_resend_up_to", "abandoned", "direct", "outbox")
-
-    def __init__(self) -> None:
-        self._pending: dict[int, PendingRequest] = {}
-        self._last = 0
-        self._resend_up_to = 0
-        self.outbox: deque[Request] = deque()
-        #: The requests that failed in this process after they were sent, and that the host may
-        #: still be running. The value is the group ID of a claim, and otherwise None.
-        self.abandoned: dict[int, int | None] = {}
-        #: The number of the request that is bypassing the socket, or 0.
-        self.direct = 0
-
-    def __len__(self) -> int:
-        return len(self._pending)
-
-    def next_number(self) -> int:
-        """Return the next request number."""
-        self._last += 1
-        return self._last
-
-    @property
-    def watermark(self) -> int:
-        """The request number up to which the host may discard stored results.
-
-        Read this before calling `next_number`, or it will cover the new request.
-        """
-        highest = (self.direct or self._last + 1) - 1
-        for n, pending in self._pending.items():
-            # A long poll can wait for days. Counting it would make the host store the result of
-            # every later request with each commit.
-            if not _may_wait(pending):
-                return min(n - 1, highest)
-        return highest
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether a new request could overtake only long polls."""
-        return self.watermark == self._last and not self.abandoned
-
-    @property
-    def can_resend_all(self) -> bool:
-        """Whether a reconnect would fail no request."""
-        return not any(each.sent and not each.idempotent for each in self._pending.values())
-
-    def mark_unsent(self) -> None:
-        """Record that the host has run none of the requests that are not idempotent."""
-        for pending in self._pending.values():
-            pending.sent &= pending.idempotent
-
-    def add(self, pending: PendingRequest) -> None:
-        """Queue a request. It must have the most recently issued number."""
-        self._pending[pending.n] = pending
-        self.outbox.append(pending.frame)
-
-    def insert(self, pending: PendingRequest) -> None:
-        """Like `add`, for a request with an earlier number."""
-        self._pending = dict(sorted({**self._pending, pending.n: pending}.items()))
-        self.outbox.append(pending.frame)
-
-    def get(self, n: int) -> PendingRequest | None:
-        """Return request `n` if it is in flight."""
-        return self._pending.get(n)
-
-    def pop(self, n: int) -> PendingRequest | None:
-        """Remove and return request `n` if it is in flight."""
-        return self._pending.pop(n, None)
-
-    def cancel(self, n: int) -> None:
-        """Ask this host, and any later one, to stop waiting on request `n`."""
-        pending = self._pending.get(n)
-        if pending is not None:
-            pending.cancelled = True
-            self.outbox.append(protocol.Cancel(n))
-
-    def next_message(self) -> list[Request]:
-        """Remove and return the frames for the next ZeroMQ message."""
-        message: list[Request] = []
-        size = 0
-        while self.outbox and len(message) < _MESSAGE_FRAMES and size < _MESSAGE_BYTES:
-            frame_size = _size_of(self.outbox[0])
-            if message and frame_size > _MESSAGE_BYTES:
-                break  # alone, it may use the whole size limit
-            frame = self.outbox.popleft()
-            message.append(frame)
-            size += frame_size
-            pending = self._pending.get(getattr(frame, "n", 0))
-            if pending is not None:
-                pending.sent = True
-        return message
-
-    def pop_non_idempotent(self) -> list[PendingRequest]:
-        """Remove and return the requests that were sent and must not be sent again."""
-        self.outbox.clear()  # notifications are not resent
-        unknown = [
-            pending
-            for pending in self._pending.values()
-            if pending.sent and not pending.idempotent
-        ]
-        for pending in unknown:
-            del self._pending[pending.n]
-        return unknown
-
-    def pop_too_large(self) -> list[PendingRequest]:
-        """Count a disconnect by a host that still runs, and remove a request that causes them.
-
-        If any message has exceeded the host's limit, the largest one has.
-        """
-        largest = max(self._pending.values(), key=attrgetter("unchecked_bytes"), default=None)
-        if largest is None or not largest.unchecked_bytes:
-            return []
-        largest.disconnects += 1
-        if largest.disconnects < _MAX_DISCONNECTS:
-            return []
-        del self._pending[largest.n]
-        self._abandon(largest)
-        return [largest]
-
-    def forget_host(self) -> None:
-        """Discard what applies only to the previous host."""
-        self.abandoned.clear()
-        for pending in self._pending.values():
-            pending.unchecked_bytes = pending.disconnects = 0
-
-    def pop_sent(self) -> list[PendingRequest]:
-        """Remove and return all requests that were sent."""
-        self.outbox.clear()
-        sent = [pending for pending in self._pending.values() if pending.sent]
-        for pending in sent:
-            del self._pending[pending.n]
-            self._abandon(pending)
-        return sent
-
-    def _abandon(self, pending: PendingRequest) -> None:
-        frame = pending.frame
-        is_claim = isinstance(frame, protocol.SettleAndClaim) and frame.most > 0
-        self.abandoned[pending.n] = getattr(frame, "group", None) if is_claim else None
-        if len(self.abandoned) > _MAX_ABANDONED:
-            del self.abandoned[next(iter(self.abandoned))]
-
-    def begin_resend(self) -> None:
-        """Start a new connection. Frames queued before `resend` precede the resent requests."""
-        self.outbox.clear()
-        self._resend_up_to = self._last
-
-    def resend(self) -> None:
-        """Queue the requests that were in flight at `begin_resend`, in their original order.
-
-        Abandoned requests are cancelled first, because a session outlives its connections.
-        """
-        self.outbox.extend(map(protocol.Cancel, self.abandoned))
-        for pending in self._pending.values():
-            if pending.n > self._resend_up_to:
-                break
-            self.outbox.append(pending.frame)
-            if pending.cancelled:
-                self.outbox.append(protocol.Cancel(pending.n))
-
-    def pop_all(self) -> list[PendingRequest]:
-        """Remove and return all requests."""
-        self.outbox.clear()
-        everything = list(self._pending.values())
-        self._pending.clear()
-        for pending in everything:
-            if pending.sent:
-                self._abandon(pending)
-        return everything
 
 
 def result_of(pending: PendingRequest) -> Response:
@@ -344,27 +117,6 @@ def _only_response(messages: list[bytes], n: int) -> Response | None:
     except ProtocolError:
         return None  # the connection thread handles it
     return frames[0] if len(frames) == 1 and getattr(frames[0], "n", None) == n else None
-
-
-def _may_wait(pending: PendingRequest) -> bool:
-    """Return whether a request may be a long poll, which the host can safely run again."""
-    frame = pending.frame
-    if isinstance(frame, protocol.SettleAndClaim):
-        return bool(frame.most) and frame.wait_ms != 0
-    is_call = isinstance(frame, protocol.Call) and frame.verb != protocol.PUT_BATCHES
-    return is_call and pending.idempotent
-
-
-def _size_of(frame: Request) -> int:
-    if isinstance(frame, protocol.Put):
-        return sum(map(len, frame.bodies))
-    if isinstance(frame, protocol.PutRows):
-        return sum(len(row.body) for row in frame.rows)
-    if isinstance(frame, protocol.SettleAndClaim):
-        return 64 + sum(
-            [protocol.result_size(each.result) for each in frame.endings if each.result]
-        )
-    return 64 + len(frame.args) if isinstance(frame, protocol.Call) else 64
 
 
 class Connection:

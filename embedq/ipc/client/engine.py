@@ -33,17 +33,11 @@ from embedq.errors import (
 from embedq.events import FAILURE_RECORDS, Events, Listener, Notice
 from embedq.ids import MessageIds
 from embedq.ipc import protocol
-from embedq.ipc.client.connection import (
-    TICK_S,
-    BuildRequest,
-    Connection,
-    PendingRequest,
-    RunDirectly,
-    result_of,
-)
+from embedq.ipc.client.connection import TICK_S, BuildRequest, Connection, RunDirectly, result_of
 from embedq.ipc.client.handles import HeldLeases, RemoteGroup, RemoteLease, RemoteQueue
 from embedq.ipc.client.probe import HostProbe
 from embedq.ipc.client.releases import PendingReleases
+from embedq.ipc.client.request_table import PendingRequest
 from embedq.ipc.keys import ClientKeys
 from embedq.ipc.progress.table import DONE, FAILED, STARTED, Progress, ProgressTable
 from embedq.ipc.protocol import (

@@ -12,8 +12,9 @@ from typing import Final, cast
 
 from embedq.broker.settle import SettlePairs
 from embedq.ipc import protocol
-from embedq.ipc.client.connection import Connection, PendingRequest
+from embedq.ipc.client.connection import Connection
 from embedq.ipc.client.handles import HeldLeases
+from embedq.ipc.client.request_table import PendingRequest
 from embedq.ipc.protocol import SettleAndClaim, error_from_wire
 from embedq.support.wakeup import Wakeup
 
