@@ -99,7 +99,7 @@ class Application(Protocol):
         ...
 
     def report_worker_exit(self, worker_exit: WorkerExit) -> None:
-        """Report a worker's exit, or its imminent kill, to the host."""
+        """Report a worker's exit or kill to the host."""
         ...
 
 

@@ -74,7 +74,7 @@ class State(Enum):
 class WorkerHandle:
     """One worker process, from `start` to `reap`. Used only by the supervisor thread.
 
-    `report_kill` receives the exit report just before the worker is killed. The host waits only
+    `report_kill` receives the exit report as soon as the worker is killed. The host waits only
     briefly for a report after an exit, and counts a crash if there is none.
     """
 
@@ -206,10 +206,8 @@ class WorkerHandle:
         # A killed worker cannot clean up, and its subprocesses are untraceable afterwards.
         subprocesses = descendants([self.pid]) if self._process.exitcode is None else ()
         if self._process.exitcode is None:  # It may have crashed during the search.
-            try:
-                self._report_kill(self._exit_report(-KILL))
-            finally:
-                send_signal([self.pid, *subprocesses], KILL)
+            send_signal([self.pid, *subprocesses], KILL)
+            self._report_kill(self._exit_report(-KILL))  # The host then redelivers its messages.
 
     # Deadlines
 

@@ -121,11 +121,11 @@ def time_out(fake: FakeWorker) -> None:
 
 
 @pytest.mark.parametrize("reason", ["timeout", "drain"])
-def test_kill_is_reported_before_the_signal(fake: FakeWorker, reason: str) -> None:
+def test_kill_is_reported_directly_after_the_signal(fake: FakeWorker, reason: str) -> None:
     if reason == "timeout":
         time_out(fake)
     fake.worker.kill()
-    assert fake.reports == [(reason, False)]
+    assert fake.reports == [(reason, True)]
     assert fake.sent[-1] == signal.SIGKILL
 
 
