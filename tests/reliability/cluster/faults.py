@@ -141,11 +141,13 @@ class Cluster:
     def interrupting(self, machines, *, died=False):
         """Permit the jobs of `machines` to lose their leases, until they have noticed that."""
         start = time.monotonic()
-        yield
-        if not died:
-            self.wait_for_work(machines)
-        end = time.monotonic()
-        self.interruptions += [Interruption(each.name, start, end, died) for each in machines]
+        try:
+            yield
+            if not died:
+                self.wait_for_work(machines)
+        finally:  # the repetitions are also checked after a timeout
+            end = time.monotonic()
+            self.interruptions += [Interruption(each.name, start, end, died) for each in machines]
 
     @contextmanager
     def without_errors(self, fault):
