@@ -358,7 +358,7 @@ CATALOGUE: Final[Mapping[str, EventSpec]] = {
     "not_served": _spec(
         ERROR,
         "path detail",
-        "{path}: other processes cannot connect: {detail}",
+        "{path}: other processes cannot connect directly: {detail}",
         "the host could not bind its IPC socket; in-process calls still work",
     ),
     "stopped": _spec(INFO, "path", "stopped hosting {path}", "the host closed the database"),

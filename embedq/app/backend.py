@@ -370,7 +370,8 @@ class BackendHolder:
         if argument is not None and self.outboxes is None:
             raise InvalidOption(
                 f"transaction= needs an outbox, but {self.label} has none",
-                hint="declare one with broker.outbox(engine)",
+                hint="declare one with broker.outbox(), and pass it an SQLAlchemy engine or a "
+                "function that opens a connection",
                 argument="transaction",
             )
         current = None if self.outboxes is None else self.outboxes.current

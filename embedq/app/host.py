@@ -129,8 +129,9 @@ def _published_tcp_config(
         endpoint or published_host.default_endpoint(store.local_address),
         keys.HostKeys(pair, clients, keys.pair_of(store.client_secret).public),
         lambda bound: public or published_host.published_endpoint(bound, store.local_address),
-        # Clients without access to the database can depend only on a configured endpoint.
-        (lambda _: None) if endpoint is None else step_down,
+        # Only the clients that have keys instead of the URL cannot go through the database.
+        (lambda _: None) if configured is None else step_down,
+        published_host.BIND_HINT,
     )
 
 

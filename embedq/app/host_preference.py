@@ -31,7 +31,7 @@ STABLE_S = 3.0
 #: and after the host has handed it over.
 PRODUCER_DELAY_S = 1.0
 HANDOVER_DELAY_S = 5.0
-#: The delay of a process that cannot listen on its TCP endpoint.
+#: The delay of a process that cannot listen for its clients with keys.
 UNBOUND_DELAY_S = 2.0
 #: How long a worker that could not become a working host does not ask for the lock again.
 _UNFIT_S: Final = 300.0
@@ -73,16 +73,22 @@ class Candidate:
         """Start a host. Raises StoreInUse if another process is faster."""
         from embedq.ipc.host.router import can_bind  # noqa: PLC0415  # imports zmq
 
-        endpoint = self._settings.tcp_endpoint
-        if endpoint is not None and not can_bind(endpoint):
-            self._unfit_until = _monotonic() + _UNFIT_S
+        endpoint = self._settings.endpoint
+        if has_fixed_clients(endpoint, self._settings.keys) and not can_bind(str(endpoint)):
+            self._stop_asking(f"it cannot listen on {endpoint}")
             time.sleep(UNBOUND_DELAY_S)  # if no other process takes over, this one can still serve
         try:
             return self._start_host()
         except Exception as error:
             if self._is_handover and not isinstance(error, StoreInUse):
-                self._unfit_until = _monotonic() + _UNFIT_S
+                self._stop_asking(f"it could not become the host: {error}")
             raise
+
+    def _stop_asking(self, reason: str) -> None:
+        if self.wants_lock:
+            text = "this worker does not ask for the host's lock for %d minutes, because %s"
+            _log.warning(text, _UNFIT_S // 60, reason)
+        self._unfit_until = _monotonic() + _UNFIT_S
 
 
 class Handover:

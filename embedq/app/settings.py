@@ -166,7 +166,7 @@ def _parse_endpoint(value: object, label: str) -> str:
 def _parse_public_endpoint(value: object, label: str) -> str:
     if not isinstance(value, str) or not is_endpoint(value, to_bind=False):
         hint = "give the address and port that other machines use, as in tcp://10.0.0.5:5555"
-        raise invalid_value(label, value, "a TCP address without * or port 0", hint)
+        raise invalid_value(label, value, "tcp://ADDRESS:PORT, without * or port 0", hint)
     return value
 
 
@@ -425,8 +425,9 @@ def _check_public_endpoint(values: Mapping[str, object], sources: Mapping[str, s
             argument="public_endpoint",
         )
     if endpoint in {None, NO_ENDPOINT} or int(str(endpoint).rpartition(":")[2]) == 0:
+        found = "not set" if endpoint is None else repr(endpoint)
         raise InvalidOption(
-            f"{setting} requires an endpoint with a fixed port, got {endpoint!r}",
+            f"{setting} requires an endpoint with a fixed port, but endpoint is {found}",
             hint="set endpoint to the target of the port mapping, as in tcp://*:5555",
             argument="endpoint",
         )

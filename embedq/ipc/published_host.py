@@ -22,7 +22,8 @@ _DATABASE_ROUTE_FORMAT: Final = 5
 _UPGRADE_HINT: Final = "upgrade embedq in that process, which then needs no open port"
 BIND_HINT: Final = (
     "free the port, or give that process an endpoint= with a free port and an address of its own "
-    "machine or container; if it cannot accept connections, give it endpoint='off'"
+    "machine or container; the outer address of a port mapping belongs in public_endpoint=, "
+    "and endpoint='off' opens no port"
 )
 
 

@@ -157,10 +157,11 @@ def taken_endpoint(stack):
 
 
 def test_processes_that_cannot_bind_leave_the_lock_to_another_machine(
-    postgres_url, stack, taken_endpoint, monkeypatch, caplog
+    postgres_url, stack, taken_endpoint, monkeypatch, caplog, tmp_path
 ):
     monkeypatch.setattr(router, "_MAX_BINDS", 2)
-    local = [stack.enter_context(Broker(postgres_url, endpoint=taken_endpoint)) for _ in range(3)]
+    options = {"endpoint": taken_endpoint, "keys": make_keys(tmp_path / "keys")}
+    local = [stack.enter_context(Broker(postgres_url, **options)) for _ in range(3)]
     remote = stack.enter_context(Broker(on_another_machine(postgres_url)))
     remote.queue("q").put(b"1")
     assert [bodies(each) for each in local] == [[b"1"]] * 3
@@ -170,11 +171,12 @@ def test_processes_that_cannot_bind_leave_the_lock_to_another_machine(
 
 
 def test_only_process_keeps_working_although_it_cannot_bind(
-    postgres_url, taken_endpoint, monkeypatch
+    postgres_url, taken_endpoint, monkeypatch, tmp_path
 ):
     monkeypatch.setattr(router, "_MAX_BINDS", 2)
     monkeypatch.setattr(host_preference, "UNBOUND_DELAY_S", 0.1)
-    broker, runs = Broker(postgres_url, endpoint=taken_endpoint), []
+    keys, runs = make_keys(tmp_path / "keys"), []
+    broker = Broker(postgres_url, endpoint=taken_endpoint, keys=keys)
 
     @broker.job(retry=RetryPolicy(max_attempts=1))
     def work():
@@ -185,10 +187,15 @@ def test_only_process_keeps_working_although_it_cannot_bind(
         assert (work.enqueue().result(TIMEOUT_S), runs) == (True, [1])
 
 
-def test_doctor_fails_for_a_host_that_cannot_bind(postgres_url, taken_endpoint, monkeypatch):
-    monkeypatch.setattr(router, "_MAX_BINDS", -1)
+def test_host_without_keys_keeps_the_lock_although_it_cannot_bind(
+    postgres_url, taken_endpoint, monkeypatch, caplog
+):
+    monkeypatch.setattr(router, "_MAX_BINDS", 1)
     with Broker(postgres_url, endpoint=taken_endpoint):
+        with Broker(on_another_machine(postgres_url)) as client:
+            assert (client.backend.route, client.backend.epoch) == ("database", 1)
         done = embedq("doctor", "--db", postgres_url)
+        assert "public_endpoint=" in caplog.text
         execute(postgres_url, "UPDATE host SET format=4")
         assert "upgrade embedq" in published_host.why_no_host(postgres_url).hint
     assert done.returncode == Exit.STORE

@@ -378,12 +378,14 @@ class TcpConfig(NamedTuple):
 
     `published` converts the bound address for a store that tells clients where to connect.
     `on_unavailable` is called with the reason if the address cannot be bound for some seconds.
+    `hint` is logged with the first failure.
     """
 
     endpoint: str
     keys: HostKeys
     published: Callable[[str], str] | None = None
     on_unavailable: Callable[[str], object] = lambda _: None
+    hint: str = ""
 
 
 def can_bind(endpoint: str) -> bool:
@@ -450,6 +452,7 @@ class TcpEndpoint:
             if self._last_error != str(error):
                 self._last_error = str(error)
                 detail = f"cannot listen on {endpoint}, retrying: {error}"
+                detail += self._config.hint and f"\nhint: {self._config.hint}"
                 self._engine.events.emit("not_served", path=self._engine.path, detail=detail)
             self._failed_binds += 1
             if self._failed_binds == _MAX_BINDS:
