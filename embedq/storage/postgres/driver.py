@@ -217,8 +217,8 @@ def _check_server(connection: psycopg.Connection[Any], url: DatabaseUrl) -> None
             f"{url.public} is a connection pooler in transaction mode, but embedq needs server "
             "sessions of its own to hold an advisory lock",
             hint="connect to PostgreSQL directly, or to a pooler in session mode; a process that "
-            "only enqueues can instead pass transaction= to each call, with an outbox that a worker "
-            "also declares (see docs/postgresql.md#poolers-and-functions)",
+            "only enqueues can instead pass transaction= to each call, with an outbox that a "
+            "worker also declares (see docs/postgresql.md#poolers-and-functions)",
             argument="path",
         )
 
