@@ -203,7 +203,7 @@ class Client:
     @property
     def wants_lock(self) -> bool:
         """Whether a host without consumers should hand its lock over to this process."""
-        return self._candidate is not None and self._candidate.wants_lock
+        return self.host is None and self._candidate is not None and self._candidate.wants_lock
 
     def set_consumers(self, has_consumers: Callable[[], bool]) -> None:
         """Prefer this process as the host of a PostgreSQL store while it has consumers."""

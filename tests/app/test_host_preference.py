@@ -91,6 +91,7 @@ def test_handover_fails_no_call_and_repeats_no_job(postgres_url, stack, route, c
     assert (handle.result(TIMEOUT_S), runs, web.queue("q").stats().length) == (True, [1], 0)
     assert (is_host(web), is_host(worker)) == (False, route != "sidecar")
     assert not caplog.records
+    assert worker.holder.node.wants_lock == (route == "sidecar")  # or it could ask itself
     worker.stop()
     web.queue("q").put(b"without a worker")
 

@@ -705,6 +705,7 @@ class Connection:
                     raise ProtocolError(response.message)
                 else:
                     dealer.disconnected = True  # the host dropped the session; open a new one
+        dealer.disconnected |= self.is_handover  # which the host waits for
 
     def _switch_route(self, dealer: _Socket) -> bool:
         """Choose the direct connection for a reconnect, unless that would fail a request."""

@@ -25,7 +25,7 @@ from embedq.ipc.host.session import MAX_UNSENT_BYTES, Session
 from embedq.ipc.host.session_manager import RECONNECT_GRACE_S, OnEmpty, SessionManager
 from embedq.ipc.liveness import is_bound_to
 from embedq.ipc.protocol import REQUIRED_DESCRIPTORS, ProtocolError, WorkerExit, error_to_wire
-from embedq.ipc.routes import SOCKET
+from embedq.ipc.routes import DATABASE, SOCKET
 from embedq.ipc.rpc import Handler, rpc_handlers
 from embedq.platform.sockets import SELECTOR_LOOP
 from embedq.storage.disk import descriptors
@@ -51,6 +51,8 @@ _RESERVED_DESCRIPTORS: Final = 12
 _MAX_READS: Final = 256
 _START_TIMEOUT_S: Final = 10.0
 _RETRY_S: Final = 0.05
+#: How long a handover waits for the clients to disconnect. It is less than their grace period.
+_HANDOVER_WAIT_S: Final = 0.8
 _MAX_NAME_LENGTH: Final = 200
 #: Limit on frames buffered for a client whose session is still being opened.
 _MAX_EARLY_FRAMES: Final = 256
@@ -392,7 +394,16 @@ class Server:
             if session.address is not None:
                 session.enqueue(protocol.Shutdown(reason, self._is_handover))
                 self._flush(session)
-        if not self._stopped.done():
+        wait_s = _HANDOVER_WAIT_S if self._is_handover else 0
+        self._stop_when_disconnected(asyncio.get_running_loop().time() + wait_s)
+
+    def _stop_when_disconnected(self, deadline: float) -> None:
+        """Closing a socket with unread requests resets it, which can discard the Shutdown."""
+        loop, sessions = asyncio.get_running_loop(), self._sessions.by_token.values()
+        is_connected = any(each.is_connected and each.route is not DATABASE for each in sessions)
+        if is_connected and loop.time() < deadline:
+            loop.call_later(_RETRY_S / 10, self._stop_when_disconnected, deadline)
+        elif not self._stopped.done():
             self._stopped.set_result(None)
 
     def _read_monitors(self) -> None:
