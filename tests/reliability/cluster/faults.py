@@ -35,6 +35,7 @@ TABLES = (
     *("job", "job_step", "job_progress", "job_wait", "job_child", "job_signal", "schedule"),
 )
 HOLD = Path("hold")
+_MAX_HOLD_S = 10.0
 poll = partial(wait_until, interval=0.1)
 
 
@@ -317,13 +318,16 @@ def hand_over(cluster, victim):
     start = time.monotonic()
     poll(lambda: cluster.journal.routes(start).get(checker.WEB) == "host")
     with cluster.without_errors("a handover"):
-        if cluster.random.random() < 0.5:  # otherwise jobs start and finish during the handover
-            HOLD.touch()
         start = time.monotonic()
         for machine in cluster.workers:
             cluster.start(machine)
         poll(lambda: len(cluster.journal.routes(start)) == len(cluster.machines))
         cluster.measured_from = time.monotonic()
+        if cluster.random.random() < 0.5:  # otherwise jobs start and finish during the handover
+            HOLD.touch()
+            with suppress(AssertionError):  # the jobs must continue before their timeout
+                poll(lambda: cluster.host() is not cluster.web, timeout=_MAX_HOLD_S)
+            cluster.release_jobs()
         cluster.wait_for_routes()
     return cluster.machines
 
