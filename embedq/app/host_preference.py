@@ -113,10 +113,13 @@ class Handover:
         self._registry.on_report = self._on_report
 
     def _on_report(self, worker: ProcessInfo) -> None:
-        now, sessions = _monotonic(), self._registry.processes()
-        asking = {each.session for each in sessions if each.wants_lock}
-        self._asking = {session: self._asking.get(session, now) for session in asking}
-        since = self._asking.get(worker.session, math.inf)
+        if not worker.wants_lock:
+            return
+        now, asking = _monotonic(), self._asking.copy()  # reports arrive on several threads
+        since = asking.get(worker.session, now)
+        sessions = {each.id for each in self._registry.client_sessions()}
+        self._asking = {key: asking[key] for key in sessions & asking.keys()}
+        self._asking[worker.session] = since
         if now - since >= STABLE_S and not self._keeps_lock():
             self._registry.on_report = lambda _: None
             _log.info(

@@ -181,12 +181,12 @@ def test_only_a_failed_handover_suspends_the_request(clock, error, is_handover, 
 
 def test_worker_that_restarts_often_causes_no_handover(clock):
     workers, closed = [], []
-    registry = SimpleNamespace(processes=lambda: workers)
+    registry = SimpleNamespace(client_sessions=lambda: workers)
     server = SimpleNamespace(prepare_handover=lambda close: close())
     engine = SimpleNamespace(process_registry=registry)
     host_preference.Handover(engine, server, lambda: False, lambda: closed.append(clock.now))
     for session in (1, 1, 2, 2, 3, 3, 3, 3):
-        workers[:] = [SimpleNamespace(session=session, wants_lock=True, pid=1, hostname="")]
+        workers[:] = [SimpleNamespace(id=session, session=session, wants_lock=True, pid=1, hostname="")]
         registry.on_report(workers[0])
         clock.now += 2
     assert closed == [112]
