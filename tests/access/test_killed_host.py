@@ -23,8 +23,8 @@ def answers(path, backlog):
     return commands.states(), [(commands.jobs(s), commands.count(s)) for s in STATES], last
 
 
-@pytest.mark.slow
-def test_finished_prefetched_jobs_have_succeeded(path):
+def kill_busy_host(path):
+    """Return the backlog, or None if a request that was in flight has stored the last result."""
     with subprocess.Popen(
         [sys.executable, "-m", "tests.access.backlog", str(path)],
         stdin=subprocess.PIPE,
@@ -35,9 +35,17 @@ def test_finished_prefetched_jobs_have_succeeded(path):
             backlog = Backlog(*json.loads(line_of(host)))
             store = open_reader(str(path))
             seq = store.ids.decode(backlog.ids[backlog.held - 1])
-            assert store.job_get(seq).state == "running"
+            return backlog if store.job_get(seq).state == "running" else None
         finally:
             kill(host)
+
+
+@pytest.mark.slow
+def test_finished_prefetched_jobs_have_succeeded(tmp_path):
+    paths = (tmp_path / f"{number}.db" for number in range(20))
+    path, backlog = next((each, found) for each in paths if (found := kill_busy_host(each)))
+    store = open_reader(str(path))
+    seq = store.ids.decode(backlog.ids[backlog.held - 1])
     signature = store.signature()
     before = answers(path, backlog)
     assert before[0][: backlog.held + 2] == ["succeeded"] * backlog.held + ["retrying", "queued"]

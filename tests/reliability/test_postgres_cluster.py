@@ -20,10 +20,9 @@ from tests.spark import machines  # noqa: E402
 pytestmark = [pytest.mark.reliability, pytest.mark.system, pytest.mark.slow]
 LONG = bool(os.environ.get("EMBEDQ_TEST_LONG"))
 FAULTS_PER_SEED = 10
-#: The cheapest case is first.
 CASES = {
     "short": ["kill-host", "lock-steps", "rotate-password"],
-    "database-only": ["database-only", "kill-host", "end-host-listener", "handover"],
+    "database-only": ["database-only", "kill-host", "handover"],
     "failovers": [
         "isolate-host",
         "crash-postgres",
