@@ -24,7 +24,7 @@ from embedq.ipc.host import database_router
 from embedq.storage.postgres import election
 from embedq.support.database_url import parse_url
 from tests.app.harness import spawn
-from tests.app.postgres_cluster import epoch_of, execute, on_another_machine
+from tests.app.postgres_cluster import end_host_session, epoch_of, execute, on_another_machine
 from tests.ipc.tcp import free_port
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S, line_of, run
@@ -262,9 +262,6 @@ def test_commands_name_the_route(postgres_url, stack, command):
 
 FROZEN_HOST = """
 import sys, embedq
-from embedq.storage.postgres import election
-election._HEARTBEAT_S = 0.2
-election._HOST_SETTINGS["idle_session_timeout"] = "2s"
 with embedq.Broker(sys.argv[1]) as broker:
     print("serving", flush=True)
     sys.stdin.read()
@@ -280,8 +277,19 @@ def test_process_that_starts_while_the_host_is_frozen_waits(
     if role == "client":
         stack.enter_context(Broker(on_another_machine(postgres_url)))
     frozen.send_signal(signal.SIGSTOP)
-    timeouts, open_ = iter([0.1]), RemoteEngine.open
-    monkeypatch.setattr(RemoteEngine, "open", lambda each, _: open_(each, next(timeouts, 60)))
+    open_ = RemoteEngine.open
+
+    def time_out_once(backend, _):
+        """End the first attempt early, and then release the lock as the server would."""
+        patch.undo()
+        try:
+            open_(backend, 0.1)
+        finally:
+            end_host_session(postgres_url)
+
+    patch = stack.enter_context(pytest.MonkeyPatch.context())
+    patch.setattr(RemoteEngine, "open", time_out_once)
+    monkeypatch.setattr(roles, "CONNECT_TIMEOUT_S", TIMEOUT_S)
     broker = stack.enter_context(Broker(on_another_machine(postgres_url), role=role))
     broker.queue("q").put(b"1")
     assert epoch_of(postgres_url) == 2

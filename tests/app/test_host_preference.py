@@ -25,6 +25,7 @@ REPORTS = 5
 def stack(monkeypatch):
     monkeypatch.setattr(process_reporter, "REPORT_INTERVAL_S", 0.05)
     monkeypatch.setattr(host_preference, "STABLE_S", 0.0)
+    monkeypatch.setattr(host_preference, "PRODUCER_DELAY_S", 0.0)
     monkeypatch.setattr(connection, "_DISCOVERY_INTERVAL_S", 0.02)
     with ExitStack() as stack:
         yield stack
@@ -186,7 +187,9 @@ def test_worker_that_restarts_often_causes_no_handover(clock):
     engine = SimpleNamespace(process_registry=registry)
     host_preference.Handover(engine, server, lambda: False, lambda: closed.append(clock.now))
     for session in (1, 1, 2, 2, 3, 3, 3, 3):
-        workers[:] = [SimpleNamespace(id=session, session=session, wants_lock=True, pid=1, hostname="")]
+        workers[:] = [
+            SimpleNamespace(id=session, session=session, wants_lock=True, pid=1, hostname="")
+        ]
         registry.on_report(workers[0])
         clock.now += 2
     assert closed == [112]
