@@ -39,6 +39,11 @@ host_or_database = pytest.mark.parametrize("route", ["host", "database"], indire
 remote_routes = pytest.mark.parametrize("route", ["tcp", "database"], indirect=True)
 
 
+@pytest.fixture(autouse=True)
+def take_over_at_once(monkeypatch):
+    monkeypatch.setattr("embedq.app.host_preference.PRODUCER_DELAY_S", 0.0)
+
+
 @pytest.fixture
 def url(postgres):
     return protected_url(postgres)

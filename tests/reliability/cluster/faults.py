@@ -468,7 +468,7 @@ LANGUAGE plpgsql AS 'BEGIN END'
 """
 
 
-def applicable_faults(*, database_only):
+def applicable_faults(*, database_only: bool) -> list[str]:
     route = "database" if database_only else "tcp"
     return [name for name in FAULTS if _REQUIRED_ROUTES.get(name, route) == route]
 
