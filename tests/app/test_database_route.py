@@ -277,6 +277,7 @@ def test_process_that_starts_while_the_host_is_frozen_waits(
     if role == "client":
         stack.enter_context(Broker(on_another_machine(postgres_url)))
     frozen.send_signal(signal.SIGSTOP)
+    monkeypatch.setattr(database_socket, "_ESTABLISH_S", 0.1)
     open_ = RemoteEngine.open
 
     def time_out_once(backend, _):

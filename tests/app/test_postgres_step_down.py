@@ -40,6 +40,12 @@ with embedq.Broker(sys.argv[1], sidecar=sys.argv[2] == "True") as broker:
 """
 
 
+@pytest.fixture(autouse=True)
+def short_delays(monkeypatch):
+    monkeypatch.setattr(host_preference, "PRODUCER_DELAY_S", 0.0)
+    monkeypatch.setattr(router, "_BIND_RETRY_S", 0.3)
+
+
 @pytest.fixture
 def stack():
     with ExitStack() as stack:
