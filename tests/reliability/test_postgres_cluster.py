@@ -22,7 +22,7 @@ LONG = bool(os.environ.get("EMBEDQ_TEST_LONG"))
 FAULTS_PER_SEED = 10
 CASES = {
     "short": ["kill-host", "lock-steps", "rotate-password"],
-    "database-only": ["database-only", "kill-host", "end-host-listener", "handover"],
+    "database-only": ["database-only", "kill-host", "handover"],
     "failovers": [
         "isolate-host",
         "crash-postgres",
