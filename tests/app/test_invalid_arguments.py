@@ -92,6 +92,7 @@ INVALID: dict[str, tuple[Call, dict[str, list[Any]]]] = {
             "redact": ["(", 3, [3], ["("]],
             "redact_args": [3, [3], [""]],
             "endpoint": ["127.0.0.1:5555", "tcp://host", "ipc:///x", 3, "tcp://h:70000", ""],
+            "public_endpoint": ["10.0.0.5:5555", "tcp://*:5555", "tcp://h:0", "off", 3, ""],
             "keys": [3, "", b"keys", "a\0b", [1]],
             "clock": [3, "now"],
             "limits": [3, {}],
