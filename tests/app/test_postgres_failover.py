@@ -226,9 +226,11 @@ def test_fixed_port_is_published_once_it_is_free(postgres_url, stack, caplog):
     stack.enter_context(Broker(postgres_url, endpoint=endpoint)).queue("q").put(b"1")
     wait_until(lambda: f"cannot listen on {endpoint}" in caplog.text)
     assert published(postgres_url) == ""
+    client = stack.enter_context(Broker(on_another_machine(postgres_url)))
+    assert client.backend.route == "database"
     occupant.close()
-    assert bodies(stack.enter_context(Broker(on_another_machine(postgres_url)))) == [b"1"]
-    assert published(postgres_url) == endpoint
+    wait_until(lambda: client.backend.route == "tcp")
+    assert (bodies(client), published(postgres_url)) == ([b"1"], endpoint)
 
 
 def test_keys_admit_clients_without_database_access(postgres_url, stack, tmp_path):
