@@ -50,10 +50,11 @@ QueueOrOptions = SparkQueue | Mapping[str, str]
 
 
 class Offset(NamedTuple):
-    """An explicit offset. `database` identifies the database that issued it, if known."""
+    """An explicit offset. `database` and `epoch` identify its origin, if it is known."""
 
     seq: int
     database: str | None = None
+    epoch: int | None = None
 
 
 class ReadOptions(NamedTuple):
@@ -273,9 +274,9 @@ def _offset(option: str, text: str) -> Offset:
     except ValueError:
         value = None
     seq = value.get("seq") if isinstance(value, dict) and value.get("v", 1) == 1 else None
-    if type(seq) is not int or not 0 <= seq <= _SEQ_MAX:
+    if type(seq) is not int or not 0 <= seq <= _SEQ_MAX or type(value.get("epoch", 0)) is not int:
         raise invalid_option(option, text, 'must be an offset such as {"seq": 1234}')
-    return Offset(seq, value.get("db"))
+    return Offset(seq, value.get("db"), value.get("epoch"))
 
 
 def _start(settings: Mapping[str, str]) -> Start | Offset | None:

@@ -9,6 +9,8 @@ An offset is a JSON object with these keys:
 - `v`: the format version, 1.
 - `seq`: every position up to this one has been read.
 - `db`: identifies the database. Release 0.1.0 did not write it.
+- `epoch`: the id of the epoch that assigned `seq`, or 0 if that epoch is not recorded. A restored
+  database can assign the position again. Releases up to 0.4.0 did not write it.
 - `gone`: deletion marks above `seq` that are not data loss, by owner. Retention can delete rows
   out of order, so a new query may start below rows that were deleted before it existed.
 - `new`: marks the start of a new query, whose first batch reads whatever remains.
@@ -24,6 +26,7 @@ from itertools import pairwise
 from typing import Any, Final, cast
 
 import pyarrow as pa
+from msgspec.structs import replace
 from pyspark.sql.datasource import DataSourceReader, InputPartition
 from pyspark.sql.types import StructType
 
@@ -35,7 +38,7 @@ from embedq.errors import (
 from embedq.spark.datasource.columns import BatchBuilder, Names, raw_columns
 from embedq.spark.datasource.options import Offset, ReadOptions
 from embedq.spark.datasource.scanner import HostScanner, Scanner, open_host, open_scanner
-from embedq.storage.read.scan import ScanRequest
+from embedq.storage.read.scan import ScanInfo, ScanRequest
 
 _log = logging.getLogger("embedq.spark")
 
@@ -47,8 +50,8 @@ _VARYING: Final = ("put_at", "body")
 _PROBE_ROWS: Final = 256
 #: A range of more tasks than this may begin with a long run of other queues' messages.
 _LONG_RANGE_TASKS: Final = 64
-#: A range of more tasks than this probably contains the seqs that PostgreSQL has skipped.
-_SPARSE_RANGE_TASKS: Final = 10_000
+#: A task extends across unused seqs until its range has this many messages of any queue.
+_MIN_TASK_ROWS: Final = 1000
 
 
 @dataclass
@@ -56,7 +59,7 @@ class RangePartition(InputPartition):
     """The rows of `owners` with a position in (after, through].
 
     Each scan verifies that `groups` have not released the rows, and that no deletion mark has
-    passed both the scan position and its value in `marks`.
+    passed both the scan position and its value in `marks`. `end` is the offset for `through`.
     """
 
     owners: tuple[int, ...]
@@ -65,6 +68,7 @@ class RangePartition(InputPartition):
     names: Names
     groups: tuple[int, ...]
     marks: dict[int, int]
+    end: OffsetJson
 
 
 class Subscription:
@@ -101,10 +105,14 @@ class Subscription:
         self.head = max(info.extent.head, self.deleted)
         # Hashed, because the key authenticates message ids and Spark logs offsets.
         self.database = sha256(info.key).hexdigest()[:16]
+        #: While this value stays the same, a position refers to the same row.
+        self.incarnation = (self.database, info.epochs[-1:])
 
     def offset(self, position: int) -> OffsetJson:
         """Return the offset for a position, accepting all deletions so far."""
         offset: OffsetJson = {"v": _OFFSET_VERSION, "seq": position, "db": self.database}
+        if epochs := self.info.epochs:
+            offset["epoch"] = next((id for id, low in reversed(epochs) if low < position), 0)
         gone = {str(owner): mark for owner, mark in sorted(self._marks.items()) if mark > position}
         return offset | {"gone": gone} if gone else offset
 
@@ -114,7 +122,8 @@ class Subscription:
         if self._options.since_ms is not None:
             position = self.position_before(self._options.since_ms)
         elif isinstance(start, Offset):
-            return {"v": _OFFSET_VERSION, "seq": start.seq, "db": start.database or self.database}
+            given = {"v": _OFFSET_VERSION, "seq": start.seq, "db": start.database or self.database}
+            return given if start.epoch is None else given | {"epoch": start.epoch}
         elif start == "committed":
             position = self.committed
         else:
@@ -164,18 +173,33 @@ class Subscription:
             middle = (low + high) // 2
         return high
 
+    def locate(self, offset: OffsetJson) -> int:
+        """Return the position that separates the rows from before an offset and the later ones.
+
+        It differs from the offset's position only if the database was replaced or restored.
+        """
+        position, end = position_of(offset), _epoch_end(self.info, offset)
+        if offset.get("db", self.database) != self.database:
+            return 0
+        ids, epoch = [id for id, _ in self.info.epochs], offset.get("epoch")
+        # An earlier restore removed the rows up to `end`, and a second one has brought them back.
+        is_lost = epoch and ids and ids[0] < epoch and epoch not in ids
+        if end < position or (is_lost and self.has_rows(position, end)):
+            return min(end, self.head)
+        return position
+
     def mismatch(self, offset: OffsetJson) -> str | None:
         """Explain why an offset cannot belong to this database, or return None."""
-        position, ceiling = position_of(offset), self.info.extent.ceiling
+        position = position_of(offset)
         if offset.get("db", self.database) != self.database:
             return (
                 f"offset {position} belongs to database {offset['db']}, but this is database "
                 f"{self.database}: the file was recreated or replaced"
             )
-        if position > ceiling:
+        if (located := self.locate(offset)) != position:
             return (
-                f"offset {position} is beyond the end of this database ({ceiling}): the file "
-                "was replaced or restored from an older backup"
+                f"offset {position} was not issued by this database: it was restored from a "
+                f"backup, and the rows that were added since then follow offset {located}"
             )
         return None
 
@@ -183,7 +207,7 @@ class Subscription:
         """Return the position after which to read. Raises MessagesGone if rows were lost."""
         if mismatch := self.mismatch(offset):
             report_loss(self._options, mismatch)
-            return 0
+            return self.locate(offset)
         position = position_of(offset)
         if offset.get("new"):
             return position
@@ -207,23 +231,26 @@ class Subscription:
         group_names = {id: group.name for id, group in self._groups.items()}
         names = Names(self.queues, group_names, self.info.key)
         partitions: list[InputPartition] = []
+        end = self.offset(through)
         for owners, boundaries in self._split(after, through).items():
             marks = {owner: self._marks[owner] for owner in owners if checked and not new}
             names = names._replace(queue=self._queue_name(owners[0]))
             partitions += [
-                RangePartition(owners, low, high, names, holding, marks)
+                RangePartition(owners, low, high, names, holding, marks, end)
                 for low, high in pairwise(boundaries)
                 if low < high
             ]
         # Spark would replace an empty list with a partition that has no range.
-        return partitions or [RangePartition((), through, through, names, (), {})]
+        return partitions or [RangePartition((), through, through, names, (), {}, end)]
 
     def _split(self, after: int, through: int) -> dict[tuple[int, ...], list[int]]:
         """Return the boundaries of the tasks of each scan."""
         options, scans = self._options, self._scans()
-        if options.feed == "messages":
-            return {owners: self._split_evenly(owners, after, through) for owners in scans}
-        # Other positions are sparse and the row count is unknown, so try ever smaller tasks.
+        if options.feed == "messages" and scans:
+            after = max(after, self.info.extent.first - 1)
+            if edges := self._split_by_seqs(after, through):
+                return {self._owners: edges}
+        # The positions are sparse and the row count is unknown, so try ever smaller tasks.
         rows = options.per_partition
         while True:
             split = {owners: self._split_by_rows(owners, after, through, rows) for owners in scans}
@@ -234,17 +261,25 @@ class Subscription:
                 return split
             rows //= 2
 
-    def _split_evenly(self, owners: tuple[int, ...], after: int, through: int) -> list[int]:
-        options = self._options
-        low = max(after, self.info.extent.first - 1)
-        first = low
-        if through - low > _LONG_RANGE_TASKS * options.per_partition:
-            first = min(self._scanner.nth_after("messages", owners, low, 1) or low, through)
-        span = max(through - first, 0)
-        count = max(-(-span // options.per_partition), options.min_partitions)
-        if count > max(_SPARSE_RANGE_TASKS, options.min_partitions):
-            return self._split_by_rows(owners, low, through, options.per_partition)
-        return [low, *(first + span * n // count for n in range(1, count + 1))]
+    def _split_by_seqs(self, after: int, through: int) -> list[int]:
+        """Split without counting all rows. Return nothing if gaps leave too few tasks."""
+        size, wanted = self._options.per_partition, self._options.min_partitions
+        nth_after, first = self._scanner.nth_after, after
+        if through - after > _LONG_RANGE_TASKS * size:
+            first = min(
+                (nth_after("messages", self._owners, after, 1) or through + 1) - 1, through
+            )
+        # Counting the messages of all queues bounds the cost of each step.
+        queues, rows = tuple(self.info.queues), min(size, _MIN_TASK_ROWS)
+        edges = [first]
+        while edges[-1] < through:
+            nth = nth_after("messages", queues, edges[-1], rows) or through
+            edges.append(min(max(edges[-1] + size, nth), through))
+        span, tasks = max(through - first, 0), len(edges) - 1
+        if tasks < -(-span // size):
+            return [after, *edges[1:]] if tasks >= wanted else []
+        count = max(tasks, wanted)
+        return [after, *(first + span * n // count for n in range(1, count + 1))]
 
     def _split_by_rows(
         self, owners: tuple[int, ...], after: int, through: int, rows: int
@@ -296,9 +331,13 @@ class PartitionReader:
         )
         with open_scanner(options) as scanner:
             # A batch DataFrame can outlive its database.
-            if scanner.info("messages").key != task.names.key:
-                report_loss(options, "the database was replaced after this read was planned")
-                return
+            info = scanner.info(options.feed)
+            end = _epoch_end(info, task.end) if info.key == task.names.key else 0
+            if end < task.through:
+                report_loss(
+                    options, "the database was replaced or restored after this read was planned"
+                )
+                request = replace(request, through=end)
             while request.after < request.through:
                 part = scanner.read(request, task.groups)
                 _check_marks(part.deleted, task.marks, request.after)
@@ -342,6 +381,18 @@ def position_of(offset: OffsetJson) -> int:
             argument="checkpointLocation",
         )
     return position
+
+
+def _epoch_end(info: ScanInfo, offset: OffsetJson) -> int:
+    """Return the highest position that this database can have assigned before an offset was read.
+
+    Later epochs began after the offset's epoch had ended, or after a restore.
+    """
+    epoch, ceiling = offset.get("epoch"), info.extent.ceiling
+    if epoch is None and position_of(offset) <= ceiling:
+        return ceiling
+    later = (low for id, low in info.epochs if id > (epoch or 0))
+    return next(later, 0 if epoch is None else ceiling)
 
 
 def _check_marks(deleted: Mapping[int, int], planned: Mapping[int, int], after: int) -> None:

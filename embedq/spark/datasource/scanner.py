@@ -31,7 +31,7 @@ from embedq.support.database_url import is_postgres_url
 
 if TYPE_CHECKING:
     from embedq.broker.admin import Admin
-    from embedq.storage.read.standalone import StandaloneReader
+    from embedq.storage.postgres.readonly import PostgresReader
 
 T = TypeVar("T")
 
@@ -145,13 +145,21 @@ class _FileScanner(_DirectScanner):
 class _PostgresScanner(_DirectScanner):
     """Reads a PostgreSQL store, whether or not a host is running."""
 
-    def __init__(self, reader: StandaloneReader) -> None:
-        self._reader = reader
+    def __init__(self, url: str, keys: str | None, *, polling: bool) -> None:
+        self._arguments = (url, keys)
+        self._polling = polling
+        self._reader: PostgresReader | None = None
+
+    def close(self) -> None:
+        """Close the connection, because Spark keeps idle Python workers."""
+        if self._reader is not None and not self._polling:
+            self._reader.close_idle()
 
     def _query(self, query: Callable[[Any], T]) -> T:
         deadline = SystemClock.monotonic() + _BUSY_TIMEOUT_S
         while True:
             try:
+                self._reader = _open_postgres(*self._arguments)
                 return self._reader.read(query)
             except StoreBusy:
                 if SystemClock.monotonic() >= deadline:
@@ -160,19 +168,21 @@ class _PostgresScanner(_DirectScanner):
 
 
 @lru_cache(maxsize=4)
-def _open_postgres(url: str, keys: str | None) -> StandaloneReader:
-    """Return a reader that keeps its connection, because a stream polls many times per second."""
+def _open_postgres(url: str, keys: str | None) -> PostgresReader:
+    """Check the URL and the password once per process, and return a reader."""
     from embedq.storage.postgres.readonly import PostgresReader  # noqa: PLC0415  # lazy import
 
     load_password(keys)
     try:
-        return PostgresReader(url)
+        reader = PostgresReader(url)
     except InvalidOption as error:
         if "password" in error.message:
             raise InvalidOption(
                 error.message, hint=CREDENTIALS_HINT, argument="endpoint"
             ) from None
         raise
+    reader.close_idle()
+    return reader
 
 
 class HostScanner(Scanner):
@@ -201,10 +211,14 @@ class HostScanner(Scanner):
 
 
 @contextmanager
-def open_scanner(options: ReadOptions) -> Iterator[Scanner]:
-    """Read `path` or a PostgreSQL URL directly; otherwise connect to the host at `endpoint`."""
+def open_scanner(options: ReadOptions, *, polling: bool = False) -> Iterator[Scanner]:
+    """Read `path` or a PostgreSQL URL directly; otherwise connect to the host at `endpoint`.
+
+    Only a `polling` caller leaves a connection to PostgreSQL open for its next call.
+    """
     if is_postgres_url(location := options.path or options.endpoint or ""):
-        yield _PostgresScanner(_open_postgres(location, options.keys))
+        with closing(_PostgresScanner(location, options.keys, polling=polling)) as server:
+            yield server
     elif options.path is not None:
         with closing(_FileScanner(options.path)) as scanner:
             yield scanner

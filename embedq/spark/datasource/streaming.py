@@ -8,6 +8,7 @@ by then, so the first batch of such a query is empty and only records the start.
 from __future__ import annotations
 
 import logging
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, cast
 
 from pyspark.sql.datasource import DataSourceStreamReader, InputPartition
@@ -40,24 +41,26 @@ class _StreamReader(PartitionReader, DataSourceStreamReader):
         super().__init__(options, schema)
         self._registered: set[str] = set()
         self._initial: OffsetJson | None = None
-        #: A database, and a range of its positions that is known to have no subscribed rows.
-        self._empty = ("", 0, 0)
-        #: A database and the position of the ending bound in it, once a row follows the bound.
-        self._bound = ("", 0)
+        #: An incarnation, and a range of its positions that is known to have no subscribed rows.
+        self._empty: tuple[object, int, int] = (None, 0, 0)
+        #: An incarnation and the position of the ending bound in it, once a row follows the bound.
+        self._bound: tuple[object, int] = (None, 0)
 
     def partitions(self, start: OffsetJson, end: OffsetJson) -> list[InputPartition]:
         """Split a batch into tasks. Raises MessagesGone."""
-        with open_scanner(self._options) as scanner:
+        with self._open() as scanner:
             subscription, after = self._resume(scanner, start)
-            through = position_of(end)
             if mismatch := subscription.mismatch(end):
                 report_loss(self._options, mismatch)
-                through = after
+            through = subscription.locate(end)
             return subscription.partitions(after, through, new="new" in start)
 
     def commit(self, end: OffsetJson) -> None:
         """Release the rows of a finished batch. Spark calls this when the next batch begins."""
         commit_offset(self._options, end)
+
+    def _open(self) -> AbstractContextManager[Scanner]:
+        return open_scanner(self._options, polling=True)
 
     def _resolve_start(self, subscription: Subscription) -> OffsetJson:
         return subscription.starting_offset("committed" if self._options.group else "latest")
@@ -69,11 +72,11 @@ class _StreamReader(PartitionReader, DataSourceStreamReader):
 
     def _apply_bound(self, subscription: Subscription, end: int) -> int:
         """Limit a position to `endingOffsets` or `endingTimestamp`."""
-        database, bound = self._bound
-        if database != subscription.database:
+        incarnation, bound = self._bound
+        if incarnation != subscription.incarnation:
             bound = subscription.ending_position()
             if bound < subscription.head:
-                self._bound = (subscription.database, bound)
+                self._bound = (subscription.incarnation, bound)
         return min(end, bound)
 
     def _resume(self, scanner: Scanner, start: OffsetJson) -> tuple[Subscription, int]:
@@ -96,8 +99,8 @@ class _StreamReader(PartitionReader, DataSourceStreamReader):
 
     def _unscanned(self, subscription: Subscription, after: int) -> int:
         """Return the position from which to look for rows that follow `after`."""
-        database, low, high = self._empty
-        known = database == subscription.database and low <= after <= high
+        incarnation, low, high = self._empty
+        known = incarnation == subscription.incarnation and low <= after <= high
         return max(after, min(high, subscription.head)) if known else after
 
     def _hold(self, subscription: Subscription, start: int | str = "beginning") -> None:
@@ -145,13 +148,13 @@ class UnlimitedStreamReader(_StreamReader):
     def initialOffset(self) -> OffsetJson:  # noqa: N802
         """Return the offset at which a new query starts."""
         if self._initial is None:
-            with open_scanner(self._options) as scanner:
+            with self._open() as scanner:
                 self._initial = self._resolve_start(Subscription(scanner, self._options))
         return self._initial
 
     def latestOffset(self) -> OffsetJson:  # type: ignore[override]  # noqa: N802
         """Return the last subscribed position. It does not move back when rows are deleted."""
-        with open_scanner(self._options) as scanner:
+        with self._open() as scanner:
             subscription = Subscription(scanner, self._options)
             if subscription.registered:  # otherwise partitions() checks for a removed group first
                 self._hold(subscription)
@@ -161,11 +164,11 @@ class UnlimitedStreamReader(_StreamReader):
             end = max(subscription.committed, self._explicit_start())
             if self._latest is not None and not subscription.mismatch(self._latest):
                 end = max(end, self._latest["seq"])
-            database, bound = self._bound
-            if database != subscription.database or end < bound:
+            incarnation, bound = self._bound
+            if incarnation != subscription.incarnation or end < bound:
                 last = max(end, subscription.deleted)
                 last = subscription.last_position(self._unscanned(subscription, last)) or last
-                self._empty = (subscription.database, last, subscription.head)
+                self._empty = (subscription.incarnation, last, subscription.head)
                 if last > end:
                     end = max(end, self._apply_bound(subscription, last))
         self._latest = subscription.offset(end)
@@ -176,7 +179,7 @@ class UnlimitedStreamReader(_StreamReader):
         after, through = position_of(start), position_of(end)
         if start == self._initial:
             # The second batch begins at `end`, even if the initial offset has passed it.
-            with open_scanner(self._options) as scanner:
+            with self._open() as scanner:
                 self._hold_after(Subscription(scanner, self._options), start, min(after, through))
         elif through < after:
             self._check_not_rewound(start, end)
@@ -184,7 +187,7 @@ class UnlimitedStreamReader(_StreamReader):
 
     def _check_not_rewound(self, start: OffsetJson, end: OffsetJson) -> None:
         """Refuse a batch that ends before rows which were read, because they would be repeated."""
-        with open_scanner(self._options) as scanner:
+        with self._open() as scanner:
             subscription = Subscription(scanner, self._options)
             if subscription.mismatch(start) or not subscription.has_rows(end["seq"], start["seq"]):
                 return
@@ -225,7 +228,7 @@ if spark_version() >= (4, 2):
             """Return the offset at which a new query starts. Raises NotRetained."""
             options = self._options
             if self._initial is None:
-                with open_scanner(options) as scanner:
+                with self._open() as scanner:
                     subscription = Subscription(scanner, options)
                     at_end = options.start == "latest" and options.since_ms is None
                     if at_end and not subscription.registered:
@@ -239,7 +242,7 @@ if spark_version() >= (4, 2):
 
         def latestOffset(self, start: OffsetJson, limit: ReadLimit) -> OffsetJson:  # noqa: N802
             """Return the end of the next batch. Raises MessagesGone."""
-            with open_scanner(self._options) as scanner:
+            with self._open() as scanner:
                 subscription, after = self._resume(scanner, start)
                 if self._starts_at_head and start == self._initial:
                     return subscription.offset(after)
@@ -250,7 +253,7 @@ if spark_version() >= (4, 2):
                     end = self._apply_bound(subscription, end)
                 if not subscription.has_rows(unscanned, end):
                     # Spark runs a batch whenever the offset changes.
-                    self._empty = (subscription.database, after, end)
+                    self._empty = (subscription.incarnation, after, end)
                     end = min(end, subscription.deleted)
                 elif isinstance(limit, ReadMaxRows):
                     end = min(end, subscription.position_after(unscanned, limit.max_rows))
@@ -263,7 +266,7 @@ if spark_version() >= (4, 2):
 
         def reportLatestOffset(self) -> OffsetJson:  # noqa: N802
             """Return the head, which Spark shows in the query's progress."""
-            with open_scanner(self._options) as scanner:
+            with self._open() as scanner:
                 subscription = Subscription(scanner, self._options)
             return subscription.offset(subscription.head)
 

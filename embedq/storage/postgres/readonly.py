@@ -47,6 +47,9 @@ class _SharedPool:
         except ServerError as error:
             raise error.translated from None
 
+    def close_idle(self) -> None:
+        self._pool.close_idle()
+
 
 #: The dashboard creates a reader for each request, and only the garbage collector frees it.
 _pools: weakref.WeakValueDictionary[str, _SharedPool] = weakref.WeakValueDictionary()
@@ -66,9 +69,14 @@ class PostgresReader(StandaloneReader):
     ) -> None:
         self.path = hide_password(url)
         self._running_sessions = running_sessions
-        run = _pools.setdefault(with_password(self.path), _SharedPool(self.path)).read
+        self._pool = _pools.setdefault(with_password(self.path), _SharedPool(self.path))
+        run = self._pool.read
         self.meta, origin = run(_identify)
         super().__init__(run, MessageIds(self.meta["store_key"]), clock or SystemClock(), origin)
+
+    def close_idle(self) -> None:
+        """Close the connections that are not in use. The next read connects again."""
+        self._pool.close_idle()
 
     def signature(self) -> object:
         """Return a value that changes with each host, and with each commit while there is one."""

@@ -31,6 +31,7 @@ from embedq.storage.dialect import (
     joined_blobs,
     json_list,
 )
+from embedq.storage.epochs import CLOSING_SHIFT, LAST_DEAD_ID, epoch_starts
 from embedq.storage.read.ranges import skip_unused
 from embedq.storage.rows import ATTEMPT_MASK
 from embedq.storage.statements import META_RANGE
@@ -223,12 +224,6 @@ PART_BYTES: Final = 32 << 20
 _ROW_BYTES: Final = 1_000_000_000
 #: The maximum range of seqs that one statement scans.
 _SPAN: Final = 200_000
-#: The bit offset of the epoch in `delivery.closed`.
-_CLOSING_SHIFT: Final = 40
-_LAST_DEAD_ID: Final = either(
-    "SELECT seq FROM sqlite_sequence WHERE name='dead'",
-    "SELECT last_value FROM dead_id_seq WHERE is_called",
-)
 _DATA_LOSS_HINT: Final = (
     "use a separate `group` for each query, or set failOnDataLoss=false to skip missing messages"
 )
@@ -305,6 +300,8 @@ class ScanInfo(msgspec.Struct, frozen=True):
         key: The store key, from which message ids are derived.
         deleted: The highest position deleted by retention, by queue id (messages) or group id
             (history).
+        epochs: The id of each recent epoch and the position after which its rows begin, oldest
+            first. See `embedq.storage.epochs`.
     """
 
     queues: dict[int, str]
@@ -313,6 +310,7 @@ class ScanInfo(msgspec.Struct, frozen=True):
     extent: Extent
     key: bytes
     deleted: dict[int, int] = {}
+    epochs: tuple[tuple[int, int], ...] = ()
 
 
 def read(
@@ -457,7 +455,7 @@ def extent(connection: Connection, feed: ScanSource) -> Extent:
     """
     if feed == "dead":
         first, head = _numbers(connection, "SELECT min(id), max(id) FROM dead")
-        (ceiling,) = _numbers(connection, _LAST_DEAD_ID)
+        (ceiling,) = _numbers(connection, LAST_DEAD_ID)
     elif feed == "history":
         ends = "SELECT min(closed), max(closed) FROM delivery WHERE grp=? AND closed IS NOT NULL"
         groups = connection.execute("SELECT id FROM consumer_group").fetchall()
@@ -465,7 +463,7 @@ def extent(connection: Connection, feed: ScanSource) -> Extent:
         known = [ends for ends in found if ends[-1]]
         first = min((ends[0] for ends in known), default=0)
         head = max((ends[-1] for ends in known), default=0)
-        ceiling = (_meta(connection, "epoch") + 1) << _CLOSING_SHIFT
+        ceiling = (_meta(connection, "epoch") + 1) << CLOSING_SHIFT
     else:
         (first,) = _numbers(connection, "SELECT min(seq) FROM msg")
         (head,) = _numbers(connection, "SELECT max(seq) FROM msg")
@@ -484,6 +482,7 @@ def scan_info(connection: Connection, feed: ScanSource) -> ScanInfo:
         extent(connection, feed),
         store_key(connection),
         _deleted(connection, feed),
+        tuple((start.id, getattr(start, feed)) for start in epoch_starts(connection)),
     )
 
 
