@@ -26,6 +26,7 @@ from embedq.storage.connection import (
     translate_error,
 )
 from embedq.storage.database import Connection
+from embedq.storage.epochs import CLOSING_SHIFT, record_start
 from embedq.storage.ops import (
     Ack,
     DeleteQueue,
@@ -61,7 +62,6 @@ SEQ_BLOCK = 10_000
 _STATEMENT_ERRORS = (*ERRORS, MemoryError, OverflowError, TypeError, ValueError)
 
 PAGE_SHIFT = 12
-_CLOSING_SHIFT = 40
 
 
 class SqlStore(ABC):
@@ -106,6 +106,7 @@ class SqlStore(ABC):
         self.epoch: int = last + 1
         self._load_crash_reports(last)
         self.last_seq: int = get("seq_reserved") or 0
+        record_start(self.connection, self.epoch, self.last_seq)
         put("epoch", self.epoch)
         put("clean", 0)
         put("seq_reserved", self.last_seq + SEQ_BLOCK)
@@ -138,7 +139,7 @@ class SqlStore(ABC):
             execute(sql.COMMIT)
             return pages
         self._commits += 1
-        tx.closing = (self.epoch << _CLOSING_SHIFT) | self._commits
+        tx.closing = (self.epoch << CLOSING_SHIFT) | self._commits
         if self._exact:
             self._set_meta("clean", 0)
         singles: list[object] = []
