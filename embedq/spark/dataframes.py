@@ -143,6 +143,8 @@ def write_stream(
 ) -> StreamingQuery:
     """Start a query that puts each row of a stream as a JSON message, exactly once.
 
+    A batch fails with `MessagesGone` if the database lacks the previous one, as after a restore.
+
     Args:
         df: A streaming DataFrame.
         queue: The queue, or write options.

@@ -45,14 +45,15 @@ def seqs(reader: Any, parts: list[Any]) -> list[int]:
     return sorted(row["seq"] for row in rows_of(reader, parts))
 
 
-def writer_of(options: dict[str, Any]) -> Any:
+def writer_of(options: dict[str, Any], *, streaming: bool = False) -> Any:
     from pyspark.sql.types import BinaryType, StructType
 
-    from embedq.spark.datasource.writer import BatchWriter, parse_write_options
+    from embedq.spark.datasource.writer import BatchWriter, StreamWriter, parse_write_options
 
     given = {name: str(value) for name, value in options.items()}
     schema = StructType().add("body", BinaryType())
-    return BatchWriter(parse_write_options(given, schema, streaming=False, overwrite=False))
+    parsed = parse_write_options(given, schema, streaming=streaming, overwrite=False)
+    return StreamWriter(parsed) if streaming else BatchWriter(parsed)
 
 
 def bodies(*values: bytes) -> Any:
@@ -64,13 +65,16 @@ def bodies(*values: bytes) -> Any:
 class Query:
     """Drives a reader like Spark's micro-batch engine. `offset` stands for the checkpoint."""
 
+    #: The column that `run` returns.
+    column = "seq"
+
     def __init__(self, **options):
         self.options = options
         self.offset = None
 
     def run(self, **overrides):
-        """Restart the query with trigger(availableNow=True); return the seqs of each batch."""
-        reader = stream_of(self.options | overrides)
+        """Restart the query with trigger(availableNow=True); return the rows of each batch."""
+        reader = stream_of(self.options | overrides, self.column)
         limited = hasattr(reader, "prepareForTriggerAvailableNow")
         if limited:
             reader.prepareForTriggerAvailableNow()
@@ -87,7 +91,7 @@ class Query:
             if self.offset:
                 reader.commit(self.offset)
             partitions = reader.partitions(self.offset or reader.initialOffset(), end)
-            batches.append(seqs(reader, partitions))
+            batches.append(sorted(row[self.column] for row in rows_of(reader, partitions)))
             self.offset = json.loads(json.dumps(end))
 
 

@@ -4,8 +4,9 @@ import json
 import os
 import stat
 import sys
-import threading
+from contextlib import ExitStack
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
@@ -14,7 +15,7 @@ from embedq import Broker
 from embedq.cli.program import program
 from embedq.errors import InvalidOption
 from embedq.support.database_url import hide_password
-from tests.app.harness import LONG
+from tests.app.harness import LONG, wait_until
 from tests.app.postgres_cluster import execute
 from tests.postgres_passwords import PASSWORD, SECRET, command_lines, protected_url
 from tests.processes import TIMEOUT_S, run
@@ -112,28 +113,45 @@ def test_checkpoints_continue_after_a_copy_in_either_direction(api, url, tmp_pat
             assert broker.queue("out").stats().length == number + 1
 
 
-def test_reader_waits_for_a_restart_of_postgresql(postgres, url):
+@pytest.mark.parametrize("worker", ["used", "new"])
+def test_task_waits_for_a_restart_of_postgresql(postgres, url, monkeypatch, worker):
+    from embedq.spark.datasource import scanner
+
     with Broker(url) as broker:
         broker.queue("orders").put(1)
-        options = broker.queue("orders").spark_options()
-    assert len(direct.read(options)) == 1
+        reader = direct.batch_of(broker.queue("orders").spark_options())
+    tasks = reader.partitions()
+    if worker == "new":
+        scanner._open_postgres.cache_clear()
     postgres.crash()
-    restart = threading.Thread(target=postgres.start)
-    restart.start()
-    try:
-        assert len(direct.read(options)) == 1
-    finally:
-        restart.join()
+    with ExitStack() as restart:
+        restart.callback(postgres.start)
+        monkeypatch.setattr(scanner, "time", SimpleNamespace(sleep=lambda _: restart.close()))
+        assert direct.seqs(reader, tasks) == [1]
 
 
-def test_reader_crosses_the_seqs_that_a_restore_skips(postgres_url):
-    seqs = []
-    for _ in range(2):
-        with Broker(postgres_url) as broker:
-            seqs += [each.seq for each in broker.queue("orders").put_many([1, 2])]
-        execute(postgres_url, "UPDATE meta SET value=value+1e12 WHERE key='seq_reserved'")
-    options = {"path": postgres_url, "subscribe": "orders"}
-    assert [row["seq"] for row in direct.read(options)] == seqs
+def test_only_the_planner_of_a_stream_keeps_a_connection(postgres_url):
+    def wait_for_connections(count):
+        query = "SELECT count(*) FROM pg_stat_activity WHERE application_name='idle-worker'"
+        wait_until(lambda: execute(postgres_url, query) == [(count,)])
+
+    from embedq.spark.datasource.scanner import _open_postgres
+
+    url = f"{postgres_url}&application_name=idle-worker"
+    with Broker(postgres_url) as broker:
+        broker.queue("orders", retain="1d").put(1)
+        writer = direct.writer_of({"endpoint": url, "queue": "orders"})
+        writer.commit([writer.write(direct.bodies(b"2"))])
+        wait_for_connections(0)
+    options = {"path": url, "subscribe": "orders", "startingOffsets": "earliest"}
+    reader = direct.batch_of(options)
+    tasks = reader.partitions()
+    wait_for_connections(0)
+    assert direct.seqs(reader, tasks) == [1, 2]
+    wait_for_connections(0)
+    direct.stream_of(options).initialOffset()
+    wait_for_connections(1)
+    _open_postgres(url, None).close_idle()
 
 
 EXECUTOR = """

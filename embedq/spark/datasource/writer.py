@@ -48,7 +48,7 @@ from embedq.broker.staging import (
     encode_messages,
 )
 from embedq.clock import SystemClock, parse_duration
-from embedq.errors import InvalidOption, InvalidPayload, QueueFull, UnsupportedOption
+from embedq.errors import InvalidOption, InvalidPayload, MessagesGone, QueueFull, UnsupportedOption
 from embedq.ipc.spark_credentials import refuse_passwords
 from embedq.limits import LIMITS
 from embedq.names import check_key, check_queue_name
@@ -99,7 +99,7 @@ class WriteOptions(NamedTuple):
 
     `sink` and `batch` identify a batch for deduplication; None means that the streaming query
     supplies the value. `body` is the name of the body column. `timeout_s` limits the wait for
-    space in a full queue.
+    space in a full queue. If `consecutive` is set, a batch requires the previous one.
     """
 
     endpoint: str
@@ -109,6 +109,7 @@ class WriteOptions(NamedTuple):
     batch: int | None
     direct: bool
     older: Literal["error", "skip"]
+    consecutive: bool
     timeout_s: float
     columns: tuple[str, ...]
     body: str
@@ -148,6 +149,10 @@ def parse_write_options(
         raise invalid_option("mode", mode, "must be atomic or direct")
     if older not in {"error", "skip"}:
         raise invalid_option("olderBatches", older, "must be error or skip")
+    # Spark commits every batch of a stream, even an empty one. Other callers can skip numbers.
+    consecutive = settings.get("failondataloss", str(streaming)).lower()
+    if consecutive not in {"true", "false"}:
+        raise invalid_option("failOnDataLoss", consecutive, "must be true or false")
     sink, batch = _parse_sink(settings, streaming=streaming)
     columns, body = _check_columns(schema)
     timeout = settings.get("puttimeout", "60s")
@@ -165,6 +170,7 @@ def parse_write_options(
         batch=batch,
         direct=mode == "direct",
         older=cast('Literal["error", "skip"]', older),
+        consecutive=consecutive == "true",
         timeout_s=timeout_s,
         columns=columns,
         body=body,
@@ -456,7 +462,38 @@ class Sink:
             return admin.stage_publish(*arguments)
 
         with self._connect("commit") as admin:
+            if options.consecutive and batch:
+                if not parts:
+                    # A failover that loses commits after the check also loses this chunk.
+                    parts.append(Part(token := uuid4().hex, 1, 0))
+                    empty = _encode_chunk([], BYTES).data
+                    admin.stage_put(options.queue, sink, token, 0, empty)
+                self._check_previous(admin, sink, batch)
             return self._retry_while_full(admin, publish)
+
+    def _check_previous(self, admin: Admin, sink: str, batch: int) -> None:
+        """Raise MessagesGone if the database lacks a batch that Spark will not repeat."""
+        queue = self._options.queue
+        newest = admin.newest_batch(queue, sink)
+        first = 0 if newest is None else newest + 1
+        if first >= batch:
+            return
+        if self._options.sink is None:  # the query may have written to another queue until now
+            queues = admin.feed_survey("messages").queues.values()
+            if any(admin.newest_batch(name, sink) == batch - 1 for name in queues):
+                return
+        remedy = (
+            f"delete the files of batch {first} and later, with their .crc files, from the "
+            "checkpoint's `offsets` and `commits` directories"
+            if first
+            else "use a new checkpoint"
+        )
+        raise MessagesGone(
+            f"queue {queue!r}: sink {sink!r} expected batch {first}, got batch {batch}: the "
+            "database was restored, or the earlier batches went to another sink",
+            hint=f"to write the missing batches, {remedy}; to continue without them, set the "
+            "write option failOnDataLoss=false for one run",
+        )
 
     def _abort(self, messages: Sequence[WriterCommitMessage | None]) -> None:
         """Discard everything staged for the sink, including the rows of failed tasks."""
