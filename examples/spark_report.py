@@ -1,4 +1,4 @@
-"""Run jobs that sometimes fail, archive their history as Parquet, and write a report.
+"""Run jobs and workflows through an outage, archive their history as Parquet, and write a report.
 
 `python3 tools/dev.py demo --spark` installs Spark and runs this program. Each run writes to a new
 temporary directory.
@@ -10,11 +10,13 @@ import tempfile
 import time
 from pathlib import Path
 
-from embedq import Broker, RetryPolicy, current_job, step
+from embedq import Broker, RetryPolicy, current_job, step, wait_for
 from embedq.spark import session
 from embedq.spark.pipelines import archive, report
 
 ORDERS = 120
+OUTAGE = range(50, 75)  # the orders that arrive while the payment gateway is down
+REFUNDS = 3
 RETRY = RetryPolicy(max_attempts=3, base="100ms")
 
 logging.getLogger("embedq").setLevel(logging.CRITICAL)  # the report lists the failures
@@ -32,7 +34,7 @@ def charge(order: int) -> None:
     work(0.06)
     if order % 40 == 0:
         raise ValueError(f"the card for order {order} was declined")
-    if order % 7 == 0 and current_job().attempt == 1:
+    if order in OUTAGE and current_job().attempt == 1:
         raise ConnectionError("the payment gateway did not respond")
 
 
@@ -53,16 +55,30 @@ def send_receipt(order: int) -> None:
         raise TimeoutError("the mail server timed out")
 
 
+@broker.job(name="refund", queue="refunds", retain="1d")
+def refund() -> None:
+    """Pay a refund once it is approved. The job occupies no worker while it waits."""
+    if wait_for("approved", bool, timeout="3d"):
+        step("pay", work, 0.02)
+
+
 with broker:
-    print(f"running {ORDERS} orders", flush=True)
+    refunds = [refund.enqueue() for _ in range(REFUNDS)]
+    broker.join()  # returns when the refunds are suspended
+    waiting = sum(handle.status().state == "suspended" for handle in refunds)
+    print(f"{waiting} refund workflows are waiting for approval")
+
+    print(f"running {ORDERS} orders, {len(OUTAGE)} of them during a payment outage", flush=True)
     for number in range(1, ORDERS + 1):
         fulfil.enqueue(number)
-        work(0.04)
+        time.sleep(0.05)
+    for handle in refunds:
+        handle.signal("approved", True)
     broker.join()
 
     print("starting Spark", flush=True)
     spark = session("report")
-    queues = {"path": str(home / "shop.db"), "subscribe": "orders,mail"}
+    queues = {"path": str(home / "shop.db"), "subscribe": "orders,mail,refunds"}
     history = archive(spark, queues, home / "archive")
     dead = archive(spark, queues, home / "archive", include="dead")
     print(f"archived {history.rows} attempts and {dead.rows} dead letters in {home / 'archive'}")

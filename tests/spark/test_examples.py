@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import runpy
 import signal
 import sys
@@ -55,6 +56,14 @@ def test_example_output(version, name, spark, tmp_path, monkeypatch, capsys):
     # 0.2.0 reworded this error message.
     expected = step.output.replace("would fail the same way again", "is not retryable")
     assert transcript.fits(expected, printed), printed
+    if name == "spark_report":
+        check_demo_report(Path(printed.splitlines()[-1].removeprefix("open ")))
+
+
+def check_demo_report(page: Path) -> None:
+    text = " ".join(re.sub("<[^>]+>", "", page.read_text()).split())
+    assert "Failure spike in queue orders from" in text
+    assert "End-to-end time of job refund" in text
 
 
 def run(path: Path) -> None:
