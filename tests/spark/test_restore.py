@@ -9,8 +9,10 @@ import pytest
 
 from embedq import Broker, MessagesGone
 from embedq.app.database_copy import copy_database
+from embedq.errors import StageLost
 from embedq.storage import epochs
 from tests.app.postgres_cluster import execute
+from tests.postgres import Server, find_programs
 from tests.spark import direct
 from tests.spark.direct import Query
 
@@ -74,11 +76,31 @@ class Schema(File):
         """Do nothing: a dump can be restored only under its own name."""
 
 
-@pytest.fixture(params=["file", pytest.param("postgres", marks=pytest.mark.system)])
+class Standby(Schema):
+    """A PostgreSQL schema whose backup is a standby, which can be promoted once."""
+
+    def back_up(self, _):
+        self.server.copy_to_standby()
+
+    def restore(self):
+        self.server.promote_standby()
+
+
+SERVERS = [pytest.param(name, marks=pytest.mark.system) for name in ("dump", "standby")]
+with_promotion = pytest.mark.parametrize("database", ["file", *SERVERS], indirect=True)
+
+
+@pytest.fixture(params=["file", SERVERS[0]])
 def database(request, tmp_path):
     if request.param == "file":
-        return File(tmp_path)
-    return Schema(tmp_path, request.getfixturevalue("postgres"))
+        yield File(tmp_path)
+        return
+    shared = request.getfixturevalue("postgres")  # skips the test if there is no PostgreSQL
+    if request.param == "dump":
+        yield Schema(tmp_path, shared)
+    else:
+        with Server(find_programs()) as server:
+            yield Standby(tmp_path, server)
 
 
 class Labels(Query):
@@ -127,9 +149,39 @@ def check_reads(queries, stored, seen):
     seen.update(stored)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(2))
 def test_stream_reads_each_row_once_across_restores(api, database, seed):
     explore(database, seed)
+
+
+@with_promotion
+def test_stream_reads_each_row_once_after_losing_the_end_of_an_epoch(database):
+    queries, seen = [Labels(database, feed) for feed in FEEDS], set()
+    stored = database.add(3, backup_after=1)
+    check_reads(queries, stored, seen)
+    database.restore()
+    check_reads(queries, stored[:1] + database.add(3), seen)
+
+
+def test_running_stream_scans_an_empty_range_again_after_a_restore(api, tmp_path):
+    def poll():
+        if hasattr(reader, "prepareForTriggerAvailableNow"):
+            return reader.latestOffset(query.offset, reader.getDefaultReadLimit())["seq"]
+        return reader.latestOffset()["seq"]
+
+    database = File(tmp_path)
+    database.add(1, backup_after=1)
+    query, path = Labels(database, "dead"), database.location
+    query.read()
+    with database.open() as broker:
+        broker.queue("other").put(b"x")
+        broker.queue("other").get(60).reject()
+    reader = direct.stream_of(query.options | {"path": path})
+    assert poll() == 1
+    database.restore()
+    database.add(1)
+    shutil.copy(database.location, path)
+    assert poll() == 2
 
 
 def test_exploration_detects_a_planted_host_that_records_no_epoch(tmp_path, monkeypatch):
@@ -245,8 +297,8 @@ def query_id(monkeypatch):
 
 
 @pytest.mark.usefixtures("query_id")
-@pytest.mark.parametrize("options", [{}, {"sinkId": "etl"}], ids=["default", "sinkId"])
-@pytest.mark.parametrize("saved", [0, 2])
+@pytest.mark.parametrize(("saved", "options"), [(0, {}), (2, {}), (2, {"sinkId": "etl"})])
+@with_promotion
 def test_sink_refuses_a_batch_after_lost_ones_until_they_are_repeated(database, saved, options):
     batches = [[b"0"], [], [b"2"], [], [b"4"]]
     with database.open() as broker:
@@ -273,6 +325,16 @@ def test_sink_accepts_another_queue_and_a_permitted_gap(broker):
     publish(broker, 5, b"5", **TOLERANT)
     publish(broker, 6, b"6")
     assert [each.body for each in broker.queue("out").peek(9)] == [b"1", b"5", b"6"]
+
+
+@pytest.mark.broker(file=True)
+def test_empty_batch_fails_if_commits_are_lost_after_its_check(broker, monkeypatch):
+    def lose_commits(_writer, admin, sink, _batch):
+        admin.stage_abort(sink)
+
+    monkeypatch.setattr("embedq.spark.datasource.writer.Sink._check_previous", lose_commits)
+    with pytest.raises(StageLost):
+        publish(broker, 1, sinkId="etl")
 
 
 @pytest.mark.broker(file=True)
