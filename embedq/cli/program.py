@@ -285,6 +285,7 @@ users = LazyGroup(
 pipeline = LazyGroup(
     {
         "archive": _command("pipeline.archive", "Archive queue history as Parquet files."),
+        "compact": _command("pipeline.compact", "Merge the small batches of an archive."),
         "report": _command("pipeline.report", "Write an HTML report on latency and failures."),
         "triage": _command("pipeline.triage", "Count dead letters by cause."),
         "redrive": _command("pipeline.redrive", "Requeue dead letters by cause."),

@@ -63,7 +63,7 @@ def test_argument_table_covers_every_command():
     # This needs PostgreSQL.
     others.add("keys rotate")
     # These need Spark.
-    others |= {f"pipeline {name}" for name in "archive report triage redrive replay".split()}
+    others |= {name for name in names if name.startswith("pipeline ")}
     assert set(ARGUMENTS) == names - others
 
 

@@ -13,7 +13,7 @@ COMMANDS = ["archive q --to a", "report --to r", "triage", "redrive q --fingerpr
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", [*COMMANDS, "replay q --to r"])
+@pytest.mark.parametrize("command", [*COMMANDS, "replay q --to r", "compact a"])
 def test_missing_pyspark_gives_an_install_hint(embedq, command):
     embedq.ok("put", "q", "x")
     code = (
@@ -44,6 +44,9 @@ def test_missing_pyspark_gives_an_install_hint(embedq, command):
         ("archive q --to a --include all", 2, "'all' is not one of"),
         ("archive q --to a --conf memory=1g", 2, "'memory=1g'"),
         ("report q --from archive --to r", 2, "--from"),
+        ("report --to r --since yesterday", 2, "'yesterday'"),
+        ("compact", 2, "FOLDER"),
+        ("triage q --from archive", 2, "--from"),
         ("triage nobody", 1, "'nobody'"),
         ("redrive q", 2, "--fingerprint"),
         ("replay q --to q", 2, "'q'"),

@@ -124,7 +124,7 @@ def test_pipelines_accept_queues_and_keyword_options(spark, tmp_path):
         assert pipelines.redrive(spark, queue, queue, [cause.fingerprint]) == 1
         for call in (
             lambda: pipelines.archive(spark, "orders", tmp_path),
-            lambda: pipelines.triage(spark, "orders"),
+            lambda: pipelines.triage(spark, 1),
             lambda: pipelines.report(spark, 1, tmp_path),
             lambda: pipelines.replay(spark, queue, "copies"),
         ):
@@ -132,3 +132,21 @@ def test_pipelines_accept_queues_and_keyword_options(spark, tmp_path):
                 call()
         with pytest.raises(InvalidOption, match="archive directory"):
             pipelines.report(spark, tmp_path, tmp_path, startingTimestamp=1)
+
+
+def test_replay_distinguishes_the_messages_to_which_a_restore_gave_one_id(spark, tmp_path):
+    folder, ids = tmp_path / "archive", set()
+    with Broker(tmp_path / "q.db") as broker:
+        broker.queue("orders", retain="1d")
+    for body in (b"lost", b"new"):
+        with Broker(shutil.copy(tmp_path / "q.db", tmp_path / f"{body.decode()}.db")) as broker:
+            queue = broker.queue("orders", bytes)
+            ids.add(queue.put(body).id)
+            queue.get(60).ack() if body == b"lost" else queue.get(60).reject("no")
+            for include in ("history", "messages"):
+                pipelines.archive(spark, queue, folder, include=include, failOnDataLoss=False)
+    assert len(ids) == 1
+    with Broker(tmp_path / "copies.db") as broker:
+        copies = broker.queue("copies", bytes)
+        pipelines.replay(spark, folder, copies, outcomes=["dead"])
+        assert [each.body for each in copies.peek(9)] == [b"new"]

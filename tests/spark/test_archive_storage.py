@@ -10,7 +10,7 @@ import pytest
 from embedq import Broker, InvalidOption
 from embedq.errors import SparkFailed
 from embedq.spark import pipelines
-from embedq.spark.pipelines import batches, storage
+from embedq.spark.pipelines import storage, writing
 from embedq.spark.pipelines.batches import Dataset
 from tests.spark.test_pipelines import archived
 
@@ -64,45 +64,47 @@ def test_every_kind_of_directory_reads_what_the_others_wrote(spark, tmp_path):
         assert [each.read_record("_state/record.json") for each in every] == [{"é": number}] * 3
     spark.range(0, 5, 1, 2).selectExpr("string(id) id").write.parquet((local / "rows").uri)
     for each in every:
-        assert (each.exists(), each.names(), (each / "rows").count_rows()) == (True, ["rows"], 5)
-        assert (each / "rows").names() == sorted(p.name for p in tmp_path.rglob("part-*.parquet"))
+        names = (each / "rows").names()
+        assert names == sorted(p.name for p in tmp_path.rglob("part-*.parquet"))
+        assert (each.exists(), each.names()) == (True, ["rows"])
+        assert each.count_rows([each / "rows" / name for name in names]) == 5
+    local.write_record("rows/_commit/x.json", {"a": 1})
+    assert connect.prefetch_records("_commit/x.json") == {"rows": {"a": 1}}
+    assert connect.prefetch_records("_commit/y.json") == {}
+    assert (hadoop / "rows").sizes().items() >= (local / "rows").sizes().items()
+    for each in (hadoop, local, hadoop):
+        (each / "rows").delete()
+        assert each.names() == []
 
 
 class Interrupted(Exception):
     pass
 
 
+def messages(spark, first, last):
+    columns = "string(id) id", "id seq", "'orders' queue", "timestamp_millis(id) put_at"
+    return spark.range(first, last, 1, 2).selectExpr(*columns)
+
+
 @pytest.mark.parametrize("kind", KINDS)
 def test_batch_is_invisible_until_its_last_step(spark, tmp_path, monkeypatch, kind):
-    """Interrupt a batch before each of its steps. The previous batch has no manifest."""
-    dataset = Dataset(kind(spark, f"file://{tmp_path}"))
-    first, second = (spark.range(n, n + 4, 1, 2).selectExpr("string(id) id") for n in (0, 4))
-    first.write.parquet(str(tmp_path / "batch=00000000"))
-    steps_left = 0
+    """Interrupt a batch before its verification and its commit. The first has no manifest."""
+    folder = tmp_path / "messages"
+    dataset, second = Dataset(kind(spark, f"file://{folder}")), messages(spark, 4, 8)
+    messages(spark, 0, 4).write.parquet(str(folder / "batch=00000000"))
 
-    def step(method):
-        def interruptible(*args):
-            nonlocal steps_left
-            if (steps_left := steps_left - 1) < 0:
-                raise Interrupted
-            return method(*args)
+    def interrupt(*_):
+        raise Interrupted
 
-        return interruptible
-
-    for name in ("write_record", "count_rows", "sync"):
-        monkeypatch.setattr(kind, name, step(getattr(kind, name)))
-    # The second attempt writes the record of its start, which later attempts do not repeat.
-    for steps_left in (0, 1, 1, 2):  # noqa: B007
-        with pytest.raises(Interrupted):
-            dataset.write(1, second)
-        assert list(dataset.committed()) == [0]
-    assert dataset.read("id string").count() == 4
-    monkeypatch.undo()
-    assert dataset.write(1, second) == dataset.count_rows(1) == 4
-    assert sorted(row.id for row in dataset.read().collect()) == list("01234567")
-    assert archived(tmp_path, "id") == list("01234567")
-    assert dataset.write(2, second.where("id < '0'")) == 0
-    assert dataset.is_committed(2)
+    for name in ("count_rows", "sync"):
+        with monkeypatch.context() as patch:
+            patch.setattr(kind, name, interrupt)
+            with pytest.raises(Interrupted):
+                writing.append(dataset, second, 1)
+        assert [batch.name.last for batch in dataset.batches()] == [0]
+    assert writing.append(dataset, messages(spark, 2, 8), 1) == 4
+    assert [batch.manifest.rows for batch in dataset.batches()] == [None, 4]
+    assert archived(folder, "id") == list("01234567")
 
 
 def test_group_advances_only_past_verified_rows(spark, lake, tmp_path, monkeypatch):
@@ -118,9 +120,9 @@ def test_group_advances_only_past_verified_rows(spark, lake, tmp_path, monkeypat
             (6, lambda file: file.with_name("copy.parquet").write_bytes(file.read_bytes())),
         ]:
 
-            def damaged(batch, damage=damage):
+            def damaged(batch, _, damage=damage):
                 damage(max(folder.rglob("*.parquet")))
-                return count_rows(batch)
+                return count_rows(batch, [batch / name for name in batch.names()])
 
             with monkeypatch.context() as patch:
                 patch.setattr(storage.HadoopDirectory, "count_rows", damaged)
@@ -177,7 +179,7 @@ def test_batch_of_a_release_is_committed_by_the_rule_of_that_release(tmp_path, n
     (tmp_path / "batch=00000000").mkdir()
     for name in names:
         (tmp_path / "batch=00000000" / name).touch()
-    assert Dataset(storage.LocalDirectory(None, f"file://{tmp_path}")).is_committed(0) == committed
+    assert len(Dataset(storage.LocalDirectory(None, f"file://{tmp_path}")).batches()) == committed
 
 
 def test_batch_stays_uncommitted_if_spark_never_reports_its_row_count(
@@ -185,15 +187,15 @@ def test_batch_stays_uncommitted_if_spark_never_reports_its_row_count(
 ):
     from pyspark.sql import Observation
 
-    dataset = Dataset(storage.LocalDirectory(spark, f"file://{tmp_path}"))
-    rows, released = spark.range(0, 2, 1, 1).selectExpr("string(id) id"), threading.Event()
+    dataset = Dataset(storage.LocalDirectory(spark, f"file://{tmp_path}/messages"))
+    rows, released = messages(spark, 0, 2), threading.Event()
     # A classic session waits for a lost event, and Spark Connect returns no metrics.
     for get in (lambda _: released.wait() and {}, lambda _: {}):
         with monkeypatch.context() as patch:
             patch.setattr(Observation, "get", property(get))
-            patch.setattr(batches, "_COUNT_TIMEOUT_S", 0.05)
+            patch.setattr(writing, "_COUNT_TIMEOUT_S", 0.05)
             with pytest.raises(SparkFailed):
-                dataset.write(0, rows)
+                writing.append(dataset, rows, 0)
         released.set()
-        assert not dataset.is_committed(0)
-    assert dataset.write(0, rows) == 2
+        assert dataset.batches() == []
+    assert writing.append(dataset, rows, 0) == 2

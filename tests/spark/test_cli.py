@@ -51,10 +51,17 @@ def pipeline(spark, tmp_path, monkeypatch):
 
 def test_archive_is_incremental_and_can_be_reported_on(pipeline):
     assert "5" in pipeline("archive", "--to", "archive").split()
+    with open_engine("q.db", maintenance=False) as engine:
+        engine.queue("mail")
+        engine.ack(*engine.claim(engine.group(engine.existing_queue("orders")), 1))
     result = pipeline("archive", "--to", "archive", "--include", "history", "--json")
-    assert result["written"] == {"history": {"batches": 0, "rows": 0}}
-    result = pipeline("report", "--from", "archive", "--to", "report", "--title", "Ours", "--json")
-    assert result["deliveries"] == 5
+    assert result["written"] == {"history": {"batches": 1, "rows": 1}}
+    assert ["queue 'mail'" in warning for warning in result["warnings"]] == [True]
+    assert pipeline("compact", "archive", "--json") == {"merged": 0, "written": 0, "rows": 0}
+    assert "not an archive" in pipeline("compact", ".", code=2)
+    words = ["--from", "archive", "--since", "1h", "--title", "Ours"]
+    result = pipeline("report", *words, "--to", "report", "--json")
+    assert result["deliveries"] == 6
     assert "<title>Ours" in Path(result["page"]).read_text(encoding="utf-8")
 
 
@@ -71,6 +78,7 @@ def test_commands_accept_a_master_and_uris(pipeline, tmp_path, monkeypatch):
     assert pipeline("archive", "--to", uri, "--include", "dead", *spark, "--json")["folder"] == uri
     assert settings == [{"spark.a": "b", "spark.master": "yarn"}]
     assert pipeline("replay", "orders", "--from", uri, "--to", "b", "--dead", "--json")["put"] == 2
+    assert pipeline("triage", "--from", uri, "--since", "1h", "--json")["letters"] == 2
     assert "hadoop-aws" in pipeline("archive", "--to", "s3a://bucket/archive", code=2)
 
 
@@ -102,6 +110,7 @@ def test_triage_replay_and_redrive(pipeline):
     assert "ValueError: order 3 \\x1b[2J" in listed
     (cause,) = pipeline("triage", "orders", "--json")["causes"]
     assert (cause["letters"], cause["place"], len(cause["ids"])) == (2, "app:ship", 2)
+    assert pipeline("triage", "--until", "1h", "--json")["causes"] == []
     mark = ["--fingerprint", cause["fingerprint"]]
     result = pipeline("replay", "orders", "--to", "again", *mark, "--json")
     assert (result["queue"], result["found"], result["put"]) == ("again", 2, 2)

@@ -70,7 +70,7 @@ def test_archive_contains_each_delivery_once_after_an_interrupted_batch(spark, p
         broker.queue("orders").put(b"later")
         broker.queue("orders").get(60).ack()
     again = archive(spark, options(path), folder)
-    assert again.rows > 1, "the batch was not repeated"
+    assert again[:2] == (2, 1), "the repeated batch must add no rows"
     rows = dataset.dataset(folder / "history", partitioning="hive").to_table().to_pylist()
     assert len(rows) == len({row["id"] for row in rows}) == 12
     assert [row["outcome"] for row in rows].count("acked") == 6

@@ -1,6 +1,7 @@
 """Checkpoints, archives and replay progress written by each release remain usable."""
 
 import json
+import shutil
 from pathlib import Path
 from unittest.mock import ANY
 
@@ -9,6 +10,7 @@ import pytest
 from embedq import Broker
 from tests.compat.stores import stores_since
 from tests.spark import attached
+from tests.spark.archives import committed
 
 RELEASED = """
 import sys
@@ -37,7 +39,7 @@ def test_released_archive_resumes_and_replays(
 ):
     from pyarrow import parquet
 
-    from embedq.spark.pipelines import archive, replay, report
+    from embedq.spark.pipelines import archive, committed_files, compact, replay, report
 
     location = (
         request.getfixturevalue("postgres_url") if store == "postgres" else tmp_path / "q.db"
@@ -77,4 +79,12 @@ def test_released_archive_resumes_and_replays(
         assert archive(spark, orders.spark_options(jobColumns=True), folder).rows == 1
     newest = max((folder / "history").rglob("*.parquet"))
     assert "lateness_s" in parquet.read_schema(newest).names
+    assert compact(spark, folder) == (3, 2, 4)
+    shutil.rmtree(folder / "_checkpoint")
+    with Broker(location) as broker:
+        assert archive(spark, broker.queue("orders", bytes), folder).rows == 0
+    assert committed(folder, "messages", "body") == [b"1", b"2", b"3"]
+    assert compact(spark, folder) == (2, 1, 3)
+    merged = committed_files(folder)[0]
+    assert "lateness_s" in parquet.read_schema(merged).names
     assert report(spark, folder, tmp_path / "report").deliveries == 3

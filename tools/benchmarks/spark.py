@@ -5,21 +5,29 @@ import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import count
+from pathlib import Path
 from queue import SimpleQueue
 from statistics import median
 from time import perf_counter
 from unittest.mock import patch
 
+import msgspec
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyarrow import parquet
 from pyspark.sql import DataFrame, SparkSession, functions as f
 
 import embedq.spark
 from benchmarks.measure import TIMEOUT_S, Case, Run, wait_until
 from embedq import Broker
-from embedq.spark.pipelines import archive, report
-from embedq.spark.pipelines.batches import Dataset
+from embedq.spark.pipelines import archive, archiving, committed_files, compact, report, writing
+from embedq.spark.pipelines.batches import MANIFEST, Dataset, Manifest
 
 BATCH = 10_000
+END = datetime(2027, 1, 1, tzinfo=UTC)
 SEVEN_COLUMNS = (
     "seq long, queue string, key string, kind string, body binary, priority int, put_at timestamp"
 )
@@ -70,16 +78,16 @@ def _scan(frame: DataFrame) -> Callable[[], None]:
 
 def raw_read(run: Run) -> dict[str, float]:
     """Read the same rows from the file, through the host, and from Parquet."""
-    spark, rows, parquet = _session(), run.count(1_000_000), str(run.folder / "parquet")
+    spark, rows, files = _session(), run.count(1_000_000), str(run.folder / "parquet")
     with Broker(run.path, durability="normal") as broker:
         options = _fill(broker, rows)
         by_path = _load(spark, options, SEVEN_COLUMNS)
-        by_path.write.parquet(parquet)
+        by_path.write.parquet(files)
         frames = {
             "read by path": by_path,
             "read by path, 2 columns": _load(spark, options, "seq long, body binary"),
             "read by endpoint": _load(spark, options | {"path": ""}, SEVEN_COLUMNS),
-            "read Parquet": spark.read.parquet(parquet),
+            "read Parquet": spark.read.parquet(files),
         }
         return _interleave(rows, {name: _scan(frame) for name, frame in frames.items()})
 
@@ -159,13 +167,13 @@ def verification(run: Run) -> dict[str, float]:
     """Archive messages as usual, and without counting, syncing or committing the batches."""
     spark, rows, numbers = _session(), run.count(200_000), count()
 
-    def unverified(dataset: Dataset, number: int, batch: DataFrame) -> int:
+    def unverified(dataset: Dataset, batch: DataFrame, number: int) -> int:
         batch.write.mode("overwrite").parquet((dataset.directory / f"batch={number:08}").uri)
         return 0
 
     def one_pass(root: object, write: object) -> Callable[[], object]:
         def write_archive() -> None:
-            with patch.object(Dataset, "write", write):
+            with patch.object(archiving, "append", write):
                 archive(spark, options, f"{root}/{next(numbers)}", include="messages")
 
         return write_archive
@@ -174,12 +182,67 @@ def verification(run: Run) -> dict[str, float]:
     with Broker(run.path, durability="normal") as broker:
         options = _fill(broker, rows)
         passes = {
-            "archive by path": one_pass(run.folder, Dataset.write),
+            "archive by path": one_pass(run.folder, writing.append),
             "unverified by path": one_pass(run.folder, unverified),
-            "archive by URI": one_pass("viewfs://lake", Dataset.write),
+            "archive by URI": one_pass("viewfs://lake", writing.append),
             "unverified by URI": one_pass("viewfs://lake", unverified),
         }
         return _interleave(rows, passes)
+
+
+def _hourly_archive(template: pa.Table, folder: Path, hours: int, *, merged: bool = False) -> Path:
+    """Write the same rows for each hour before `END`. pyarrow is much faster than archive runs."""
+    tables = []
+    for hour in range(hours):
+        shift = (
+            END.replace(tzinfo=None)
+            - timedelta(hours=hours - hour)
+            - pc.min(template["put_at"]).as_py()
+        )
+        columns = dict(zip(template.column_names, template.columns, strict=True))
+        for name in ("put_at", "started_at", "ended_at"):
+            columns[name] = pc.add(columns[name], shift)
+        columns["closed"] = pc.add(columns["closed"], hour << 40)
+        columns["id"] = [os.urandom(16).hex() for _ in range(len(template))]
+        tables.append(pa.table(columns))
+    for number, table in enumerate([pa.concat_tables(tables)] if merged else tables):
+        batch = folder / "history" / f"batch={number:08}"
+        (batch / MANIFEST).parent.mkdir(parents=True)
+        parquet.write_table(table, batch / "part.parquet", flavor="spark")
+        manifest = Manifest(["part.parquet"], len(table), table.column_names)
+        (batch / MANIFEST).write_bytes(msgspec.json.encode(manifest))
+    return folder
+
+
+def long_archive(run: Run) -> dict[str, float]:
+    """Report on compacted hourly archives: all 1,000 hours, and the last day of 100 or 1,000."""
+    spark, hours = _session(), max(run.count(1_000), 20)
+    with Broker(run.path, durability="normal") as broker:
+        options, queue = _fill(broker, 24), broker.queue("orders", Order)
+        for _ in range(23):
+            queue.get(TIMEOUT_S).ack()
+        queue.get(TIMEOUT_S).reject("failed")
+        archive(spark, options, run.folder / "template")
+    files = committed_files(run.folder / "template")
+    template = pa.concat_tables(
+        parquet.ParquetFile(file, coerce_int96_timestamp_unit="us").read() for file in files
+    )
+    single = _hourly_archive(template, run.folder / "single", hours, merged=True)
+    short = _hourly_archive(template, run.folder / "short", hours // 10)
+    long = _hourly_archive(template, run.folder / "long", hours)
+    compact(spark, short)
+    started = perf_counter()
+    compact(spark, long)
+    seconds = perf_counter() - started
+    whole = partial(report, spark, folder=run.folder / "report")
+    last_day = partial(whole, since=END - timedelta(days=1))
+    passes: dict[str, Callable[[], object]] = {
+        "report, one batch s": lambda: whole(single),
+        "report, compacted s": lambda: whole(long),
+        "last day s": lambda: last_day(short),
+        "last day, 10x history s": lambda: last_day(long),
+    }
+    return {"compact s": seconds} | {name: 1 / n for name, n in _interleave(1, passes).items()}
 
 
 def cancel(run: Run) -> float:
@@ -214,6 +277,7 @@ CASES: dict[str, Case] = {
     "write stall": write_stall,
     "pipelines": pipelines,
     "verification": verification,
+    "long archive": long_archive,
     "cancel ms": cancel,
 }
 RATIOS = [
@@ -224,4 +288,6 @@ RATIOS = [
     ("typed write stall s", "raw write stall s"),
     ("archive by path", "unverified by path"),
     ("archive by URI", "unverified by URI"),
+    ("report, compacted s", "report, one batch s"),
+    ("last day, 10x history s", "last day s"),
 ]

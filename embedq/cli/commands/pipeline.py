@@ -65,6 +65,26 @@ def _pipeline_options(command: F) -> F:
     return cast("F", global_options(decorated))
 
 
+_archive_option = click.option(
+    "--from",
+    "source",
+    metavar="FOLDER",
+    type=UserPath(),
+    help="Read the archive at this path or URI instead of the database.",
+)
+
+
+def _period_options(rows: str) -> Callable[[F], F]:
+    """Add --since and --until. `rows` describes what they select, such as "messages put"."""
+    since = click.option(
+        "--since",
+        metavar="TIME",
+        help=f"Only {rows} at or after this time: 2027-01-31T08:00, or 1h for an hour ago.",
+    )
+    until = click.option("--until", metavar="TIME", help=f"Only {rows} before this time.")
+    return lambda command: since(until(command))
+
+
 class _Session(NamedTuple):
     """The Spark session and progress display of a running pipeline."""
 
@@ -106,6 +126,15 @@ def _source_options(common: GlobalOptions, queues: Sequence[str]) -> dict[str, s
 
     require("pyspark", "pyarrow")
     return {**_location_options(common, queues), **_subscribe_options(queues)}
+
+
+def _archive_or_queues(
+    common: GlobalOptions, source: str | None, queues: Sequence[str]
+) -> str | dict[str, str]:
+    """Return the archive of --from, or else the Spark source options of `queues`."""
+    if source is not None and queues:
+        raise click.UsageError("QUEUE cannot be used with --from, which reads all archived queues")
+    return source if source is not None else _source_options(common, queues)
 
 
 def _location_options(common: GlobalOptions, queues: Sequence[str]) -> dict[str, str]:
@@ -193,8 +222,9 @@ def archive(
     """Append new rows of QUEUE, or of all queues, to a Parquet archive.
 
     Files are written to FOLDER/history, FOLDER/messages and FOLDER/dead. History and messages
-    require queues declared with retain=. Each row is archived once, so an interrupted command
-    can be repeated. It can run while the database is in use.
+    require queues declared with retain=; an archive of all queues skips the others with a
+    warning. Each row is archived once, so an interrupted command can be repeated. It can run while
+    the database is in use.
 
     \b
     Examples:
@@ -239,6 +269,35 @@ def archive(
 
 
 @click.command()
+@click.argument("folder", type=UserPath())
+@_pipeline_options
+@pass_global_options
+def compact(common: GlobalOptions, folder: str, conf: tuple[str, ...], *, quiet: bool) -> None:
+    """Merge the small batches of the archive at the path or URI FOLDER, so that it reads faster.
+
+    The originals are deleted once the merged batches are verified and committed. The command can
+    be interrupted and repeated, and can run beside the other pipelines.
+
+    \b
+    Example:
+      embedq pipeline compact archive
+    """  # noqa: D301
+    from embedq.spark.pipelines import compact as merge  # noqa: PLC0415
+
+    with _spark_session(common, conf, quiet=quiet) as (spark, steps):
+        label = "compacting: rows"
+        steps(label)
+        done = merge(spark, folder, progress=lambda _, rows: steps(label, rows))
+    if common.json:
+        output.print_json(done._asdict())
+    elif done.written:
+        batches = "batch" if done.merged == 1 else "batches"
+        output.echo(f"{number(done.merged)} {batches} merged into {number(done.written)}")
+    else:
+        output.echo("no batches to merge")
+
+
+@click.command()
 @click.argument("queues", metavar="[QUEUE]...", nargs=-1)
 @click.option(
     "--to",
@@ -248,13 +307,8 @@ def archive(
     required=True,
     help="The output directory: a path or a URI.",
 )
-@click.option(
-    "--from",
-    "source",
-    metavar="FOLDER",
-    type=UserPath(),
-    help="Read the archive at this path or URI instead of the database.",
-)
+@_archive_option
+@_period_options("deliveries that ended")
 @click.option("--title", metavar="TEXT", help="The report title.")
 @_pipeline_options
 @pass_global_options
@@ -266,6 +320,8 @@ def report(
     title: str | None,
     conf: tuple[str, ...],
     *,
+    since: str | None,
+    until: str | None,
     quiet: bool,
 ) -> None:
     """Write an HTML report on latency and failures, with plots and tables.
@@ -276,14 +332,14 @@ def report(
     \b
     Examples:
       embedq pipeline report --to report
-      embedq pipeline report --from archive --to report
+      embedq pipeline report --from archive --since 1d --to report
     """  # noqa: D301
     from embedq.spark.pipelines import report as write  # noqa: PLC0415
 
-    if source is not None and queues:
-        raise click.UsageError("QUEUE cannot be used with --from, which reads the whole archive")
-    given = source if source is not None else _source_options(common, queues)
-    more = {} if title is None else {"title": title}
+    more: dict[str, Any] = parse_period(since, until)
+    if title is not None:
+        more["title"] = title
+    given = _archive_or_queues(common, source, queues)
     with _spark_session(common, conf, quiet=quiet) as (spark, steps):
         done = write(spark, given, folder, progress=steps, **more)
     if common.json:
@@ -305,6 +361,8 @@ _MOVED_BY = "command line"
 
 @click.command()
 @click.argument("queues", metavar="[QUEUE]...", nargs=-1)
+@_archive_option
+@_period_options("messages dead-lettered")
 @click.option(
     "--reason", type=click.Choice([str(reason) for reason in Reason]), help="Filter by reason."
 )
@@ -320,25 +378,28 @@ _MOVED_BY = "command line"
 def triage(
     common: GlobalOptions,
     queues: tuple[str, ...],
+    source: str | None,
     reason: str | None,
     limit: int,
     conf: tuple[str, ...],
     *,
+    since: str | None,
+    until: str | None,
     quiet: bool,
 ) -> None:
     """Count the dead letters of QUEUE, or of all queues, by cause, most frequent first.
 
     Dead letters share a fingerprint if the same exception type was raised from the same functions.
-    Pass a fingerprint to `embedq pipeline redrive` or `embedq pipeline replay`.
+    Pass a fingerprint to `embedq pipeline redrive` or `embedq pipeline replay`. With --from, the
+    command counts the dead letters of an archive written with --include dead.
     """
     from embedq.spark.pipelines import triage as find  # noqa: PLC0415
 
-    options = _source_options(common, queues)
-    if reason is not None:
-        options["states"] = reason
+    period = parse_period(since, until)
+    given = _archive_or_queues(common, source, queues)
     with _spark_session(common, conf, quiet=quiet) as (spark, steps):
         steps("reading dead letters")
-        causes = find(spark, options)
+        causes = find(spark, given, states=reason, **period)
     shown = causes[:limit]
     if common.json:
         letters = sum(cause.letters for cause in causes)
@@ -440,19 +501,8 @@ _OUTCOMES = [outcome.name.lower() for outcome in Outcome]
 @click.command()
 @click.argument("queues", metavar="QUEUE...", nargs=-1, required=True)
 @click.option("--to", "target", metavar="QUEUE", required=True, help="The destination queue.")
-@click.option(
-    "--from",
-    "source",
-    metavar="FOLDER",
-    type=UserPath(),
-    help="Read the archive at this path or URI instead of the database.",
-)
-@click.option(
-    "--since",
-    metavar="TIME",
-    help="Only messages put at or after this time: 2027-01-31T08:00, or 1h for an hour ago.",
-)
-@click.option("--until", metavar="TIME", help="Only messages put before this time.")
+@_archive_option
+@_period_options("messages put")
 @click.option("--dead", is_flag=True, help="Copy dead letters. The originals are kept.")
 @click.option(
     "--outcome",

@@ -7,20 +7,22 @@ import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from embedq.errors import EmbedqError, InvalidOption, MessagesGone
+from embedq.errors import EmbedqError, InvalidOption
 from embedq.spark.datasource.options import (
     QueueOrOptions,
-    ReadOptions,
     parse_read_options,
     resolve_options,
 )
 from embedq.spark.datasource.scanner import open_scanner
 from embedq.spark.dependencies import spark_version
-from embedq.spark.pipelines.batches import Dataset
-from embedq.spark.pipelines.storage import Directory, not_shared, open_directory
+from embedq.spark.pipelines.batches import Dataset, retry_if_compacted
+from embedq.spark.pipelines.reading import archived_queues
+from embedq.spark.pipelines.storage import Directory, not_shared, open_directory, read_parquet
+from embedq.spark.pipelines.writing import append, highest_position
 from embedq.spark.sessions import expose_embedq_errors, is_connect, register, run_query
 
 if TYPE_CHECKING:
@@ -31,18 +33,10 @@ if TYPE_CHECKING:
 BATCH_ROWS: Final = 500_000
 #: Options that must stay the same for the lifetime of an archive.
 _SUBSCRIPTION_OPTIONS: Final = ("subscribe", "subscribepattern", "states")
-#: The columns that identify a row, also across databases and restored backups.
-_ROW_KEYS: Final = {
-    "messages": ["id", "put_at"],
-    "history": ["id", "group", "attempt", "closed", "ended_at"],
-    "dead": ["id", "number", "died_at"],
-}
-#: The column that offsets refer to.
-_POSITIONS: Final = {"messages": "seq", "history": "closed", "dead": "number"}
-
 #: The record of a dataset's subscription and the end offset of its last complete run. It remains
 #: when the checkpoint is removed. Releases up to 0.2.0 did not write it.
 _SUMMARY: Final = "_archive.json"
+#: The record of the difference between the archive's batch numbers and Spark's.
 _NUMBERING: Final = "numbering.json"
 
 _log = logging.getLogger("embedq.spark")
@@ -77,10 +71,10 @@ def archive(
 
     Each batch goes to `<folder>/<include>/batch=<number>`. It is committed by a manifest, once the
     rows that the driver sees there equal the rows that were read. The next run overwrites an
-    uncommitted batch, so readers other than Spark also see each row once. Progress is stored in
-    `<folder>/_checkpoint`. If that is removed or outdated, the rows that the archive lacks are
-    appended, and a warning is logged if some are no longer available. Do not run two archives on
-    one folder concurrently.
+    uncommitted batch. Progress is stored in `<folder>/_checkpoint`. If that is removed or
+    outdated, or the database is restored, the rows that the archive lacks are appended, and a
+    warning is logged if some are no longer available. With `subscribePattern`, queues that retain
+    nothing are skipped with a warning. Do not run two archives on one folder concurrently.
 
     Args:
         spark: The session.
@@ -102,7 +96,8 @@ def archive(
         InvalidOption: `folder` is inaccessible, is not shared, or contains an archive of different
             queues.
         MessagesGone: Rows were deleted before they were archived.
-        NotRetained: A queue does not retain the rows to archive.
+        NotRetained: A queue in `subscribe`, or every matching queue, does not retain its rows.
+        StorageError: A batch that must be compared with the new rows is incomplete.
         SparkFailed: Spark did not report the row count of a batch within five minutes.
         StreamingQueryException: The query failed. The errors above are also instances of this
             class if they end the query.
@@ -114,12 +109,12 @@ def archive(
     settings = _with_defaults(resolve_options(options, overrides, "options"))
     state = _Archive(target, settings["include"])
     if "jobcolumns" not in settings:
-        columns = state.dataset.columns()
+        columns = state.columns()
         settings["jobcolumns"] = str(columns is None or "job" in columns)
     state.check_subscription(settings)
+    source = settings
     with suppress(EmbedqError):  # the query raises the same error
-        _warn_of_gap(state, parse_read_options(settings))
-    writer = state.writer()
+        source = state.check_source(settings)
     written: list[int] = []
 
     def report(rows: int) -> None:
@@ -127,30 +122,11 @@ def archive(
         if progress is not None:
             progress(len(written), rows)
 
-    def write(batch: DataFrame, number: int) -> None:
-        report(writer.write(batch, number))
-
-    def start() -> StreamingQuery:
-        return (
-            spark.readStream.format("embedq")
-            .options(**settings)
-            .load()
-            .writeStream.foreachBatch(writer if is_connect(spark) else write)
-            .option("checkpointLocation", state.checkpoint.uri)
-            .trigger(availableNow=True)
-            .start()
-        )
-
-    if spark_version() < (4, 2) and state.planned > state.finished:
-        run_query(start)  # these versions run only one batch per query
-    offset = _end_offset(run_query(start))
-    if is_connect(spark):  # the writer ran on the server
-        for rows in state.new_row_counts():
-            report(rows)
+    offset = state.run(source, report)
     state.record_run(settings, offset)
     if offset:
         # Spark commits a batch to the source only when the next one begins.
-        commit_offset(parse_read_options(settings), offset)
+        commit_offset(parse_read_options(source), offset)
     return Archived(len(written), sum(written), offset.get("seq", 0))
 
 
@@ -171,12 +147,15 @@ class _Archive:
         self.checkpoint = folder / "_checkpoint" / include
         #: The numbers of the last batches that Spark began and finished, or -1.
         self.planned, self.finished = self._last_logged("offsets"), self._last_logged("commits")
-        last = max(self.dataset.committed(), default=-1)
-        self.summary = (last >= 0 and self.dataset.directory.read_record(_SUMMARY)) or {}
-        self._numbering = self.checkpoint.read_record(_NUMBERING) or {"shift": 0, "behind": False}
-        if last > self._numbering["shift"] + self.planned:
-            self._numbering = {"shift": last - self.finished, "behind": True}
-            self.checkpoint.write_record(_NUMBERING, self._numbering)
+        has_batches = self.dataset.last_number() >= 0
+        self.summary = (has_batches and self.dataset.directory.read_record(_SUMMARY)) or {}
+
+    def columns(self) -> list[str] | None:
+        """Return the columns of the last committed batch, or None if there is none."""
+        for batch in self.dataset.newest_first():
+            if batch.files:
+                return batch.manifest.columns or read_parquet(batch.files).columns
+        return None
 
     def check_subscription(self, settings: Mapping[str, str]) -> None:
         """Reject a changed subscription, because the stored offset would skip its older rows."""
@@ -194,21 +173,63 @@ class _Archive:
         if recorded is None:
             checkpoints.write_record(name, requested)
 
-    def writer(self) -> _BatchWriter:
-        """Return the function that writes this run's batches."""
-        return _BatchWriter(str(self._folder), self._include, **self._numbering)
+    def check_source(self, settings: dict[str, str]) -> dict[str, str]:
+        """Warn of the queues and rows that the query will skip, and return its options."""
+        from embedq.spark.pipelines import continuity  # noqa: PLC0415  # loads PySpark
 
-    def new_row_counts(self) -> list[int]:
-        """Return the row count of each batch that Spark has finished during this run."""
-        numbers = range(self.finished + 1, self._last_logged("commits") + 1)
-        return [self.dataset.count_rows(n + self._numbering["shift"]) for n in numbers]
+        options, has_checkpoint = parse_read_options(settings), self.planned >= 0
+        with open_scanner(options) as scanner:
+            if pattern := continuity.skip_unretained(scanner, options):
+                settings = settings | {"subscribepattern": pattern}
+                options = options._replace(pattern=pattern)
+            if (has_checkpoint and options.fail_on_data_loss) or not (end := self._end()):
+                return settings
+            gap = continuity.describe_gap(scanner, options, end, has_checkpoint=has_checkpoint)
+        if gap is not None:
+            _log.warning(
+                "rows may be missing from the archive %r: %s; continuing because %s",
+                str(self.dataset.directory),
+                gap,
+                "failOnDataLoss=false" if has_checkpoint else "the archive has no checkpoint",
+            )
+        return settings
+
+    def run(self, source: Mapping[str, str], report: Callable[[int], None]) -> dict[str, Any]:
+        """Run the query, report the row count of each batch, and return the end offset."""
+        spark = self._folder.spark
+        shift = (self.checkpoint.read_record(_NUMBERING) or {}).get("shift", 0)
+        # If finished batches are missing, their numbers stay unused, so that readers notice.
+        first = max(self.dataset.last_number(), self.finished + shift) + 1
+        writer = _BatchWriter(str(self._folder), self._include, first - (self.finished + 1))
+        if writer.shift != shift:
+            # `behind` makes earlier releases omit the rows that are already archived.
+            self.checkpoint.write_record(_NUMBERING, {"shift": writer.shift, "behind": True})
+
+        def write(batch: DataFrame, number: int) -> None:
+            report(writer.write(batch, number))
+
+        def start() -> StreamingQuery:
+            return (
+                spark.readStream.format("embedq")
+                .options(**source)
+                .load()
+                .writeStream.foreachBatch(writer if is_connect(spark) else write)
+                .option("checkpointLocation", self.checkpoint.uri)
+                .trigger(availableNow=True)
+                .start()
+            )
+
+        if spark_version() < (4, 2) and self.planned > self.finished:
+            run_query(start)  # these versions run only one batch per query
+        offset = _end_offset(run_query(start))
+        if is_connect(spark):  # the writer ran on the server
+            new = takewhile(lambda batch: batch.name.first >= first, self.dataset.newest_first())
+            for batch in reversed(list(new)):
+                report(batch.manifest.rows or 0)
+        return offset
 
     def record_run(self, settings: Mapping[str, str], offset: Mapping[str, Any]) -> None:
         """Record a complete run. An empty `offset` keeps the previous one."""
-        options = parse_read_options(settings)
-        # A run with an ending bound may have stopped before the last archived row.
-        if self._numbering["behind"] and options.end is None and options.until_ms is None:
-            self.checkpoint.write_record(_NUMBERING, self._numbering | {"behind": False})
         offset = offset or self.summary.get("offset", {})
         summary = {"subscription": _subscription(settings), "offset": offset}
         if summary != self.summary and self.dataset.directory.exists():
@@ -218,10 +239,17 @@ class _Archive:
         """Return the summary's subscription, or the archived queues if `settings` omit one."""
         if stored := self.summary.get("subscription"):
             return dict(stored)
-        queues = self.dataset.queues()
+        queues = retry_if_compacted([self.dataset], lambda: archived_queues(self.dataset))
         if queues and not all(map(parse_read_options(settings).subscribes_to, queues)):
             return {"subscribe": ",".join(sorted(queues))}
         return None
+
+    def _end(self) -> dict[str, Any] | None:
+        """Return the offset of the last complete run, or else that of the last archived row."""
+        if offset := self.summary.get("offset"):
+            return dict(offset)
+        position = highest_position(self.dataset)
+        return None if position < 0 else {"v": 1, "seq": position}
 
     def _last_logged(self, log: str) -> int:
         names = (self.checkpoint / log).names()
@@ -235,65 +263,22 @@ class _BatchWriter:
     Attributes:
         folder: The archive's path or URI.
         include: The dataset.
-        shift: Added to Spark's batch numbers. It grows when the checkpoint is behind the archive,
-            so that a committed batch is never overwritten.
-        behind: Whether a batch may contain rows that are already archived.
+        shift: Added to Spark's batch numbers.
     """
 
     folder: str
     include: str
     shift: int
-    behind: bool
 
     def __call__(self, batch: DataFrame, number: int) -> None:
         self.write(batch, number)
 
     def write(self, batch: DataFrame, number: int) -> int:
-        """Commit one batch unless it is committed, and return its row count."""
+        """Commit the new rows of one batch, and return their count."""
         target = open_directory(batch.sparkSession, self.folder, "folder")
         if not (target / "_checkpoint" / f"{self.include}.json").exists():
             raise not_shared(f"the Spark driver does not see this program's {self.folder!r}")
-        dataset, number = Dataset(target / self.include), number + self.shift
-        if dataset.is_committed(number):
-            return dataset.count_rows(number)
-        if self.behind and (archived := dataset.read(batch.schema)) is not None:
-            keys = _ROW_KEYS[self.include.lower()]
-            batch = batch.join(archived, keys, "anti").select(batch.columns)
-        return dataset.write(number, batch)
-
-
-def _warn_of_gap(state: _Archive, options: ReadOptions) -> None:
-    """Log a warning if the query will skip unarchived rows instead of failing."""
-    from embedq.spark.datasource.reader import Subscription  # noqa: PLC0415
-
-    dataset, has_checkpoint = state.dataset, state.planned >= 0
-    if has_checkpoint and options.fail_on_data_loss:
-        return
-    offset = state.summary.get("offset")
-    if not offset:
-        if (position := dataset.last_position(_POSITIONS[options.feed])) is None:
-            return
-        offset = {"v": 1, "seq": position}
-    cause = None
-    with open_scanner(options) as scanner:
-        subscription = Subscription(scanner, options._replace(fail_on_data_loss=True))
-        try:
-            end = subscription.resume(offset)
-        except MessagesGone as error:
-            cause = error.message
-        else:
-            start = end if has_checkpoint else subscription.starting_offset("earliest")["seq"]
-            if subscription.has_rows(end, start):
-                cause = f"it ends at offset {end}, but this run starts at {start}"
-            elif options.group and subscription.unretained and not subscription.registered:
-                cause = f"group {options.group!r} was removed"
-    if cause is not None:
-        _log.warning(
-            "rows may be missing from the archive %r: %s; continuing because %s",
-            str(dataset.directory),
-            cause,
-            "failOnDataLoss=false" if has_checkpoint else "the archive has no checkpoint",
-        )
+        return append(Dataset(target / self.include), batch, number + self.shift)
 
 
 def _subscription(settings: Mapping[str, str]) -> dict[str, str]:

@@ -1,37 +1,128 @@
-"""The batches of an archive, and the protocol that commits them.
+"""The batches of an archive, and the rules that determine which of them are committed.
 
-A dataset is the directory `history`, `messages` or `dead` of an archive. Batch N is written in
-these steps:
+A dataset is the directory `history`, `messages` or `dead` of an archive. Its batches are numbered
+consecutively. `batch=N` holds batch N, and `batch=F-L-VERSION` is a merged batch that holds the
+rows of batches F to L.
 
-1. The record `_started/batch.json` is set to N.
-2. Spark writes `batch=N` and counts the rows that it reads.
-3. The driver counts the rows that it sees there.
-4. If the counts are equal, the manifest `batch=N/_commit/manifest.json` is written.
-
-A batch begins only after the previous one is committed, so only the last can be uncommitted. It is
-committed if it has a manifest. Releases up to 0.3.0 wrote neither record; their last batch is
-committed if Spark finished writing it.
+- A directory is committed by its manifest, which names its files and is never changed.
+- A committed directory replaces those whose numbers it includes. Of two with the same numbers,
+  the one with the higher version replaces the other. Only replaced directories are deleted.
+- Releases up to 0.3.0 wrote no manifests. Their batches are committed if Spark finished them.
 """
 
 from __future__ import annotations
 
 import re
-import threading
-from concurrent.futures import Future
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache
+from typing import Final, NamedTuple, TypeVar
 
-from embedq.errors import SparkFailed
-from embedq.spark.pipelines.storage import Directory, not_shared, read_parquet
+import msgspec
 
-if TYPE_CHECKING:
-    from pyspark.sql import DataFrame, Observation
-    from pyspark.sql.types import StructType
+from embedq.errors import StorageError
+from embedq.spark.pipelines.storage import Directory
 
+T = TypeVar("T")
+
+MANIFEST: Final = "_commit/manifest.json"
+#: The number of the batch that was begun last, by which release 0.4.0 finds an uncommitted one.
 _STARTED: Final = "_started/batch.json"
-_MANIFEST: Final = "_commit/manifest.json"
-_BATCH: Final = re.compile(r"batch=([0-9]{8,})")
-_COUNT_TIMEOUT_S: Final = 300.0
+#: The number from which all committed batches have manifests.
+_MANIFESTS_FROM: Final = "_started/manifests.json"
+_NAME: Final = re.compile(r"batch=([0-9]{8,})(?:-([0-9]{8,})(?:-([0-9a-f]+))?)?")
+_READ_ATTEMPTS: Final = 10
+
+
+class Columns(NamedTuple):
+    """The columns of a dataset that the archive interprets.
+
+    Attributes:
+        position: The column that offsets refer to.
+        time: The time at which a row received its position.
+        keys: The columns that identify a row, also across databases and restored backups.
+    """
+
+    position: str
+    time: str
+    keys: tuple[str, ...]
+
+
+COLUMNS: Final = {
+    "history": Columns("closed", "ended_at", ("id", "group", "attempt", "closed", "ended_at")),
+    "messages": Columns("seq", "put_at", ("id", "put_at")),
+    "dead": Columns("number", "died_at", ("id", "number", "died_at")),
+}
+
+
+class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The record that commits a batch. Release 0.4.0 wrote only the first three fields.
+
+    Attributes:
+        files: The names of the Parquet files.
+        rows: Their total row count, or None for a batch without a manifest.
+        columns: The column names.
+        queues: The queues that have rows.
+        ranges: The lowest and highest position and times by column, unless all values are NULL.
+            Times are in ms.
+        highest: The highest position in this and all earlier batches, or -1.
+        merged_bytes: For a merged batch, the size that its batches had before any merge.
+    """
+
+    files: list[str]
+    rows: int | None = None
+    columns: list[str] | None = None
+    queues: list[str] | None = None
+    ranges: dict[str, tuple[int, int]] | None = None
+    highest: int | None = None
+    merged_bytes: int | None = None
+
+
+class BatchName(NamedTuple):
+    """The name of a directory that holds the batches `first` to `last`."""
+
+    text: str
+    first: int
+    last: int
+    version: int
+
+    @classmethod
+    def parse(cls, text: str) -> BatchName | None:
+        """Return None if a name is not that of a batch."""
+        if (match := _NAME.fullmatch(text)) is None:
+            return None
+        return cls(text, int(match[1]), int(match[2] or match[1]), int(match[3] or "0", 16))
+
+    @property
+    def is_merged(self) -> bool:
+        """Whether the name is a range, which no release without manifests wrote."""
+        return "-" in self.text
+
+    def replaces(self, other: BatchName) -> bool:
+        """Return whether this directory replaces another once it is committed."""
+        return self.first <= other.first and other.last <= self.last and self.rank < other.rank
+
+    @property
+    def rank(self) -> tuple[int, int, int, bool]:
+        """The sort key that puts a directory before those that it replaces."""
+        return self.first, -self.last, -self.version, not self.is_merged
+
+
+class Batch(NamedTuple):
+    """A committed batch."""
+
+    name: BatchName
+    directory: Directory
+    manifest: Manifest
+
+    @property
+    def files(self) -> list[Directory]:
+        """The committed Parquet files."""
+        return [self.directory / name for name in self.manifest.files]
+
+    def may_contain(self, column: str, overlaps: Callable[[int, int], bool]) -> bool:
+        """Return whether `overlaps` accepts the range of a column, or the range is unknown."""
+        ranges = self.manifest.ranges
+        return ranges is None or (column in ranges and overlaps(*ranges[column]))
 
 
 class Dataset:
@@ -39,115 +130,133 @@ class Dataset:
 
     def __init__(self, directory: Directory) -> None:
         self.directory = directory
+        self._manifests: dict[str, Manifest] = {}
 
-    def committed(self) -> dict[int, Directory]:
-        """Return the committed batches by number, in ascending order."""
-        return self._committed(self.directory.names())
+    @property
+    def columns(self) -> Columns:
+        """The columns that the archive interprets."""
+        return COLUMNS[self.directory.name.lower()]
 
-    def read(self, schema: str | StructType | None = None) -> DataFrame | None:
-        """Return the committed rows, or None if there is no such batch.
+    def names(self) -> list[BatchName]:
+        """Return the committed and uncommitted directories, each before those that it replaces."""
+        found = filter(None, map(BatchName.parse, self.directory.names()))
+        return sorted(found, key=lambda name: name.rank)
 
-        Entries that are not named like batches, such as compacted files, are included.
-        """
-        names = self.directory.names()
-        parts = [self.directory / name for name in names if not _BATCH.fullmatch(name)]
-        parts += self._committed(names).values()
-        return read_parquet(parts, schema) if parts else None
-
-    def is_committed(self, number: int) -> bool:
-        """Return whether a batch is committed, given that no later batch has begun."""
-        batch = self._batch(number)
-        if batch.read_record(_MANIFEST):
-            return True
-        has_files = any(name.endswith(".parquet") for name in batch.names())
-        if not has_files or (batch / "_temporary").exists():
-            return False
-        return self.directory.read_record(_STARTED) != {"batch": number}
-
-    def write(self, number: int, rows: DataFrame) -> int:
-        """Write, verify and commit a batch, and return its row count.
+    def batches(self) -> list[Batch]:
+        """Return the batches that hold each committed row once, in ascending order.
 
         Raises:
-            InvalidOption: The driver does not see the rows that the executors wrote.
-            SparkFailed: Spark did not report how many rows it wrote.
+            StorageError: A batch before the last is missing or has no manifest.
         """
-        from pyspark.sql import Observation, functions as f  # noqa: PLC0415
+        for _ in range(_READ_ATTEMPTS):
+            names = self.names()
+            for text, record in self.directory.prefetch_records(MANIFEST).items():
+                self._manifests[text] = self._parse(text, record)
+            batches = list(self._current(names))
+            # A compaction commits a merged batch before it deletes anything.
+            if [each.name for each in batches if each.name.is_merged] == self.merged():
+                self._check_consecutive(batches, names[0].first if names else 0)
+                return batches
+        raise StorageError(
+            f"{str(self.directory)!r} was compacted during each of {_READ_ATTEMPTS} listings",
+            hint="try again when the compaction has finished",
+        )
 
-        batch, observation = self._batch(number), Observation()
-        # Replacing the record would briefly make an earlier attempt appear committed.
+    def merged(self) -> list[BatchName]:
+        """Return the names of the merged batches that are committed and not replaced."""
+        return [each.name for each in self._current([n for n in self.names() if n.is_merged])]
+
+    def newest_first(self) -> Iterator[Batch]:
+        """Yield the committed batches from the last one back, without checking for gaps."""
+        names = sorted(self.names(), key=lambda name: -name.last)
+        return filter(None, map(self._loader(names), names))
+
+    def last_number(self) -> int:
+        """Return the number of the last committed batch, or -1."""
+        return next((batch.name.last for batch in self.newest_first()), -1)
+
+    def begin(self, number: int) -> Directory:
+        """Record that a new batch is uncommitted until it has a manifest. Return its directory."""
+        recorded = self.directory.read_record(_MANIFESTS_FROM)
+        if recorded is None or number < recorded["batch"]:
+            self.directory.write_record(_MANIFESTS_FROM, {"batch": number})
         if self.directory.read_record(_STARTED) != {"batch": number}:
             self.directory.write_record(_STARTED, {"batch": number})
-        counted = rows.observe(observation, f.count(f.lit(1)).alias("rows"))
-        counted.write.mode("overwrite").parquet(batch.uri)
-        read, visible = _observed_rows(observation, batch), batch.count_rows()
-        if visible != read:
-            raise not_shared(
-                f"the executors wrote {read:,} rows to {str(batch)!r}, "
-                f"but the driver sees {visible:,}"
-            )
-        batch.sync()
-        manifest = {"rows": read, "columns": rows.columns, "files": batch.names()}
-        batch.write_record(_MANIFEST, manifest)
-        return visible
-
-    def count_rows(self, number: int) -> int:
-        """Return the row count of a committed batch."""
-        batch = self._batch(number)
-        manifest = batch.read_record(_MANIFEST)
-        return int(manifest["rows"]) if manifest else batch.count_rows()
-
-    def columns(self) -> list[str] | None:
-        """Return the columns of the last committed batch, or None if there is none."""
-        for batch in reversed(self.committed().values()):
-            if manifest := batch.read_record(_MANIFEST):
-                return list(manifest["columns"])
-            if batch.names():
-                return read_parquet([batch]).columns
-        return None
-
-    def last_position(self, column: str) -> int | None:
-        """Return the highest value of a column in the last committed batch that has rows."""
-        for batch in reversed(self.committed().values()):
-            values: Any = read_parquet([batch], f"`{column}` long").groupBy().max().collect()
-            if values[0][0] is not None:
-                return int(values[0][0])
-        return None
-
-    def queues(self) -> set[str]:
-        """Return the names of the queues that have committed rows."""
-        rows = self.read("queue string")
-        return set() if rows is None else {r[0] for r in rows.select("queue").distinct().collect()}
-
-    def _batch(self, number: int) -> Directory:
         return self.directory / f"batch={number:08}"
 
-    def _committed(self, names: list[str]) -> dict[int, Directory]:
-        found = sorted(int(match[1]) for match in map(_BATCH.fullmatch, names) if match)
-        if found and not self.is_committed(found[-1]):
-            found.pop()
-        return {number: self._batch(number) for number in found}
+    def _current(self, names: Sequence[BatchName]) -> Iterator[Batch]:
+        """Yield the committed batches that are not replaced, without opening the others."""
+        load, last = self._loader(names), -1
+        for name in names:
+            if name.last > last and (batch := load(name)):
+                last = name.last
+                yield batch
 
+    def _loader(self, names: Sequence[BatchName]) -> Callable[[BatchName], Batch | None]:
+        """Return a function that loads a listed directory, or returns None if uncommitted."""
+        newest = max((name.last for name in names), default=-1)
+        read_record = cache(self.directory.read_record)
 
-def _observed_rows(observation: Observation, batch: Directory) -> int:
-    """Return the row count of a finished write. Raises SparkFailed if it does not arrive.
+        def predates_manifests(name: BatchName) -> bool:
+            recorded = read_record(_MANIFESTS_FROM)
+            if name.is_merged or (recorded is not None and name.first >= recorded["batch"]):
+                return False
+            return name.last < newest or not (
+                read_record(_STARTED) == {"batch": name.last}
+                or (self.directory / name.text / "_temporary").exists()
+            )
 
-    Spark can deliver the count through its listener bus, which drops events when it is full.
-    `Observation.get` has no timeout, so it runs in a thread that can be abandoned.
-    """
-    metrics: Future[dict[str, Any]] = Future()
+        def load(name: BatchName) -> Batch | None:
+            directory = self.directory / name.text
+            if name.text not in self._manifests and (record := directory.read_record(MANIFEST)):
+                self._manifests[name.text] = self._parse(name.text, record)
+            if manifest := self._manifests.get(name.text):
+                return Batch(name, directory, manifest)
+            if not predates_manifests(name):
+                return None
+            files = [each for each in directory.names() if each.endswith(".parquet")]
+            return Batch(name, directory, Manifest(files)) if files else None
 
-    def get() -> None:
+        return load
+
+    def _parse(self, name: str, record: object) -> Manifest:
         try:
-            metrics.set_result(observation.get)
-        except Exception as error:  # noqa: BLE001  # raised in the caller
-            metrics.set_exception(error)
+            return msgspec.convert(record, Manifest)
+        except msgspec.ValidationError as error:
+            raise damaged(self.directory / name, f"its manifest is invalid ({error})") from error
 
-    threading.Thread(target=get, name="embedq-row-count", daemon=True).start()
-    with suppress(TimeoutError, KeyError):  # Spark Connect returns no metrics instead of waiting.
-        return int(metrics.result(_COUNT_TIMEOUT_S)["rows"])
-    raise SparkFailed(
-        f"Spark wrote {str(batch)!r} but did not report its row count, which is expected within "
-        f"{_COUNT_TIMEOUT_S:g} s; the batch is not committed",
-        hint="run the archive again; if the driver's log reports dropped events, increase "
-        "spark.scheduler.listenerbus.eventqueue.capacity",
+    def _check_consecutive(self, batches: Iterable[Batch], expected: int) -> None:
+        for batch in batches:
+            first = batch.name.first
+            if first > expected:
+                last = f"-{first - 1:08}" if first - 1 > expected else ""
+                missing = self.directory / f"batch={expected:08}{last}"
+                raise damaged(missing, f"it has no manifest, although batch {first} follows it")
+            if first < expected:
+                raise StorageError(
+                    f"{str(batch.directory)!r} repeats batch {first}, which an earlier directory "
+                    "also holds",
+                    hint="restore the archive from one backup, without the files of other copies",
+                )
+            expected = batch.name.last + 1
+
+
+def damaged(batch: Directory, evidence: str) -> StorageError:
+    """Create the error for a batch whose committed rows cannot be read."""
+    return StorageError(
+        f"the archived batch {str(batch)!r} is incomplete: {evidence}",
+        hint="restore it from a backup, or wait until the archive is fully copied; to accept the "
+        f'loss of its rows, write {{"files": [], "rows": 0}} to {str(batch / MANIFEST)!r}',
     )
+
+
+def retry_if_compacted(datasets: Sequence[Dataset], read: Callable[[], T]) -> T:
+    """Call `read`, and again if it fails after a compaction has replaced batches."""
+    for _ in range(_READ_ATTEMPTS - 1):
+        before = [dataset.merged() for dataset in datasets]
+        try:
+            return read()
+        except Exception:
+            if [dataset.merged() for dataset in datasets] == before:
+                raise
+    return read()

@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
 
 from embedq.errors import InvalidOption
-from embedq.spark.datasource.options import QueueOrOptions, resolve_options
+from embedq.lifecycle import Reason
+from embedq.spark.datasource.options import (
+    QueueOrOptions,
+    invalid_option,
+    resolve_options,
+    resolve_source,
+)
+from embedq.spark.pipelines.batches import retry_if_compacted
+from embedq.spark.pipelines.periods import Period, TimeBound
+from embedq.spark.pipelines.reading import read_period, require_dataset
+from embedq.spark.pipelines.storage import open_archive
 from embedq.spark.sessions import expose_embedq_errors, register
 from embedq.support.fingerprints import error_location, fingerprint
 
@@ -62,21 +74,53 @@ class Redrivable(Protocol):
 
 
 @expose_embedq_errors()
-def triage(spark: SparkSession, options: QueueOrOptions, **overrides: object) -> list[Cause]:
+def triage(
+    spark: SparkSession,
+    options: str | Path | QueueOrOptions,
+    *,
+    since: TimeBound | None = None,
+    until: TimeBound | None = None,
+    **overrides: object,
+) -> list[Cause]:
     """Count dead letters by cause, without reading their bodies.
 
     Args:
         spark: The session.
-        options: The queue, or read options.
-        **overrides: Read options to add or replace, such as `states`, which filters by reason.
+        options: The queue, read options, or the path or URI of an archive with `include="dead"`.
+        since: Count messages dead-lettered at or after this time. A timedelta means that long ago.
+        until: Count messages dead-lettered before this time.
+        **overrides: Read options to add or replace, such as `states`, which filters by reason and
+            is the only one that applies to an archive.
 
     Returns:
         The causes, most frequent first.
 
     Raises:
         MissingExtra: PySpark 4.0 or later is not installed.
+        InvalidOption: The archive has no dead letters, or an argument is invalid.
+        StorageError: A committed file of the archive is missing or has the wrong number of rows.
     """
-    letters = _read_dead_letters(spark, resolve_options(options, overrides, "options"))
+    register(spark)
+    period = Period.of(since, until)
+    states = overrides.pop("states", None) if isinstance(options, str | os.PathLike) else None
+    source = resolve_source(options, overrides)
+    if isinstance(source, dict):
+        return _count_causes(_read_dead_letters(spark, source | period.read_options()))
+    reasons = [name.strip().lower() for name in str(states).split(",")] if states else []
+    if not set(reasons) <= set(known := list(map(str, Reason))):
+        raise invalid_option("states", states, f"must be one of {', '.join(known)}")
+    dataset = require_dataset(open_archive(spark, source, "options"), "dead", "options")
+
+    def count() -> list[Cause]:
+        (letters,) = read_period(dataset, period, _COLUMNS)
+        if reasons:
+            letters = letters.where(letters.reason.isin(reasons))
+        return _count_causes(with_fingerprints(letters, "reason", "detail"))
+
+    return retry_if_compacted([dataset], count)
+
+
+def _count_causes(letters: DataFrame) -> list[Cause]:
     from pyspark.sql import functions as f  # noqa: PLC0415
 
     first = f.min_by(f.struct("type", "place", "message"), sort_key("died_at", "id"))

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
-from embedq.clock import Clock, SystemClock
-from embedq.errors import InvalidOption, NotRetained, short_repr
+from embedq.clock import Clock
+from embedq.errors import InvalidOption, NotRetained, StorageError, short_repr
 from embedq.lifecycle import Outcome
 from embedq.spark.datasource.job_columns import REPLAYED_FROM
 from embedq.spark.datasource.options import (
@@ -22,8 +21,15 @@ from embedq.spark.datasource.options import (
     resolve_source,
 )
 from embedq.spark.datasource.scanner import connect, open_scanner
-from embedq.spark.pipelines.batches import Dataset
+from embedq.spark.pipelines.batches import COLUMNS, Dataset, retry_if_compacted
 from embedq.spark.pipelines.causes import with_fingerprints
+from embedq.spark.pipelines.periods import Period, TimeBound
+from embedq.spark.pipelines.reading import (
+    archived_queues,
+    no_batches,
+    read_batches,
+    select_batches,
+)
 from embedq.spark.pipelines.storage import Directory, open_archive
 from embedq.spark.sessions import expose_embedq_errors, register
 from embedq.storage.read.scan import ScanSource
@@ -33,8 +39,6 @@ if TYPE_CHECKING:
 
 #: Read options, or an archive directory.
 Source = str | Path | Mapping[str, str]
-#: An absolute time, or a duration before now.
-TimeBound = datetime | timedelta
 
 #: Columns that a copy needs.
 _COPIED_COLUMNS: Final = "queue id key kind body headers priority".split()
@@ -116,8 +120,6 @@ class ReplayFilter:
                 ),
                 argument="dead",
             )
-        for name, value in (("since", since), ("until", until)):
-            _check_time(name, value)
         # Fingerprints without outcomes refer to dead letters, as in triage().
         return cls(
             tuple(sorted(set(queues))),
@@ -144,24 +146,6 @@ class ReplayFilter:
         return sha256(f"{identity}{self.fingerprints}".encode()).hexdigest()[:16]
 
 
-def _check_time(name: str, value: object) -> None:
-    if value is None or isinstance(value, timedelta):
-        return
-    if not isinstance(value, datetime) or value.tzinfo is None:
-        raise InvalidOption(
-            f"{name} must be a timezone-aware datetime or a timedelta, got {short_repr(value)}",
-            hint="use datetime(2027, 1, 31, tzinfo=UTC), or timedelta(hours=1) for an hour ago",
-            argument=name,
-        )
-
-
-def _ms(value: TimeBound | None, now: datetime) -> int | None:
-    if value is None:
-        return None
-    at = now - value if isinstance(value, timedelta) else value
-    return max(round(at.astimezone(UTC).timestamp() * 1000), 0)
-
-
 class ReplaySource:
     """Reads messages, history and dead letters from a database or an archive."""
 
@@ -175,7 +159,12 @@ class ReplaySource:
             self._options = {name.lower(): value for name, value in source.items()}
         else:
             self._folder = open_archive(spark, source)
-        self._archived_feeds: dict[ScanSource, DataFrame] = {}
+        #: The datasets of an archive.
+        self.datasets = (
+            {}
+            if self._folder is None
+            else {include: Dataset(self._folder / include) for include in COLUMNS}
+        )
 
     @property
     def place(self) -> str:
@@ -209,40 +198,37 @@ class ReplaySource:
         return found
 
     def _archived(self, filters: ReplayFilter) -> list[str]:
-        from pyspark.sql import functions as f  # noqa: PLC0415
-
-        rows = self.feed(filters.feed, ["queue"])
-        found = rows.agg(f.collect_set("queue")).head()
-        assert found is not None  # noqa: S101  # an aggregate without groups has one row
-        names = sorted(found[0])
+        dataset = self._dataset(filters.feed)
+        names = sorted(retry_if_compacted([dataset], lambda: archived_queues(dataset)))
         missing = set(filters.queues) - set(names)
         if missing:
             raise _unknown_queue(min(missing), str(self._folder), names)
         return [name for name in names if not filters.queues or name in filters.queues]
 
-    def feed(
-        self, feed: ScanSource, columns: Sequence[str], since_ms: int | None = None
-    ) -> DataFrame:
-        """Read one table. Rows older than `since_ms` may be omitted."""
-        if self._options is None:
-            return self._parquet(feed).select(*columns)
-        settings = {**self._options, "include": feed}
-        if since_ms is not None:
-            settings["startingtimestamp"] = str(since_ms)
+    def check_complete(self, feed: ScanSource) -> None:
+        """Refuse an archive without its first batches, because progress would skip them later."""
+        if self._folder is not None and (first := self._dataset(feed).names()[0].first):
+            raise StorageError(
+                f"{str(self._folder / feed)!r} begins with batch {first}, expected batch 0",
+                hint="wait until the archive is fully copied or, if the earlier batches were "
+                "deleted, pass since= (--since)",
+            )
+
+    def feed(self, feed: ScanSource, columns: Sequence[str], period: Period) -> DataFrame:
+        """Read one table. Rows whose message was put outside `period` may be omitted."""
         schema = ", ".join(f"`{name}` {_TYPES[name]}" for name in columns)
+        if self._options is None:
+            batches = select_batches(self._dataset(feed), period, "put_at")
+            return read_batches(self._spark, batches, schema)
+        settings = {**self._options, "include": feed}
+        if feed == "messages" and period.since is not None:
+            settings["startingtimestamp"] = str(period.since)
         return self._spark.read.format("embedq").options(**settings).schema(schema).load()
 
-    def _parquet(self, feed: ScanSource) -> DataFrame:
-        if feed not in self._archived_feeds:
-            rows = Dataset(cast("Directory", self._folder) / feed).read()
-            if rows is None:
-                raise InvalidOption(
-                    f"the archive {self._folder} has no batches for include={feed}",
-                    hint=f'run archive() with the option include="{feed}", or correct the path',
-                    argument="source",
-                )
-            self._archived_feeds[feed] = rows
-        return self._archived_feeds[feed]
+    def _dataset(self, feed: ScanSource) -> Dataset:
+        if self.datasets[feed].last_number() < 0:
+            raise no_batches(cast("Directory", self._folder), feed, "source")
+        return self.datasets[feed]
 
 
 def _unknown_queue(name: str, source: str, names: Sequence[str]) -> InvalidOption:
@@ -253,7 +239,7 @@ def _unknown_queue(name: str, source: str, names: Sequence[str]) -> InvalidOptio
     )
 
 
-def select(reader: ReplaySource, filters: ReplayFilter, now: datetime) -> DataFrame:
+def select(reader: ReplaySource, filters: ReplayFilter, period: Period) -> DataFrame:
     """Return the matching messages with their `position` and `put_at`.
 
     Messages that match the same filter later always have higher positions. `body` is NULL if the
@@ -261,36 +247,32 @@ def select(reader: ReplaySource, filters: ReplayFilter, now: datetime) -> DataFr
     """
     from pyspark.sql import functions as f  # noqa: PLC0415
 
-    since, until = _ms(filters.since, now), _ms(filters.until, now)
     if filters.feed == "history":
-        rows = _delivered(reader, filters)
+        rows = _delivered(reader, filters, period)
     elif filters.feed == "dead":
         columns = [*_MESSAGE, "number"]
         if filters.fingerprints:
             columns += ["reason", "detail", *_ERROR]
-        letters = reader.feed("dead", columns)
+        letters = reader.feed("dead", columns, period)
         if filters.fingerprints:
             found = with_fingerprints(letters, "reason", "detail")
             letters = found.where(found.fingerprint.isin(list(filters.fingerprints)))
-        # A message that was dead-lettered in several groups is selected once.
-        first = [f.min_by(name, "number").alias(name) for name in _MESSAGE if name != "id"]
-        rows = letters.groupBy("id").agg(*first, f.min("number").alias("position"))
+        # A message that was dead-lettered in several groups is selected once. A restored database
+        # issues ids again, so the put time is part of a message's identity.
+        first = [f.min_by(name, "number").alias(name) for name in _COPIED_COLUMNS if name != "id"]
+        rows = letters.groupBy("id", "put_at").agg(*first, f.min("number").alias("position"))
     else:
-        rows = reader.feed("messages", ["seq", *_MESSAGE], since).withColumnRenamed(
+        rows = reader.feed("messages", ["seq", *_MESSAGE], period).withColumnRenamed(
             "seq", "position"
         )
     if filters.queues:
         rows = rows.where(f.col("queue").isin(list(filters.queues)))
-    if since is not None:
-        rows = rows.where(f.col("put_at") >= f.timestamp_millis(f.lit(since)))
-    if until is not None:
-        rows = rows.where(f.col("put_at") < f.timestamp_millis(f.lit(until)))
-    return rows.select("position", *_COPIED_COLUMNS, "put_at")
+    return period.filter(rows, "put_at").select("position", *_COPIED_COLUMNS, "put_at")
 
 
-def _delivered(reader: ReplaySource, filters: ReplayFilter) -> DataFrame:
+def _delivered(reader: ReplaySource, filters: ReplayFilter, period: Period) -> DataFrame:
     """Return each message with a matching delivery, at the position of the first."""
-    from pyspark.sql import functions as f  # noqa: PLC0415
+    from pyspark.sql import Window, functions as f  # noqa: PLC0415
 
     columns = [
         "id",
@@ -300,16 +282,18 @@ def _delivered(reader: ReplaySource, filters: ReplayFilter) -> DataFrame:
         "put_at",
         *(_ERROR if filters.fingerprints else ()),
     ]
-    ended = reader.feed("history", columns)
+    ended = reader.feed("history", columns, period)
     ended = ended.where(ended.outcome.isin(list(filters.outcomes)))
     if filters.fingerprints:
         found = with_fingerprints(ended, "outcome", "outcome")
         ended = found.where(found.fingerprint.isin(list(filters.fingerprints)))
-    firsts = ended.groupBy("id", "queue").agg(
-        f.min("closed").alias("position"), f.min("put_at").alias("put_at")
-    )
-    bodies = reader.feed("messages", [name for name in _COPIED_COLUMNS if name != "queue"])
-    return firsts.join(bodies, "id", "left")
+    firsts = ended.groupBy("id", "queue", "put_at").agg(f.min("closed").alias("position"))
+    # The history lacks the put time of a deleted message. Such a row matches by id alone.
+    is_only = f.count("put_at").over(Window.partitionBy("id")) == 0
+    firsts = firsts.withColumn("keep", firsts.put_at.isNotNull() | is_only).where("keep")
+    bodies = reader.feed("messages", [name for name in _MESSAGE if name != "queue"], period)
+    same = (firsts.id == bodies.id) & f.coalesce(firsts.put_at == bodies.put_at, f.lit(True))
+    return firsts.join(bodies, same, "left").drop(bodies.id, bodies.put_at)
 
 
 class Replayed(NamedTuple):
@@ -390,12 +374,14 @@ def replay(
         InvalidOption: An argument is invalid, or the target is a source without `same_queue`.
         QueueNotFound: A source or target queue does not exist.
         NotRetained: The source retains no messages or history to select from.
+        StorageError: A committed file of the archive is missing or has the wrong number of rows.
         NoHost: No process hosts the target queue.
     """
     register(spark)
     filters = ReplayFilter.of(
         queues, since, until, dead=dead, outcomes=outcomes, fingerprints=fingerprints
     )
+    period = Period.of(since, until, clock)
     target = _Target(resolve_options(to, {}, "to"), name or "")
     reader = ReplaySource(spark, resolve_source(source, overrides))
     target.name = name or filters.name(reader.place)
@@ -407,12 +393,20 @@ def replay(
             hint="choose another target, or pass same_queue=True (--same-queue)",
             argument="same_queue",
         )
-    now = datetime.fromtimestamp((clock or SystemClock()).time(), UTC)
-    selected = _copies(
-        select(reader, filters, now), include_copies=target.queue not in source_queues
-    ).persist()
+    if since is None and last_position < 0:
+        reader.check_complete(filters.feed)
+
+    def load() -> tuple[DataFrame, int, int]:
+        matching = select(reader, filters, period)
+        rows = _copies(matching, include_copies=target.queue not in source_queues).persist()
+        try:
+            return rows, *_count(rows)
+        except BaseException:
+            rows.unpersist()
+            raise
+
+    selected, found, gone = retry_if_compacted(list(reader.datasets.values()), load)
     try:
-        found, gone = _count(selected)
         if (
             not found
             and last_position < 0

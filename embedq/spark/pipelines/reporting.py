@@ -13,7 +13,14 @@ from embedq.clock import SystemClock
 from embedq.platform.retry import remove_file, replace_file
 from embedq.spark.datasource.options import QueueOrOptions, resolve_source
 from embedq.spark.dependencies import require
-from embedq.spark.pipelines.storage import RemoteDirectory, local_path, open_directory
+from embedq.spark.pipelines.batches import Dataset, retry_if_compacted
+from embedq.spark.pipelines.periods import Period, TimeBound
+from embedq.spark.pipelines.storage import (
+    RemoteDirectory,
+    local_path,
+    open_archive,
+    open_directory,
+)
 from embedq.spark.sessions import expose_embedq_errors, register
 
 if TYPE_CHECKING:
@@ -50,6 +57,8 @@ def report(
     folder: str | Path,
     *,
     title: str = "Queue report",
+    since: TimeBound | None = None,
+    until: TimeBound | None = None,
     progress: Progress | None = None,
     **overrides: object,
 ) -> Reported:
@@ -64,9 +73,11 @@ def report(
         folder: The path or URI of the output directory. Spark Connect can write only to a local
             path or to the default file system of its server.
         title: The page title.
+        since: Include deliveries that ended, and messages that were dead-lettered, at or after
+            this time. A timedelta means that long ago.
+        until: Include only those before this time.
         progress: Called with a description of each step before it starts.
-        **overrides: Read options to add or replace, such as `startingTimestamp` and
-            `endingTimestamp`, which limit the period.
+        **overrides: Read options to add or replace, such as `minPartitions`.
 
     Returns:
         The paths of the files and the number of rows analyzed.
@@ -74,17 +85,26 @@ def report(
     Raises:
         MissingExtra: PySpark 4.0 or later, matplotlib or Jinja is not installed.
         InvalidOption: `source` is not an archive, a URI is inaccessible, or an option is invalid.
+        StorageError: A committed file of the archive is missing or has the wrong number of rows.
     """
     require("pyspark", "pyarrow", "matplotlib", "jinja2")
     register(spark)
     from embedq.spark.pipelines.reports.aggregation import aggregate  # noqa: PLC0415
-    from embedq.spark.pipelines.reports.loading import load_input  # noqa: PLC0415
+    from embedq.spark.pipelines.reports.loading import load_archive, load_queues  # noqa: PLC0415
 
     target = local_path(folder) or cast("RemoteDirectory", open_directory(spark, folder, "folder"))
     if isinstance(target, RemoteDirectory):
         target.check_uploads()
     notify = progress or (lambda _: None)
-    data = aggregate(load_input(spark, resolve_source(source, overrides)), notify)
+    period, given = Period.of(since, until), resolve_source(source, overrides)
+    if isinstance(given, dict):
+        data = aggregate(load_queues(spark, given | period.read_options()), notify)
+    else:
+        archive = open_archive(spark, given)
+        datasets = [Dataset(archive / "history"), Dataset(archive / "dead")]
+        data = retry_if_compacted(
+            datasets, lambda: aggregate(load_archive(archive, period), notify)
+        )
     notify("writing tables, plots and the page")
     if isinstance(target, Path):
         return write_report(data, target, title=title)

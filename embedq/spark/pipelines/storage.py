@@ -20,12 +20,13 @@ import os
 import posixpath
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
 from urllib.parse import unquote
 
-from embedq.errors import InvalidOption
+from embedq.errors import InvalidOption, StorageError
 from embedq.platform.files import sync_file, sync_folder
 from embedq.platform.retry import remove_file, remove_tree, replace_file
 from embedq.spark.sessions import is_connect
@@ -33,6 +34,8 @@ from embedq.spark.sessions import is_connect
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
     from pyspark.sql.types import StructType
+
+T = TypeVar("T")
 
 #: A scheme has at least two characters, unlike a drive letter.
 _URI: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):(?://([^/]*)|(?=/))(.*)", re.DOTALL)
@@ -58,23 +61,28 @@ def local_path(location: str | os.PathLike[str]) -> Path | None:
 
 
 def open_directory(
-    spark: SparkSession, location: str | os.PathLike[str], argument: str
+    spark: SparkSession | None, location: str | os.PathLike[str], argument: str
 ) -> Directory:
     """Return a directory, which need not exist. Raises InvalidOption, which names `argument`.
 
     Through Spark Connect, a `file:` URI refers to the disk of the server.
     """
     path = local_path(location)
-    if path is not None and not (is_uri(location) and is_connect(spark)):
-        return LocalDirectory(spark, f"file://{path}")
+    if path is not None and not (is_uri(location) and spark is not None and is_connect(spark)):
+        return LocalDirectory(cast("SparkSession", spark), f"file://{path}")
+    if spark is None:
+        raise InvalidOption(
+            f"{str(location)!r} is a URI, which only Spark can access",
+            hint="pass a session as spark=, or a local path",
+            argument=argument,
+        )
     kind = ConnectDirectory if is_connect(spark) else HadoopDirectory
     directory = kind(spark, str(location))
     try:
         directory.exists()
     except Exception as error:
-        cause = str(getattr(error, "java_exception", error)).strip().partition("\n")[0]
         raise InvalidOption(
-            f"Spark cannot access {str(location)!r}: {cause[:_MAX_CAUSE_CHARS]}",
+            f"Spark cannot access {str(location)!r}: {first_line(error)}",
             hint="correct the URI, or give Spark the connector and the settings of this file "
             "system; for example, s3a:// requires spark.jars.packages="
             "org.apache.hadoop:hadoop-aws:VERSION, where VERSION is Spark's Hadoop version",
@@ -83,30 +91,35 @@ def open_directory(
     return directory
 
 
-def open_archive(spark: SparkSession, source: str | os.PathLike[str]) -> Directory:
+def first_line(error: Exception) -> str:
+    """Summarize an error of Spark or of a file system."""
+    text = str(getattr(error, "java_exception", error))
+    return text.strip().partition("\n")[0][:_MAX_CAUSE_CHARS]
+
+
+def open_archive(
+    spark: SparkSession | None, source: str | os.PathLike[str], argument: str = "source"
+) -> Directory:
     """Return the directory of an archive that is to be read. Raises InvalidOption."""
-    folder = open_directory(spark, source, "source")
+    folder = open_directory(spark, source, argument)
     if not folder.exists():
         raise InvalidOption(
             f"{str(folder)!r} is not an archive: the directory does not exist",
             hint="pass a directory written by archive()",
-            argument="source",
+            argument=argument,
         )
     return folder
 
 
-def read_parquet(
-    directories: Sequence[Directory], schema: str | StructType | None = None
-) -> DataFrame:
-    """Read the Parquet files of one or more directories."""
-    reader = directories[0].spark.read
-    if schema is not None:
-        reader = reader.schema(schema)
-    return reader.parquet(*(each.pattern for each in directories))
+def read_parquet(files: Sequence[Directory], schema: str | StructType | None = None) -> DataFrame:
+    """Read Parquet files, by default with all their columns. An unreadable file is an error."""
+    reader = files[0].spark.read.options(ignoreMissingFiles=False, ignoreCorruptFiles=False)
+    reader = reader.option("mergeSchema", "true") if schema is None else reader.schema(schema)
+    return reader.parquet(*(each.pattern for each in files))
 
 
 class Directory(ABC):
-    """A directory. Its `uri` has Spark's syntax, in which `%` is an ordinary character."""
+    """A directory or a file. Its `uri` has Spark's syntax, in which `%` is not special."""
 
     def __init__(self, spark: SparkSession, uri: str) -> None:
         self.spark = spark
@@ -129,23 +142,37 @@ class Directory(ABC):
 
     def names(self) -> list[str]:
         """Return the sorted names of the visible entries, or none if the directory is missing."""
-        return sorted({name for name in self._names() if not name.startswith(_HIDDEN)})
+        names = self._unless_deleted(self._names) or ()
+        return sorted({name for name in names if not name.startswith(_HIDDEN)})
 
     def read_record(self, name: str) -> dict[str, Any] | None:
-        """Return a JSON record, or None if it does not exist."""
-        text = (self / name)._read_text()  # noqa: SLF001
-        return dict(json.loads(text)) if text else None
+        """Return a JSON record, or None if it does not exist. Raises StorageError."""
+        file = self / name
+        return _parse_record(file, file._unless_deleted(file._read_text))  # noqa: SLF001
+
+    def prefetch_records(self, name: str) -> dict[str, dict[str, Any]]:  # noqa: ARG002
+        """Return the record `name` of each subdirectory, if that is faster than `read_record`."""
+        return {}
 
     def write_record(self, name: str, value: object) -> None:
         """Create or replace a JSON record."""
         (self / name)._write_text(json.dumps(value))  # noqa: SLF001
 
-    def count_rows(self) -> int:
-        """Count the rows of the Parquet files that the driver sees."""
-        return read_parquet([self], "id string").count() if self.exists() else 0
+    def count_rows(self, files: Sequence[Directory]) -> int:
+        """Count the rows that the driver sees in Parquet files of this file system."""
+        return read_parquet(files, "id string").count() if files else 0
 
     def sync(self) -> None:  # noqa: B027
         """Flush the files to stable storage. Remote file systems do that when a file is closed."""
+
+    def _unless_deleted(self, read: Callable[[], T]) -> T | None:
+        """Call `read`, but return None if it fails because a compaction has deleted the entry."""
+        try:
+            return read()
+        except Exception:
+            if self.exists():
+                raise
+            return None
 
     @abstractmethod
     def _names(self) -> Iterable[str]: ...
@@ -157,8 +184,20 @@ class Directory(ABC):
     def _write_text(self, text: str) -> None: ...
 
 
-class LocalDirectory(Directory):
-    """A directory on the machine of this Python process."""
+class ManagedDirectory(Directory):
+    """A directory for which the session has a file system API."""
+
+    @abstractmethod
+    def sizes(self) -> dict[str, int]:
+        """Return the size of each entry in bytes."""
+
+    @abstractmethod
+    def delete(self) -> None:
+        """Delete the directory and its contents, which another process may be deleting too."""
+
+
+class LocalDirectory(ManagedDirectory):
+    """A directory on the machine of this Python process. Only `read_parquet` needs its session."""
 
     def __str__(self) -> str:
         return self.path
@@ -166,10 +205,17 @@ class LocalDirectory(Directory):
     def exists(self) -> bool:  # noqa: D102
         return Path(self.path).exists()
 
-    def count_rows(self) -> int:  # noqa: D102
+    def count_rows(self, files: Sequence[Directory]) -> int:  # noqa: D102
         from pyarrow import parquet  # noqa: PLC0415
 
-        return sum(parquet.read_metadata(file).num_rows for file in self._files())
+        return sum(parquet.read_metadata(file.path).num_rows for file in files)
+
+    def sizes(self) -> dict[str, int]:  # noqa: D102
+        return {file.name: file.stat().st_size for file in self._files()}
+
+    def delete(self) -> None:  # noqa: D102
+        with suppress(FileNotFoundError):
+            remove_tree(Path(self.path))
 
     def sync(self) -> None:  # noqa: D102
         _sync(self._files(), Path(self.path))
@@ -215,7 +261,7 @@ class RemoteDirectory(Directory):
         """Delete a file, if the session has a means to do so."""
 
 
-class HadoopDirectory(RemoteDirectory):
+class HadoopDirectory(RemoteDirectory, ManagedDirectory):
     """A directory in a Hadoop file system, configured like those of the session's queries."""
 
     def __init__(self, spark: SparkSession, uri: str, system: Any = None) -> None:  # noqa: ANN401
@@ -235,6 +281,13 @@ class HadoopDirectory(RemoteDirectory):
 
     def remove(self, name: str) -> None:  # noqa: D102
         self._fs.delete(self._java_path(f"{self.uri}/{name}"), False)
+
+    def sizes(self) -> dict[str, int]:  # noqa: D102
+        entries = self._fs.listStatus(self._java_path())
+        return {entry.getPath().getName(): entry.getLen() for entry in entries}
+
+    def delete(self) -> None:  # noqa: D102
+        self._fs.delete(self._java_path(), True)
 
     @property
     def _fs(self) -> Any:  # noqa: ANN401
@@ -299,6 +352,21 @@ class ConnectDirectory(RemoteDirectory):
     def upload(self, file: Path) -> None:  # noqa: D102
         self.spark.copyFromLocalToFs(str(file), posixpath.join(self.path, file.name))
 
+    def prefetch_records(self, name: str) -> dict[str, dict[str, Any]]:  # noqa: D102
+        from pyspark.errors import PySparkException  # noqa: PLC0415
+
+        try:
+            lines = self.spark.read.text(f"{self.pattern}/*/{name}")
+            rows = lines.select("_metadata.file_path", "value").collect()
+        except PySparkException:  # there are none, or one was deleted; `read_record` decides
+            return {}
+        entries = {self._entry(unquote(_split(uri)[2])): text for uri, text in rows if text}
+        return {key: _parse_record(self / key / name, text) or {} for key, text in entries.items()}
+
+    def _entry(self, path: str) -> str:
+        """Return the name of the entry that contains a path."""
+        return posixpath.relpath(path, self.path).split("/")[0]
+
     def _files(self) -> list[str] | None:
         """Return the paths of the visible files at any depth, or None if the URI is missing."""
         from pyspark.errors import AnalysisException  # noqa: PLC0415
@@ -312,7 +380,7 @@ class ConnectDirectory(RemoteDirectory):
             raise
 
     def _names(self) -> Iterable[str]:
-        return [posixpath.relpath(path, self.path).split("/")[0] for path in self._files() or ()]
+        return map(self._entry, self._files() or ())
 
     def _read_text(self) -> str:
         if not self._files():
@@ -331,11 +399,21 @@ class ConnectDirectory(RemoteDirectory):
 def not_shared(evidence: str) -> InvalidOption:
     """Create the error for a directory that is not the same on every machine."""
     return InvalidOption(
-        f"{evidence}; the unarchived rows remain in the queue",
+        f"{evidence}; the batch is not committed, and its rows remain in their source",
         hint="use a directory that the driver and all executors share, such as a common mount or "
-        "an hdfs:// or s3a:// URI, and run the archive again",
+        "an hdfs:// or s3a:// URI, and run the pipeline again",
         argument="folder",
     )
+
+
+def _parse_record(file: Directory, text: str | None) -> dict[str, Any] | None:
+    try:
+        return dict(json.loads(text)) if text else None
+    except (ValueError, TypeError) as error:
+        raise StorageError(
+            f"{str(file)!r} is not a JSON object: {error}",
+            hint="restore it from a backup, or wait until the archive is fully copied",
+        ) from error
 
 
 def _split(uri: str) -> tuple[str, str, str]:

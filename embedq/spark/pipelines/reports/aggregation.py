@@ -58,19 +58,20 @@ def aggregate(result: ReportInput, progress: Progress) -> ReportData:
             deliveries = _without_restarts(loaded).persist()
         total, queues = _by_queue(deliveries)
         data = ReportData(source=result.source, total=total, queues=queues)
+        # The other inputs come first, so that a compaction has little time to delete their files.
+        if total.unsuccessful:
+            progress("grouping failures")
+            data = replace(data, failures=_failures(result.failures))
+        if result.letters is not None:
+            progress("grouping dead letters")
+            letters, letter_count = _letters(result.letters)
+            data = replace(data, letters=letters, letter_count=letter_count)
         if queues:
             progress("aggregating by job, consumer, worker and time")
             data = replace(data, **_breakdowns(deliveries, total, queues))
     finally:
         deliveries.unpersist()
         loaded.unpersist()
-    if total.unsuccessful:
-        progress("grouping failures")
-        data = replace(data, failures=_failures(result.failures))
-    if result.letters is not None:
-        progress("grouping dead letters")
-        letters, letter_count = _letters(result.letters)
-        data = replace(data, letters=letters, letter_count=letter_count)
     unrecorded = result.unretained
     if unrecorded is None:  # with history, a dead letter would also have a delivery
         unrecorded = {row.queue for row in data.letters or ()} - {row.queue for row in queues}

@@ -11,7 +11,9 @@ from embedq.spark.datasource.options import ReadOptions, parse_read_options
 from embedq.spark.datasource.reader import Subscription
 from embedq.spark.datasource.scanner import open_scanner
 from embedq.spark.pipelines.batches import Dataset
-from embedq.spark.pipelines.storage import Directory, open_archive
+from embedq.spark.pipelines.periods import Period
+from embedq.spark.pipelines.reading import has_dataset, read_period
+from embedq.spark.pipelines.storage import Directory
 from embedq.support.database_url import is_postgres_url, parse_url
 
 if TYPE_CHECKING:
@@ -50,39 +52,30 @@ class ReportInput(NamedTuple):
     unretained: Collection[str] | None = None
 
 
-def load_input(spark: SparkSession, source: str | Path | Mapping[str, str]) -> ReportInput:
-    """Create the input DataFrames without reading them. Raises InvalidOption."""
-    if isinstance(source, Mapping):
-        return _load_queues(spark, source)
-    return _load_archive(spark, open_archive(spark, source))
-
-
-def _load_archive(spark: SparkSession, folder: Directory) -> ReportInput:
-    history, dead = folder / "history", folder / "dead"
-    checkpoint = folder / "_checkpoint"
-    if not any(path.exists() for path in (history, dead, checkpoint)):
+def load_archive(folder: Directory, period: Period) -> ReportInput:
+    """Verify the files of a period and create DataFrames. Raises InvalidOption or StorageError."""
+    if not any((folder / name).exists() for name in ("history", "dead", "_checkpoint")):
         raise InvalidOption(
             f"{str(folder)!r} is not an archive: it contains neither history/ nor dead/",
             hint="pass a directory written by archive(), or queue.spark_options()",
             argument="source",
         )
-
-    def rows(path: Directory, schema: str) -> DataFrame:
-        found = Dataset(path).read(schema)
-        return spark.createDataFrame([], schema) if found is None else found
-
-    failures = rows(history, _FAILURE_SCHEMA)
+    history = Dataset(folder / "history")
+    deliveries, failures = read_period(history, period, _DELIVERY_SCHEMA, _FAILURE_SCHEMA)
+    letters = None
     # Archived dead letters remain in the archive after a redrive.
-    has_dead_letters = dead.exists() or (checkpoint / "dead").exists()
+    if has_dataset(folder, "dead"):
+        (letters,) = read_period(Dataset(folder / "dead"), period, _DEAD_LETTER_SCHEMA)
     return ReportInput(
-        rows(history, _DELIVERY_SCHEMA),
+        deliveries,
         failures.where(failures.outcome.isin(*_FAILURE_OUTCOMES)),
-        rows(dead, _DEAD_LETTER_SCHEMA) if has_dead_letters else None,
+        letters,
         f"archive directory {folder.name!r}",
     )
 
 
-def _load_queues(spark: SparkSession, options: Mapping[str, str]) -> ReportInput:
+def load_queues(spark: SparkSession, options: Mapping[str, str]) -> ReportInput:
+    """Create DataFrames of live queues without reading them. Raises InvalidOption."""
     settings = {name.lower(): value for name, value in options.items()}
     for option in _UNSUPPORTED_OPTIONS:
         if settings.get(option.lower()):

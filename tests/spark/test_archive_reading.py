@@ -1,0 +1,118 @@
+"""Every reader of an archive uses the committed files of its period."""
+
+import re
+import shutil
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from embedq import Broker, InvalidOption
+from embedq.broker.host import open_engine
+from embedq.clock import VirtualClock
+from embedq.errors import StorageError
+from embedq.policy import QueuePolicy
+from embedq.spark.pipelines import archive, committed_files, compact, replay, report, triage
+from tests.spark.archives import START
+
+DAY = timedelta(days=1)
+GUIDE = Path(__file__).parents[2] / "docs/spark-pipelines.md"
+
+
+@pytest.fixture(scope="module")
+def original(spark, tmp_path_factory):
+    """An archive of dead letters. Batch N has N + 1 rows, at the start of day N."""
+    folder, clock = tmp_path_factory.mktemp("days"), VirtualClock(START.timestamp())
+    source = {"path": str(folder / "q.db"), "subscribe": "orders", "include": "dead"}
+    with open_engine(folder / "q.db", clock=clock, maintenance=False) as engine:
+        queue = engine.queue("orders", QueuePolicy())
+        for count in (1, 2, 3):
+            engine.put_many(queue, [b"x"] * count)
+            for lease in engine.claim(engine.group(queue), count):
+                engine.reject(lease, "no")
+            archive(spark, source, folder / "archive")
+            clock.advance(DAY.total_seconds())
+    return folder / "archive"
+
+
+@pytest.fixture
+def folder(original, tmp_path):
+    return shutil.copytree(original, tmp_path / "archive")
+
+
+def add_uncommitted_files(folder):
+    """Leave what killed runs leave, and a stray copy of a file."""
+    last = folder / "dead/batch=00000002"
+    file = next(last.glob("*.parquet"))
+    for name in ("00000002/x", "00000002/_temporary/0/x", "00000003/x", "00000000-00000002-1/x"):
+        copy = folder / f"dead/batch={name}.parquet"
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(file, copy)
+
+
+def test_pipelines_read_the_committed_files_of_a_period(spark, folder, tmp_path):
+    from pyarrow import parquet
+
+    with Broker(tmp_path / "copies.db") as broker:
+        copies = broker.queue("copies")
+        readers = [
+            lambda **period: report(spark, folder, tmp_path / "report", **period).letters,
+            lambda **period: sum(cause.letters for cause in triage(spark, folder, **period)),
+            lambda **period: replay(spark, folder, copies, dead=True, **period).put,
+            lambda **period: sum(
+                parquet.read_metadata(file).num_rows
+                for file in committed_files(folder, "dead", **period)
+            ),
+        ]
+        oldest = (folder / "dead/batch=00000000").rename(tmp_path / "batch")
+        with pytest.raises(StorageError, match="begins with batch 1"):
+            readers[2]()
+        oldest.rename(folder / "dead/batch=00000000")
+        add_uncommitted_files(folder)
+        first = next(folder.glob("dead/batch=00000000/*.parquet"))
+        late = first.rename(tmp_path / "late")
+        for read in readers:
+            with pytest.raises(StorageError, match=f"{first.name}' is missing"):
+                read()
+            assert read(since=START + DAY, until=START + 2 * DAY) == 2
+        late.rename(first)
+        assert readers[2]() == 6
+        assert compact(spark, folder) == (2, 1, 3)
+        assert readers[1](since=START + DAY, states="rejected") == 5
+        assert readers[3](since=START + 2 * DAY) == 3
+    with pytest.raises(InvalidOption, match="states"):
+        triage(spark, folder, states="lost")
+    with pytest.raises(InvalidOption, match="include=history"):
+        committed_files(folder)
+    with pytest.raises(InvalidOption, match="only Spark"):
+        committed_files("s3a://bucket/archive")
+
+
+def test_report_starts_again_if_a_compaction_deletes_its_files(spark, folder, tmp_path):
+    compactions = []
+
+    def progress(step):
+        if "dead letters" in step:
+            compactions.append(compact(spark, folder).written)
+
+    assert report(spark, folder, tmp_path / "report", progress=progress).letters == 6
+    assert compactions == [1, 0]
+
+
+@pytest.mark.parametrize("library", ["pandas", "duckdb", "spark"])
+def test_recipe_reads_each_committed_row_once(spark, folder, monkeypatch, library):
+    pytest.importorskip(library.replace("spark", "pyspark"))
+    section = GUIDE.read_text("utf-8").partition("## Reading an archive with other tools")[2]
+    listing, *recipes = re.findall(r"```python no-run\n(.*?)```", section, re.DOTALL)
+    (recipe,) = (each for each in recipes if f"{library}." in each)
+    add_uncommitted_files(folder)
+    monkeypatch.chdir(folder.parent)
+    for _ in range(2):
+        names = {"spark": spark}
+        exec(listing.replace('"history"', '"dead"') + recipe, names)
+        rows = names["rows"]
+        rows = (
+            rows.df() if library == "duckdb" else rows.toPandas() if library == "spark" else rows
+        )
+        assert sorted(rows["number"]) == [1, 2, 3, 4, 5, 6]
+        compact(spark, folder)
