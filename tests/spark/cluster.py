@@ -62,15 +62,15 @@ class Stages:
     """The stages, which run in the order of `NAMES`."""
 
     NAMES = (
-        "produce source sink stream errors unshared_archive shared_archive "
-        "settle history report triage replay redrive"
+        "produce source stream errors unshared_archive shared_archive "
+        "settle history report triage replay redrive sink"
     ).split()
 
     def __init__(self, folder, guide):
         self.local, self.shared = folder / "local", folder / "shared"
         self.broker, self.spark = guide["broker"], guide["spark"]
         self.orders, self.options, self.rows = guide["orders"], guide["options"], guide["rows"]
-        self.audit = self.broker.queue("audit")
+        self.audit, self.originals = self.broker.queue("audit"), self.broker.queue("originals")
 
     def remote(self, queue):
         connection = {name: self.options[name] for name in ("endpoint", "keys")}
@@ -80,6 +80,7 @@ class Stages:
         journal = [{"number": n, "total": n * 7 % 200} for n in range(ORDERS)]
         self.orders.put_many(journal)
         self.audit.put_many(journal)
+        self.originals.put_many(journal)
         return journal
 
     def source(self):
@@ -94,7 +95,10 @@ class Stages:
         }
 
     def sink(self):
-        """Copy the orders, and kill the executor that reaches the last one first."""
+        """Copy the orders, and kill the executor that reaches the last one first.
+
+        This stage is the last, so that no time is spent on the executor's replacement.
+        """
 
         def kill_executor(number):
             if number == ORDERS - 1 and TaskContext.get().attemptNumber() == 0:
@@ -102,7 +106,7 @@ class Stages:
             return True
 
         copies = self.broker.queue("copies")
-        rows = read(self.spark, self.options, schema=SCHEMA, minPartitions=2)
+        rows = read(self.spark, self.remote(self.originals), schema=SCHEMA, minPartitions=2)
         survives = f.udf(kill_executor, "boolean", useArrow=False)
         write(rows.where(survives("number")), self.remote(copies))
         return consume(copies)

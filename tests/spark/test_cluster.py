@@ -25,6 +25,7 @@ pytestmark = [
 SETTINGS = {
     "spark.executor.memory": "512m",
     "spark.sql.artifact.isolation.enabled": "false",
+    "spark.python.sql.dataFrameDebugging.enabled": "false",
     # The first job waits for both executors.
     "spark.cores.max": "2",
     "spark.scheduler.minRegisteredResourcesRatio": "1",

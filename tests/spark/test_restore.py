@@ -248,6 +248,17 @@ def test_second_restore_of_a_newer_backup_repeats_no_row(api, tmp_path):
         assert query.read(**TOLERANT) == new
 
 
+def test_offset_of_a_release_continues_at_the_first_recorded_epoch(api, tmp_path, monkeypatch):
+    database = File(tmp_path)
+    query = Labels(database, "dead")
+    with monkeypatch.context() as release:
+        release.setattr("embedq.storage.sql_store.record_start", lambda *_: None)
+        assert database.add(4, backup_after=1) == query.read()
+    assert "epoch" not in query.offset
+    database.restore()
+    assert database.add(1) == query.read(**TOLERANT)
+
+
 @pytest.mark.parametrize("record", ["trimmed", "damaged"])
 def test_offset_older_than_the_recorded_epochs_continues(api, tmp_path, monkeypatch, record):
     database = File(tmp_path)
