@@ -77,7 +77,14 @@ def test_pipelines_read_the_committed_files_of_a_period(spark, folder, tmp_path)
             assert read(since=START + DAY, until=START + 2 * DAY) == 2
         late.rename(first)
         assert readers[2]() == 6
-        assert compact(spark, folder) == (2, 1, 3)
+        compactions = []
+
+        def progress(step):
+            if "dead letters" in step:
+                compactions.append(compact(spark, folder))
+
+        assert readers[0](progress=progress) == 6
+        assert compactions == [(2, 1, 3), (0, 0, 0)], "the report must start again once"
         assert readers[1](since=START + DAY, states="rejected") == 5
         assert readers[3](since=START + 2 * DAY) == 3
     with pytest.raises(InvalidOption, match="states"):
@@ -86,17 +93,6 @@ def test_pipelines_read_the_committed_files_of_a_period(spark, folder, tmp_path)
         committed_files(folder)
     with pytest.raises(InvalidOption, match="only Spark"):
         committed_files("s3a://bucket/archive")
-
-
-def test_report_starts_again_if_a_compaction_deletes_its_files(spark, folder, tmp_path):
-    compactions = []
-
-    def progress(step):
-        if "dead letters" in step:
-            compactions.append(compact(spark, folder).written)
-
-    assert report(spark, folder, tmp_path / "report", progress=progress).letters == 6
-    assert compactions == [1, 0]
 
 
 @pytest.mark.parametrize("library", ["pandas", "duckdb", "spark"])

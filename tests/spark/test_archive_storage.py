@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker, InvalidOption
-from embedq.errors import SparkFailed
+from embedq.errors import SparkFailed, StorageError
 from embedq.spark import pipelines
 from embedq.spark.pipelines import storage, writing
 from embedq.spark.pipelines.batches import Dataset
+from tests.spark import report_samples
 from tests.spark.test_pipelines import archived
 
 #: Hadoop caches a file system by its authority.
@@ -139,10 +140,18 @@ def test_group_advances_only_past_verified_rows(spark, lake, tmp_path, monkeypat
     assert manifest["files"] == sorted(file.name for file in folder.rglob("*.parquet"))
 
 
-def test_plain_path_is_local_whatever_the_default_file_system(spark, lake, tmp_path):
+def test_plain_path_is_local_whatever_the_default_file_system(spark, lake, tmp_path, monkeypatch):
+    from embedq.spark.pipelines.reports import aggregation
+
+    def count_deliveries(rows, _):
+        counts.append(rows.deliveries.count())
+        return report_samples.first_attempts(orders=[(9, 1)] * 2)
+
+    counts = []
+    monkeypatch.setattr(aggregation, "aggregate", count_deliveries)
     with Broker(tmp_path / "q.db") as broker:
         queue = broker.queue("orders", retain="1d")
-        queue.put_many([1, 2])
+        queue.put_many([1, 2, 3])
         queue.get(0).ack()
         spark.conf.set("fs.defaultFS", lake)
         try:
@@ -150,14 +159,25 @@ def test_plain_path_is_local_whatever_the_default_file_system(spark, lake, tmp_p
             assert list((tmp_path / "lake").iterdir()) == []
             # An archive that was moved to another file system continues.
             (tmp_path / "archive").rename(tmp_path / "lake/archive")
-            queue.get(0).ack()
-            assert pipelines.archive(spark, queue, f"{lake}/archive").rows == 1
+            for _ in range(2):
+                queue.get(0).ack()
+                assert pipelines.archive(spark, queue, f"{lake}/archive").rows == 1
+            assert pipelines.compact(spark, f"{lake}/archive") == (2, 1, 2)
             (tmp_path / "lake/report/plots").mkdir(parents=True)
             (tmp_path / "lake/report/plots/old.png").touch()
             done = pipelines.report(spark, f"{lake}/archive", f"{lake}/report")
         finally:
             spark.conf.unset("fs.defaultFS")
-    assert (done.deliveries, done.page) == (2, f"{lake}/report/report.html")
+    assert len(list(tmp_path.glob("lake/archive/history/batch=*"))) == 2
+    with monkeypatch.context() as patch:
+        patch.setattr(storage, "is_connect", lambda _: True)
+        with pytest.raises(InvalidOption, match="cannot delete"):
+            pipelines.compact(spark, f"{lake}/archive")
+    next(tmp_path.glob("lake/archive/history/batch=00000002/*.parquet")).unlink()
+    with pytest.raises(StorageError, match="is missing"):
+        pipelines.committed_files(f"{lake}/archive", spark=spark)
+    assert done.plots
+    assert (counts, done.page) == ([3], f"{lake}/report/report.html")
     files = (tmp_path / "lake/report").rglob("[!.]*.*")
     assert {f"{lake}/{file.relative_to(tmp_path / 'lake')}" for file in files} == {
         done.page,

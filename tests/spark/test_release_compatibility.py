@@ -39,7 +39,10 @@ def test_released_archive_resumes_and_replays(
 ):
     from pyarrow import parquet
 
-    from embedq.spark.pipelines import archive, committed_files, compact, replay, report
+    from embedq.spark.pipelines import archive, committed_files, compact, replay
+    from embedq.spark.pipelines.periods import Period
+    from embedq.spark.pipelines.reports.loading import load_archive
+    from embedq.spark.pipelines.storage import open_archive
 
     location = (
         request.getfixturevalue("postgres_url") if store == "postgres" else tmp_path / "q.db"
@@ -79,6 +82,8 @@ def test_released_archive_resumes_and_replays(
         assert archive(spark, orders.spark_options(jobColumns=True), folder).rows == 1
     newest = max((folder / "history").rglob("*.parquet"))
     assert "lateness_s" in parquet.read_schema(newest).names
+    mixed = load_archive(open_archive(spark, folder), Period()).deliveries.collect()
+    assert len(mixed) == 3
     assert compact(spark, folder) == (3, 2, 4)
     shutil.rmtree(folder / "_checkpoint")
     with Broker(location) as broker:
@@ -87,4 +92,4 @@ def test_released_archive_resumes_and_replays(
     assert compact(spark, folder) == (2, 1, 3)
     merged = committed_files(folder)[0]
     assert "lateness_s" in parquet.read_schema(merged).names
-    assert report(spark, folder, tmp_path / "report").deliveries == 3
+    assert len(committed(folder, "history", "id")) == 3

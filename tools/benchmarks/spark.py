@@ -11,7 +11,7 @@ from itertools import count
 from pathlib import Path
 from queue import SimpleQueue
 from statistics import median
-from time import perf_counter
+from time import perf_counter, process_time
 from unittest.mock import patch
 
 import msgspec
@@ -48,14 +48,19 @@ def _session() -> SparkSession:
     return embedq.spark.session("benchmark", **{"spark.driver.memory": "2g"})
 
 
-def _interleave(rows: int, passes: dict[str, Callable[[], object]]) -> dict[str, float]:
-    """Return the median rows per second of six alternating passes, after two warm-up passes."""
+def _interleave(
+    rows: int,
+    passes: dict[str, Callable[[], object]],
+    clock: Callable[[], float] = perf_counter,
+    turns: int = 6,
+) -> dict[str, float]:
+    """Return the median rows per second of alternating passes, after two warm-up passes."""
     rates: dict[str, list[float]] = {name: [] for name in passes}
-    for turn in range(8):
+    for turn in range(2 + turns):
         for name in reversed(passes) if turn % 2 else passes:
-            started = perf_counter()
+            started = clock()
             passes[name]()
-            rates[name].append(rows / (perf_counter() - started))
+            rates[name].append(rows / (clock() - started))
     return {name: median(values[2:]) for name, values in rates.items()}
 
 
@@ -215,8 +220,16 @@ def _hourly_archive(template: pa.Table, folder: Path, hours: int, *, merged: boo
 
 
 def long_archive(run: Run) -> dict[str, float]:
-    """Report on compacted hourly archives: all 1,000 hours, and the last day of 100 or 1,000."""
+    """Report on compacted hourly archives: all 1,000 hours, and the last day of 100 or 1,000.
+
+    The results are CPU times of this process and the JVM.
+    """
     spark, hours = _session(), max(run.count(1_000), 20)
+    jvm = spark._jvm.java.lang.ProcessHandle.current()  # noqa: SLF001
+
+    def cpu_time() -> float:
+        return process_time() + jvm.info().totalCpuDuration().get().toMillis() / 1000
+
     with Broker(run.path, durability="normal") as broker:
         options, queue = _fill(broker, 24), broker.queue("orders", Order)
         for _ in range(23):
@@ -231,9 +244,9 @@ def long_archive(run: Run) -> dict[str, float]:
     short = _hourly_archive(template, run.folder / "short", hours // 10)
     long = _hourly_archive(template, run.folder / "long", hours)
     compact(spark, short)
-    started = perf_counter()
+    started = cpu_time()
     compact(spark, long)
-    seconds = perf_counter() - started
+    seconds = cpu_time() - started
     whole = partial(report, spark, folder=run.folder / "report")
     last_day = partial(whole, since=END - timedelta(days=1))
     passes: dict[str, Callable[[], object]] = {
@@ -242,7 +255,8 @@ def long_archive(run: Run) -> dict[str, float]:
         "last day s": lambda: last_day(short),
         "last day, 10x history s": lambda: last_day(long),
     }
-    return {"compact s": seconds} | {name: 1 / n for name, n in _interleave(1, passes).items()}
+    rates = _interleave(1, passes, cpu_time, turns=2)
+    return {"compact s": seconds} | {name: 1 / rate for name, rate in rates.items()}
 
 
 def cancel(run: Run) -> float:

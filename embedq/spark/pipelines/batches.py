@@ -241,6 +241,11 @@ class Dataset:
             expected = batch.name.last + 1
 
 
+def files_of(batches: Iterable[Batch]) -> list[Directory]:
+    """Return the committed Parquet files of batches."""
+    return [file for batch in batches for file in batch.files]
+
+
 def damaged(batch: Directory, evidence: str) -> StorageError:
     """Create the error for a batch whose committed rows cannot be read."""
     return StorageError(

@@ -112,7 +112,7 @@ def triage(
     dataset = require_dataset(open_archive(spark, source, "options"), "dead", "options")
 
     def count() -> list[Cause]:
-        (letters,) = read_period(dataset, period, _COLUMNS)
+        letters = read_period(dataset, period, _COLUMNS)
         if reasons:
             letters = letters.where(letters.reason.isin(reasons))
         return _count_causes(with_fingerprints(letters, "reason", "detail"))

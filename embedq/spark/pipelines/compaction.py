@@ -17,7 +17,14 @@ from msgspec.structs import replace
 
 from embedq.errors import InvalidOption, SparkFailed
 from embedq.spark.dependencies import require
-from embedq.spark.pipelines.batches import COLUMNS, Batch, Dataset, Manifest, retry_if_compacted
+from embedq.spark.pipelines.batches import (
+    COLUMNS,
+    Batch,
+    Dataset,
+    Manifest,
+    files_of,
+    retry_if_compacted,
+)
 from embedq.spark.pipelines.reading import has_dataset, verify
 from embedq.spark.pipelines.storage import ManagedDirectory, open_archive, read_parquet
 from embedq.spark.pipelines.writing import commit, write_files
@@ -26,8 +33,8 @@ from embedq.spark.sessions import expose_embedq_errors
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
-#: The total size up to which consecutive batches are merged. See the module's docstring before
-#: changing it.
+#: The total size up to which consecutive batches are merged. Concurrent compactions must use
+#: the same value.
 MERGED_BYTES: Final = 32 << 20
 #: The low bits of a version are random, so that concurrent attempts have different directories.
 _RANDOM_BITS: Final = 32
@@ -136,7 +143,7 @@ def _groups(
 def _merge(dataset: Dataset, group: Sequence[Batch], size: int) -> int:
     """Write and commit the batch that replaces a group, and return its row count."""
     verify(group)
-    files = [file for batch in group for file in batch.files]
+    files = files_of(group)
     count = max(name.version for name in dataset.names()) >> _RANDOM_BITS
     version = (count + 1) << _RANDOM_BITS | secrets.randbits(_RANDOM_BITS)
     first, last = group[0].name.first, group[-1].name.last
@@ -146,7 +153,8 @@ def _merge(dataset: Dataset, group: Sequence[Batch], size: int) -> int:
         rows = read_parquet(files).coalesce(size // MERGED_BYTES + 1)
         ordered = rows.sortWithinPartitions(dataset.columns.position)
         manifest = write_files(directory, ordered, dataset.columns)
-    expected = directory.count_rows(files)
+    uncounted = files_of(batch for batch in group if batch.manifest.rows is None)
+    expected = sum(batch.manifest.rows or 0 for batch in group) + directory.count_rows(uncounted)
     if manifest.rows != expected:
         raise SparkFailed(
             f"Spark read {manifest.rows:,} rows from the batches {first} to {last} of "

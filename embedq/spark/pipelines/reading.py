@@ -16,6 +16,7 @@ from embedq.spark.pipelines.batches import (
     BatchName,
     Dataset,
     damaged,
+    files_of,
     retry_if_compacted,
 )
 from embedq.spark.pipelines.periods import Period, TimeBound
@@ -60,7 +61,7 @@ def committed_files(
 
     def list_files() -> list[str]:
         batches = select_batches(dataset, period, dataset.columns.time)
-        return [str(file) for batch in batches for file in batch.files]
+        return [str(file) for file in files_of(batches)]
 
     return retry_if_compacted([dataset], list_files)
 
@@ -94,7 +95,9 @@ def select_batches(dataset: Dataset, period: Period, column: str) -> list[Batch]
     if batches and (first := batches[0].name.first) and period.since is None:
         _log.warning("%r lacks the batches before number %d", str(dataset.directory), first)
     if others := [name for name in dataset.directory.names() if not BatchName.parse(name)]:
-        _log.warning("ignoring %s in %r: not a batch", others, str(dataset.directory))
+        _log.warning(
+            "ignoring the entries of %r that are not batches: %s", str(dataset.directory), others
+        )
     if period != Period():
         batches = [batch for batch in batches if batch.may_contain(column, period.overlaps)]
     verify(batches)
@@ -103,15 +106,15 @@ def select_batches(dataset: Dataset, period: Period, column: str) -> list[Batch]
 
 def read_batches(spark: SparkSession, batches: Sequence[Batch], schema: str) -> DataFrame:
     """Read the columns `schema`. A column that a file lacks is NULL."""
-    files = [file for batch in batches for file in batch.files]
+    files = files_of(batches)
     return read_parquet(files, schema) if files else spark.createDataFrame([], schema)
 
 
-def read_period(dataset: Dataset, period: Period, *schemas: str) -> list[DataFrame]:
-    """Return the rows of a period once for each schema, all from the same batches."""
-    spark, column = dataset.directory.spark, dataset.columns.time
+def read_period(dataset: Dataset, period: Period, schema: str) -> DataFrame:
+    """Verify and read the rows of a period. Raises StorageError."""
+    column = dataset.columns.time
     batches = select_batches(dataset, period, column)
-    return [period.filter(read_batches(spark, batches, schema), column) for schema in schemas]
+    return period.filter(read_batches(dataset.directory.spark, batches, schema), column)
 
 
 def archived_queues(dataset: Dataset) -> set[str]:
@@ -131,7 +134,7 @@ def verify(batches: Sequence[Batch]) -> None:
     if not counted:
         return
     # A remote file system needs a Spark job to count rows, so all files are counted together.
-    files = [file for batch in counted for file in batch.files]
+    files = files_of(counted)
     expected = sum(batch.manifest.rows or 0 for batch in counted)
     try:
         if counted[0].directory.count_rows(files) == expected:

@@ -15,7 +15,14 @@ import msgspec
 from msgspec.structs import replace
 
 from embedq.errors import SparkFailed
-from embedq.spark.pipelines.batches import MANIFEST, Columns, Dataset, Manifest, retry_if_compacted
+from embedq.spark.pipelines.batches import (
+    MANIFEST,
+    Columns,
+    Dataset,
+    Manifest,
+    files_of,
+    retry_if_compacted,
+)
 from embedq.spark.pipelines.periods import Period
 from embedq.spark.pipelines.reading import read_batches, verify
 from embedq.spark.pipelines.storage import Directory, not_shared, read_parquet
@@ -64,7 +71,7 @@ def _omit_archived(
         span = Period(ranges[column][0], ranges[column][1] + 1)
         batches = [batch for batch in batches if batch.may_contain(column, span.overlaps)]
     verify(batches)
-    if files := [file for batch in batches for file in batch.files]:
+    if files := files_of(batches):
         archived = read_parquet(files, rows.select(*columns.keys).schema)
         same = [rows[key].eqNullSafe(archived[key]) for key in columns.keys]
         rows = rows.join(archived, same, "anti")

@@ -25,13 +25,13 @@ _DELIVERY_SCHEMA: Final = (
     "due_at timestamp, lateness_s double, "
     "steps array<struct<name: string, outcome: string, duration_s: double>>"
 )
+_ERROR_SCHEMA: Final = "error_type string, error_message string, error_traceback string"
 _FAILURE_SCHEMA: Final = (
-    "queue string, id string, `group` string, ended_at timestamp, outcome string, "
-    "error_type string, error_message string, error_traceback string"
+    f"queue string, id string, `group` string, ended_at timestamp, outcome string, {_ERROR_SCHEMA}"
 )
 _DEAD_LETTER_SCHEMA: Final = (
     "queue string, id string, `group` string, died_at timestamp, reason string, detail string, "
-    "error_type string, error_message string, error_traceback string"
+    + _ERROR_SCHEMA
 )
 RETRY_OUTCOMES: Final = ("failed", "timed_out", "crashed")
 _FAILURE_OUTCOMES: Final = (*RETRY_OUTCOMES, "dead")
@@ -60,15 +60,17 @@ def load_archive(folder: Directory, period: Period) -> ReportInput:
             hint="pass a directory written by archive(), or queue.spark_options()",
             argument="source",
         )
-    history = Dataset(folder / "history")
-    deliveries, failures = read_period(history, period, _DELIVERY_SCHEMA, _FAILURE_SCHEMA)
+    # One DataFrame serves deliveries and failures, because each one looks up every file.
+    history = read_period(
+        Dataset(folder / "history"), period, f"{_DELIVERY_SCHEMA}, {_ERROR_SCHEMA}"
+    )
     letters = None
     # Archived dead letters remain in the archive after a redrive.
     if has_dataset(folder, "dead"):
-        (letters,) = read_period(Dataset(folder / "dead"), period, _DEAD_LETTER_SCHEMA)
+        letters = read_period(Dataset(folder / "dead"), period, _DEAD_LETTER_SCHEMA)
     return ReportInput(
-        deliveries,
-        failures.where(failures.outcome.isin(*_FAILURE_OUTCOMES)),
+        history,
+        history.where(history.outcome.isin(*_FAILURE_OUTCOMES)),
         letters,
         f"archive directory {folder.name!r}",
     )
