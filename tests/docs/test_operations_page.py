@@ -30,7 +30,8 @@ def section(heading):
 
 
 def first_column(heading):
-    return set(re.findall(r"^\| `(.+?)`", section(heading), re.MULTILINE))
+    first_table = section(heading).partition("|\n\n")[0]
+    return set(re.findall(r"^\| `(.+?)`", first_table, re.MULTILINE))
 
 
 @pytest.fixture
