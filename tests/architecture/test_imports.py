@@ -114,7 +114,8 @@ def test_tests_have_no_fixed_sleeps() -> None:
         for path in FILES
         # Helper programs may sleep to simulate work.
         if path.startswith("tests/") and Path(path).name.startswith(("test_", "conftest"))
-        for line in sleeps_outside_loops(ast.parse((ROOT / path).read_text("utf-8")))
+        if "sleep" in (source := (ROOT / path).read_text("utf-8"))
+        for line in sleeps_outside_loops(ast.parse(source))
     ]
     assert found == []
 
