@@ -308,7 +308,9 @@ def query_id(monkeypatch):
 
 
 @pytest.mark.usefixtures("query_id")
-@pytest.mark.parametrize(("saved", "options"), [(0, {}), (2, {}), (2, {"sinkId": "etl"})])
+@pytest.mark.parametrize(
+    ("saved", "options"), [(0, {"failOnDataLoss": True}), (2, {}), (2, {"sinkId": "etl"})]
+)
 @with_promotion
 def test_sink_refuses_a_batch_after_lost_ones_until_they_are_repeated(database, saved, options):
     batches = [[b"0"], [], [b"2"], [], [b"4"]]
@@ -330,12 +332,13 @@ def test_sink_refuses_a_batch_after_lost_ones_until_they_are_repeated(database, 
 
 @pytest.mark.usefixtures("query_id")
 @pytest.mark.broker(file=True)
-def test_sink_accepts_another_queue_and_a_permitted_gap(broker):
-    publish(broker, 0, b"0", queue="first")
+def test_sink_accepts_a_checkpoint_of_another_sink_and_a_permitted_gap(broker, caplog):
+    publish(broker, 0, b"0", sinkId="earlier")
     publish(broker, 1, b"1")
+    assert "expected batch 0, got batch 1" in caplog.text
     publish(broker, 5, b"5", **TOLERANT)
     publish(broker, 6, b"6")
-    assert [each.body for each in broker.queue("out").peek(9)] == [b"1", b"5", b"6"]
+    assert [each.body for each in broker.queue("out").peek(9)] == [b"0", b"1", b"5", b"6"]
 
 
 @pytest.mark.broker(file=True)

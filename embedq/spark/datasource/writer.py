@@ -6,6 +6,7 @@ batch, in a separate Python process on the driver's machine.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
@@ -80,6 +81,7 @@ COLUMNS: Final[Mapping[str, tuple[str, tuple[type[DataType], ...]]]] = {
 #: Source columns that the broker assigns.
 _READ_ONLY_COLUMNS: Final = ("id", "seq", "queue", "put_at")
 
+_log = logging.getLogger("embedq.spark")
 _OPTION_NAMES: Final = (
     "endpoint path keys queue sinkid batchid mode olderbatches puttimeout".split()
 )
@@ -99,7 +101,8 @@ class WriteOptions(NamedTuple):
 
     `sink` and `batch` identify a batch for deduplication; None means that the streaming query
     supplies the value. `body` is the name of the body column. `timeout_s` limits the wait for
-    space in a full queue. If `consecutive` is set, a batch requires the previous one.
+    space in a full queue. If `consecutive` is set, a batch requires the previous one. `strict`
+    also requires it of a sink that the database does not know.
     """
 
     endpoint: str
@@ -110,6 +113,7 @@ class WriteOptions(NamedTuple):
     direct: bool
     older: Literal["error", "skip"]
     consecutive: bool
+    strict: bool
     timeout_s: float
     columns: tuple[str, ...]
     body: str
@@ -171,6 +175,7 @@ def parse_write_options(
         direct=mode == "direct",
         older=cast('Literal["error", "skip"]', older),
         consecutive=consecutive == "true",
+        strict="failondataloss" in settings,
         timeout_s=timeout_s,
         columns=columns,
         body=body,
@@ -478,19 +483,21 @@ class Sink:
         first = 0 if newest is None else newest + 1
         if first >= batch:
             return
-        if self._options.sink is None:  # the query may have written to another queue until now
-            queues = admin.feed_survey("messages").queues.values()
-            if any(admin.newest_batch(name, sink) == batch - 1 for name in queues):
-                return
         remedy = (
             f"delete the files of batch {first} and later, with their .crc files, from the "
             "checkpoint's `offsets` and `commits` directories"
             if first
             else "use a new checkpoint"
         )
-        raise MessagesGone(
+        problem = (
             f"queue {queue!r}: sink {sink!r} expected batch {first}, got batch {batch}: the "
-            "database was restored, or the earlier batches went to another sink",
+            "database was restored, or the earlier batches went to another sink"
+        )
+        if newest is None and not self._options.strict:  # Spark lets a query change its sink
+            _log.warning("%s; continuing. To write the earlier batches, %s", problem, remedy)
+            return
+        raise MessagesGone(
+            problem,
             hint=f"to write the missing batches, {remedy}; to continue without them, set the "
             "write option failOnDataLoss=false for one run",
         )
