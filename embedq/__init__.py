@@ -95,6 +95,7 @@ if TYPE_CHECKING:
     )
     from embedq.storage.read.outbox import OutboxStatus
     from embedq.workers.batches import Batch
+    from embedq.workers.running_job import JobLogFilter
 
 
 __all__ = [
@@ -124,6 +125,7 @@ __all__ = [
     "JobError",
     "JobFailed",
     "JobHandle",
+    "JobLogFilter",
     "JobNotFound",
     "JobStatus",
     "KeyRefused",
@@ -203,6 +205,7 @@ _LAZY = {
     "Job": "embedq.jobs.job",
     "JobCall": "embedq.jobs.call",
     "JobHandle": "embedq.jobs.handle",
+    "JobLogFilter": "embedq.workers.running_job",
     "JobStatus": "embedq.jobs.status",
     "astep": "embedq.jobs.context",
     "current_job": "embedq.jobs.context",

@@ -101,9 +101,9 @@ CATALOGUE: Final[Mapping[str, EventSpec]] = {
     ),
     "dead": _spec(
         WARNING,
-        "queue group id seq reason detail",
+        "queue group id seq reason detail job",
         _MESSAGE + " was dead-lettered: {reason} ({detail})",
-        "a message became a dead letter",
+        "a message became a dead letter; `job` is the name of its job, or empty",
     ),
     "expired": _spec(
         DEBUG,

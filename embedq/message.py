@@ -31,7 +31,9 @@ class Draft(msgspec.Struct, frozen=True, gc=False):
 
     Times are Unix milliseconds. For `max_attempts`, None means the queue's default and 0 means
     unlimited. A job call with a `unique_key` is not stored while an unfinished call holds that
-    key. With `unique_until_start`, the call does not hold its key while it runs.
+    key. With `unique_until_start`, the call does not hold its key while it runs. With
+    `max_delay_ms`, it is debounced: it replaces a call with its key that has not started, and is
+    due at most that long after the first one was stored.
     """
 
     # Every put creates a Draft, and a frozen dataclass takes five times as long to create.
@@ -47,6 +49,7 @@ class Draft(msgspec.Struct, frozen=True, gc=False):
     max_attempts: int | None = None
     unique_key: str | None = None
     unique_until_start: bool = False
+    max_delay_ms: int | None = None
 
 
 class UniqueKey(msgspec.Struct, frozen=True):
@@ -54,6 +57,9 @@ class UniqueKey(msgspec.Struct, frozen=True):
 
     key: str
     until_start: bool = False
+    #: The delay of a debounced call, and the limit that further calls can extend it to.
+    debounce_ms: int | None = None
+    max_delay_ms: int | None = None
 
 
 def draft(

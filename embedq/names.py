@@ -76,7 +76,10 @@ def _unescape(match: re.Match[bytes]) -> bytes:
 def _check(name: object, what: str, max_bytes: int) -> str:
     if not isinstance(name, str):
         msg = f"{what} must be str, got {type(name).__name__}"
-        raise InvalidName(msg, what=what)
+        hint = "pass its name or id as a str" if hasattr(name, "name") else "convert it with str()"
+        raise InvalidName(
+            msg, what=what, hint=None if name is None or isinstance(name, bytes) else hint
+        )
     if not name:
         msg = f"{what} must not be empty"
         raise InvalidName(msg, what=what)

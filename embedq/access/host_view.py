@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from embedq.broker.monitoring.counts_report import CountsReport
     from embedq.broker.monitoring.history import JobStats, QueueInterval
     from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
+    from embedq.storage.read.job_logs import AttemptLines
     from embedq.storage.read.job_scan import JobFilter, ScanResult
     from embedq.storage.read.jobs import JobRecord, ScheduleRecord
     from embedq.storage.read.outbox import OutboxStatus
@@ -130,6 +131,10 @@ class HostView:
     def job_timeline(self, seq: int) -> TimelineRecord:
         """Return the latest steps and waits of a job, and the workers of its attempts."""
         return older_hosts.job_timeline(self._backend, seq)
+
+    def job_logs(self, seq: int) -> list[AttemptLines]:
+        """Return the stored log records of a job, by attempt."""
+        return self._admin.job_logs(seq)
 
     def job_signatures(self) -> dict[str, list[str]]:
         """Return the names of the positional parameters of each job that has been declared."""

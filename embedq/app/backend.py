@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from embedq.broker.backend import Backend, QueueHandle
     from embedq.broker.redaction_rules import Rule
     from embedq.broker.redactor import Redactor
+    from embedq.propagation import Variables
     from embedq.storage.retained_memory import RetainedMemoryStore
     from embedq.workers.manager import ConsumerManager
 
@@ -86,6 +87,8 @@ class BackendHolder:
         self.runner: ConsumerManager | None = None
         #: None unless the application has declared an outbox.
         self.outboxes: DeclaredOutboxes | None = None
+        #: The context variables that each put copies into headers.
+        self.variables: Variables = ()
         self._settings: Settings | None = None
         self._pinned: Settings | None = None
         self._declarations: dict[str, dict[str, object]] = {}

@@ -28,7 +28,9 @@ from embedq.events import Listener, check_listener
 from embedq.limits import LIMITS, Limits
 from embedq.names import check_queue_name
 from embedq.policy import Duration, RetryPolicy
+from embedq.propagation import with_variables
 from embedq.storage.disk.files import check_platform
+from embedq.storage.read.failure_handlers import EVERY_JOB
 from embedq.support.fork import on_fork
 from embedq.support.unknown_names import explain_attributes, explain_keywords
 from embedq.workers.registry import Consumers
@@ -37,6 +39,7 @@ from embedq.workers.worker_context import is_importing_handlers, is_worker
 
 if TYPE_CHECKING:
     import asyncio
+    from contextvars import ContextVar
     from zoneinfo import ZoneInfo
 
     from embedq.app.listeners import BrokerListener, ListenerService
@@ -47,6 +50,7 @@ if TYPE_CHECKING:
     from embedq.jobs.handle import JobHandle
     from embedq.jobs.job import Job, JobDecorator, JobOptions
     from embedq.jobs.registry import Jobs
+    from embedq.jobs.status import JobStatus
     from embedq.net.auth import Authenticator, Credentials
     from embedq.net.limits import NetLimits
     from embedq.net.server import Transport
@@ -88,6 +92,8 @@ class Broker:
             texts in the database, events and logs, and from what the dashboard and commands show.
         redact_args: The names of job arguments and of fields in JSON bodies whose values are
             hidden in the same places.
+        job_logs: Store the records that jobs log from this level on, such as "info". The default
+            is "off". See `JobHandle.logs`.
         sidecar: Run the host in a separate process, so that it does not share this process's GIL.
         endpoint: A "tcp://address:port" on which the host also accepts remote clients. With
             PostgreSQL, the default is a free port, and "off" opens none.
@@ -112,6 +118,7 @@ class Broker:
         grace: Duration | None = None,
         redact: Redact | Sequence[str] | None = None,
         redact_args: Sequence[str] | None = None,
+        job_logs: str | None = None,
         sidecar: bool | None = None,
         endpoint: str | None = None,
         public_endpoint: str | None = None,
@@ -126,6 +133,7 @@ class Broker:
             "grace": grace,
             "redact": redact,
             "redact_args": redact_args,
+            "job_logs": job_logs,
             "sidecar": sidecar,
             "endpoint": endpoint,
             "public_endpoint": public_endpoint,
@@ -454,6 +462,24 @@ class Broker:
         check_flag(import_in_workers, "import_in_workers")
         return self.consumers.hooks.around_handler(hook, import_in_workers=import_in_workers)
 
+    def propagate(self, *variables: ContextVar[Any]) -> None:
+        """Copy context variables from the caller of `enqueue` or `put` to the handler.
+
+        They are set during the handler, its hooks and its log records. A variable that the caller
+        has not set, or has set to None, is not set in the handler.
+
+        Args:
+            *variables: `ContextVar` objects with str values and distinct names. Each is stored in
+                the header "embedq-context-NAME".
+
+        Raises:
+            InvalidOption: An argument is not a `ContextVar`, or two have the same name.
+        """
+        with self.holder.lock:
+            self.holder.variables = with_variables(self.holder.variables, variables)
+            for each in variables:
+                self.consumers.hooks.propagate(each)
+
     # Jobs and schedules
 
     @property
@@ -467,6 +493,7 @@ class Broker:
 
         with self.holder.lock:
             self._jobs = self._jobs or Jobs(self, BatchProducer(self.holder))
+            self.consumers.prepare_start = self._jobs.prepare_start
             return self._jobs
 
     @overload
@@ -500,6 +527,7 @@ class Broker:
             retain: How long the job's queue keeps finished calls and their history, including
                 step durations. It is stored like the option of `Broker.queue`.
             store_result: If false, the return value is discarded and the result is None.
+            job_logs: Overrides the broker's `job_logs` setting: a level such as "info", or "off".
             rate: The maximum rate of starts across all processes, such as "10/s".
             rate_per_key: The maximum rate of starts for each limit key.
             concurrency_per_key: The maximum number of running calls for each limit key.
@@ -514,6 +542,13 @@ class Broker:
         if function is None:
             return lambda function: self.jobs.add(function, options)
         return self.jobs.add(function, options)
+
+    def on_failure(self, handler: Callable[[JobStatus], Any], /) -> Job[[JobStatus], Any, Any]:
+        """Like `Job.on_failure`, for every job in the database.
+
+        The handler is not called for its own failure, or for that of a job that it has enqueued.
+        """
+        return self.jobs.add_failure_handler(EVERY_JOB, handler)
 
     def schedule(
         self,

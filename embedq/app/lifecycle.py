@@ -125,6 +125,7 @@ class Lifecycle:
             with self._lock():
                 if self.manager is manager:
                     self._state = State.STARTING
+                    self._consumers.prepare_start(node.backend)
                     manager.start()
                     manager.add_service(ProcessReporter(node, manager, self._listener_stats))
                     self._state, started = State.RUNNING, True

@@ -289,8 +289,14 @@ def make_draft(
     """
     if isinstance(unique := options.get("unique_key"), UniqueKey):
         public = {name: value for name, value in options.items() if name != "unique_key"}
-        message = make_draft(kind, body, now_ms, window_ms, cast("PutOptions", public), limits)
-        return replace(message, unique_key=unique.key, unique_until_start=unique.until_start)
+        if unique.debounce_ms is not None:
+            public["delay"] = unique.debounce_ms / 1000
+        return replace(
+            make_draft(kind, body, now_ms, window_ms, cast("PutOptions", public), limits),
+            unique_key=unique.key,
+            unique_until_start=unique.until_start,
+            max_delay_ms=unique.max_delay_ms,
+        )
     check_known("put", options, PutOptions)
     ttl, limits = options.get("ttl"), raised_only(limits)
     available = _available_at_ms(options.get("delay"), options.get("at"), now_ms, limits)

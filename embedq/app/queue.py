@@ -39,6 +39,7 @@ from embedq.message import Draft, Message, Receipt
 from embedq.names import check_group_name
 from embedq.payload import BYTES
 from embedq.policy import Duration, QueuePolicy, RetryPolicy
+from embedq.propagation import current_headers, with_headers
 from embedq.storage.rows import Stored
 from embedq.support.unknown_names import check_known
 from embedq.workers.services import ServiceFactory
@@ -152,6 +153,8 @@ class Queue(Generic[T]):
             QueueFull: The queue has reached its `max_length`.
             StoreFull: The disk is full.
         """
+        if self._holder.variables:
+            options = self._with_context(options)
         if transaction is not None or self._holder.outboxes is not None:
             transaction = self._holder.transaction_for(transaction)
         if options or timeout is not None or transaction is not None or tracing.tracer:
@@ -188,6 +191,8 @@ class Queue(Generic[T]):
             LimitExceeded: The batch exceeds `batch_messages` or `batch_bytes`.
             EmbedqError: Any error that `put` raises. No message is stored.
         """
+        if self._holder.variables:
+            options = self._with_context(options)
         transaction, outboxes = self._holder.transaction_for(transaction), self._holder.outboxes
         if transaction is not None and outboxes is not None:
             messages = self._outbox_drafts(bodies, timeout, options, outboxes.now_ms())
@@ -209,6 +214,10 @@ class Queue(Generic[T]):
             except QueueNotFound:
                 receipts.extend(backend.put_drafts(self._recreate(), drafts, seconds))
         return receipts
+
+    def _with_context(self, options: PutOptions) -> PutOptions:
+        merged: PutOptions = with_headers(options, current_headers(self._holder.variables))
+        return merged
 
     def _put_plain(
         self, backend: Backend, state: QueueHandle, bodies: list[bytes], kind: int
@@ -241,6 +250,8 @@ class Queue(Generic[T]):
         **options: Unpack[PutOptions],
     ) -> Receipt:
         """Async version of `put`."""
+        if self._holder.variables:
+            options = self._with_context(options)
         if transaction is not None or self._holder.outboxes is not None:
             transaction = await self._holder.atransaction_for(transaction)
         if options or timeout is not None or transaction is not None or tracing.tracer:
@@ -263,6 +274,8 @@ class Queue(Generic[T]):
         **options: Unpack[PutOptions],
     ) -> list[Receipt]:
         """Async version of `put_many`."""
+        if self._holder.variables:
+            options = self._with_context(options)
         transaction = await self._holder.atransaction_for(transaction)
         if transaction is not None and (outboxes := self._holder.outboxes) is not None:
             messages = self._outbox_drafts(bodies, timeout, options, outboxes.now_ms())

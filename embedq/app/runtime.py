@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING
 
 from embedq.app.roles import Node, open_node
@@ -29,6 +30,18 @@ class Runtime:
     requires_start = True
     #: Whether an outbox may use the application's own database connection on the caller's thread.
     shares_connections = False
+    #: Whether each enqueue runs the due jobs.
+    is_eager = False
+
+    def run_due_jobs(self) -> None:
+        """Run the due jobs in the caller, if the runtime is eager."""
+
+    async def arun_due_jobs(self) -> None:
+        """Async variant of `run_due_jobs`."""
+
+    def postpone_jobs(self) -> AbstractContextManager[object]:
+        """Return a context manager in which `run_due_jobs` does nothing."""
+        return nullcontext()
 
     def open_node(
         self, _owner: object, settings: Settings, clock: Clock | None, limits: Limits, /

@@ -25,6 +25,7 @@ from embedq.platform.shell import syntax_problem
 from embedq.policy import Duration
 from embedq.storage.disk.files import check_name
 from embedq.support.database_url import without_credentials
+from embedq.support.log_levels import OFF, parse_log_level
 from embedq.support.textfile import expand_path, parse_file, read_text
 
 Durability = Literal["full", "normal"]
@@ -61,6 +62,7 @@ class Settings:
     sources: Mapping[str, str]
     redact_args: tuple[str, ...] = ()
     public_endpoint: str | None = None
+    job_logs: str = OFF
 
     @property
     def tcp_endpoint(self) -> str | None:
@@ -261,6 +263,7 @@ _PARSERS: Final[Mapping[str, Callable[[object, str], object]]] = {
     "grace": parse_grace,
     "redact": _parse_redact,
     "redact_args": _parse_names,
+    "job_logs": parse_log_level,
     "sidecar": _parse_boolean,
     "endpoint": _parse_endpoint,
     "public_endpoint": _parse_public_endpoint,
@@ -272,6 +275,7 @@ _DEFAULTS: Final[Mapping[str, object]] = {
     "grace": DEFAULT_GRACE_S,
     "redact": None,
     "redact_args": (),
+    "job_logs": OFF,
     "sidecar": False,
     "endpoint": None,
     "public_endpoint": None,
@@ -360,6 +364,7 @@ def resolve(
         grace=cast("float", values["grace"]),
         redact=cast("Redact | None", values["redact"]),
         redact_args=cast("tuple[str, ...]", values["redact_args"]),
+        job_logs=cast("str", values["job_logs"]),
         sidecar=cast("bool", values["sidecar"]),
         endpoint=cast("str | None", values["endpoint"]),
         keys=cast("str | None", values["keys"]),

@@ -8,18 +8,23 @@ from operator import attrgetter
 from typing import Final
 from zlib import crc32
 
+import msgspec
+
 from embedq.broker.core import Core
 from embedq.broker.dead_letters import record_dead_letter
-from embedq.broker.dispositions import AckWithResult
+from embedq.broker.dispositions import LOG_SEPARATOR, AckWithResult
 from embedq.broker.encoding import truncate_text
 from embedq.broker.redaction import safe_redactor
 from embedq.broker.refill import advance_key
 from embedq.broker.state import GroupState, Lease
 from embedq.lifecycle import Outcome, Reason
 from embedq.storage.ops import Ack as AckOp, MoveToDead, Op, Release, SaveResults, ToTail
+from embedq.storage.ops.job_logs import SaveLogs
+from embedq.storage.read.job_logs import LogChunk
 from embedq.storage.writer import Task
 
 _session_of: Final = attrgetter("session")
+_decode_chunk = msgspec.msgpack.Decoder(LogChunk).decode
 
 
 class SettleTask(Task):
@@ -125,15 +130,29 @@ def save_results_op(
 ) -> SaveResults:
     """Return the operation that stores (seq, attempt, ack) triples. It must precede the ack."""
     values: list[object] = []
+    logs: list[tuple[int, LogChunk]] = []
     size = 144 * len(results)
     for seq, attempt, ack in results:
         name, value, started, ttl_ms = ack.result
         # The commit can be much later than the job's end, after prefetching or a crash.
         finished = now if ack.run_us is None else started + (ack.run_us + 500) // 1000
         finished = finished if finished < now else now  # noqa: FURB136  # faster than min()
+        if LOG_SEPARATOR in value:
+            size += len(value)
+            value = _split_log(seq, value, logs)
         values += (finished, seq, name, started, now + ttl_ms, attempt, crc32(value), value)
         size += len(value)
-    return SaveResults(values, 2 + (size >> 12), session)
+    return SaveResults(values, 2 + (size >> 12), session, SaveLogs(logs) if logs else None)
+
+
+def _split_log(seq: int, data: bytes, logs: list[tuple[int, LogChunk]]) -> bytes:
+    """Add the log records after a result to `logs`, and return the result."""
+    end = data.index(LOG_SEPARATOR)
+    try:
+        logs.append((seq, _decode_chunk(data[end + 1 :])))
+    except msgspec.DecodeError:
+        return data
+    return data[:end]
 
 
 class RejectTask(SettleTask):

@@ -31,6 +31,7 @@ from embedq.broker.imported import ImportedLetter, import_dead_letters
 from embedq.broker.jobs import schedules, suspension, tasks as job_tasks
 from embedq.broker.jobs.blockers import Blockers, host_blockers
 from embedq.broker.jobs.declarations import Declarations
+from embedq.broker.jobs.failure_handlers import save_handlers
 from embedq.broker.jobs.run_now import run_now
 from embedq.broker.jobs.waiting import await_job, wait_for_job
 from embedq.broker.limits import keys as limit_keys
@@ -68,6 +69,7 @@ from embedq.broker.successors import KeyHead, claim_successors, settle_successor
 from embedq.errors import InvalidOption
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import EndStep, MarkJobQueue, SaveJobSignatures, SaveProgress, SaveStep
+from embedq.storage.ops.job_logs import SaveLogs
 from embedq.storage.ops.jobs import SaveLateStep
 from embedq.storage.ops.journal import SaveCause, SaveObservations, SaveStepErrors
 from embedq.storage.ops.redaction import AddRedactionRules, ClearRedactionRules
@@ -81,7 +83,9 @@ from embedq.storage.read import (
     timeline,
     workflows,
 )
+from embedq.storage.read.failure_handlers import FailureHandler
 from embedq.storage.read.history import JobTotals
+from embedq.storage.read.job_logs import AttemptLines, LogChunk
 from embedq.storage.read.job_scan import JobFilter, ScanResult
 from embedq.storage.read.jobs import (
     JOB_GROUP,
@@ -495,6 +499,29 @@ class Admin:
         stored = self.job_signatures()
         if changed := {job: new for job, new in parameters.items() if stored.get(job) != new}:
             self._engine.writer.run(StoreOnlyTask(SaveJobSignatures(changed)))
+
+    @requires(Feature.FAILURE_HANDLERS)
+    def job_save_failure_handlers(
+        self, declared: list[FailureHandler], modules: list[str] | None
+    ) -> None:
+        """Store a worker's failure handlers, and remove the other handlers of `modules`.
+
+        With None, only add the handlers that the database has never had.
+        """
+        for queue in {each.queue for each in declared}.difference(self.job_queues()):
+            self.job_register(queue)
+        save_handlers(self._engine, declared, modules)
+
+    @requires(Feature.JOB_LOGS)
+    def job_logs(self, seq: int) -> list[AttemptLines]:
+        """Return the stored log records of a job, by attempt."""
+        return self._engine.reader.job_logs(seq)
+
+    @requires(Feature.JOB_LOGS)
+    def job_save_logs(self, chunks: list[tuple[int, LogChunk]]) -> None:
+        """Add records to the logs of the jobs that exist. Records that are known are skipped."""
+        size = sum(len(chunk.lines) for _, chunk in chunks)
+        self._engine.writer.run(StoreOnlyTask(SaveLogs(chunks, is_late=True), size))
 
     @requires(Feature.JOB_SEARCH)
     def job_scan(self, selection: JobFilter, before: int | None, limit: int) -> ScanResult:

@@ -14,7 +14,7 @@ import msgspec
 from embedq import payload
 from embedq.broker.async_variant import async_variant
 from embedq.broker.core import Core, Progress, check_progress, emit_message_event
-from embedq.broker.failure_log import log_dead_letter
+from embedq.broker.failure_log import job_of_message, log_dead_letter
 from embedq.broker.jobs.calls import job_name
 from embedq.broker.limits.options import JOB_HEADER
 from embedq.broker.redaction import Redact, redact_error, safe_redactor
@@ -647,4 +647,6 @@ def _emit_dead(engine: Core, group: GroupState, op: MoveToDead, *, logged: bool)
         detail = f"{detail}: {error.type}: {first_line}"
     if not logged:
         log_dead_letter(engine, group, op, detail)
-    emit_message_event(engine, "dead", group, op.seq, reason=str(op.reason), detail=detail)
+    job = job_of_message(engine, group, op.seq) if engine.events.wanted("dead") else ""
+    fields = {"reason": str(op.reason), "detail": detail, "job": job}
+    emit_message_event(engine, "dead", group, op.seq, **fields)

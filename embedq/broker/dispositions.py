@@ -20,6 +20,9 @@ class Ack:
 
 #: The job name, its JSON return value, its start time in ms, and the result's lifetime in ms.
 JobResult = tuple[str, bytes, int, int]
+#: JSON never contains this byte. It separates the value from a `LogChunk`, so that the job's last
+#: log records take the same path as its result and are stored in the same commit.
+LOG_SEPARATOR: Final = 0
 
 
 @dataclass(frozen=True, slots=True, init=False)

@@ -49,6 +49,7 @@ def row_from_draft(draft: Draft, now: int) -> Row:
         dedup_until=until,
         unique_key=draft.unique_key,
         unique_until_start=draft.unique_until_start,
+        max_delay_ms=draft.max_delay_ms,
     )
 
 

@@ -19,6 +19,7 @@ from embedq.broker.deletion import drop_deleted
 from embedq.broker.dispositions import ACK, RELEASED, Disposition, Nack, Rejected
 from embedq.broker.encoding import body_too_large, check_batch, row_from_draft
 from embedq.broker.features import Feature
+from embedq.broker.jobs.failure_handlers import enqueue_handlers
 from embedq.broker.jobs.resumption import index_resumed
 from embedq.broker.jobs.waiters import JobWaiters
 from embedq.broker.leases import Deadlines, PendingReleases, RecoveredLeases, counter_before
@@ -132,6 +133,7 @@ class Engine:
         self.reader = DatabaseReader(store.query, self.ids, self.clock, self.opened_at)
         self.maintenance: Maintenance = Maintenance(self)
         store.workflows.now_ms = self.now_ms
+        store.dead_jobs.before_commit = partial(enqueue_handlers, self)
         self.writer.after_apply = partial(index_resumed, self)
         load_limits(self)
         on_fork(self)

@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Final
 
 from embedq.broker.core import Core, StoreOnlyTask, emit_message_event
-from embedq.broker.failure_log import log_expiry
+from embedq.broker.failure_log import job_of_message, log_expiry
 from embedq.broker.refill import discard_messages, recover_leases
 from embedq.broker.state import GroupState, QueueState
 from embedq.lifecycle import Reason
@@ -90,6 +90,8 @@ class ExpireMessagesTask(Task):
             events.add(name, group.queue.name, more)
             seqs, fields = seqs[:1], summary
         for seq in seqs:
+            if name == "dead" and events.wanted(name):
+                fields["job"] = job_of_message(self._engine, group, seq)
             emit_message_event(self._engine, name, group, seq, **fields)
 
 

@@ -23,7 +23,7 @@ def log_dead_letter(engine: Core, group: GroupState, op: MoveToDead, detail: str
     """Log a dead letter: as an ERROR if its last attempt failed, and otherwise as a WARNING."""
     if not (_log.isEnabledFor(logging.ERROR) or engine.events.log_targets):
         return
-    job = _job(engine, group, op.seq)
+    job = job_of_message(engine, group, op.seq)
     error = None
     if (
         op.reason is Reason.CRASHED
@@ -44,7 +44,7 @@ def log_expiry(engine: Core, group: GroupState, seq: int, detail: str) -> None:
     if _log.isEnabledFor(logging.WARNING):
         text = f"was dead-lettered: {Reason.EXPIRED} ({detail})"
         fields = {"reason": str(Reason.EXPIRED), "detail": detail}
-        _write(engine, group, seq, _job(engine, group, seq), text, "dead", fields=fields)
+        _write(engine, group, seq, job_of_message(engine, group, seq), text, "dead", fields=fields)
 
 
 def log_crash(
@@ -66,7 +66,13 @@ def log_crash(
         )
         fields = {"attempt": attempt, "crashes": crashes, "cause": cause}
         _write(
-            engine, group, seq, _job(engine, group, seq), text, "crashed_delivery", fields=fields
+            engine,
+            group,
+            seq,
+            job_of_message(engine, group, seq),
+            text,
+            "crashed_delivery",
+            fields=fields,
         )
 
 
@@ -81,7 +87,13 @@ def log_kill(
         )
         fields = {"attempt": attempt, "timeout_s": timeout_s, "consumer": ""}
         _write(
-            engine, group, seq, _job(engine, group, seq), text, "handler_timeout", fields=fields
+            engine,
+            group,
+            seq,
+            job_of_message(engine, group, seq),
+            text,
+            "handler_timeout",
+            fields=fields,
         )
 
 
@@ -110,11 +122,12 @@ def _write(
             event,
             {"queue": queue, "group": group.name, "id": id_, "seq": seq, "handler": job, **fields},
             error,
+            job=job,
         )
     )
 
 
-def _job(engine: Core, group: GroupState, seq: int) -> str:
+def job_of_message(engine: Core, group: GroupState, seq: int) -> str:
     """Return the name of the job that a message or dead letter calls, or ""."""
     try:
         body = engine.store.query(lambda db: queries.call_body(db, group.queue.id, seq))

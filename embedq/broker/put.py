@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
+from functools import partial
 
+from embedq.broker import debounce
 from embedq.broker.claim import LARGE_BODY_BYTES, abandon_wait, wait_until
 from embedq.broker.core import Core
 from embedq.broker.encoding import row_from_draft
@@ -229,21 +231,40 @@ class PlainPut(PutTask):
 class RowsPut(PutTask):
     """Store messages that may have headers or options."""
 
-    __slots__ = ("op",)
+    __slots__ = ("_releases", "op")
 
     def __init__(self, engine: Core, queue: QueueState, rows: Sequence[Row], now: int) -> None:
         super().__init__(engine, queue, sum(len(row.body) for row in rows))
         self.op = PutRows(queue.id, now, rows)
+        self._releases: Sequence[Task] = ()
 
     def prepare(self) -> Sequence[Op]:
         """Return the put and its handoffs."""
         if any(row.unique_key is not None for row in self.op.rows):
-            self.op.prefetched = self._engine.prefetched.has_finished(self._queue)
-        ops = self._with_handoffs(self.op)
+            ops: Sequence[Op] = [*self._prepare_keys(), *self._with_handoffs(self.op)]
+        else:
+            ops = self._with_handoffs(self.op)
         number = self._engine.writer.groups
         for group in self._queue.groups:
             group.last_put_commit = number
         return ops
+
+    def _prepare_keys(self) -> list[Op]:
+        """Tell the operation the real state of leased calls, and return the releases it needs."""
+        op, queue = self.op, self._queue
+        op.prefetched = self._engine.prefetched.has_finished(queue)
+        if all(row.max_delay_ms is None for row in op.rows):
+            return []
+        op.is_leased = partial(debounce.is_leased, queue)
+        self._releases = debounce.recall_holders(self._engine, queue, op)
+        return [each for task in self._releases for each in task.prepare()]
+
+    def undo(self) -> None:
+        """Undo the handoffs and the releases."""
+        super().undo()
+        for task in self._releases:
+            task.undo()
+        self._releases = ()
 
     def receipts(self) -> list[Receipt]:
         """Return one receipt per row. Valid after the commit."""
@@ -279,7 +300,7 @@ class RowsPut(PutTask):
         message = Stored(op.seqs[position], op.queue, op.put_at, *op.rows[position][:9])
         return message._replace(body=bytes(message.body))
 
-    def apply(self) -> None:
+    def apply(self) -> None:  # noqa: C901 - calls cost time here
         """Complete the handoffs, index the other messages and update the counts."""
         op, queue = self.op, self._queue
         now = self._engine.now_ms()
@@ -299,6 +320,8 @@ class RowsPut(PutTask):
                     continue
                 index = group.index
                 index.put_row(seq, row.priority, row.due, row.key, row.max_attempts, now)
+        if op.replaced or self._releases:
+            debounce.apply(self._engine, queue, self._releases, op.replaced)
         for group in queue.groups:
             if group.waiters:
                 group.waiters.wake(len(op.stored) - len(handed.get(group, ())))

@@ -242,6 +242,9 @@ class LimiterHooks(Protocol):
     def next_due(self) -> int | None:
         """Return the time (ms) at which a rate may allow a waiting message, or None."""
 
+    def discard(self, seq: int) -> None:
+        """Remove a message that stays in the index from the backlogs."""
+
     def backlog(self) -> Iterator[int]:
         """Iterate over the ready messages that the limiter has moved out of the index."""
 
@@ -356,6 +359,16 @@ class ReadyIndex:
             if self._discarded is not None:
                 self._discarded.add(seq)  # a concurrent read may return the old due time
             self._schedule(timeline, now, seq, entry)
+
+    def reschedule(self, due: int, seq: int, entry: Entry) -> None:
+        """Move an undelivered message, which may be ready already, to its new stored due time."""
+        if entry.key is not None and self.keys.get(entry.key) != seq:
+            return  # it is read when its turn comes
+        timeline = self.delayed if entry.key is None else self.keyed
+        if self.limiter is not None and seq in self.entries and seq not in timeline.due_times:
+            self.limiter.discard(seq)
+        self.discard_many([seq])
+        self._schedule(timeline, due, seq, entry)
 
     def resume(self, due: int, seq: int, entry: Entry) -> None:
         """Add a job that is no longer suspended."""

@@ -279,6 +279,9 @@ class Redactor:
 
     def _hide_arguments(self, value: Any, secrets: list[object]) -> Any:  # noqa: ANN401
         """Return a decoded body without its secret arguments, which are added to `secrets`."""
+        if _is_call(value) and value.get("handles_failure"):
+            failed = [self._hide_in_status(each, secrets) for each in value.get("args", ())]
+            return {**value, "args": failed}
         if _is_call(value) and (spans := self._positions.get(value["job"])):
             offset = value.get("offset")
             args = list(value.get("args", ()))
@@ -291,6 +294,15 @@ class Redactor:
         if _is_call(value):  # The names of a call's own fields are not argument names.
             return {key: self._hide_names(each, secrets) for key, each in value.items()}
         return self._hide_names(value, secrets)
+
+    def _hide_in_status(self, status: object, secrets: list[object]) -> object:
+        """Like `_hide_arguments`, for the argument of a failure handler."""
+        if isinstance(status, dict) and isinstance(status.get("args"), list):
+            call = {"job": str(status.get("name")), "args": status["args"]}
+            others = self._hide_names({**status, "args": []}, secrets)
+            assert isinstance(others, dict)  # noqa: S101
+            return others | {"args": self._hide_arguments(call, secrets)["args"]}
+        return self._hide_names(status, secrets)
 
     def _hide_names(self, value: object, secrets: list[object]) -> object:
         if isinstance(value, list):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import builtins
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import datetime
 from importlib import import_module
 from typing import Any, Final
@@ -183,6 +183,17 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
 
     def enqueue(self, task: Any, args: Sequence[object], kwargs: Mapping[str, object]) -> Any:  # noqa: ANN401
         """Store a task immediately, or with the outbox application, when `atomic()` commits."""
+        runtime = get_broker().holder.runtime
+        if not runtime.is_eager:
+            return self._enqueue(task, args, kwargs)
+        with runtime.postpone_jobs():  # `task_enqueued` precedes `task_started`
+            result = self._enqueue(task, args, kwargs)
+        runtime.run_due_jobs()
+        with suppress(_exceptions.TaskResultDoesNotExist):  # its transaction is still open
+            return self.get_result(result.id)
+        return result
+
+    def _enqueue(self, task: Any, args: Sequence[object], kwargs: Mapping[str, object]) -> Any:  # noqa: ANN401
         args, kwargs = _base.normalize_json(args), _base.normalize_json(kwargs)
         # The time is stored, so that a fetched result equals this one without another request.
         broker = get_broker()

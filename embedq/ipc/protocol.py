@@ -35,7 +35,7 @@ from embedq.broker.dispositions import (
 from embedq.broker.redaction import Redact
 from embedq.broker.state import Lease
 from embedq.errors import EmbedqError, InvalidOption, LimitExceeded, NoHost
-from embedq.ipc.rows import Row as WireRow, UniqueKeys
+from embedq.ipc.rows import Debounced, Row as WireRow, UniqueKeys
 from embedq.lifecycle import Outcome, Reason
 from embedq.limits import Limits
 from embedq.message import ErrorInfo
@@ -214,6 +214,7 @@ class PutRows(Request, frozen=True, tag=3):
     wait_ms: int | None = 0
     seen: int = 0
     unique: UniqueKeys | None = None
+    debounced: Debounced | None = None
 
 
 class PutBatches(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -226,6 +227,8 @@ class PutBatches(msgspec.Struct, frozen=True, array_like=True, gc=False):
     batches: list[tuple[int, list[WireRow], UniqueKeys]]
     wait_ms: int | None = 0
     seen: int = 0
+    #: By queue id.
+    debounced: dict[int, Debounced] = {}
 
 
 class SettleAndClaim(Request, frozen=True, tag=4):

@@ -31,22 +31,29 @@ class Row(NamedTuple):
 
 #: By row index: the unique key, whether it holds only until the start, and the real dedup key.
 UniqueKeys = dict[int, tuple[str, bool, str | None]]
+#: The `max_delay_ms` of debounced calls, by row index.
+Debounced = dict[int, int]
 
 _WIDTH: Final = len(Row._fields)
 
 
-def rows_to_wire(rows: Sequence[storage.Row]) -> tuple[list[Row], UniqueKeys]:
-    """Return the `rows` and `unique` fields of a request."""
+def rows_to_wire(rows: Sequence[storage.Row]) -> tuple[list[Row], UniqueKeys, Debounced]:
+    """Return the `rows`, `unique` and `debounced` fields of a request."""
     sent = [Row._make(row[:_WIDTH]) for row in rows]
     unique: UniqueKeys = {}
+    debounced: Debounced = {}
     for index, row in enumerate(rows):
         if row.unique_key is not None:
             unique[index] = (row.unique_key, row.unique_until_start, row.dedup_key)
             sent[index] = sent[index]._replace(dedup_key=UNIQUE_PREFIX + row.unique_key)
-    return sent, unique
+            if row.max_delay_ms is not None:
+                debounced[index] = row.max_delay_ms
+    return sent, unique, debounced
 
 
-def rows_from_wire(rows: Sequence[Row], unique: UniqueKeys | None) -> list[storage.Row]:
+def rows_from_wire(
+    rows: Sequence[Row], unique: UniqueKeys | None, debounced: Debounced | None = None
+) -> list[storage.Row]:
     """Return the storage rows of a request. `unique` is None if a released client sent it."""
     if unique is None:
         unique = {
@@ -60,6 +67,9 @@ def rows_from_wire(rows: Sequence[Row], unique: UniqueKeys | None) -> list[stora
     for index, (key, until_start, dedup_key) in unique.items():
         if 0 <= index < len(received):
             received[index] = received[index]._replace(
-                unique_key=key, unique_until_start=until_start, dedup_key=dedup_key
+                unique_key=key,
+                unique_until_start=until_start,
+                dedup_key=dedup_key,
+                max_delay_ms=(debounced or {}).get(index),
             )
     return received

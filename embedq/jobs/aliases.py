@@ -44,6 +44,10 @@ class ScriptAliases:
             if "queue" in options or name in self._jobs or is_worker():
                 self._declare_pending(name)
 
+    def names_of(self, job: str) -> list[str]:
+        """Return the names that a job has in a script."""
+        return [name for name, targets in list(self._targets.items()) if targets == [job]]
+
     def declare_for(self, queues: Iterable[str]) -> None:
         """Declare the aliases whose queues exist."""
         for name in self.pending.keys() & queues:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain, islice
 from operator import attrgetter
 from typing import Any, Generic, Protocol, TypeVar
@@ -38,6 +38,9 @@ class Producer(Protocol):
         self, backend: Backend, queue: str, options: Sequence[Mapping[str, Any]]
     ) -> list[Draft]:
         """Return a draft without a body for each set of options, for a gather on `backend`."""
+
+    def add_failure_handler(self, job: str, handler: Callable[..., Any]) -> Any:  # noqa: ANN401
+        """Declare a failure handler for a job, and return the handler's job."""
 
 
 class CalledJob(Protocol):

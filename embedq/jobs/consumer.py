@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from importlib import import_module
 from typing import Any
 
 from msgspec.structs import replace
@@ -10,19 +12,33 @@ from msgspec.structs import replace
 from embedq.broker.jobs.calls import job_name
 from embedq.errors import InvalidOption, short_repr
 from embedq.jobs.dispatch import make_handler
+from embedq.jobs.enclosure import Enclosure
 from embedq.jobs.job import AnyJob
+from embedq.jobs.logs.sender import LogSender
 from embedq.policy import RetryPolicy
 from embedq.storage.read.jobs import JOB_GROUP
 from embedq.workers.options import make_spec
 from embedq.workers.spec import ConsumerSpec, Route, reference_to
+
+_log = logging.getLogger("embedq.jobs")
+
+#: Returns the level from which a job stores its log records, or None.
+LogLevel = Callable[[AnyJob], int | None]
 
 
 class JobRouter:
     """Gives each call the timeout, retry policy and kind of handler that its job declares."""
 
     def __init__(
-        self, spec: ConsumerSpec, members: Sequence[AnyJob], jobs: Mapping[str, AnyJob]
+        self,
+        spec: ConsumerSpec,
+        members: Sequence[AnyJob],
+        jobs: Mapping[str, AnyJob],
+        log_level: LogLevel,
     ) -> None:
+        self.importable: Mapping[str, str] = {}
+        self._log_level = log_level
+        self._log_sender = LogSender()
         self.uses_loop = any(map(_runs_on_loop, members))
         self._signature = spec.signature
         self._redactor = spec.redactor
@@ -36,9 +52,23 @@ class JobRouter:
     def route_of(self, name: str) -> Route | None:
         """Return the route of a job, or None if the job is unknown."""
         job = self._jobs.get(name)
-        if job is None:
+        if job is None and (job := self._import(name)) is None:
             return None
         return self._routes.get(job) or self._routes.setdefault(job, self._make_route(job))
+
+    def _import(self, name: str) -> AnyJob | None:
+        """Load a job of another queue, as `using(queue=...)` sends it to a worker process."""
+        if name in self.importable:
+            try:
+                import_module(self.importable[name])
+            except Exception:  # noqa: BLE001  # application code; the attempt fails as UnknownJob
+                _log.exception("cannot import the module of job %r", name)
+        return self._jobs.get(name)
+
+    def modules(self) -> dict[str, str]:
+        """Return the module of each job, unless that is the main module."""
+        jobs = dict(self._jobs).items()
+        return {name: job.__module__ for name, job in jobs if job.__module__ != "__main__"}
 
     def attempt_limits(self) -> dict[str, int | None]:
         """Return each job's attempt limit; 0 means unlimited, and None the queue's default."""
@@ -53,7 +83,14 @@ class JobRouter:
         if is_async:
             call = make_handler(self._jobs, self._redactor, is_async=True)
         retry = job.retry or RetryPolicy()
-        return Route(call, is_async, job.timeout, retry, strict_timeout=True, job=job.name)
+        level = self._log_level(job)
+        return Route(
+            *(call, is_async, job.timeout, retry),
+            strict_timeout=True,
+            job=job.name,
+            enclose=Enclosure(job, self._redactor, level, self._log_sender, is_async=is_async),
+            stores_logs=level is not None,
+        )
 
 
 def _runs_on_loop(job: AnyJob) -> bool:
@@ -61,7 +98,10 @@ def _runs_on_loop(job: AnyJob) -> bool:
 
 
 def consumer_spec(
-    queue: str, members: Sequence[AnyJob], jobs: Mapping[str, AnyJob]
+    queue: str,
+    members: Sequence[AnyJob],
+    jobs: Mapping[str, AnyJob],
+    log_level: LogLevel = lambda _: None,
 ) -> ConsumerSpec:
     """Return the consumer for a queue with the jobs `members`.
 
@@ -82,7 +122,7 @@ def consumer_spec(
         timeout=min((job.timeout for job in members if job.timeout), default=None),
         **options,
     )
-    spec.router = JobRouter(spec, members, jobs)
+    spec.router = JobRouter(spec, members, jobs, log_level)
     spec.jobs = tuple(job.name for job in members if job.is_default_queue)
     spec.modules = tuple(dict.fromkeys(job.__module__ for job in members))
     limits = [limit for job in members for limit in job.limits]

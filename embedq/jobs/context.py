@@ -25,6 +25,7 @@ from embedq.jobs.workflows.waits import Waits, reserve_name
 from embedq.policy import RetryPolicy
 from embedq.storage.read.jobs import JobProgress
 from embedq.storage.rows import REDRIVEN_FROM
+from embedq.workers import running_job
 
 if TYPE_CHECKING:
     from asyncio import Task
@@ -147,6 +148,16 @@ class JobContext:
         return self._id
 
     @property
+    def name(self) -> str | None:
+        """The job name, or None outside a job."""
+        return getattr(self.job, "name", None)
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """A copy of the message headers."""
+        return {} if self._delivery is None else dict(self._delivery.headers)
+
+    @property
     def attempt(self) -> int:
         """The attempt number, starting at 1. Replayed code gets the number that it got before."""
         return 1 if self._delivery is None else self.waits.attempt
@@ -192,13 +203,25 @@ class JobContext:
 
     def step(self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Like `embedq.step`, but also usable from threads that the job starts."""
-        return cast("R", _step(self, None, name, function, args, kwargs))
+        with self._enclosing():
+            return cast("R", _step(self, None, name, function, args, kwargs))
 
     async def astep(
         self, name: str, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
     ) -> R:
         """Async variant of `step`."""
-        return cast("R", await _astep(self, None, name, function, args, kwargs))
+        with self._enclosing():
+            return cast("R", await _astep(self, None, name, function, args, kwargs))
+
+    @contextmanager
+    def _enclosing(self) -> Iterator[None]:
+        """Attribute the log records of another thread to the job."""
+        outer = ENCLOSING_JOB.get()
+        ENCLOSING_JOB.set(outer if self._delivery is None else self)
+        try:
+            yield
+        finally:
+            ENCLOSING_JOB.set(outer)
 
 
 def _step(
@@ -277,7 +300,19 @@ def _number(argument: str, value: float) -> float:
     raise InvalidOption(message, hint="pass text as message=", argument=argument)
 
 
-CURRENT_JOB: Final[ContextVar[JobContext | None]] = ContextVar("embedq_job", default=None)
+class HookContext(JobContext):
+    """The running attempt as its `around_handler` hooks see it. They are never replayed."""
+
+    __slots__ = ()
+
+    @property
+    def attempt(self) -> int:
+        """The attempt number, starting at 1."""
+        return 1 if self._delivery is None else self._delivery.attempt
+
+
+CURRENT_JOB: Final[ContextVar[JobContext | None]] = running_job.CURRENT_JOB
+ENCLOSING_JOB: Final[ContextVar[JobContext | None]] = running_job.ENCLOSING_JOB
 
 
 def current_body() -> bytes | None:
@@ -287,10 +322,15 @@ def current_body() -> bytes | None:
 
 
 def current_job() -> JobContext:
-    """Return the running job's `id`, `attempt`, `scheduled_at`, `cancelled` and `progress()`.
+    """Return the running job, also in an `around_handler` hook.
 
+    It has `id`, `name`, `headers`, `attempt`, `scheduled_at`, `cancelled` and `progress()`.
     Outside a job, as when a job function is called directly, `id` is None and nothing is stored.
     """
+    return CURRENT_JOB.get() or ENCLOSING_JOB.get() or JobContext(None)
+
+
+def _step_context() -> JobContext:
     return CURRENT_JOB.get() or JobContext(None)
 
 
@@ -334,7 +374,7 @@ def _configurable(plain: Callable[..., object]) -> StepFunction:
 
         @_configurable
         def step(name: str, function: Callable[..., R], /, *args: object, **kwargs: object) -> R:
-            return cast("R", _step(current_job(), policy, name, function, args, kwargs))
+            return cast("R", _step(_step_context(), policy, name, function, args, kwargs))
 
         return step
 
@@ -350,7 +390,7 @@ def _async_configurable(plain: Callable[..., object]) -> AsyncStepFunction:
         async def astep(
             name: str, function: Callable[..., Awaitable[R]], /, *args: object, **kwargs: object
         ) -> R:
-            return cast("R", await _astep(current_job(), policy, name, function, args, kwargs))
+            return cast("R", await _astep(_step_context(), policy, name, function, args, kwargs))
 
         return astep
 
@@ -397,4 +437,4 @@ async def astep(
     name: str, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
 ) -> R:
     """Async variant of `step`, for a coroutine function."""
-    return cast("R", await _astep(current_job(), None, name, function, args, kwargs))
+    return cast("R", await _astep(_step_context(), None, name, function, args, kwargs))

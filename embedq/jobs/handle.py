@@ -32,6 +32,7 @@ from embedq.jobs.context import CURRENT_JOB, current_job
 from embedq.jobs.encoding.values import UNTYPED, ValueCodec
 from embedq.jobs.failures import job_error
 from embedq.jobs.host import JobBroker, JobOutboxes
+from embedq.jobs.logs.records import JobLogRecord, log_records
 from embedq.jobs.status import JobStatus, job_status
 from embedq.message import Receipt
 from embedq.policy import Duration
@@ -102,6 +103,16 @@ class JobHandle(Serializable, Generic[R]):
             record = replace(record, waits=waits)
         status = job_status(record, self._broker.holder.view.ids)
         return status if record.seq else replace(status, id=self.id)
+
+    def logs(self) -> list[JobLogRecord]:
+        """Return the records that the job has logged so far, oldest first.
+
+        The list is empty unless the worker's broker or the job has the option `job_logs`.
+
+        Raises:
+            UnsupportedOption: The host runs an older version of embedq.
+        """
+        return log_records(self._broker.holder.view.job_logs(self._record().seq))
 
     def why_waiting(self) -> str | None:
         """Return a sentence that says why the job is not running.
@@ -262,6 +273,7 @@ class JobHandle(Serializable, Generic[R]):
         return bool(accepted)
 
     asignal = async_variant(signal)
+    alogs = async_variant(logs)
     astatus = async_variant(status)
     awhy_waiting = async_variant(why_waiting)
     acancel = async_variant(cancel)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from embedq.broker.backend import Backend
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from embedq.broker.redaction import Redact
     from embedq.broker.redaction_rules import Rule
     from embedq.limits import Limits
+    from embedq.propagation import Variables
     from embedq.storage.read.jobs import JobRecord
     from embedq.workers.manager import ConsumerManager
 
@@ -75,6 +76,13 @@ class JobRuntime(Protocol):
     """The part of `Runtime` that jobs depend on."""
 
     requires_start: bool
+    is_eager: bool
+
+    def run_due_jobs(self) -> None:
+        """Run the due jobs in the caller, if the runtime is eager."""
+
+    async def arun_due_jobs(self) -> None:
+        """Async variant of `run_due_jobs`."""
 
     def prepare_wait(self, done: Callable[[], object], timeout: float | None, /) -> float | None:
         """Prepare a wait for handlers, and return how long the caller may block in real time."""
@@ -92,6 +100,10 @@ class JobSettings(Protocol):
     def redact(self) -> Redact | None:
         """The application's function that removes secrets from text."""
 
+    @property
+    def job_logs(self) -> str:
+        """The level from which jobs store their log records, or "off"."""
+
 
 class JobHolder(Protocol):
     """The part of `BackendHolder` that jobs depend on."""
@@ -99,6 +111,7 @@ class JobHolder(Protocol):
     limits: Limits
     runner: ConsumerManager | None
     job_queues: set[str]
+    variables: Variables
     job_parameters: dict[str, Callable[[], Sequence[str]]]
 
     @property
@@ -151,6 +164,10 @@ class JobBroker(Protocol):
     @property
     def backend(self) -> Backend:
         """The local or remote engine."""
+
+    @property
+    def consumers(self) -> Iterable[ConsumerSpec]:
+        """The registered consumers."""
 
     def queue(self, name: str, *, retain: Duration | None = ...) -> Any:  # noqa: ANN401
         """Declare a queue."""

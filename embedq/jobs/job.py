@@ -7,7 +7,6 @@ import functools
 import inspect
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import datetime
-from hashlib import blake2b
 from typing import (
     Any,
     Final,
@@ -32,9 +31,12 @@ from embedq.jobs.encoding.codec import CallCodec
 from embedq.jobs.encoding.values import UNTYPED, ValueCodec
 from embedq.jobs.handle import JobHandle
 from embedq.jobs.naming import default_name, name_when_imported
-from embedq.message import UniqueKey, draft
-from embedq.names import check_key
+from embedq.jobs.status import JobStatus
+from embedq.jobs.unique_keys import merge_options
+from embedq.message import draft
+from embedq.names import check_key, check_queue_name
 from embedq.policy import Duration, RetryPolicy
+from embedq.support.log_levels import parse_log_level
 from embedq.support.unknown_names import check_known, explain_attributes
 from embedq.workers.options import parse_timeout
 from embedq.workers.signature import inspect_signature, is_async
@@ -71,6 +73,7 @@ class JobOptions(QueueWideOptions, total=False):
     result_ttl: Duration
     retain: Duration | None
     store_result: bool
+    job_logs: str | None
     rate: str | None
     rate_per_key: str | None
     concurrency_per_key: int | None
@@ -86,6 +89,9 @@ class EnqueueOptions(TypedDict, total=False):
     priority: int
     unique_key: str | None
     unique_until: Literal["start", "finish"]
+    debounce: Duration | None
+    max_delay: Duration | None
+    queue: str | None
     dedup_key: str | None
     ordering_key: str | None
     limit_key: str | None
@@ -123,6 +129,9 @@ class Job(Generic[P, C, R]):
         self.retry = options.get("retry")
         self.timeout = parse_timeout(options.get("timeout"))
         self.store_result = options.get("store_result", True)
+        level = options.get("job_logs")
+        #: None means that the broker's setting applies.
+        self.job_logs = None if level is None else parse_log_level(level, "job_logs")
         self.result_ttl_ms = _result_ttl_ms(options.get("result_ttl", "1d"))
         self.consumer_options: dict[str, Any] = {
             key: value
@@ -149,6 +158,8 @@ class Job(Generic[P, C, R]):
         self.instances: list[Callable[..., Any]] = []
         #: If `name` is the name of a script's job: the imported jobs that it may refer to.
         self.alias_of: list[str] = []
+        #: The name of the job whose options and failure handlers this declaration inherits.
+        self.inherits_from: str | None = None
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> C:
         """Call the function directly."""
@@ -190,31 +201,56 @@ class Job(Generic[P, C, R]):
             **options: The message options of `Queue.put`, such as `delay` and `priority`, and
                 `limit_key` and `unique_key`. While a call with the same `unique_key` is waiting
                 or running, `enqueue` returns its handle instead of storing another call. With
-                `unique_until="start"`, only a waiting call holds the key. With `transaction`, a
-                call is stored only if that transaction commits; see `Broker.outbox`.
+                `unique_until="start"`, only a waiting call holds the key. With `debounce`, a call
+                waits that long, and a further call with its `unique_key` replaces its arguments
+                and restarts the wait, until `max_delay` after the first one. `queue` selects
+                another queue that runs jobs. With `transaction`, a call is stored only if that
+                transaction commits; see `Broker.outbox`.
         """
         check_known("job.using", options, EnqueueOptions)
-        key = options.pop("unique_key", None)
-        until = options.pop("unique_until", None)
-        inherited = dict(self._options)
-        if key is not None or "dedup_key" in options:  # either key replaces the other
-            inherited.pop("unique_key", None)
-            inherited.pop("dedup_key", None)
-        if key is not None:
-            check_key(key, "unique_key")
-            if options.get("dedup_key") is not None:
-                message = "unique_key and dedup_key cannot be used together"
-                raise InvalidOption(message, hint="pass only one", argument="unique_key")
-            digest = key_digest(self.name, key, self.codec.instance)
-            inherited["unique_key"] = UniqueKey(digest, self._is_unique_until_start())
-        if until is not None:
-            inherited["unique_key"] = _with_until(inherited.get("unique_key"), until)
         changed = copy.copy(self)
         changed.transaction = options.pop("transaction", self.transaction)
         if (limit_key := options.pop("limit_key", None)) is not None:
             changed._limit_key = lambda *_, **__: limit_key  # noqa: SLF001
-        changed._options = {**inherited, **options}  # noqa: SLF001
+        if (queue := options.pop("queue", None)) is not None:
+            changed.queue = self._checked_queue(queue)
+        changed._options = merge_options(self._options, options, self.name, self.codec.instance)  # noqa: SLF001
         return changed
+
+    def _checked_queue(self, queue: str) -> str:
+        check_queue_name(queue)
+        if queue != self._declared_queue and (self.limits or _SPARK in self.consumer_options):
+            what = "rate and concurrency limits" if self.limits else "Spark session"
+            raise InvalidOption(
+                f"job {self.name!r} cannot be sent to queue {queue!r}, because only its own queue "
+                f"has its {what}",
+                hint="declare it for that queue under another name, which has separate limits: "
+                f"broker.job(job, name={f'{self.name}.{queue}'!r}, queue={queue!r})",
+                argument="queue",
+            )
+        return queue
+
+    @property
+    def _declared_queue(self) -> str:
+        return self.declared_options.get("queue", self.name)
+
+    def on_failure(self, handler: Callable[[JobStatus], Any], /) -> Job[[JobStatus], Any, Any]:
+        """Decorate a function that is enqueued when a call of this job has failed for good.
+
+        The commit that dead-letters the call also enqueues the handler, once. A cancellation does
+        not. See also `Broker.on_failure`.
+
+        Args:
+            handler: A function or job that takes the `JobStatus` of the failed call.
+
+        Returns:
+            The handler's `Job`.
+
+        Raises:
+            InvalidOption: The handler does not accept one positional argument.
+            UnsupportedOption: The host runs an older version of embedq.
+        """
+        return self.producer.add_failure_handler(self.name, handler)  # type: ignore[no-any-return]
 
     def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
         """Return the message body for a call."""
@@ -246,9 +282,6 @@ class Job(Generic[P, C, R]):
         """The codec for the stored result."""
         return self.codec.result if self.store_result else UNTYPED
 
-    def _is_unique_until_start(self) -> bool:
-        return "unique_key" in self._options and bool(self._options["unique_key"].until_start)
-
     def put_options(
         self, args: Sequence[object], kwargs: Mapping[str, object]
     ) -> Mapping[str, Any]:
@@ -264,6 +297,7 @@ class Job(Generic[P, C, R]):
         """Return the options of `using` that differ from the declaration, except `limit_key`."""
         declared = _default_put_options(self.declared_options)
         names = [name for name, value in self._options.items() if declared.get(name) != value]
+        names += ["queue"] * (self.queue != self._declared_queue)
         return names + ["transaction"] * (self.transaction is not None)
 
     def limit_key_of(self, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
@@ -300,12 +334,6 @@ def positional_names(signature: inspect.Signature) -> list[str]:
     ]
 
 
-def key_digest(name: str, key: str, instance: int = 0) -> str:
-    """Return the stored form of a unique key, which is separate for each job and object."""
-    scope = f"{name}\1{instance}" if instance > 1 else name
-    return blake2b(f"{scope}\0{key}".encode(), digest_size=16).hexdigest()
-
-
 def inherit_options(job: AnyJob, options: JobOptions) -> JobOptions:
     """Return the options for declaring `job` under a further name. `options` take precedence."""
     if "name" not in options:
@@ -332,16 +360,6 @@ def _check_function(function: object) -> None:
             hint='decorate a function, with options as keywords: @broker.job(queue="mail")',
             argument="function",
         )
-
-
-def _with_until(key: UniqueKey | None, until: object) -> UniqueKey:
-    if until not in ("start", "finish"):
-        message = f"unique_until must be 'start' or 'finish', got {short_repr(until)}"
-        raise InvalidOption(message, argument="unique_until")
-    if key is None:
-        message = "unique_until has no effect without a unique key"
-        raise InvalidOption(message, hint="also pass unique_key=", argument="unique_until")
-    return UniqueKey(key.key, until_start=until == "start")
 
 
 def _checked_limit_key(value: object) -> Callable[..., object] | None:

@@ -23,13 +23,25 @@ def default_name(function: Callable[..., object]) -> str:
     """Return "module.function". The module of a script is named after its file."""
     name = _function_name(function)
     if name == "<lambda>":
-        raise InvalidOption("the job function has no name", hint="pass name=", argument="name")
-    module = function.__module__
-    if module in _MAIN:
-        namespace = _namespace(function)
-        spec = namespace.get("__spec__")
-        module = spec.name if spec else Path(namespace.get("__file__", "main")).stem
-    return f"{module}.{name}"
+        hint = 'use def, or pass name=, as in broker.job(function, name="add")'
+        raise InvalidOption("the job function has no name", hint=hint, argument="name")
+    return f"{_module(function)}.{name}"
+
+
+def _module(function: Callable[..., object]) -> str:
+    if function.__module__ not in _MAIN:
+        return function.__module__
+    namespace = _namespace(function)
+    spec = namespace.get("__spec__")
+    return str(spec.name) if spec else Path(namespace.get("__file__", "main")).stem
+
+
+def module_name(function: Callable[..., object]) -> str:
+    """Return the name of a function's module, which is the same when it is run as a script."""
+    if not getattr(function, "__module__", None):  # as for a method of a built-in type
+        return ""
+    suffix = f".{_function_name(function)}"
+    return name_when_imported(function).removesuffix(suffix) or _module(function)
 
 
 def name_when_imported(function: Callable[..., object]) -> str:

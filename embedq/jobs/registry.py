@@ -15,6 +15,8 @@ import msgspec
 from embedq.access.older_hosts import find_schedule
 from embedq.broker.async_variant import async_variant
 from embedq.broker.backend import Backend
+from embedq.broker.features import Feature
+from embedq.broker.jobs.failure_handlers import inherited_headers
 from embedq.broker.jobs.schedules import schedule_not_found
 from embedq.broker.monitoring.history import JobStats, check_period
 from embedq.broker.redactor import Redactor
@@ -26,6 +28,7 @@ from embedq.jobs.call import CallBatch, JobCall
 from embedq.jobs.consumer import consumer_spec, queue_options
 from embedq.jobs.context import CURRENT_JOB
 from embedq.jobs.encoding.values import UNTYPED, ValueCodec
+from embedq.jobs.failure_handlers import FailureHandlers, check_handler
 from embedq.jobs.foreign import job_of
 from embedq.jobs.handle import JobHandle, display_redactor, handles_for, job_seq
 from embedq.jobs.host import BatchProducer, JobBroker
@@ -41,9 +44,11 @@ from embedq.jobs.status import JobPage, JobStatus, ScheduleStatus, job_status, s
 from embedq.message import Draft, Receipt
 from embedq.names import check_key
 from embedq.policy import Duration
+from embedq.propagation import current_headers, with_headers
 from embedq.storage.read.job_scan import JobFilter
-from embedq.storage.read.jobs import JobState, ScheduleDefinition, check_page_size
+from embedq.storage.read.jobs import JOB_GROUP, JobState, ScheduleDefinition, check_page_size
 from embedq.support.locks import new_rlock
+from embedq.support.log_levels import LEVELS
 from embedq.workers.signature import describe_handler
 
 if TYPE_CHECKING:
@@ -68,9 +73,11 @@ class Jobs:
         self._jobs: dict[str, AnyJob] = {}
         self._members: dict[str, dict[str, AnyJob]] = {}  # by queue, then by name
         self._queues: dict[str, Any] = {}
+        self._other_queues: dict[str, Any] = {}
         #: For each queue, the backend and host process with which it was last registered.
         self._registered: dict[str, tuple[object, object]] = {}
         self._aliases = ScriptAliases(self._jobs, self._add_alias)
+        self._failure_handlers = FailureHandlers(self._jobs, self._aliases.names_of)
         self._key_services: dict[str, LimitKeyService] = {}  # by queue
         self.scheduler = Scheduler(broker, self._register_queues)
 
@@ -345,11 +352,12 @@ class Jobs:
         self, function: Callable[..., Any], options: JobOptions, *, is_default_queue: bool = True
     ) -> AnyJob:
         """Declare a job and update the consumer of its queue. See `Broker.job`."""
+        inherits_from = None
         if isinstance(function, Job):
-            options = inherit_options(function, options)
+            options, inherits_from = inherit_options(function, options), function.name
             function = function.function
         job = self._make_job(function, options)
-        job.is_default_queue = is_default_queue
+        job.is_default_queue, job.inherits_from = is_default_queue, inherits_from
         self._add(job)
         if "name" not in options:
             with self._lock:
@@ -380,7 +388,7 @@ class Jobs:
             if not job.alias_of:
                 number_instances(job, previous)
             members = {**self._members.get(job.queue, {}), job.name: job}
-            spec = consumer_spec(job.queue, tuple(members.values()), self._jobs)
+            spec = consumer_spec(job.queue, tuple(members.values()), self._jobs, self._log_level)
             declared = queue_options(job.queue, tuple(members.values()))
             queue = self._broker.queue(job.queue, **declared)
             self._broker.holder.job_parameters[job.name] = job.positional_names
@@ -407,6 +415,38 @@ class Jobs:
                 self._register(job.queue)
                 self._broker.holder.store_redaction(self._broker.backend)
                 self._store_signatures([job])
+                self._store_failure_handlers()
+
+    def _log_level(self, job: AnyJob) -> int | None:
+        return LEVELS.get(job.job_logs or self._broker.holder.settings.job_logs)
+
+    def add_failure_handler(self, job: str, handler: Callable[..., Any]) -> AnyJob:
+        """Declare a failure handler for a job name or `EVERY_JOB`. See `Job.on_failure`."""
+        if not callable(handler):
+            raise InvalidOption(
+                f"a failure handler must be a function or a job, got {short_repr(handler)}",
+                hint="put @job.on_failure, without parentheses, above `def handler(job)`",
+                argument="handler",
+            )
+        known = (each for each in list(self._jobs.values()) if each.function is handler)
+        declared = handler if isinstance(handler, Job) else next(known, None)
+        check_handler(declared or self._make_job(handler, {}), self)
+        declared = declared or self.add(handler, {})
+        self._failure_handlers.add(job, declared)
+        if self._broker.holder.current is not None:
+            self._store_failure_handlers()
+        return declared
+
+    def _store_failure_handlers(self) -> None:
+        is_worker = self._broker.holder.runner is not None
+        self._failure_handlers.store(self._broker.backend, is_worker=is_worker)
+
+    def prepare_start(self, backend: Backend) -> None:
+        """Store the failure handlers before any job runs. Raises UnsupportedOption."""
+        if any(map(self._log_level, list(self._jobs.values()))):
+            backend.require(Feature.JOB_LOGS)
+        if self._jobs:
+            self._failure_handlers.synchronize(backend)
 
     def compute_keys(self, queue: str) -> bool:
         """Compute missing limit keys on this thread. Return whether there were any."""
@@ -538,12 +578,14 @@ class Jobs:
         if not batch.by_queue:
             return []
         transaction = self._broker.holder.transaction_for(batch.transaction(transaction))
+        batches = {name: (x[0], self._with_context(x[1])) for name, x in batch.by_queue.items()}
         if transaction is not None:
-            receipts = self._batches.put_in_outbox(batch.by_queue, timeout, transaction)
+            receipts = self._batches.put_in_outbox(batches, timeout, transaction)
         else:
-            for queue in batch.by_queue:
+            for queue in batches:
                 self._register(queue)
-            receipts = self._batches.put(batch.by_queue, timeout)
+            receipts = self._batches.put(batches, timeout)
+        self._broker.holder.runtime.run_due_jobs()
         return self._new_handles(batch.in_call_order(receipts), batch.options)
 
     async def aenqueue_many(
@@ -558,37 +600,78 @@ class Jobs:
         if not batch.by_queue:
             return []
         transaction = await self._broker.holder.atransaction_for(batch.transaction(transaction))
+        batches = {name: (x[0], self._with_context(x[1])) for name, x in batch.by_queue.items()}
         if transaction is not None:
-            receipts = await self._batches.aput_in_outbox(batch.by_queue, timeout, transaction)
+            receipts = await self._batches.aput_in_outbox(batches, timeout, transaction)
         else:
-            for queue in batch.by_queue:
+            for queue in batches:
                 await self._aregister(queue)
-            receipts = await self._batches.aput(batch.by_queue, timeout)
+            receipts = await self._batches.aput(batches, timeout)
+        await self._broker.holder.runtime.arun_due_jobs()
         return self._new_handles(batch.in_call_order(receipts), batch.options)
 
     def put(
         self, queue: str, body: msgspec.Raw, options: Mapping[str, Any], transaction: object
     ) -> JobHandle[Any]:
         """Store an encoded call. See `Job.enqueue`."""
-        if (transaction := self._broker.holder.transaction_for(transaction)) is not None:
+        holder = self._broker.holder
+        if holder.variables or CURRENT_JOB.get() is not None:
+            [options] = self._with_context([options])
+        if (transaction := holder.transaction_for(transaction)) is not None:
             batches = {queue: ([bytes(body)], [options])}
             [receipt] = self._batches.put_in_outbox(batches, None, transaction)
         else:
             self._register(queue)
-            receipt = self._queues[queue].put(body, transaction=False, **options)
+            target = self._queues.get(queue) or self._other_queue(queue)
+            receipt = target.put(body, transaction=False, **options)
+        if holder.runtime.is_eager:
+            holder.runtime.run_due_jobs()
         return self._new_handles([receipt], [options])[0]
 
     async def aput(
         self, queue: str, body: msgspec.Raw, options: Mapping[str, Any], transaction: object
     ) -> JobHandle[Any]:
         """Async variant of `put`."""
-        if (transaction := await self._broker.holder.atransaction_for(transaction)) is not None:
+        holder = self._broker.holder
+        if holder.variables or CURRENT_JOB.get() is not None:
+            [options] = self._with_context([options])
+        if (transaction := await holder.atransaction_for(transaction)) is not None:
             batches = {queue: ([bytes(body)], [options])}
             [receipt] = await self._batches.aput_in_outbox(batches, None, transaction)
         else:
             await self._aregister(queue)
-            receipt = await self._queues[queue].aput(body, transaction=False, **options)
+            target = self._queues.get(queue) or self._other_queue(queue)
+            receipt = await target.aput(body, transaction=False, **options)
+        if holder.runtime.is_eager:
+            await holder.runtime.arun_due_jobs()
         return self._new_handles([receipt], [options])[0]
+
+    def _other_queue(self, name: str) -> Any:  # noqa: ANN401
+        """Return a queue of `using(queue=...)` that no job of this broker declares."""
+        if name not in self._other_queues:
+            for spec in self._broker.consumers:
+                if spec.queue == name and spec.group == JOB_GROUP:
+                    raise InvalidOption(
+                        f"queue {name!r} cannot run jobs, because its consumer is {spec.name}",
+                        hint="pass a queue with which a job is declared, as in "
+                        '@broker.job(queue="urgent")',
+                        argument="queue",
+                    )
+            self._other_queues[name] = self._broker.queue(name)
+        return self._other_queues[name]
+
+    def _with_context(
+        self, options: builtins.list[Mapping[str, Any]]
+    ) -> builtins.list[Mapping[str, Any]]:
+        """Add the headers that calls inherit from their caller."""
+        headers = current_headers(self._broker.holder.variables)
+        if (running := CURRENT_JOB.get()) is not None:
+            headers |= inherited_headers(running.headers)
+        if not headers:
+            return options
+        shared = {id(each): each for each in options}  # calls with one object share a draft
+        merged = {key: with_headers(each, headers) for key, each in shared.items()}
+        return [merged[id(each)] for each in options]
 
     def child_drafts(
         self, backend: Backend, queue: str, options: Sequence[Mapping[str, Any]]
@@ -601,7 +684,7 @@ class Jobs:
                 argument="calls",
             )
         self._register(queue)
-        return self._batches.templates(queue, options)
+        return self._batches.templates(queue, self._with_context([*options]))
 
     def declared(self, name: str) -> AnyJob | None:
         """Return the job that this process has declared with a name, if any."""
@@ -620,9 +703,12 @@ class Jobs:
         if not self._is_registered(queue):
             host = self._host()
             self._broker.holder.job_queues.add(queue)
+            if queue not in self._queues:
+                self._other_queue(queue)
             self._broker.backend.admin.job_register(queue)
             self._broker.holder.store_redaction(self._broker.backend)
             self._store_signatures(self._members.get(queue, {}).values())
+            self._store_failure_handlers()
             self._registered[queue] = host
 
     def _store_signatures(self, jobs: Iterable[AnyJob]) -> None:

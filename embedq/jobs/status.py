@@ -4,157 +4,42 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import datetime
-from typing import Any, Literal, overload
+from typing import Any
 
 import msgspec
 
-from embedq.broker.crash_reports import is_observed_exit
-from embedq.clock import from_ms
+from embedq.broker.jobs.status import (
+    Arguments,
+    ChildCounts,
+    FailedAttempt,
+    JobStatus,
+    SignalStatus,
+    StepStatus,
+    WaitStatus,
+    job_status,
+    to_datetime,
+)
 from embedq.ids import MessageIds
-from embedq.message import ErrorInfo
 from embedq.storage.read.jobs import (
-    FINAL_STATES,
     MISSED_AFTER_MS,
-    JobProgress,
-    JobRecord,
     JobState,
     ScheduleRecord,
 )
-from embedq.storage.read.workflows import SignalRecord, WaitKind, WaitRecord
 from embedq.support.serializable import Serializable
 
-
-class StepStatus(Serializable, msgspec.Struct, frozen=True):
-    """A finished step or wait. `winner` is the signal name or call index that won a `first`."""
-
-    name: str
-    finished_at: datetime
-    winner: str | int | None = None
-
-
-class FailedAttempt(Serializable, msgspec.Struct, frozen=True):
-    """A failed attempt of a job. The numbers start at 1 again after a redrive."""
-
-    attempt: int
-    started_at: datetime | None
-    failed_at: datetime
-    error: ErrorInfo
-
-
-class ChildCounts(Serializable, msgspec.Struct, frozen=True):
-    """The progress of child jobs. `failed` includes those that were cancelled or removed."""
-
-    total: int
-    succeeded: int
-    failed: int
-
-    @property
-    def unfinished(self) -> int:
-        """The number of children that have not ended."""
-        return self.total - self.succeeded - self.failed
-
-
-class WaitStatus(Serializable, msgspec.Struct, frozen=True):
-    """What a suspended job waits for.
-
-    Attributes:
-        name: The name of the step.
-        kind: "gather", "signal", "sleep", "first", or "retry" for the backoff of a failed step.
-        started_at: When the job first reached the step.
-        deadline: When the sleep ends, the retry is due or the wait times out, or None.
-        children: The progress of the calls of `gather` or `first`, or None.
-        signals: The names of the signals that can end the wait.
-        error: The redacted `type` and `message` of a retrying step's latest error. Lists omit it.
-    """
-
-    name: str
-    kind: Literal[WaitKind, "first", "retry"]
-    started_at: datetime
-    deadline: datetime | None
-    children: ChildCounts | None
-    signals: list[str] = []
-    error: ErrorInfo | None = None
-
-
-class SignalStatus(Serializable, msgspec.Struct, frozen=True):
-    """A signal that a job has received. A value above 16 KiB is `omitted`, and `value` is None."""
-
-    name: str
-    sent_at: datetime
-    value: Any
-    omitted: bool = False
-
-
-class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
-    """A snapshot of a job.
-
-    Attributes:
-        id: The job id, which is the id of its message.
-        name: The name of the job function.
-        queue: The queue name.
-        state: "delayed", "queued", "running", "suspended", "retrying", "succeeded", "failed" or
-            "cancelled".
-        args: The positional arguments, as JSON values.
-        kwargs: The keyword arguments, as JSON values.
-        attempts: The number of attempts that have started. A suspension does not end an attempt.
-        priority: The priority from 0 to 9.
-        headers: The message headers.
-        enqueued_at: When the job was enqueued.
-        run_at: When a delayed or retrying job is due, the next deadline of a suspended one, or
-            None.
-        started_at: When the latest attempt started, or None.
-        finished_at: When the job finished, or None.
-        progress: The `done`, `total` and `message` that the job last reported, or None.
-        steps: The `name` and `finished_at` of each finished step, and the `winner` of a `first`.
-        result: The return value of a successful job, as a JSON value.
-        error: The `type`, `message` and `traceback` of the latest error, until the job succeeds.
-        reason: Why a failed job was dead-lettered.
-        duration_s: How long the last attempt of a finished job ran. None if the job was cancelled
-            while it waited, or if its process died at an unknown time.
-        failures: The `attempt`, `started_at`, `failed_at` and `error` of up to 20 failed attempts
-            of the past week, oldest first. They remain after a retry or a redrive.
-        expired: Whether the result and the arguments have expired, and the job is listed only for
-            its failures.
-        waiting_for: The last of `waits`, or None.
-        parent_id: The id of the job that gathers this one, or None.
-        children: The `total`, `succeeded` and `failed` children of all its gathers, or None.
-        signals: The `name`, `sent_at` and JSON `value` of the latest 20 signals, oldest first.
-            Lists omit them.
-        waits: The `name`, `kind`, `started_at`, `deadline`, `children`, `signals` and `error` of
-            each open wait of a suspended job, oldest first. Lists have the latest 20.
-    """
-
-    id: str
-    name: str
-    queue: str
-    state: JobState
-    args: list[Any]
-    kwargs: dict[str, Any]
-    attempts: int
-    priority: int
-    headers: dict[str, str]
-    enqueued_at: datetime
-    run_at: datetime | None
-    started_at: datetime | None
-    finished_at: datetime | None
-    progress: JobProgress | None
-    steps: list[StepStatus]
-    result: Any
-    error: ErrorInfo | None
-    reason: str
-    duration_s: float | None = None
-    failures: list[FailedAttempt] = []
-    expired: bool = False
-    waiting_for: WaitStatus | None = None
-    parent_id: str | None = None
-    children: ChildCounts | None = None
-    signals: list[SignalStatus] = []
-    waits: list[WaitStatus] = []
-
-    @property
-    def finished(self) -> bool:
-        """Whether the job has succeeded, failed or been cancelled."""
-        return self.state in FINAL_STATES
+__all__ = [
+    "ChildCounts",
+    "FailedAttempt",
+    "JobPage",
+    "JobStatus",
+    "ScheduleStatus",
+    "SignalStatus",
+    "StepStatus",
+    "WaitStatus",
+    "job_status",
+    "schedule_status",
+    "to_datetime",
+]
 
 
 class JobPage(Serializable, msgspec.Struct, frozen=True):
@@ -196,95 +81,11 @@ class ScheduleStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     last_state: JobState | None = None
 
 
-class _Arguments(msgspec.Struct):
-    args: list[Any] = []
-    kwargs: dict[str, Any] = {}
-
-
-@overload
-def to_datetime(ms: int) -> datetime: ...
-@overload
-def to_datetime(ms: None) -> None: ...
-def to_datetime(ms: int | None) -> datetime | None:
-    """Convert Unix milliseconds to a datetime."""
-    return None if ms is None else from_ms(ms)
-
-
-def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
-    """Convert a stored job."""
-    call = _Arguments()
-    headers: dict[str, str] = {}
-    if not record.expired:
-        with suppress(ValueError, RecursionError):  # any producer can put a malformed body
-            headers = msgspec.msgpack.decode(record.headers) if record.headers else {}
-            call = msgspec.json.decode(record.body or b"{}", type=_Arguments)
-    waits = [_wait_status(each) for each in record.waits]
-    return JobStatus(
-        id=ids.encode(record.seq),
-        name=record.name,
-        queue=record.queue,
-        state=record.state,
-        args=call.args,
-        kwargs=call.kwargs,
-        attempts=record.attempts,
-        priority=record.priority,
-        headers=headers,
-        enqueued_at=to_datetime(record.enqueued),
-        run_at=to_datetime(record.due),
-        started_at=to_datetime(record.started),
-        finished_at=to_datetime(record.finished),
-        progress=record.progress,
-        steps=[
-            StepStatus(name, to_datetime(at), record.winners.get(index))
-            for index, (name, at) in enumerate(record.steps)
-        ],
-        result=msgspec.json.decode(record.result or b"null"),
-        error=record.errors[-1] if record.errors else None,
-        reason=record.reason.removesuffix(": "),
-        duration_s=_duration_s(record),
-        failures=[
-            FailedAttempt(f.attempt, to_datetime(f.started), to_datetime(f.failed), f.error)
-            for f in record.failures
-        ],
-        expired=record.expired,
-        waiting_for=waits[-1] if waits else None,
-        waits=waits,
-        parent_id=None if record.parent is None else ids.encode(record.parent),
-        children=None if record.children is None else ChildCounts(*record.children),
-        signals=[_signal_status(each) for each in record.signals],
-    )
-
-
-def _signal_status(signal: SignalRecord) -> SignalStatus:
-    with suppress(ValueError, RecursionError):
-        value = msgspec.json.decode(signal.value or b"")
-        return SignalStatus(signal.name, to_datetime(signal.sent), value)
-    return SignalStatus(signal.name, to_datetime(signal.sent), None, omitted=True)
-
-
-def _wait_status(wait: WaitRecord) -> WaitStatus:
-    counts = ChildCounts(wait.total, wait.succeeded, wait.failed) if wait.total else None
-    started, deadline = to_datetime(wait.started), to_datetime(wait.deadline)
-    kind: Literal[WaitKind, "first", "retry"] = wait.kind if wait.signals is None else "first"
-    kind = "retry" if wait.is_backoff else kind
-    error = wait.error and ErrorInfo.capped(wait.error.type, wait.error.message)
-    return WaitStatus(wait.name, kind, started, deadline, counts, wait.awaited_signals, error)
-
-
-def _duration_s(record: JobRecord) -> float | None:
-    ended = record.finished if record.state == "succeeded" else record.ended
-    if record.started is None or ended is None:
-        return None
-    if record.crashed and not any(map(is_observed_exit, record.errors[-1:])):
-        return None  # the time until the next host started is not part of the attempt
-    return max(0, ended - record.started) / 1000
-
-
 def schedule_status(record: ScheduleRecord, ids: MessageIds, now_ms: int) -> ScheduleStatus:
     """Convert a stored schedule."""
-    definition, call = record.definition, _Arguments()
+    definition, call = record.definition, Arguments()
     with suppress(ValueError, RecursionError):
-        call = msgspec.json.decode(definition.message.body, type=_Arguments)
+        call = msgspec.json.decode(definition.message.body, type=Arguments)
     return ScheduleStatus(
         name=record.name,
         job=definition.job,

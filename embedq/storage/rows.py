@@ -49,6 +49,7 @@ class Row(NamedTuple):
     dedup_until: int = 0
     unique_key: str | None = None
     unique_until_start: bool = False
+    max_delay_ms: int | None = None
 
 
 class DeliveryRow(NamedTuple):

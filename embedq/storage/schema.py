@@ -458,6 +458,28 @@ ALTER TABLE job_wait ADD COLUMN winner TEXT;
 CREATE INDEX job_wait_first ON job_wait (seq) WHERE signals IS NOT NULL;
 -- JSON: the attempt numbers that the job's code has read before its waits.
 ALTER TABLE job_state ADD COLUMN attempts BLOB;
+
+-- The jobs to enqueue when a call of `job` is dead-lettered.
+CREATE TABLE failure_handler (
+  job     TEXT NOT NULL,                   -- '': every job
+  handler TEXT NOT NULL,
+  module  TEXT NOT NULL,                   -- of the handler's function
+  queue   TEXT NOT NULL,
+  message BLOB NOT NULL,                   -- MessagePack: its call, without arguments
+  removed INTEGER NOT NULL DEFAULT 0,      -- 1: only a worker can declare it again
+  PRIMARY KEY (job, handler)
+) WITHOUT ROWID;
+
+-- The log records of each attempt of a job. A redrive moves them to the new seq.
+CREATE TABLE job_log (
+  seq     INTEGER NOT NULL,
+  origin  INTEGER NOT NULL,                -- the seq of the job during the attempt
+  attempt INTEGER NOT NULL,
+  run     INTEGER NOT NULL,                -- the fencing token of the latest run that logged
+  total   INTEGER NOT NULL,                -- how many records of that run were received
+  lines   BLOB NOT NULL,                   -- MessagePack, see embedq.storage.read.job_logs
+  PRIMARY KEY (seq, origin, attempt)
+) WITHOUT ROWID;
 """
 
 
@@ -583,6 +605,7 @@ JOB_TABLES = (
     "job_cancellation",
     "job_step_error",
     "job_state",
+    "job_log",
 )
 #: The job tables that have a result and its checksum.
 RESULT_TABLES = ("job", "job_step", "job_child", "job_signal", "job_step_error")

@@ -116,7 +116,7 @@ class SqlStore(ABC):
         self._tx = Transaction(
             self.connection, Catalogue(*self.catalogue()), self.epoch, self._take_seqs
         )
-        self.workflows = self._tx.workflows
+        self.workflows, self.dead_jobs = self._tx.workflows, self._tx.dead_jobs
 
     def keep_attempts(self, count: int) -> None:
         """Set the number of attempts that a new dead letter keeps."""
@@ -163,6 +163,8 @@ class SqlStore(ABC):
         for same in acks.values():
             execute_acks(tx, same)
         tx.workflows.flush()
+        if tx.dead_jobs.seqs:
+            tx.dead_jobs.flush(tx)
         if exact:
             self._set_meta("clean", 1)
             self._set_meta("seq_reserved", self.last_seq)
@@ -234,6 +236,7 @@ class SqlStore(ABC):
     def _reload(self) -> None:
         """Reload cached state that a rolled-back operation may have changed."""
         self.workflows.reload()
+        self.dead_jobs.discard()
         self._reserved = self._meta("seq_reserved") or 0
         self._exact = bool(self._meta("clean"))
         self._ceiling = 0 if self._exact else self._reserved

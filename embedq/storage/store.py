@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Protocol, TypeVar, runtime_checkable
 from embedq.errors import EmbedqError, StorageError
 from embedq.storage.database import Connection
 from embedq.storage.ops import Op, PutPlain
+from embedq.storage.ops.base import DeadJobs
 from embedq.storage.read import expiry
 from embedq.storage.rows import (
     Chunk,
@@ -54,6 +55,7 @@ class Store(Protocol):
     is_lost: bool  # whether it has stopped without knowing the outcome of its last commit
     lost_groups: Sequence[range]  # the group ids that may have been issued in lost commits
     workflows: WorkflowTracker  # applies the endings of jobs to their parents and children
+    dead_jobs: DeadJobs  # reports the jobs that a commit dead-letters
 
     @property
     def deaths(self) -> Mapping[int, CrashReport]:

@@ -20,6 +20,7 @@ _WORKFLOW: Final = (
 )
 _PATH: Final = 'one SQLite file stores the jobs and their results: `Broker("jobs.db")`'
 _IMPORT: Final = "import the modules that declare jobs before you call `broker.run()`"
+_ON_FAILURE: Final = "put `@job.on_failure` above a function that takes the JobStatus"
 _PER_CALL: Final = "this is an option of each call: "
 _PER_JOB: Final = "this is an option of the declaration: "
 
@@ -58,6 +59,10 @@ EQUIVALENTS: Final[dict[str, dict[str, str]]] = {
         "eta at": f"{_PER_CALL}`job.using(at=when).enqueue(*args)`",
         "expires ttl": f"{_PER_CALL}`job.using(ttl=60).enqueue(*args)`",
         "ordering_key": f'{_PER_CALL}`job.using(ordering_key="account-7").enqueue(*args)`',
+        "debounce max_delay unique_key": (
+            f'{_PER_CALL}`job.using(unique_key="doc-7", debounce="5s").enqueue(*args)`'
+        ),
+        "on_failure": _ON_FAILURE,
     },
     "job.using": {
         "countdown": "use `job.using(delay=60)`",
@@ -71,7 +76,9 @@ EQUIVALENTS: Final[dict[str, dict[str, str]]] = {
         "timeout time_limit soft_time_limit job_timeout": f"{_PER_JOB}`@broker.job(timeout=60)`",
         "result_ttl": f'{_PER_JOB}`@broker.job(result_ttl="1h")`',
         "ignore_result": f"{_PER_JOB}`@broker.job(store_result=False)`",
-        "queue routing_key": f'{_PER_JOB}`@broker.job(queue="mail")`',
+        "job_logs": f'{_PER_JOB}`@broker.job(job_logs="info")`',
+        "on_failure link_error": _ON_FAILURE,
+        "routing_key": 'use `job.using(queue="mail")`',
         "args kwargs": "pass the arguments to enqueue: `job.using(delay=60).enqueue(*args)`",
         "task_id job_id": (
             'embedq assigns the id; to prevent duplicates, use `job.using(unique_key="order-7")`'
@@ -94,8 +101,8 @@ EQUIVALENTS: Final[dict[str, dict[str, str]]] = {
     },
     "Broker": {
         "broker broker_url backend result_backend connection url filename": _PATH,
-        "immediate task_always_eager is_async": (
-            "in a test, `embedq.testing.Sandbox()` runs jobs in the test's thread; "
+        "eager immediate task_always_eager is_async": (
+            "in a test, `embedq.testing.Sandbox(eager=True)` runs each job when it is enqueued; "
             "`job(*args)` calls the function directly"
         ),
         "fsync": 'use `Broker("jobs.db", durability="full")`, which is the default',

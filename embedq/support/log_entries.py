@@ -24,6 +24,8 @@ class LogEntry(msgspec.Struct, frozen=True):
     attribute `event` remains empty, and a handler counts each event once.
 
     `error` holds the type, message and traceback of an exception, which are already redacted.
+    `context` has the headers of the propagated context variables. `job` is the name of the job
+    whose id is in `fields`, if any.
     """
 
     logger: str
@@ -32,6 +34,8 @@ class LogEntry(msgspec.Struct, frozen=True):
     event: str = ""
     fields: dict[str, Any] = {}
     error: tuple[str, str, str] | None = None
+    context: dict[str, str] = {}
+    job: str = ""
 
     def write(self, exception: BaseException | None = None) -> None:
         """Pass the record to its logger. `exception` is the original of `error`, if available."""
@@ -52,6 +56,8 @@ class LogEntry(msgspec.Struct, frozen=True):
             None if exception is None else (type(exception), exception, exception.__traceback__),
             extra={"event": "", "embedq": self.fields},
         )
+        if self.job:
+            vars(record).update(job_name=self.job, job_id=self.fields.get("id", ""))
         if self.error is not None and printed is not None:
             info = (type(printed), printed, printed.__traceback__)
             set_traceback(record, info, format_error(*self.error))

@@ -8,8 +8,7 @@ import random
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 from embedq.app.broker import Broker
 from embedq.broker.dispositions import RELEASED, Disposition, Nack, Rejected, Released, Suspended
@@ -21,6 +20,7 @@ from embedq.decisions import DeliveryOutcome
 from embedq.errors import GroupNotFound
 from embedq.message import ErrorInfo
 from embedq.payload import decode
+from embedq.propagation import context_without
 from embedq.workers.invocation import Invocation, Settlements
 from embedq.workers.runner import Runner
 from embedq.workers.spec import ConsumerSpec
@@ -28,6 +28,8 @@ from embedq.workers.spec import ConsumerSpec
 T = TypeVar("T")
 AttemptOutcome = Literal["acked", "retry", "dead", "released", "suspended", "crashed"]
 HandlerResult = tuple[Any, BaseException | None]
+#: True in a job. An eager sandbox runs what the job enqueues after it has ended.
+POSTPONES_JOBS: Final = contextvars.ContextVar("embedq_postpones_jobs", default=False)
 
 
 class Crash(BaseException):
@@ -131,14 +133,19 @@ class InlineConsumer(Runner):
             return []
 
     def _call_handler(self, invocation: Invocation) -> Steps[Settlements]:
+        context = context_without(self.hooks.variables)
+        context.run(POSTPONES_JOBS.set, self.spec.router is not None or POSTPONES_JOBS.get())
         if not invocation.route.is_async:
-            return contextvars.copy_context().run(self.run, invocation)
+            return context.run(self.run, invocation)
         arguments = self.decode_arguments(invocation)
         if arguments is None:
             return invocation.undecoded
-        value, error = yield AsyncCall(
-            partial(self.await_handler, invocation, arguments), self.broker.loop
-        )
+
+        async def call() -> HandlerResult:
+            handler = self.await_handler(invocation, arguments)
+            return await asyncio.create_task(handler, context=context)
+
+        value, error = yield AsyncCall(call, self.broker.loop)
         return (
             self.returned(invocation, value) if error is None else self.raised(invocation, error)
         )

@@ -13,7 +13,7 @@ from embedq.clock import Clock
 from embedq.limits import Limits
 from embedq.message import Draft, Receipt
 from embedq.storage.memory import MemoryStore
-from embedq.storage.ops import Op
+from embedq.storage.ops import Op, PutRows
 from embedq.storage.rows import Stored
 
 
@@ -28,6 +28,12 @@ class SandboxHooks(Protocol):
     ) -> bool:
         """Async version of `run_until`."""
 
+    def run_due_jobs(self) -> None:
+        """Run the jobs that are due, without moving the virtual time."""
+
+    async def arun_due_jobs(self) -> None:
+        """Async version of `run_due_jobs`."""
+
 
 class RecordingStore(MemoryStore):
     """Keeps a copy of every stored message, by queue name."""
@@ -37,10 +43,13 @@ class RecordingStore(MemoryStore):
         super().__init__()
 
     def commit(self, batch: Sequence[Op]) -> None:
-        """Commit, then copy the new messages."""
+        """Commit, then copy the new messages and those that a debounced call has replaced."""
         with self._mutex:
             before = self.last_seq
             super().commit(batch)
+            for op in batch:
+                if isinstance(op, PutRows) and op.replaced:
+                    self._update({row.seq: row for row in self.messages(list(op.replaced))})
             if self.last_seq == before:
                 return
             for queue in self.catalogue()[0]:
@@ -48,6 +57,10 @@ class RecordingStore(MemoryStore):
                 while rows := self.range(queue.id, after, 1000):
                     self.recorded.setdefault(queue.name, []).extend(rows)
                     after = rows[-1].seq
+
+    def _update(self, changed: dict[int, Stored]) -> None:
+        for rows in self.recorded.values():
+            rows[:] = [changed.get(row.seq, row) for row in rows]
 
 
 class SandboxEngine(Engine):

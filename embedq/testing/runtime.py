@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 
 from embedq.app.process_reporter import ProcessReporter
 from embedq.app.roles import Node
@@ -11,6 +12,7 @@ from embedq.app.runtime import Runtime
 from embedq.app.settings import Settings
 from embedq.clock import Clock
 from embedq.limits import Limits
+from embedq.testing.consumer import POSTPONES_JOBS
 from embedq.testing.database import SandboxEngine, SandboxHooks, SandboxHost
 from embedq.workers.manager import ConsumerManager
 from embedq.workers.registry import Consumers
@@ -29,6 +31,25 @@ class SandboxRuntime(Runtime):
         self._sandbox = sandbox
         self._clock = clock
         self.engines: dict[object, SandboxEngine] = {}
+
+    def run_due_jobs(self) -> None:
+        """Run the due jobs, unless the caller is a handler, which must finish first."""
+        if self.is_eager and not POSTPONES_JOBS.get():
+            self._sandbox.run_due_jobs()
+
+    async def arun_due_jobs(self) -> None:
+        """Async variant of `run_due_jobs`."""
+        if self.is_eager and not POSTPONES_JOBS.get():
+            await self._sandbox.arun_due_jobs()
+
+    @contextmanager
+    def postpone_jobs(self) -> Iterator[None]:
+        """Keep `run_due_jobs` from running jobs in the block."""
+        token = POSTPONES_JOBS.set(True)
+        try:
+            yield
+        finally:
+            POSTPONES_JOBS.reset(token)
 
     def open_node(
         self, owner: object, settings: Settings, _clock: Clock | None, limits: Limits, /

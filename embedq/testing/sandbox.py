@@ -14,7 +14,7 @@ import msgspec
 
 from embedq.app.backend import BackendHolder
 from embedq.app.broker import Broker, all_brokers
-from embedq.app.options import invalid_value
+from embedq.app.options import check_flag, invalid_value
 from embedq.app.queue import Queue, message_from_row
 from embedq.broker.jobs.resumption import run_due
 from embedq.clock import SystemClock, VirtualClock, from_ms, parse_duration, to_ms
@@ -54,23 +54,38 @@ class Sandbox:
         start: The initial time, as a timezone-aware datetime. The default is the current time.
         max_steps: The limit for handler calls and clock movements within one method call. It stops
             endless retries and message loops.
+        eager: Run the due jobs before each `enqueue` returns. Delays and the backoff of retries
+            still wait for the virtual time.
 
     Attributes:
         attempts: Every `Attempt` so far, oldest first.
     """
 
-    def __init__(self, start: datetime | None = None, *, max_steps: int = 10_000) -> None:
+    def __init__(
+        self, start: datetime | None = None, *, max_steps: int = 10_000, eager: bool = False
+    ) -> None:
         start_ms = int(SystemClock().time()) * 1000 if start is None else _time_ms(start, "start")
         self.attempts: list[Attempt] = []
         self.max_steps = max_steps
         self._clock = VirtualClock(start_ms / 1000 + _OFFSET_S)
-        self._runtime = SandboxRuntime(self, self._clock)
+        self._runtime = SandboxRuntime(_Hooks(self), self._clock)
         self._engines = self._runtime.engines
         self._consumers: dict[ConsumerSpec, InlineConsumer] = {}
         self._started: set[Broker] = set()
         self._loop = asyncio.Runner(loop_factory=asyncio.new_event_loop)
         self._cleanup = ExitStack()
         self._entered = False
+        self.eager = eager
+
+    @property
+    def eager(self) -> bool:
+        """Whether each `enqueue` runs the due jobs. A test can change it."""
+        return self._runtime.is_eager
+
+    @eager.setter
+    def eager(self, eager: bool) -> None:
+        check_flag(eager, "eager")
+        self._runtime.is_eager = eager
 
     def __enter__(self) -> Self:
         """Stop any running brokers and redirect all brokers to the sandbox."""
@@ -148,9 +163,9 @@ class Sandbox:
                 "job", job, "a function decorated with @broker.job, or a Django task"
             )
         messages = self.messages(found.queue)
-        if found is not job:  # `using` can send a Django task to any queue
-            others = {name for each in self._engines.values() for name in each.recorded}
-            messages += [each for name in others - {found.queue} for each in self.messages(name)]
+        # `using` can send a call to any queue of jobs.
+        others = {name for each in self._engines.values() for name in each.admin.job_queues()}
+        messages += [each for name in others - {found.queue} for each in self.messages(name)]
         calls = []
         for message in sorted(messages, key=lambda each: each.seq):
             try:
@@ -266,8 +281,10 @@ class Sandbox:
         yield from self._run(lambda: False, deadline)
         return self.attempts[first:]
 
-    def _run(self, condition: Callable[[], object], deadline: int | None) -> Steps[bool]:
-        consumers = self._current_consumers()
+    def _run(
+        self, condition: Callable[[], object], deadline: int | None, *, only_jobs: bool = False
+    ) -> Steps[bool]:
+        consumers = [x for x in self._current_consumers() if x.spec.router or not only_jobs]
         self._enqueue_ticks()
         for _ in range(self.max_steps):
             for engine in self._engines.values():
@@ -393,7 +410,8 @@ class Sandbox:
         if running_loop() is not None:
             raise UsageError(
                 "cannot run an async handler from a blocking call inside an event loop",
-                hint="use the async variant, such as `await sandbox.arun_until_idle()`",
+                hint="use the async variant, such as `await sandbox.arun_until_idle()`, or "
+                "`await job.aenqueue()` in an eager sandbox",
             )
         if call.loop is not None and call.loop.is_running():
             return wait_for_result(asyncio.run_coroutine_threadsafe(call.function(), call.loop))
@@ -408,6 +426,24 @@ class Sandbox:
                     call = steps.send(await asyncio.create_task(call.function()))
             except StopIteration as stop:
                 return cast("T", stop.value)
+
+
+class _Hooks:
+    """Implements `SandboxHooks`."""
+
+    def __init__(self, sandbox: Sandbox) -> None:
+        self.run_until, self.arun_until = sandbox.run_until, sandbox.arun_until
+        self._sandbox = sandbox
+
+    def run_due_jobs(self) -> None:
+        self._sandbox._drive(self._due_jobs())  # noqa: SLF001
+
+    async def arun_due_jobs(self) -> None:
+        await self._sandbox._adrive(self._due_jobs())  # noqa: SLF001
+
+    def _due_jobs(self) -> Steps[bool]:
+        sandbox = self._sandbox
+        return sandbox._run(lambda: False, sandbox._now_ms, only_jobs=True)  # noqa: SLF001
 
 
 def _relay_outboxes() -> None:

@@ -9,6 +9,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from embedq.broker.backend import Backend
 from embedq.broker.dispositions import Ack, Disposition, Nack, Rejected, Released, Suspended
 from embedq.broker.redaction import safe_redactor
@@ -16,9 +18,11 @@ from embedq.broker.state import Lease
 from embedq.decisions import DeliveryOutcome
 from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS
+from embedq.propagation import common_headers, context_with, current_headers
 from embedq.support.locks import new_lock
 from embedq.support.log_entries import LogEntry, format_error
 from embedq.support.printable import escape_controls
+from embedq.workers.hooks import Hooks
 from embedq.workers.invocation import Invocation
 from embedq.workers.outcomes import describe_error
 from embedq.workers.spec import ConsumerSpec
@@ -40,7 +44,8 @@ def logs_info() -> bool:
 class AttemptLog:
     """Logs the attempts of one consumer. Thread-safe."""
 
-    def __init__(self, backend: Backend, spec: ConsumerSpec) -> None:
+    def __init__(self, backend: Backend, spec: ConsumerSpec, hooks: Hooks | None = None) -> None:
+        self._hooks = hooks or Hooks()
         self._write: Callable[[LogEntry, BaseException | None], object] = LogEntry.write
         self._logs_info: Callable[[], bool] = logs_info
         #: Returns whether `record` must also be called for a successful attempt.
@@ -56,7 +61,9 @@ class AttemptLog:
 
     def forward(self, send: Callable[[LogEntry], object], *, info: bool) -> None:
         """Send the records to the application. `info` is the application's `logs_info`."""
-        self._write = lambda entry, _: send(entry)
+        self._write = lambda entry, _: send(
+            replace(entry, context=current_headers(self._hooks.variables))
+        )
         self._logs_info = partial(bool, info)
         self.wants_all = partial(bool, info and self._spec.router is not None)
 
@@ -67,6 +74,18 @@ class AttemptLog:
         seconds: float,
     ) -> None:
         """Log one handler call before it is settled. A batch prints each traceback once."""
+        if variables := self._hooks.variables:
+            headers = common_headers([lease.message.headers for lease in invocation.leases])
+            context_with(variables, headers).run(self._record, invocation, settlements, seconds)
+        else:
+            self._record(invocation, settlements, seconds)
+
+    def _record(
+        self,
+        invocation: Invocation,
+        settlements: Sequence[tuple[Lease, Disposition]],
+        seconds: float,
+    ) -> None:
         exception, invocation.error = invocation.error, None
         previous, logged = None, False
         for lease, outcome in settlements:
@@ -107,7 +126,7 @@ class AttemptLog:
             verb = "was cancelled or lost its lease, and ended"
         text = f"job {attempt.name} {verb} after {_duration(seconds)} ({attempt.id})"
         fields = attempt.fields | {"outcome": word}
-        self._write(LogEntry(_jobs.name, logging.INFO, text, "", fields), None)
+        self._write(LogEntry(_jobs.name, logging.INFO, text, "", fields, job=attempt.job), None)
 
     def _log_ignored(
         self, invocation: Invocation, exception: BaseException | None, seconds: float
@@ -128,7 +147,8 @@ class AttemptLog:
         else:
             return
         text = f"{_prefix(self._spec, attempt.name)} {text}"
-        self._write(LogEntry("embedq", level, text, event, attempt.fields | fields), None)
+        fields = attempt.fields | fields
+        self._write(LogEntry("embedq", level, text, event, fields, job=attempt.job), None)
 
     def _original(self, raised: BaseException | None, outcome: Rejected) -> BaseException | None:
         """Return the exception of an outcome, unless it may hold secrets or its text is huge."""
@@ -175,6 +195,7 @@ class _Attempt:
     def __init__(self, backend: Backend, spec: ConsumerSpec, lease: Lease, seconds: float) -> None:
         self.body = lease.message.body
         self.name = spec.handler_name(self.body)
+        self.job = "" if spec.router is None else self.name
         self.id = backend.ids.encode(lease.seq)
         self.fields: dict[str, object] = {
             "queue": spec.queue,
@@ -210,7 +231,7 @@ class _Attempt:
         fields = {"outcome": "retrying", "delay_s": outcome.delay_s, "error": _summary(error)}
         if outcome.outcome is Outcome.TIMED_OUT:
             event, fields["timeout_s"] = "handler_timeout", invocation.route.timeout
-        return LogEntry(_failures.name, level, text, event, self.fields | fields)
+        return LogEntry(_failures.name, level, text, event, self.fields | fields, job=self.job)
 
     def final(self, outcome: Rejected) -> LogEntry:
         detail = self._hide(outcome.detail)
@@ -225,7 +246,9 @@ class _Attempt:
         fields = {"outcome": "failed", "delay_s": None, "error": _summary(error)}
         fields |= {"reason": str(outcome.reason), "detail": detail}
         level = logging.WARNING if outcome.deliberate else logging.ERROR
-        return LogEntry(_failures.name, level, text, "dead", self.fields | fields, error)
+        return LogEntry(
+            _failures.name, level, text, "dead", self.fields | fields, error, job=self.job
+        )
 
     def _failed(self, limit: int) -> str:
         return (

@@ -15,6 +15,7 @@ from embedq.support.command_output import keep_root_handler
 from embedq.support.log_records import LOGGERS, redact_before_escaping, traceback_text
 from embedq.support.log_routing import TextHandler, is_printed
 from embedq.support.printable import escape_controls, log_text
+from embedq.workers.running_job import is_outcome, job_fields
 
 LEVELS: Final = ("debug", "info", "warning", "error", "critical")
 LEVEL_HELP: Final = (
@@ -85,7 +86,8 @@ class ConsoleHandler(TextHandler):
                 name = (
                     "" if record.name.split(".")[0] in ("embedq", "root") else f"{record.name}: "
                 )
-                line = f"{_time(record):%H:%M:%S}  {level:8}  {name}{text}\n{detail}".rstrip()
+                line = f"{_time(record):%H:%M:%S}  {level:8}  {name}{text}{_job(record)}\n{detail}"
+                line = line.rstrip()
                 line = escape_controls(line, keep="\n\t")
             stream = getattr(sys, options.stream)
             encoding = getattr(stream, "encoding", None) or "utf-8"
@@ -108,6 +110,23 @@ class ConsoleHandler(TextHandler):
         return log_text(hidden)
 
 
+def name_jobs_in_last_resort() -> None:
+    """Name the job in the warnings that Python prints if the application has no log handler."""
+    if logging.lastResort is not None and logging.lastResort.formatter is None:
+        logging.lastResort.setFormatter(_JobFormatter())
+
+
+class _JobFormatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        text, separator, detail = super().format(record).partition("\n")
+        return f"{text}{_job(record)}{separator}{detail}"
+
+
+def _job(record: logging.LogRecord) -> str:
+    fields = {} if is_outcome(record) else job_fields(record)
+    return " (job {job_name}, {job_id})".format_map(fields) if fields else ""
+
+
 def _time(record: logging.LogRecord) -> datetime:
     return datetime.fromtimestamp(record.created).astimezone()
 
@@ -115,4 +134,4 @@ def _time(record: logging.LogRecord) -> datetime:
 def _json_line(record: logging.LogRecord, level: str, text: str, detail: str) -> str:
     at = _time(record).isoformat(timespec="milliseconds")
     data = {"event": level, "at": at, "logger": record.name, "text": text}
-    return json.dumps(data | ({"detail": detail} if detail else {}))
+    return json.dumps(data | job_fields(record) | ({"detail": detail} if detail else {}))

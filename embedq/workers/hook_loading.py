@@ -13,7 +13,7 @@ from contextlib import nullcontext
 from typing import Final
 
 from embedq.platform.signals import alarm
-from embedq.workers.hooks import HookReference, Hooks
+from embedq.workers.hooks import PROPAGATE, HookReference, Hooks
 from embedq.workers.origin import Origin
 from embedq.workers.worker_context import EXIT_UNGUARDED
 
@@ -37,7 +37,13 @@ def load_hooks(hooks: Hooks, expected: Sequence[HookReference]) -> dict[str, str
         origin = reference.origin
         if origin is None or origin in attempted:
             continue
-        if not reference.may_load:
+        if reference.kind == PROPAGATE:
+            reasons.setdefault(
+                str(origin),
+                f"{origin} registers it, and workers do not run that code. Call propagate() in "
+                "the module that creates the broker",
+            )
+        elif not reference.may_load:
             reasons[str(origin)] = (
                 f"{origin} registers it, and workers do not run that code. Register the hook "
                 "with import_in_workers=True, or in the module of the handlers. For a Flask "

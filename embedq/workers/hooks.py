@@ -22,6 +22,9 @@ from embedq.workers.origin import Origin, current_factory_call, current_origin
 from embedq.workers.signature import inspect_signature, is_async
 
 if TYPE_CHECKING:
+    from contextvars import ContextVar
+
+    from embedq.propagation import Variables
     from embedq.workers.interrupts import Interrupts
 
 _log = logging.getLogger("embedq.workers")
@@ -29,6 +32,7 @@ _log = logging.getLogger("embedq.workers")
 Hook = Callable[[], Any]
 _HookT = TypeVar("_HookT", bound=Hook)
 _APPLICATION: Final = "init_app"
+PROPAGATE: Final = "propagate"
 
 
 class HookReference(NamedTuple):
@@ -68,6 +72,10 @@ class Hooks:
         self.registrations: tuple[Registration, ...] = ()
         #: The functions that return the context managers around a handler, outermost first.
         self.around: tuple[Hook, ...] = ()
+        #: The context variables that are set from the headers of each message.
+        self.variables: Variables = ()
+        #: Whether there are such functions or variables.
+        self.encloses_handlers = False
         self._interrupts: Interrupts | None = None
 
     def on_worker_start(self, hook: _HookT, *, import_in_workers: bool = False) -> _HookT:
@@ -89,6 +97,10 @@ class Hooks:
         self._register("around_handler", hook, may_load=import_in_workers or _is_app_context(hook))
         return hook
 
+    def propagate(self, variable: ContextVar[Any]) -> None:
+        """Register a context variable. As for a hook, a worker process that lacks it says so."""
+        self._register(PROPAGATE, variable.get, may_load=False, name=variable.name)
+
     @property
     def has_application(self) -> bool:
         """Whether `init_app` was called."""
@@ -107,8 +119,10 @@ class Hooks:
             )
         self._register(_APPLICATION, context, may_load=True)
 
-    def _register(self, kind: str, hook: Hook, *, may_load: bool) -> None:
-        reference = HookReference(kind, _name_of(hook), current_origin(), may_load=may_load)
+    def _register(self, kind: str, hook: Hook, *, may_load: bool, name: str = "") -> None:
+        reference = HookReference(
+            kind, name or _name_of(hook), current_origin(), may_load=may_load
+        )
         new = Registration(hook, reference, current_factory_call())
         for known in self.registrations:
             if known.reference.kind != kind:
@@ -129,6 +143,8 @@ class Hooks:
         self.registrations = tuple(registrations)
         around = [*self._of_kind(_APPLICATION), *self._of_kind("around_handler")]
         self.around = tuple(map(_as_context_manager, around))
+        self.variables = tuple(cast("Any", get).__self__ for get in self._of_kind(PROPAGATE))
+        self.encloses_handlers = bool(self.around or self.variables)
 
     def references(self) -> tuple[HookReference, ...]:
         """Describe the hooks, in registration order."""

@@ -36,6 +36,7 @@ from embedq.platform.processes import host_name, valid_working_directory
 from embedq.platform.signals import block_interrupts_in_workers
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.platform.watchdog import Watchdog
+from embedq.propagation import context_with
 from embedq.support.command_output import are_loggers_kept_enabled
 from embedq.support.database_url import is_postgres_url, with_password
 from embedq.support.fork import on_fork
@@ -337,6 +338,7 @@ class ProcessPool:
             factory=hooks.factory,
             hooks=hooks.references(),
             modules=spec.modules,
+            job_modules=None if spec.router is None else spec.router.modules(),
             main=MainModule.of_this_process(),
             test_databases=django_databases.of_current_test(),
             logs_info=logs_info(),
@@ -383,7 +385,8 @@ class ProcessPool:
             self._forward_event(notification.text, times=1, **dict(notification.fields))
         elif notification.kind == "log":
             with suppress(Exception):  # A broken log handler must not stop the supervisor.
-                msgspec.convert(notification.fields, LogEntry).write()
+                entry = msgspec.convert(notification.fields, LogEntry)
+                context_with(self.runner.hooks.variables, entry.context).run(entry.write)
         elif notification.kind == "hook" and notification.text not in self._reported_hooks:
             self._reported_hooks.add(notification.text)
             self._emit("hook_missing", hook=notification.text, **notification.fields)

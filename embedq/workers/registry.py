@@ -17,6 +17,7 @@ from embedq.workers.hooks import Hooks
 from embedq.workers.signature import describe_handler
 
 if TYPE_CHECKING:
+    from embedq.broker.backend import Backend
     from embedq.workers.services import Service, ServiceFactory
     from embedq.workers.spec import ConsumerSpec
 
@@ -50,6 +51,8 @@ class Consumers:
         self.get_path = get_path
         self.set_path = set_path
         self.services: list[Service | ServiceFactory] = []
+        #: Called with the backend before a run starts its consumers. It can refuse the start.
+        self.prepare_start: Callable[[Backend], object] = lambda _: None
         self.hooks = Hooks()
         #: In a worker process under `Broker.run`, asks the application to stop.
         self.stop_application: Callable[[], None] | None = None

@@ -32,6 +32,7 @@ from embedq.errors import (
 from embedq.lifecycle import Outcome
 from embedq.payload import decode
 from embedq.policy import RetryPolicy, Rng
+from embedq.propagation import common_headers, set_variables
 from embedq.support.locks import new_lock
 from embedq.workers.attempt_log import AttemptLog
 from embedq.workers.batches import Batch
@@ -65,7 +66,7 @@ class Runner:
         self.spec = spec
         self.outcomes = OutcomePolicy(spec.retry or RetryPolicy(), rng, backend.limits)
         self.hooks = hooks or Hooks()
-        self.attempt_log = AttemptLog(backend, spec)
+        self.attempt_log = AttemptLog(backend, spec, self.hooks)
         self.metrics = ConsumerMetrics(spec.queue, spec.group)
         #: When any thread of the consumer may next report that there is no host.
         self.report_no_host_at = float("-inf")
@@ -119,8 +120,8 @@ class Runner:
     def _invoke(self, invocation: Invocation, arguments: tuple[Any, Any]) -> object:
         """Call a `def` handler with hooks, metrics and tracing."""
         call = invocation.route.call
-        if self.hooks.around:
-            call = partial(self.hooks.call, call)
+        if self.hooks.encloses_handlers or invocation.route.stores_logs:
+            call = self._enclosed(invocation, self.hooks.call)
         started = self._record_start(invocation)
         try:
             if (tracer := tracing.tracer) is None:
@@ -129,6 +130,17 @@ class Runner:
                 return record_result(call(*arguments))
         finally:
             self.metrics.run.observe(perf_counter() - started)
+
+    def _enclosed(
+        self, invocation: Invocation, with_hooks: Callable[..., Any]
+    ) -> Callable[..., Any]:
+        """Set the propagated variables in the call's own context, and return what to call."""
+        route, hooks = invocation.route, self.hooks
+        if hooks.variables:
+            headers = common_headers([lease.message.headers for lease in invocation.leases])
+            set_variables(hooks.variables, headers)
+        call = partial(with_hooks, route.call) if hooks.around else route.call
+        return call if route.enclose is None else route.enclose(call)
 
     def _record_start(self, invocation: Invocation) -> float:
         """Record how long new messages have waited, and return the start time."""
@@ -162,8 +174,8 @@ class Runner:
         Exceptions are returned because SystemExit or KeyboardInterrupt would stop the event loop.
         """
         call = invocation.route.call
-        if self.hooks.around:
-            call = partial(self.hooks.acall, call)
+        if self.hooks.encloses_handlers or invocation.route.stores_logs:
+            call = self._enclosed(invocation, self.hooks.acall)
         started = self._record_start(invocation)
         try:
             if (tracer := tracing.tracer) is None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
@@ -35,6 +35,10 @@ class Route:
     strict_timeout: bool = False
     #: The name of the job, or None for the consumer's own handler.
     job: str | None = None
+    #: Wraps a function that calls the hooks and `call`, so that it runs as a part of the job.
+    enclose: Callable[[Callable[..., Any]], Callable[..., Any]] | None = None
+    #: Whether `enclose` is also needed without hooks.
+    stores_logs: bool = False
 
 
 class Router(Protocol):
@@ -42,6 +46,12 @@ class Router(Protocol):
 
     #: Whether any of the consumer's own routes is async.
     uses_loop: bool
+    #: In a worker process: the application's `modules`, which `route` imports when it needs one.
+    importable: Mapping[str, str]
+
+    def modules(self) -> dict[str, str]:
+        """Return the module of each job, unless that is the main module."""
+        ...
 
     def route(self, body: bytes) -> Route | None:
         """Return a message's route, or None to use the consumer's handler. Must not raise."""

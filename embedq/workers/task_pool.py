@@ -22,6 +22,7 @@ from embedq.broker.dispositions import RELEASED, UNSTARTED, Ack
 from embedq.broker.monitoring.processes import StuckCall
 from embedq.broker.state import Lease
 from embedq.platform.sockets import new_background_loop
+from embedq.propagation import context_without
 from embedq.workers.claims import Backoff
 from embedq.workers.invocation import CancelReason, Invocation, Settlements
 from embedq.workers.prefetch import PrefetchBuffer, Prefetcher, split_releases
@@ -80,7 +81,7 @@ class TaskPool:
     def _start_dispatcher(self) -> None:
         self._probe.thread = threading.current_thread()
         self._wakeup = asyncio.Event()
-        self._context = contextvars.copy_context()
+        self._context = context_without(self.runner.hooks.variables)
         self._dispatcher = self._loop.create_task(
             self._dispatch(), name=f"embedq-{self.spec.name}"
         )

@@ -16,6 +16,7 @@ from embedq.broker.backend import Backend
 from embedq.broker.dispositions import RELEASED, UNSTARTED, Ack
 from embedq.broker.monitoring.processes import StuckCall
 from embedq.broker.state import Lease, Waiter
+from embedq.propagation import Variables, context_without
 from embedq.support.locks import new_lock
 from embedq.workers.claims import Claimer
 from embedq.workers.invocation import CancelReason, Invocation, Settlements
@@ -39,14 +40,19 @@ class Slot:
     __slots__ = ("began", "buffer", "claimer", "invocation", "thread")
 
     def __init__(
-        self, work: Callable[[Slot], object], claimer: Claimer, buffer: PrefetchBuffer, name: str
+        self,
+        work: Callable[[Slot], object],
+        claimer: Claimer,
+        buffer: PrefetchBuffer,
+        name: str,
+        variables: Variables = (),
     ) -> None:
         self.buffer = buffer
         #: The `perf_counter` value at the start of the latest handler call.
         self.began = 0.0
         self.invocation: Invocation | None = None
         self.claimer = claimer
-        context = contextvars.copy_context()
+        context = context_without(variables)
         self.thread = threading.Thread(
             target=context.run, args=(work, self), name=name, daemon=True
         )
@@ -98,7 +104,8 @@ class ThreadPool:
         claimer = Claimer(
             self.runner, Waiter(), is_closed=closing.is_set, close=closing.set, wait=closing.wait
         )
-        slot = Slot(self._work, claimer, PrefetchBuffer(self.runner, self._prefetcher), name)
+        buffer = PrefetchBuffer(self.runner, self._prefetcher)
+        slot = Slot(self._work, claimer, buffer, name, self.runner.hooks.variables)
         self._slots.append(slot)
         try:
             slot.thread.start()

@@ -39,11 +39,12 @@ from embedq.platform.pipes import PipeEnd, descriptor_of
 from embedq.platform.process_tree import SubprocessCleanup, descendants
 from embedq.platform.processes import resident_bytes
 from embedq.platform.signals import CANCEL, KILL, leave_interrupts_to_parent, send_signal
+from embedq.propagation import context_without
 from embedq.support.command_output import flush_printed_lines, keep_loggers_enabled
 from embedq.support.database_url import hide_password
 from embedq.workers import django_databases
 from embedq.workers.claims import Claimer
-from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
+from embedq.workers.console_log import ConsoleHandler, ConsoleOptions, name_jobs_in_last_resort
 from embedq.workers.groups import KnownGroup, is_lost, restore_group
 from embedq.workers.hook_loading import load_hooks
 from embedq.workers.hooks import HookReference
@@ -110,6 +111,7 @@ class WorkerConfig(NamedTuple):
     group: KnownGroup | None = None  # as the application has declared it
     session_name: str = ""  # `name` with the process and machine of the application
     keeps_loggers_enabled: bool = False  # the application runs under a command of embedq
+    job_modules: dict[str, str] | None = None
 
 
 class WorkerChannels(NamedTuple):
@@ -185,6 +187,8 @@ class Worker:
         consumers.set_path(config.path, config.key_file)  # A factory may have changed it.
         if config.console is not None:
             ConsoleHandler.install(config.console, consumers.redact_line)
+        elif config.keeps_loggers_enabled:
+            name_jobs_in_last_resort()
         backend = self._backend = self._make_backend(consumers)
         backend.open(POSTGRES_CONNECT_TIMEOUT_S if config.complete_url else CONNECT_TIMEOUT_S)
         CURRENT_WORKER.backend = backend
@@ -237,6 +241,7 @@ class Worker:
             group.max_attempts_override = spec.retry.stored_max_attempts
         if spec.router is not None:
             group.update_job_attempts(spec.router.attempt_limits())
+            spec.router.importable = self._config.job_modules or {}
         runner = Runner(backend, group, spec, hooks=self._hooks)
         runner.attempt_log.forward(self._sender.send_log, info=self._config.logs_info)
 
@@ -258,7 +263,7 @@ class Worker:
         metrics.add(self._executor.runner.metrics)
         self._sender.send(Notification("ready"))
         try:
-            self._executor.serve()
+            context_without(self._hooks.variables).run(self._executor.serve)
         finally:
             with suppress(OSError):  # The application has exited.
                 self._executor.runner.attempt_log.flush()

@@ -19,7 +19,7 @@ REASONS = {
         Broker.queue Broker.add_consumer Broker.add_service Broker.accompany Broker.listen
         Broker.override Broker.on Queue.consumer Queue.watch_folder
         Broker.on_worker_start Broker.on_worker_stop Broker.around_handler
-        Broker.job Broker.schedule Broker.outbox
+        Broker.job Broker.schedule Broker.outbox Broker.on_failure Broker.propagate
         """.split(),
         "a declaration, normally made at import time",
     ),

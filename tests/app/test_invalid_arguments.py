@@ -4,6 +4,7 @@ import inspect
 import math
 import re
 from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, get_type_hints
@@ -79,6 +80,11 @@ _FILTERS: dict[str, list[Any]] = {
 _HOOKS = {"hook": [3, lambda argument: None]}
 _IDS = ["", "nonsense", 5, None, b"0" * 32, "0" * 32, ["0" * 32]]
 
+
+def without_arguments():
+    pass
+
+
 #: For each call: a function that makes it, and invalid values for each argument.
 INVALID: dict[str, tuple[Call, dict[str, list[Any]]]] = {
     "Broker": (
@@ -96,7 +102,16 @@ INVALID: dict[str, tuple[Call, dict[str, list[Any]]]] = {
             "keys": [3, "", b"keys", "a\0b", [1]],
             "clock": [3, "now"],
             "limits": [3, {}],
+            "job_logs": ["loud", True, [1], b"info"],
         },
+    ),
+    "Broker.on_failure": (
+        lambda sample, handler=list: sample.broker.on_failure(handler),
+        {"handler": [3, None, "print", without_arguments]},
+    ),
+    "Broker.propagate": (
+        lambda sample, variables=ContextVar("valid"): sample.broker.propagate(variables),  # noqa: B008
+        {"variables": [3, None, "request_id", [ContextVar("listed")]]},
     ),
     "Broker.outbox": (
         lambda sample, **kwargs: sample.broker.outbox(**{"database": print, **kwargs}),

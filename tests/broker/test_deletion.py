@@ -18,6 +18,7 @@ from embedq.errors import GroupNotFound, QueueNotFound, StaleLease
 from embedq.message import Draft, draft
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import PutPlain
+from embedq.storage.read.job_logs import LogChunk, LogLine, encode_lines
 from embedq.storage.read.jobs import JobProgress, ScheduleDefinition
 from embedq.storage.read.journal import StepError
 from embedq.storage.staged import Part
@@ -162,6 +163,7 @@ def use_every_table(engine, clock, name):
         errors = [StepError("failed", 1, "caught", b"{}")]
         admin.job_save_step_errors(name, lease.seq, lease.counter, errors)
         admin.job_save_progress(name, lease.seq, lease.counter, JobProgress(1))
+        admin.job_save_logs([(lease.seq, LogChunk(1, 1, 0, 1, encode_lines([LogLine(1)])))])
     succeeded, redriven, failed, cancelled, retried, parent = leases
     admin.job_signal(parent.seq, "signal", b"1")
     children = Children([(name, draft(b""))], [0], [b"{}"])
@@ -192,6 +194,7 @@ def test_no_table_keeps_a_row_of_the_queue(engine, clock):
     # A new table must be filled by `use_every_table` or listed here.
     # The key of an outbox row must outlive its message.
     shared = {
+        "failure_handler",
         "outbox_key",
         "outbox_report",
         "job_cancellation",

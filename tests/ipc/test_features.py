@@ -20,6 +20,9 @@ from tests.processes import line_of
 
 #: Subtract each feature that is added later.
 FEATURES_OF_0_4_0 = set(Feature) - {
+    Feature.DEBOUNCE,
+    Feature.FAILURE_HANDLERS,
+    Feature.JOB_LOGS,
     Feature.MESSAGE_STATES,
     Feature.REOPENING,
     Feature.SUPERVISION,
@@ -93,6 +96,36 @@ def test_missing_feature_gives_the_same_error_in_every_kind_of_call(tmp_path, re
             with pytest.raises(UnsupportedOption) as raised:
                 call()
             assert raised.value.details == {"feature": "jobs"}
+
+
+@pytest.mark.slow
+def test_host_of_0_4_0_refuses_debounce_failure_handlers_and_stored_logs(tmp_path, release_envs):
+    path = tmp_path / "q.db"
+    plain, handled = Broker(path, role="client"), Broker(path, role="client")
+    logged = Broker(path, role="client", job_logs="info")
+    job, _ = plain.job(abs, name="job"), logged.job(abs, name="job")
+    failing = handled.job(abs, name="job")
+    failing.on_failure(handled.job(print, name="handler"))
+    debounced = job.using(unique_key="a", debounce=1)
+    with host(path, release_envs["0.4.0"]), plain:
+        handle = job.enqueue(-1)
+        assert handle.result(60) == 1
+        for feature, call in [
+            ("debounce", lambda: debounced.enqueue(1)),
+            (
+                "debounce",
+                lambda: plain.jobs.enqueue_many([debounced.call(1), job.using(queue="b").call(1)]),
+            ),
+            ("failure_handlers", handled.start),
+            ("failure_handlers", lambda: failing.enqueue(1)),
+            ("job_logs", logged.start),
+            ("job_logs", handle.logs),
+        ]:
+            with pytest.raises(UnsupportedOption) as raised:
+                call()
+            assert raised.value.details == {"feature": feature}
+        assert len(plain.jobs.list()) == 1
+        handled.stop(), logged.stop()
 
 
 def test_features_of_a_newer_host_are_ignored():

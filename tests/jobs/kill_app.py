@@ -1,13 +1,15 @@
 """The application of the kill test. Its journal is in the working directory."""
 
 import json
+import logging
 import os
 import signal
 import sys
 import time
+from contextvars import ContextVar
 from pathlib import Path
 
-from embedq import Broker, RetryPolicy, current_job, step
+from embedq import Broker, Reject, RetryPolicy, current_job, step
 
 RATE = 5
 PER_KEY = 2
@@ -16,8 +18,9 @@ RETRY = RetryPolicy(None, base=0.01, cap=0.01)
 OVERLAPPED = Path("overlapped")
 overlapping = []
 
-broker = Broker(os.environ["TEST_JOB_DATABASE"], durability="normal")
-for name in ("square", "pipeline", "keyed", "rated", "tick"):
+broker = Broker(os.environ["TEST_JOB_DATABASE"], durability="normal", job_logs="info")
+broker.propagate(tenant := ContextVar("tenant"))
+for name in ("square", "pipeline", "keyed", "rated", "tick", "reindex", "handler"):
     broker.queue(name, max_crashes=255)
 
 
@@ -30,6 +33,7 @@ def record(event, *values):
 @broker.job(name="square", retry=RETRY, pool="process")
 def square(n: int, *, crash: bool) -> tuple[int, int]:
     record("square")
+    logging.getLogger("app").info("squared")
     if crash and current_job().attempt == 1:  # earlier results may not have been sent yet
         os.kill(os.getpid(), signal.SIGKILL)
     return n * n, current_job().attempt
@@ -68,6 +72,23 @@ def rated():
     record("rated")
 
 
+@broker.job(name="declined", retry=RETRY)
+def declined():
+    time.sleep(0.005)
+    raise Reject("no")
+
+
+@declined.on_failure
+@broker.job(name="handler", retry=RETRY)
+def handler(job):
+    return job.id, tenant.get(None)
+
+
+@broker.job(name="reindex", retry=RETRY)
+def reindex(revision: int):
+    return revision
+
+
 @broker.schedule(every=TICK_MS / 1000, catch_up="all")
 @broker.job(name="tick", retry=RETRY)
 def tick():
@@ -77,12 +98,14 @@ def tick():
 def plant_faults():
     """Break each guarantee in the host, to show that the test detects it."""
     from embedq.broker.admin import Admin
-    from embedq.storage.ops import SaveResults, SaveSchedule, SaveStep
+    from embedq.storage.ops import SaveResults, SaveSchedule, SaveStep, Transaction, messages
 
     save_results, save_schedule = SaveResults.execute, SaveSchedule.execute
     SaveResults.execute = lambda op, db: op.values[2] == "square" or save_results(op, db)
     SaveSchedule.execute = lambda op, db: op.enqueued or save_schedule(op, db)
     SaveStep.execute = lambda op, db: None
+    Transaction.note_dead = lambda *_: None
+    messages.replace_waiting = lambda tx, queue, row, *_: None
 
     def set_limits(self, queue: str, group: str, limits: list) -> None:
         pass

@@ -21,8 +21,13 @@ TASKS = {"default": {
 """
 
 TASKS = """
-import time
+import logging, time
 from django.tasks import task
+from embedq import current_job
+
+@task
+def chatty():
+    logging.getLogger("shop").info("running %s", current_job().name)
 
 @task
 def now(label):
@@ -158,13 +163,13 @@ for result in stopped:
 """
 
 SANDBOX = """
-import django
+import contextvars, django
 from unittest.mock import call
 django.setup()
 from django.tasks import signals
 from embedq.contrib.django import broker
 from embedq.testing import Sandbox
-from shop.tasks import echo, show, stop
+from shop.tasks import chatty, echo, show, stop
 
 started = []
 signals.task_started.connect(lambda task_result, **_: started.append(task_result), weak=False)
@@ -182,6 +187,25 @@ with Sandbox() as sandbox:
     assert (scheduled.queue_name, scheduled.priority) == ("mail", 9)
     failed.refresh()
     assert (failed.status, failed.attempts) == ("FAILED", 1)
+
+events, failures, tenant = [], [], contextvars.ContextVar("tenant")
+for signal in (signals.task_enqueued, signals.task_started, signals.task_finished):
+    signal.connect(lambda task_result, **_: events.append(task_result.status), weak=False)
+broker.propagate(tenant)
+broker.override(job_logs="info")
+
+@broker.on_failure
+def report(job):
+    failures.append((job.name, tenant.get()))
+
+with Sandbox(eager=True):
+    result = chatty.enqueue()
+    assert (result.status, events) == ("SUCCESSFUL", ["READY", "RUNNING", "SUCCESSFUL"])
+    logged = [(each.logger, each.message) for each in broker.get_job(result.id).logs()]
+    assert ("shop", "running shop.tasks.chatty") in logged, logged
+    tenant.set("acme")
+    assert stop.enqueue("exit").status == "FAILED"
+    assert failures == [("shop.tasks.stop", "acme")]
 """
 
 POOLS = pytest.mark.parametrize(

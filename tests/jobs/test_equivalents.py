@@ -92,7 +92,7 @@ def test_example_runs(code, tmp_path, monkeypatch):
         names["when"] = sandbox.now + timedelta(hours=1)
         if code.startswith("@"):
             below = "@broker.job\n" * code.startswith("@broker.schedule")
-            exec(f"{code}\n{below}def function(): pass", names | {"__name__": __name__})
+            exec(f"{code}\n{below}def function(job=None): pass", names | {"__name__": __name__})
         elif re.match(r"raise |embedq\.(current_job|gather)", code):
             outer = broker.job(lambda: exec(code, names), name="outer", retry=RetryPolicy(1))
             handle = outer.enqueue()

@@ -1,4 +1,4 @@
-"""Results, ticks, limits and steps survive SIGKILL of hosts, clients and worker processes."""
+"""The guarantees of jobs hold through SIGKILL of hosts, clients and worker processes."""
 
 import json
 import os
@@ -12,6 +12,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.jobs.status import job_status
@@ -62,9 +63,16 @@ def run(folder, location, rounds, *arguments):
     seqs = defaultdict(list)
     client = RemoteEngine(location, host_timeout=processes.TIMEOUT_S)
 
-    def enqueue(name, calls):
+    def enqueue(name, calls, **options):
         drafts = [draft(json.dumps({"job": name, "kwargs": each}).encode()) for each in calls]
+        drafts = [replace(each, **options) for each in drafts]
         seqs[name] += [each.seq for each in client.put_drafts(client.declare(name, {}), drafts)]
+
+    def debounce(revision, delay_ms):
+        key = {"unique_key": "doc", "unique_until_start": True, "max_delay_ms": 1 << 40}
+        enqueue(
+            "reindex", [{"revision": revision}], available_at_ms=client.now_ms() + delay_ms, **key
+        )
 
     def ticks():
         found = []
@@ -82,18 +90,24 @@ def run(folder, location, rounds, *arguments):
             enqueue("keyed", [{}] * 12)
             enqueue("rated", [{}] * (RATE + 3))
             enqueue("pipeline", [{"crash": (number, n) == (0, 0)} for n in range(10)])
+            enqueue("declined", [{}] * 20, headers={"embedq-context-tenant": "acme"})
+            debounce(number, 3_600_000)
             time.sleep(random.uniform(0, 0.2))
             cluster.kill(client.host_pid, host=number % 3 != 1)
-        for name in ("square", "keyed", "pipeline"):
+        debounce(rounds, 0)
+        wait_until(lambda: client.admin.job_get(seqs["reindex"][-1]).state == "succeeded")
+        for name in ("square", "keyed", "pipeline", "declined", "handler"):
             wait_until(lambda name=name: client.admin.queue_stats(name).length == 0)
         # Calls that a kill interrupted are retried one at a time, so they cannot exceed a limit.
         enqueue("keyed", [{"overlap": "--faults" in arguments}] * 12)
         wait_until(lambda: client.admin.queue_stats("keyed").length == 0)
         count = len(ticks())
         wait_until(lambda: len(ticks()) > count)
+        seqs["handler"] = [x.seq for x in client.admin.job_list(None, "handler", None, None, 999)]
+        logs = {client.ids.encode(seq): client.admin.job_logs(seq) for seq in seqs["square"]}
         records = {name: [*map(client.admin.job_get, each)] for name, each in seqs.items()}
         records["tick"] = ticks()
-    journal = defaultdict(list)
+    journal = defaultdict(list, logs=logs)
     for line in (folder / "journal").read_text().splitlines():
         with suppress(ValueError):  # a kill can truncate a line
             event, *values = json.loads(line)
@@ -111,6 +125,16 @@ def violations(jobs, journal):
         # No attempt may start after the one whose result was stored.
         if job is None or job.result != [job.kwargs["n"] ** 2, last_attempt[job.id]]:
             yield "results", job
+        if job is None or job.attempts not in [each.attempt for each in journal["logs"][job.id]]:
+            yield "logs", job
+
+    handled = sorted(job.result for job in jobs["handler"])
+    if handled != sorted([job.id, "acme"] for job in jobs["declined"]):
+        yield "failure handlers", handled
+    if {(job.id, job.result) for job in jobs["reindex"]} != {
+        (jobs["reindex"][0].id, len(jobs["reindex"]) - 1)
+    }:
+        yield "debounce", jobs["reindex"]
 
     ticks = sorted(int(job.headers["embedq-tick"]) for job in jobs["tick"])
     if ticks != list(range(ticks[0], ticks[-1] + 1, TICK_MS)):
@@ -157,4 +181,7 @@ def test_planted_faults_are_detected(tmp_path, path, monkeypatch):
         "step lost",
         "concurrency",
         "rate",
+        "logs",
+        "failure handlers",
+        "debounce",
     }

@@ -1,6 +1,7 @@
 """The job tables in backups, checks and salvage, and next to processes of release 0.1.0."""
 
 import asyncio
+import logging
 import sqlite3
 import subprocess
 import sys
@@ -31,12 +32,13 @@ from tests.processes import TIMEOUT_S
 
 def work(n: int) -> str:
     current_job().progress(n)
+    logging.getLogger("app").warning("working on %d", n)
     return step("compute", str, f"value-{n}")
 
 
 def populate(path, backup=None):
     divisors = iter([0, 1])
-    with Broker(path, durability="normal") as broker:
+    with Broker(path, durability="normal", job_logs="info") as broker:
         job = broker.schedule("0 0 29 2 *", args=[0])(broker.job(work, name="work", retain="1d"))
         handles = [job.using(unique_key=str(n)).enqueue(n) for n in range(3)]
         broker.jobs.run_schedule("work").result(TIMEOUT_S)

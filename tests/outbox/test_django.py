@@ -66,6 +66,13 @@ class Checks:
         self.assertEqual(handle.result(), 42)
 
 class InTransaction(Checks, TestCase):
+    def test_eager(self):
+        with Sandbox(eager=True) as sandbox:
+            with self.captureOnCommitCallbacks(execute=True), transaction.atomic():
+                double.enqueue(21)
+                self.assertEqual(sandbox.attempts, [])
+            self.assertEqual(len(sandbox.attempts), 1)
+
     async def test_async(self):
         with Sandbox() as sandbox:
             handle = await sync_to_async(transaction.atomic(double.enqueue))(21)
@@ -165,7 +172,7 @@ def python(*arguments):
 
 def test_calls_inside_atomic_are_transactional(project):
     project("embedq.contrib.django.outbox")
-    assert "Ran 4 tests" in python("scenario.py")
+    assert "Ran 5 tests" in python("scenario.py")
 
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)

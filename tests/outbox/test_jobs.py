@@ -4,6 +4,7 @@ import asyncio
 import sys
 import textwrap
 from contextlib import closing
+from contextvars import ContextVar, copy_context
 from unittest.mock import call
 
 import pytest
@@ -32,6 +33,37 @@ from tests.web.harness import TOKEN, Client
 def enqueue(database, job, *args, **options):
     with database.transaction() as connection:
         return job.using(transaction=connection, **options).enqueue(*args)
+
+
+def test_debounced_calls_keep_the_newest_arguments_and_their_context(brokers, database):
+    broker, tenant = brokers(), ContextVar("tenant")
+    broker.propagate(tenant)
+    job = broker.job(lambda n: [n, tenant.get()], name="job")
+
+    def debounced(n, delay):
+        tenant.set(f"tenant {n}")
+        return enqueue(database, job, n, unique_key="doc", debounce=delay)
+
+    handles = [copy_context().run(debounced, n, "1h") for n in range(3)]
+    # Releases up to 0.4.0 keep a row of another format, instead of discarding it as a duplicate.
+    assert {
+        bytes(row[0])[:1] for row in database.execute("SELECT message FROM embedq_outbox")
+    } == {b"\2"}
+    with broker:
+        wait_until(lambda: [each.args for each in broker.jobs.list()] == [[2]])
+        handles.append(copy_context().run(debounced, 3, 0))
+        assert [each.result(TIMEOUT_S) for each in handles] == [[3, "tenant 3"]] * 4
+
+
+def test_relayed_row_does_not_replace_a_newer_direct_call(brokers, database):
+    broker = brokers()
+    job = broker.job(lambda n: n, name="job").using(unique_key="doc", debounce="1h")
+    enqueue(database, job, 1)
+    job.enqueue(2)
+    with broker:
+        wait_until(lambda: sorted(each.args for each in broker.jobs.list()) == [[1], [2]])
+        assert job.enqueue(3).duplicate
+        assert sorted(each.args for each in broker.jobs.list()) == [[2], [3]]
 
 
 def test_handle_from_the_enqueue_to_the_result(brokers, database, path):

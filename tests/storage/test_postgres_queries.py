@@ -7,6 +7,7 @@ import asyncio
 import importlib
 import inspect
 import json
+import logging
 import pkgutil
 import random
 from contextlib import closing, suppress
@@ -88,12 +89,13 @@ async def concurrent_waits() -> None:
 
 def fill(sandbox):
     """Create jobs and messages in every state, and return the engine."""
-    broker = Broker("q.db")
+    broker = Broker("q.db", job_logs="info")
     broker.queue("work", retain="1d")
     options = {"queue": "work", "retry": RetryPolicy(2, base=3000, cap=3000)}
 
     @broker.job(name="Leaf", rate_per_key="99/h", limit_key=lambda *_: "k", **options)
     def leaf(outcome: str, text: str = TEXT) -> str:
+        logging.getLogger("app").info(text)
         step("b", str)
         step("a", str)
         if outcome != "ok":
@@ -114,6 +116,8 @@ def fill(sandbox):
         if current_job().attempt == 1:
             raise ValueError(TEXT)
 
+    for name in ("b", "B", "a"):
+        brief.on_failure(broker.job(lambda job: None, name=name, queue="flows"))
     concurrent = broker.job(concurrent_waits, name="concurrent", queue="flows")
     concurrent.enqueue().signal("a", TEXT)
     ended = concurrent.enqueue()

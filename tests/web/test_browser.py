@@ -1,5 +1,6 @@
 """The dashboard in headless Chromium."""
 
+import logging
 import os
 import threading
 from contextlib import contextmanager
@@ -95,7 +96,15 @@ def test_live_updates_keyboard_and_theme(broker, dashboard, orders):
 
 def test_find_why_a_job_waits_and_what_the_workers_do(broker, dashboard):
     finish = threading.Event()
-    job = broker.job(lambda order: finish.wait(), name="charge", concurrency=2)
+    proceed, log = threading.Event(), logging.getLogger("shop")
+
+    @broker.job(name="charge", concurrency=2, job_logs="info")
+    def job(order):
+        log.info("charging %s", MARKUP)
+        proceed.wait()
+        log.warning("the bank is slow")
+        finish.wait()
+
     first, second = (job.using(ordering_key="account").enqueue(order) for order in (1, 2))
     try:
         wait_until(lambda: first.status().state == "running")
@@ -106,6 +115,10 @@ def test_find_why_a_job_waits_and_what_the_workers_do(broker, dashboard):
             page.locator("#why").get_by_role("link").click()
             page.wait_for_url(f"**/job?id={first.id}")
             page.get_by_text(f"host-{os.getpid()}").wait_for()
+            page.locator("#log").get_by_text(f"charging {MARKUP}").wait_for()
+            proceed.set()
+            page.locator("#log").get_by_text("WARNING shop: the bank is slow").wait_for()
+            assert page.locator("[data-injected]").count() == 0
 
             page.get_by_role("link", name="Workers").click()
             card = page.locator(".card", has_text=f"pid {os.getpid()} on {os.uname().nodename}")
@@ -114,4 +127,5 @@ def test_find_why_a_job_waits_and_what_the_workers_do(broker, dashboard):
             second.result(60)
             card.locator(".running").wait_for(state="detached")
     finally:
+        proceed.set()
         finish.set()

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 from embedq import tracing
 from embedq.app.backend import BackendHolder
@@ -114,6 +114,9 @@ class Outboxes(ServiceFactory):
         if self._written_scope:
             for outbox in self._outboxes.values():
                 outbox.source.record_test_transaction(transaction)
+        runtime = self.holder.runtime
+        if runtime.is_eager and getattr(transaction, "in_atomic_block", False):
+            cast("Any", transaction).on_commit(runtime.run_due_jobs)  # a connection of Django
         if (name := database_name(transaction)) in self._checked:
             return
         self._checked.add(name)

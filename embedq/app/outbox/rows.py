@@ -16,6 +16,9 @@ from embedq.storage.read.outbox import OutboxMessage
 
 #: A stored message is this byte, a CRC-32 of the rest, and an `OutboxMessage` in MessagePack.
 _FORMAT: Final = b"\x01"
+#: The same for a debounced call. Releases up to 0.4.0 keep such a row instead of discarding it as
+#: the duplicate of a waiting call.
+_DEBOUNCED_FORMAT: Final = b"\x02"
 _PREFIX_BYTES: Final = 5
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(OutboxMessage).decode
@@ -39,23 +42,25 @@ def new_rows(
     for key, draft in zip(new_outbox_ids(now_ms, len(drafts)), drafts, strict=True):
         headers = {**(draft.headers or {}), **({OUTBOX_ID_HEADER: key} if is_job else {})}
         data = _encode(OutboxMessage(key, replace(draft, headers=headers or None), is_job))
-        message = _prefix(data) + data
+        message = (
+            (_FORMAT if draft.max_delay_ms is None else _DEBOUNCED_FORMAT) + _checksum(data) + data
+        )
         rows.append(NewRow(key=key, scope=scope, queue=queue, enqueued_at=now_ms, message=message))
     return rows
 
 
-def _prefix(data: bytes) -> bytes:
-    return _FORMAT + crc32(data).to_bytes(4)
+def _checksum(data: bytes) -> bytes:
+    return crc32(data).to_bytes(4)
 
 
 def decode_message(key: object, stored: object) -> OutboxMessage:
     """Return the message of a row, or raise InvalidPayload."""
     if isinstance(stored, memoryview):
         stored = bytes(stored)
-    if not isinstance(stored, bytes) or stored[:1] != _FORMAT:
+    if not isinstance(stored, bytes) or stored[:1] not in {_FORMAT, _DEBOUNCED_FORMAT}:
         raise InvalidPayload("the message is damaged, or a newer version of embedq wrote it")
     data = stored[_PREFIX_BYTES:]
-    if _prefix(data) != stored[:_PREFIX_BYTES]:
+    if _checksum(data) != stored[1:_PREFIX_BYTES]:
         raise InvalidPayload("the message does not match its checksum")
     try:
         message = _decode(data)

@@ -19,8 +19,11 @@ _CANCEL_BATCH: Final = 500
 
 
 def index_resumed(engine: Core) -> None:
-    """Add the jobs that a commit has resumed to the ready indexes. Requires the writer lock."""
-    tracker = engine.store.workflows
+    """Index the jobs and failure handlers that a commit has made ready. Requires the lock."""
+    store = engine.store
+    while store.dead_jobs.after_commit:
+        store.dead_jobs.after_commit.pop()()
+    tracker = store.workflows
     if tracker.next_due is not None:
         engine.maintenance.wake_at(tracker.next_due)
     if not tracker.resumed:

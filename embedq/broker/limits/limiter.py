@@ -187,6 +187,11 @@ class Limiter:
             delays.append(to_ms(self._keys_deadline - SystemClock.monotonic()) + 1)
         return self._engine.now_ms() + min(delays) if delays else None
 
+    def discard(self, seq: int) -> None:
+        """Remove a message that stays in the index from the backlogs."""
+        for scope in self._scopes.values():
+            scope.discard(seq)
+
     def backlog(self) -> Iterator[int]:
         """Iterate over the seqs in all backlogs."""
         if self._generation == self._index.generation:

@@ -30,6 +30,15 @@ def decrement(counts: Counter[str], key: str, amount: int) -> None:
         del counts[key]
 
 
+def _discard(ranks: list[int], seq: int) -> bool:
+    """Remove a message from a heap of ranks, and return whether it was present."""
+    kept = [rank for rank in ranks if rank & SEQ_MASK != seq]
+    if is_present := len(kept) < len(ranks):
+        heapq.heapify(kept)
+        ranks[:] = kept
+    return is_present
+
+
 class _Window:
     """The deliveries of the latest period, by key. Times are monotonic milliseconds."""
 
@@ -91,6 +100,11 @@ class UnknownKeys:
         heapq.heappush(self._ranks, rank)
         self._first = min(self._first, rank)
 
+    def discard(self, seq: int) -> None:
+        """Remove a waiting message, if it is present."""
+        _discard(self._ranks, seq)
+        self.resolve({seq: ""})
+
     def request(self) -> list[int]:
         """Return the seqs whose keys are needed first."""
         while self._ranks and len(self._requested) < _REQUEST_BATCH:
@@ -133,6 +147,14 @@ class Scope:
         backlog = self.backlogs.setdefault(key, [])
         heapq.heappush(backlog, rank)
         if backlog[0] == rank:
+            self.update(key)
+
+    def discard(self, seq: int) -> None:
+        """Remove a waiting message, if it is present."""
+        self.unknown.discard(seq)
+        for key in [key for key, ranks in self.backlogs.items() if _discard(ranks, seq)]:
+            if not self.backlogs[key]:
+                del self.backlogs[key]
             self.update(key)
 
     def update(self, key: str) -> None:

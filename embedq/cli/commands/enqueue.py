@@ -34,7 +34,7 @@ from embedq.cli.put_options import (
 from embedq.cli.values import UserPath
 from embedq.errors import EmbedqError, InvalidOption, InvalidPayload, QueueNotFound, short_repr
 from embedq.jobs.encoding.codec import Call, parse_call
-from embedq.jobs.job import key_digest
+from embedq.jobs.unique_keys import key_digest
 from embedq.limits import LIMITS
 from embedq.message import UniqueKey
 from embedq.names import check_key, check_queue_name

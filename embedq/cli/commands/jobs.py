@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from datetime import datetime
+from itertools import groupby
+from operator import attrgetter
 from typing import Any, Final
 
 import click
@@ -43,9 +45,10 @@ from embedq.jobs.inspection.explanation import as_text, explain
 from embedq.jobs.inspection.parameters import format_arguments
 from embedq.jobs.inspection.search import JobSearch, as_listed, find_job
 from embedq.jobs.inspection.timeline import Entry, Timeline, TimelineBuilder, failure_workers
+from embedq.jobs.logs.records import JobLogRecord, displayed_records
 from embedq.jobs.status import ChildCounts, SignalStatus, WaitStatus, job_status
 from embedq.support.humanize import elapsed
-from embedq.support.printable import escape_controls
+from embedq.support.printable import escape_controls, log_text
 
 _ERROR_CHARS: Final = 500
 
@@ -150,7 +153,7 @@ def count(common: GlobalOptions, /, **filters: Any) -> None:  # noqa: ANN401
 @global_options
 @pass_global_options
 def show(common: GlobalOptions, job_id: str) -> None:
-    """Show a job's arguments, why it is waiting, its timeline, and its result or errors.
+    """Show a job's arguments, why it is waiting, its timeline, log, and result or errors.
 
     In all job commands, ID can also be the short id that the dashboard displays.
     """
@@ -170,12 +173,13 @@ def show(common: GlobalOptions, job_id: str) -> None:
     )
     reasons = explain(record, view, hide=redactor.job)
     status, why = job_status(record, view.ids), as_text(reasons, view.ids, view.now_ms())
-    workers = failure_workers(record, history)
+    workers, logs = failure_workers(record, history), displayed_records(view, stored, redactor)
     if common.json:
         document = status.to_dict()
         document.update(
             why_waiting=why, worker=history.worker or None, timeline=timeline.to_dict()
         )
+        document["logs"] = [each.to_dict() for each in logs]
         document["exact"] = not view.host_error
         for failure, worker in zip(document["failures"], workers, strict=True):
             failure["worker"] = worker
@@ -214,6 +218,8 @@ def show(common: GlobalOptions, job_id: str) -> None:
     output.echo(fields([pair for pair in pairs if pair[1] != ABSENT]))
     if timeline.entries:
         output.echo(f"\n{_timeline_table(timeline)}")
+    if logs:
+        output.echo(f"\n{_log_text(logs)}")
     if status.children is not None:
         output.note(
             f"list the children with `embedq jobs list --parent {status.id}`", as_json=False
@@ -234,6 +240,16 @@ def _listed_state(view: View, record: JobRecord) -> str:
 def _failure(failure: FailureRecord, worker: str | None) -> str:
     attempt = f"attempt {failure.attempt}{f' on {worker}' if worker else ''}"
     return f"{timestamp(failure.failed)}, {attempt}: {error_summary(failure.error)}"
+
+
+def _log_text(logs: list[JobLogRecord]) -> str:
+    lines = []
+    for attempt, records in groupby(logs, attrgetter("attempt")):
+        lines.append(f"log of attempt {attempt}:")
+        for each in records:
+            text = f"[{each.message}]" if each.omitted else f"{each.logger}: {each.message}"
+            lines.append(log_text(f"{_time(each.logged_at)}  {each.level.lower():8}  {text}"))
+    return "\n".join(lines)
 
 
 def _timeline_table(timeline: Timeline) -> str:

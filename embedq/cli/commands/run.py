@@ -23,7 +23,7 @@ from embedq.cli.output import restore_logging
 from embedq.errors import QueueNotFound
 from embedq.support.command_output import flush_printed_lines
 from embedq.support.printable import escape_controls
-from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
+from embedq.workers.console_log import ConsoleHandler, ConsoleOptions, name_jobs_in_last_resort
 from embedq.workers.options import PROCESSES_MAX
 
 if TYPE_CHECKING:
@@ -140,6 +140,7 @@ def _run(
     if log_level is not None:
         options = ConsoleOptions(log_level, as_json=common.json)
         ConsoleHandler.install(options, broker.consumers.redact_line)
+    name_jobs_in_last_resort()
     broker.add_service(OnStart(lambda: _print_consumers(broker, as_json=common.json)))
     restore_sigterm()
     with flush_printed_lines():

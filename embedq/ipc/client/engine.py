@@ -49,7 +49,7 @@ from embedq.ipc.protocol import (
     WorkerExit,
     disposition_to_wire,
 )
-from embedq.ipc.rows import rows_to_wire
+from embedq.ipc.rows import Debounced, Row as WireRow, UniqueKeys, rows_to_wire
 from embedq.ipc.rpc import (
     OnProgress,
     admin_proxy,
@@ -606,14 +606,13 @@ class RemoteEngine:
         sizes = [len(draft.body) for _, drafts in batches for draft in drafts]
         check_batch(batches[0][0], sizes, self.limits)
         now = self.now_ms()
-        rows = [
-            (queue.id, *rows_to_wire([row_from_draft(draft, now) for draft in drafts]))
-            for queue, drafts in batches
-        ]
+        wire = [(queue.id, *self._to_wire(drafts, now)) for queue, drafts in batches]
+        rows = [each[:3] for each in wire]
+        debounced = {each[0]: each[3] for each in wire if each[3]}
 
         def build(n: int, seen: int) -> protocol.Request:
-            args = msgspec.msgpack.encode(protocol.PutBatches(n, rows, _to_ms(timeout), seen))
-            return protocol.Call(n, protocol.PUT_BATCHES, msgspec.Raw(args))
+            put = protocol.PutBatches(n, rows, _to_ms(timeout), seen, debounced)
+            return protocol.Call(n, protocol.PUT_BATCHES, msgspec.Raw(msgspec.msgpack.encode(put)))
 
         return build
 
@@ -629,11 +628,19 @@ class RemoteEngine:
         self, queue: RemoteQueue, drafts: Sequence[Draft], timeout: float | None
     ) -> BuildRequest:
         check_batch(queue, [len(draft.body) for draft in drafts], self.limits)
-        now = self.now_ms()
-        rows, unique = rows_to_wire([row_from_draft(draft, now) for draft in drafts])
+        rows, unique, debounced = self._to_wire(drafts, self.now_ms())
         if any(until_start for _, until_start, _ in unique.values()):
             self.require(Feature.UNIQUE_UNTIL_START)
-        return lambda n, seen: protocol.PutRows(n, queue.id, rows, _to_ms(timeout), seen, unique)
+        wait_ms, limits = _to_ms(timeout), debounced or None
+        return lambda n, seen: protocol.PutRows(n, queue.id, rows, wait_ms, seen, unique, limits)
+
+    def _to_wire(
+        self, drafts: Sequence[Draft], now: int
+    ) -> tuple[list[WireRow], UniqueKeys, Debounced]:
+        wire = rows_to_wire([row_from_draft(draft, now) for draft in drafts])
+        if wire[2]:
+            self.require(Feature.DEBOUNCE)
+        return wire
 
     def _request(
         self,

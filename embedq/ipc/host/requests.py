@@ -257,7 +257,7 @@ class RequestHandler:
         queue = self.queue(request.queue)
         check_put(request)
         if queue.policy.max_length is not None:
-            rows, _ = rows_to_wire([plain_row(request.kind, body) for body in request.bodies])
+            rows, *_ = rows_to_wire([plain_row(request.kind, body) for body in request.bodies])
             as_rows = protocol.PutRows(n, request.queue, rows, None, request.seen)
             self._as_task(self._put_bounded)(session, as_rows)
             return
@@ -364,7 +364,7 @@ class RequestHandler:
         if recorded is not None:
             self.respond(session, _recorded_rows_result(n, recorded))
             return
-        rows = rows_from_wire(request.rows, request.unique)
+        rows = rows_from_wire(request.rows, request.unique, request.debounced)
         for row in rows:
             check_row(row, engine.limits)
         queue = self.queue(request.queue)
@@ -400,7 +400,7 @@ class RequestHandler:
         return await aput_idempotent(
             self._engine,
             self.queue(request.queue),
-            rows_from_wire(request.rows, request.unique),
+            rows_from_wire(request.rows, request.unique, request.debounced),
             numbers=session.request_log,
             n=request.n,
             timeout=None if request.wait_ms is None else request.wait_ms / 1000,
@@ -424,7 +424,7 @@ class RequestHandler:
     async def _put_batches(self, session: Session, request: protocol.PutBatches) -> None:
         n, engine = request.n, self._engine
         batches = [
-            (self.queue(id_), rows_from_wire(rows, unique))
+            (self.queue(id_), rows_from_wire(rows, unique, request.debounced.get(id_)))
             for id_, rows, unique in request.batches
         ]
         for _, rows in batches:

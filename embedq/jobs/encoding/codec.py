@@ -21,6 +21,7 @@ from embedq.jobs.encoding.values import (
     result_codec,
 )
 from embedq.jobs.encoding.wrappers import POSITIONAL, CallerView, caller_view
+from embedq.jobs.status import JobStatus
 from embedq.workers.signature import inspect_signature
 
 _PLAIN_MAX: Final = 64
@@ -36,6 +37,7 @@ class Call(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         offset: The number of leading parameters that a decorator is assumed to supply.
         typed: The positions and keywords, or True for all, that are also decoded by an annotation
             that only type checkers see. Other arguments with such an annotation are plain JSON.
+        handles_failure: The only argument is the `JobStatus` for a failure handler.
     """
 
     job: str
@@ -45,11 +47,20 @@ class Call(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     imported_as: str = ""
     offset: int = 0
     typed: list[int | str] | bool = False
+    handles_failure: bool = False
 
 
 parse_call = msgspec.json.Decoder(Call).decode
 _encode = msgspec.json.Encoder().encode
 _new_call: Callable[..., Call] = Call  # also takes arguments that are not encoded yet
+
+
+def _failed_job(data: msgspec.Raw) -> JobStatus:
+    try:
+        return msgspec.json.decode(data, type=JobStatus)
+    except msgspec.DecodeError as error:
+        message = f"the argument of a failure handler is not the status of a job: {error}"
+        raise InvalidPayload(message) from None
 
 
 class _Plan(NamedTuple):
@@ -158,6 +169,13 @@ class CallCodec:
         decoders = [each for key in keys_in_order if (each := codecs[key][0].plain_decoder)]
         return _Plan(codecs, set(), decoders if len(decoders) == len(keys_in_order) else None)
 
+    def encode_failure_call(self) -> bytes:
+        """Return the body to which the host adds a `JobStatus`. Raises TypeError."""
+        self.signature.bind(None)
+        return _encode(
+            Call(self._name, [], {}, self.instance, self.imported_as, handles_failure=True)
+        )
+
     def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
         """Return the message body for a call. Raises TypeError or InvalidPayload."""
         plan = self._plan(0, len(args), *kwargs)
@@ -222,6 +240,8 @@ class CallCodec:
 
     def decode(self, call: Call) -> tuple[list[Any], dict[str, Any]]:
         """Return the arguments of a call. Raises TypeError or InvalidPayload."""
+        if call.handles_failure:
+            return [_failed_job(each) for each in call.args], {}
         offset = call.offset if call.offset and call.offset in self._offsets else 0
         codecs, _, decoders = self._plan(offset, len(call.args), *call.kwargs)
         if decoders is not None:

@@ -22,6 +22,7 @@ from embedq.jobs.call import JobCall, Producer
 from embedq.jobs.encoding.values import ValueCodec
 from embedq.jobs.failures import job_error, redrive_command
 from embedq.jobs.handle import JobHandle
+from embedq.jobs.unique_keys import is_debounced
 from embedq.jobs.workflows.mismatches import function_name
 from embedq.jobs.workflows.waits import Waits
 from embedq.storage.read.workflows import ChildFailure, ChildPage, WaitRecord
@@ -52,6 +53,12 @@ def checked_calls(waits: Waits, calls: object, function: str) -> list[JobCall[An
         raise InvalidOption(
             f"{function} stores its calls together with the parent's state, not in a transaction",
             hint="remove transaction= from using()",
+            argument="calls",
+        )
+    if any(map(is_debounced, {id(call.options): call.options for call in found}.values())):
+        raise InvalidOption(
+            f"{function} cannot debounce its calls, because each result belongs to its arguments",
+            hint="remove debounce= from using(), or enqueue the call in a step",
             argument="calls",
         )
     try:

@@ -17,6 +17,7 @@ from embedq.jobs.attempt import call_store, write_fenced
 from embedq.jobs.step_errors.omitted import OmittedError
 from embedq.jobs.step_errors.stored_errors import encode_error
 from embedq.jobs.workflows.concurrency import RunningStep, error_identity
+from embedq.jobs.workflows.replay import Replay
 from embedq.jobs.workflows.turns import Turns
 from embedq.storage.read.journal import Cause, StepError, StoredJournal
 from embedq.storage.read.workflows import WaitRecord
@@ -108,6 +109,8 @@ class Journal:
                 replayed.append(error)
             self._last_numbers[error.name] = error.number
         self._length = len(self.results) + len(self.sleeps) + len(self.waits) + len(stored.errors)
+        self._stored_length = self._length
+        self.replay = Replay(stored, self.errors, self.turns)
         #: How many steps, gathers, waits for signals and cancellations the run has reached.
         self.action_count = 0
         #: How many waits, reopened steps and steps with a backoff the run has reached.
@@ -153,6 +156,11 @@ class Journal:
                 self._delivery.id,
                 LONG_JOURNAL,
             )
+
+    @property
+    def has_grown(self) -> bool:
+        """Whether the run has added an entry."""
+        return self._length > self._stored_length
 
     def note_end(self, wait: WaitRecord) -> None:
         """Add a wait that has ended during the run."""

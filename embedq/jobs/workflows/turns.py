@@ -43,6 +43,8 @@ class Turns:
             if wait.turn == 0 and not (wait.abandoned or wait.is_backoff)
             if wait.state not in {"repeat", "cancelled"}
         }
+        #: Whether one of those has ended, so that the run continues after the last suspension.
+        self._is_resumed = any(wait.name in self._unreached for wait in stored.ended)
         #: The stored outcomes that tasks have reached, and whether each one can be delivered.
         self._reached: dict[Key, bool] = {}
         self._withdrawn: set[Key] = set()
@@ -134,6 +136,12 @@ class Turns:
                 del self._queue[key]
             return key if is_offered else None
         return None
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether the tasks have received only what they received in earlier runs."""
+        awaits_resumption = self._is_resumed and self._promoted is None
+        return bool(self._replay or self._unreached or awaits_resumption)
 
     @property
     def is_blocked(self) -> bool:

@@ -29,6 +29,7 @@ _USED_IF: Final = {
     "consumer_group": "FALSE",
     "redaction": "FALSE",
     "job_signature": "FALSE",
+    "failure_handler": "FALSE",
     "outbox_report": "FALSE",
     "queue": "paused<>0",
     "queue_history": "put>0",

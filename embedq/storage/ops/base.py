@@ -2,13 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from embedq.limits import LIMITS
 from embedq.storage.catalogue import Catalogue
 from embedq.storage.database import Connection, Cursor
+from embedq.storage.read.jobs import JOB_GROUP
+from embedq.storage.rows import GroupRow
 from embedq.storage.workflow_tracker import WorkflowTracker
+
+
+class DeadJobs:
+    """Lets the engine store further messages in each commit that dead-letters jobs.
+
+    Operations only report the jobs, so the result does not depend on how a job failed.
+    """
+
+    def __init__(self) -> None:
+        #: The messages that the job group has dead-lettered in the current commit.
+        self.seqs: list[int] = []
+        #: Receives them after the commit's last operation. The engine sets it.
+        self.before_commit: Callable[[Transaction, list[int]], object] = lambda *_: None
+        #: The changes to the engine's memory that it has left for the end of the commit.
+        self.after_commit: list[Callable[[], object]] = []
+
+    def flush(self, tx: Transaction) -> None:
+        """Call `before_commit`."""
+        seqs, self.seqs = self.seqs, []
+        self.before_commit(tx, seqs)
+
+    def discard(self) -> None:
+        """Forget a commit that was rolled back or interrupted."""
+        self.seqs, self.after_commit = [], []
 
 
 class Transaction:
@@ -29,6 +55,7 @@ class Transaction:
         #: Reserves a number of consecutive seqs and returns the first.
         self.take_seqs = take_seqs
         self.workflows = WorkflowTracker(connection)
+        self.dead_jobs = DeadJobs()
         #: The number of attempts that a dead letter keeps.
         self.attempts_kept = LIMITS.attempts_kept
         #: Whether the database can number new messages itself, from the highest seq.
@@ -66,6 +93,12 @@ class Transaction:
             row = self.catalogue.groups.get(group)
             if row is not None and row.queue in queues:
                 self.workflows.note_ended(seqs)
+
+    def note_dead(self, group: GroupRow, seqs: Sequence[int]) -> None:
+        """Like `note_settled`, for new dead letters, which may have failure handlers."""
+        self.note_settled(group.id, seqs)
+        if group.name == JOB_GROUP:
+            self.dead_jobs.seqs += seqs
 
     def closing_of(self, group: int) -> int | None:
         """Return `closing` if the group's queue keeps its delivery history."""

@@ -92,7 +92,7 @@ class MoveToDead(Op, msgspec.Struct):
             record_failure(tx, self.group, self.seq, self.ended, cause)
         self.replaced = tx.execute(DEAD_DELETE_ONE, (self.seq, self.group)).rowcount
         self.dead_id = tx.execute(DEAD_ADD, values).lastrowid
-        tx.note_settled(self.group, (self.seq,))
+        tx.note_dead(group, (self.seq,))
         if self.group in tx.catalogue.sole:
             self.removed = delete_messages(tx, [self.seq])
             return
@@ -162,7 +162,7 @@ class Expire(Op, msgspec.Struct):
             self.replaced += op.replaced
         if fresh:
             self.removed += self._move_fresh(tx, fresh)
-            tx.note_settled(group.id, fresh)
+            tx.note_dead(group, fresh)
         self.moved = others + fresh
 
     def _move_fresh(self, tx: Transaction, seqs: list[int]) -> int:

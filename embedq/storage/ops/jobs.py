@@ -25,6 +25,7 @@ from embedq.storage.dialect import (
 )
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.job_failures import delete_orphaned_failures, keep_failed_calls
+from embedq.storage.ops.job_logs import SaveLogs
 from embedq.storage.ops.step_runs import EndStep, delete_orphaned_step_runs
 from embedq.storage.read import jobs as job_queries, journal
 from embedq.storage.read.jobs import DETAIL_TABLES, JOB_GROUP
@@ -108,9 +109,12 @@ class SaveResults(Op, msgspec.Struct):
     values: list[object]
     pages: int
     session: int | None = None
+    logs: SaveLogs | None = None
 
     def execute(self, tx: Transaction) -> None:
         """Copy each call from its message and add the result."""
+        if self.logs is not None:
+            self.logs.execute(tx)
         count = len(self.values) // _RESULT_VALUES
         are_small = self.pages <= count // 4  # about 1 KB each, so copying them is cheap
         for start, size in sql.split_rows(count):
@@ -303,7 +307,7 @@ def record_redrive(db: Connection, old: int, new: int, now: int, *, resume: bool
     if is_job:
         db.execute("UPDATE outbox_key SET seq=? WHERE seq=?", (new, old))
         origin = journal.get_state(db, old).origin or old
-        for table in DETAIL_TABLES if resume else ("job_key",):
+        for table in DETAIL_TABLES if resume else ("job_key", "job_log"):
             db.execute(f"UPDATE {table} SET seq=? WHERE seq=?", (new, old))
         set_state(db, new, "origin", origin)
         db.execute("UPDATE schedule SET last_seq=? WHERE last_seq=?", (new, old))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Final
 
@@ -13,6 +13,7 @@ from embedq.storage import statements as sql
 from embedq.storage.database import Cursor
 from embedq.storage.dialect import json_list, listed, lookup
 from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.ops.debounce import replace_waiting
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.rows import Row
 from embedq.storage.statements import UNSETTLED, placeholders
@@ -75,33 +76,47 @@ class PutRows(Op):
     """Store messages with options in order, skipping those whose dedup or unique key is held.
 
     Result: `seqs` has one seq per row (the original's for a duplicate), and `stored` has the
-    indexes of the inserted rows.
+    indexes of the inserted rows. `replaced` has the new content of debounced calls, by seq.
     """
 
-    __slots__ = ("prefetched", "put_at", "queue", "rows", "seqs", "stored")
+    __slots__ = (
+        "is_leased",
+        "prefetched",
+        "put_at",
+        "queue",
+        "replaced",
+        "rows",
+        "seqs",
+        "stored",
+    )
 
     def __init__(self, queue: int, put_at: int, rows: Sequence[Row]) -> None:
         self.queue = queue
         self.put_at = put_at
         self.rows = rows
-        #: See `unique_holder`.
+        #: See `unique_holder` and `replace_waiting`.
         self.prefetched: dict[int, bool] = {}
+        self.is_leased: Callable[[int], bool] = _never
         self.seqs: list[int] = []
         self.stored: list[int] = []
+        self.replaced: dict[int, Row] = {}
 
     def execute(self, tx: Transaction) -> None:
-        self.seqs, self.stored = [], []
+        self.seqs, self.stored, self.replaced = [], [], {}
         flat: list[object] = []
-        unique: dict[str, int] = {}  # the keys of earlier rows, which are not inserted yet
+        unique: dict[str, int] = {}  # the keys of earlier rows, which may not be inserted yet
         for position, row in enumerate(self.rows):
             known = None
             if row.dedup_key is not None:
                 found = tx.execute(DEDUP_FIND, (self.queue, row.dedup_key, self.put_at))
                 (known,) = found.fetchone() or (None,)
             if known is None and (key := row.unique_key) is not None:
-                known = unique.get(key) or job_queries.unique_holder(
-                    tx.connection, self.queue, key, self.prefetched
-                )
+                if row.max_delay_ms is None:
+                    known = unique.get(key) or job_queries.unique_holder(
+                        tx.connection, self.queue, key, self.prefetched
+                    )
+                else:
+                    known = self._debounce(tx, row, flat if key in unique else [])
             if known is not None:
                 self.seqs.append(known)
                 continue
@@ -117,8 +132,26 @@ class PutRows(Op):
             self.seqs.append(seq)
             self.stored.append(position)
             flat += (seq, self.queue, self.put_at, *row[:9])
-        for start, size in sql.split_rows(len(self.stored)):
-            tx.execute(sql.insert_rows(size), flat[12 * start : 12 * (start + size)])
+        _insert_rows(tx, flat)
+
+    def _debounce(self, tx: Transaction, row: Row, pending: list[object]) -> int | None:
+        """Insert the `pending` rows, then return the seq of the call that `row` has replaced."""
+        _insert_rows(tx, pending)
+        found = replace_waiting(tx, self.queue, row, self.put_at, self.is_leased)
+        if found is None:
+            return None
+        seq, self.replaced[seq] = found
+        return seq
+
+
+def _never(_seq: int) -> bool:
+    return False
+
+
+def _insert_rows(tx: Transaction, flat: list[object]) -> None:
+    for start, size in sql.split_rows(len(flat) // 12):
+        tx.execute(sql.insert_rows(size), flat[12 * start : 12 * (start + size)])
+    flat.clear()
 
 
 class JoinRows(PutRows):

@@ -51,6 +51,7 @@ DETAIL_TABLES: Final = (
     "job_wait",
     "job_signal",
     "job_state",
+    "job_log",
 )
 #: Most jobs have no row in these tables, and each query is a round trip to PostgreSQL.
 _HAS_DETAILS: Final = "SELECT " + is_in(
@@ -284,6 +285,15 @@ def failed_group(db: Connection, seq: int) -> int | None:
     return None if row is None else int(row[0])
 
 
+def failed_calls(db: Connection, seqs: list[int]) -> list[tuple[int, bytes]]:
+    """Return the seq and the body of those messages that are failed jobs, in seq order."""
+    return db.execute(
+        f"SELECT m.seq,m.body FROM {listed()} {lookup('dead m', 'm.seq=value')} {_JOIN_QUEUE} "
+        f"{_JOIN_GROUP} WHERE q.is_job AND m.grp=g.id ORDER BY m.seq",
+        (str(seqs),),
+    ).fetchall()
+
+
 def unique_holder(
     db: Connection, queue: int, key: str, prefetched: dict[int, bool] | None = None
 ) -> int | None:
@@ -299,6 +309,11 @@ def unique_holder(
     if until_start and journal.has_entries(db, seq):  # the job would not read its input again
         return None
     return None if (prefetched or {}).get(seq, is_free) else int(seq)
+
+
+def unique_keys(db: Connection, seqs: list[int]) -> dict[int, str]:
+    """Return the unique keys of those jobs that have one."""
+    return dict(db.execute(f"SELECT seq,key FROM job_key WHERE {among('seq')}", (str(seqs),)))
 
 
 def holder_of_same_key(db: Connection, seq: int, prefetched: dict[int, bool]) -> int | None:

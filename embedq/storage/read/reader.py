@@ -11,7 +11,7 @@ from embedq.ids import MessageIds
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
 from embedq.storage.database import Connection
-from embedq.storage.read import browse, job_scan, jobs, outbox, queries, ranges, timeline
+from embedq.storage.read import browse, job_logs, job_scan, jobs, outbox, queries, ranges, timeline
 from embedq.storage.rows import DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
 
 P = ParamSpec("P")
@@ -140,6 +140,10 @@ class DatabaseReader:
     def job_timeline(self, seq: int) -> timeline.TimelineRecord:
         """Return the latest steps and waits of a job, and the workers of its attempts."""
         return self.read_status(timeline.load, seq, self.now_ms())
+
+    def job_logs(self, seq: int) -> list[job_logs.AttemptLines]:
+        """Return the stored log records of a job, by attempt."""
+        return self.read(job_logs.load, seq)
 
     def job_signatures(self) -> dict[str, list[str]]:
         """Return the names of the positional parameters of each job that has been declared."""

@@ -65,6 +65,8 @@ _CONSEQUENCES: Final = {
     "job_signal": "some signals must be sent again",
     "job_cancellation": "some children of cancelled jobs will run",
     "job_signature": "a search may miss positional arguments until the application has started",
+    "job_log": "some log records of jobs are lost",
+    "failure_handler": "failure handlers are not enqueued until the application has started",
     "step_run": "the history lacks some steps",
     "outbox_key": "an outbox row may be relayed twice, and some job ids no longer resolve",
     "queue_history": "the charts lack some intervals",

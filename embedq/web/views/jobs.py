@@ -16,6 +16,7 @@ from embedq.jobs.inspection import actions, search
 from embedq.jobs.inspection.explanation import explain
 from embedq.jobs.inspection.parameters import named_arguments
 from embedq.jobs.inspection.timeline import TimelineBuilder, failure_workers
+from embedq.jobs.logs.records import displayed_records
 from embedq.jobs.status import job_status, schedule_status
 from embedq.web.context import PAGE_SIZE, Context
 from embedq.web.time_axis import time_axis
@@ -70,6 +71,7 @@ def job_detail(context: Context) -> Response:
         axis=time_axis(timeline.entries),
         offers_cleanup=history.cleanup is None
         and bool(history.total or record.state == "running"),
+        logs=displayed_records(reader, record, context.redact),
         worker=history.worker,
         failure_workers=failure_workers(record, history),
         arguments={"args": unnamed, "kwargs": named} if unnamed else named,

@@ -10,7 +10,13 @@ from embedq.app.settings import parse_grace
 from embedq.contrib.django.conf import get_broker
 from embedq.errors import EmbedqError, InvalidOption
 from embedq.support.command_output import flush_printed_lines, keep_loggers_enabled
-from embedq.workers.console_log import LEVEL_HELP, LEVELS, ConsoleHandler, ConsoleOptions
+from embedq.workers.console_log import (
+    LEVEL_HELP,
+    LEVELS,
+    ConsoleHandler,
+    ConsoleOptions,
+    name_jobs_in_last_resort,
+)
 
 
 class Command(BaseCommand):  # type: ignore[misc]
@@ -42,6 +48,7 @@ class Command(BaseCommand):  # type: ignore[misc]
             self.stdout.flush()
             if (level := options.get("log_level")) is not None:
                 ConsoleHandler.install(ConsoleOptions(level), broker.consumers.redact_line)
+            name_jobs_in_last_resort()
             report = broker.run(grace, burst=options["burst"])
         except EmbedqError as error:
             raise CommandError(str(error)) from error

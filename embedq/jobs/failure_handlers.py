@@ -1,0 +1,120 @@
+"""The failure handlers that one broker declares, and their registration with the host.
+
+Any process adds new handlers, and only a worker changes or restores one. A starting worker removes
+those from a module whose jobs it has imported, so one that lacks the module does not disable them.
+"""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Final
+
+from embedq.broker.backend import Backend
+from embedq.broker.limits.options import JOB_HEADER
+from embedq.errors import EmbedqError, InvalidOption
+from embedq.jobs.job import AnyJob
+from embedq.jobs.naming import module_name
+from embedq.message import draft
+from embedq.payload import JSON
+from embedq.storage.read.failure_handlers import FailureHandler
+
+_SIGNATURE_HINT: Final = (
+    "write `def handler(job: JobStatus)`; job.args and job.kwargs have the arguments of the "
+    "failed call, and job.error has its error"
+)
+
+
+def check_handler(handler: AnyJob, producer: object) -> None:
+    """Raise InvalidOption unless the host of `producer` can enqueue a job as a failure handler."""
+    if handler.producer is not producer:
+        raise InvalidOption(
+            f"failure handler {handler.name!r} belongs to another broker",
+            hint="declare the job and its handler on the same broker",
+            argument="handler",
+        )
+    if options := handler.overridden_options():
+        raise InvalidOption(
+            f"on_failure expects a job without using(), got one with {', '.join(options)}",
+            hint="set the options in @broker.job(...), below on_failure",
+            argument="handler",
+        )
+    try:
+        handler.codec.encode_failure_call()
+    except TypeError:
+        raise InvalidOption(
+            f"failure handler {handler.name!r} must accept one positional argument, but its "
+            f"signature is {handler.codec.signature}",
+            hint=_SIGNATURE_HINT,
+            argument="handler",
+        ) from None
+    expected = _first_annotation(handler)
+    if isinstance(expected, type) and expected.__module__ == "builtins" and expected is not object:
+        raise InvalidOption(
+            f"failure handler {handler.name!r} receives a JobStatus, but its parameter is "
+            f"annotated as {expected.__name__}",
+            hint=_SIGNATURE_HINT,
+            argument="handler",
+        )
+
+
+def _first_annotation(handler: AnyJob) -> object:
+    first = next(iter(handler.codec.signature.parameters.values())).annotation
+    return getattr(builtins, first, None) if isinstance(first, str) else first
+
+
+class FailureHandlers:
+    """The declarations of one broker. `script_names` returns the other names of a job."""
+
+    def __init__(
+        self, jobs: Mapping[str, AnyJob], script_names: Callable[[str], list[str]]
+    ) -> None:
+        self._jobs = jobs
+        self._script_names = script_names
+        #: The names of each job and its handler.
+        self._pairs: dict[tuple[str, str], None] = {}
+        self._stored: object = None
+
+    def add(self, job: str, handler: AnyJob) -> None:
+        """Declare a handler for the job with a name, or for `EVERY_JOB`."""
+        self._pairs[job, handler.name] = None
+
+    def store(self, backend: Backend, *, is_worker: bool) -> None:
+        """Add the handlers to the database, unless they are the same as in the last call."""
+        if (declared := self._declared()) and self._stored != (backend, declared):
+            backend.admin.job_save_failure_handlers(declared, [] if is_worker else None)
+            self._stored = (backend, declared)
+
+    def synchronize(self, backend: Backend) -> None:
+        """Like `store`, but also remove the handlers that the imported code no longer declares."""
+        declared = self._declared()
+        modules = {module_name(job.function) for job in list(self._jobs.values())}
+        # Without handlers, a worker also starts with an older host or a full disk.
+        with suppress(*() if declared else (EmbedqError,)):
+            backend.admin.job_save_failure_handlers(declared, sorted(modules))
+        self._stored = (backend, declared)
+
+    def _declared(self) -> list[FailureHandler]:
+        return [
+            _declaration(name, self._jobs[handler])
+            for job, handler in list(self._pairs)
+            for name in self._names(job)
+        ]
+
+    def _names(self, job: str) -> list[str]:
+        """Return all names under which the calls of a job can be stored."""
+        further = [each.name for each in list(self._jobs.values()) if each.inherits_from == job]
+        return list(dict.fromkeys([job, *further, *self._script_names(job)]))
+
+
+def _declaration(job: str, handler: AnyJob) -> FailureHandler:
+    message = draft(
+        handler.codec.encode_failure_call(),
+        JSON,
+        {JOB_HEADER: handler.name} if handler.limits else None,
+        priority=handler.declared_options.get("priority", 0),
+        max_attempts=None if handler.retry is None else handler.retry.stored_max_attempts,
+    )
+    name = handler.codec.imported_as or handler.name
+    return FailureHandler(job, name, module_name(handler.function), handler.queue, message)

@@ -1,0 +1,35 @@
+"""Tells whether a run is still repeating the code that earlier runs have executed."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+
+from embedq.jobs.workflows.turns import Turns
+from embedq.storage.read.journal import StepError, StoredJournal
+
+
+class Replay:
+    """The progress of a run through `stored`. The run removes the `errors` that it reaches."""
+
+    def __init__(
+        self, stored: StoredJournal, errors: Mapping[str, deque[StepError]], turns: Turns
+    ) -> None:
+        self._turns = turns
+        self._has_turns = bool(stored.order.turns)
+        # A finished step skips the steps inside it, which are stored before it.
+        self._names = [*stored.sleeps, *[wait.name for wait in stored.waits], *stored.steps[-1:]]
+        self._names += filter(None, [stored.interrupted])
+        self._errors = [each for each in errors.values() if each]
+        #: Whether there was anything to replay when the run started.
+        self.has_entries = bool(self._names or self._errors or turns.is_replaying)
+
+    def is_active(self, reached: set[str]) -> bool:
+        """Return whether stored outcomes remain. `reached` has the names of steps and waits."""
+        if self._turns.is_replaying or self._has_turns:
+            return self._turns.is_replaying
+        while self._names and self._names[-1] in reached:
+            self._names.pop()
+        while self._errors and not self._errors[-1]:
+            self._errors.pop()
+        return bool(self._names or self._errors)

@@ -1,0 +1,60 @@
+"""The replacement of a waiting call by a debounced one with the same unique key."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from embedq.ids import OUTBOX_ID_HEADER
+from embedq.storage.dialect import lookup
+from embedq.storage.ops.base import Transaction
+from embedq.storage.read.jobs import JOB_GROUP
+from embedq.storage.rows import Row
+from embedq.storage.statements import is_in
+
+#: A job with a row in one of these tables has started, even if its attempt was released since.
+_STARTED: Final = is_in(
+    ("delivery", "job_step", "job_step_error", "job_wait", "job_state"), "m.seq"
+)
+_UNSTARTED_HOLDER: Final = f"""
+SELECT m.seq,m.put_at,m.okey,m.priority,m.headers
+FROM (SELECT seq FROM job_key WHERE queue=? AND key=? ORDER BY seq DESC LIMIT 1) k
+{lookup("msg m", "m.seq=k.seq")}
+LEFT JOIN consumer_group g ON g.queue=m.queue AND g.name='{JOB_GROUP}'
+WHERE m.seq>coalesce(g.floor,0) AND NOT {_STARTED}
+"""
+_REPLACE: Final = (
+    "UPDATE msg SET crc=?,priority=?,due=?,expires=?,max_attempts=?,headers=?,body=? WHERE seq=?"
+)
+_decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
+
+
+def replace_waiting(
+    tx: Transaction, queue: int, row: Row, now: int, is_leased: Callable[[int], bool]
+) -> tuple[int, Row] | None:
+    """Return the seq and the new content of the replaced call, or None if `row` must be inserted.
+
+    `is_leased` covers the claims whose deliveries are stored later in the same commit.
+    """
+    found = tx.execute(_UNSTARTED_HOLDER, (queue, row.unique_key)).fetchone()
+    if found is None:
+        return None
+    seq, first_put, key, priority, headers = found
+    keeps_order = key == row.key and (key is None or priority == row.priority)
+    # A direct call can be newer than a row that is relayed after it.
+    is_newer = not _is_from_outbox(row.headers) or _is_from_outbox(headers)
+    if is_leased(seq) or not (keeps_order and is_newer):
+        return None
+    due = min(row.due or now, first_put + row.max_delay_ms)
+    options = (row.priority, due, row.expires, row.max_attempts, row.headers)
+    tx.execute(_REPLACE, (row.crc, *options, row.body, seq))
+    return seq, row._replace(due=due)
+
+
+def _is_from_outbox(headers: bytes | None) -> bool:
+    try:
+        return headers is not None and OUTBOX_ID_HEADER in _decode_headers(headers)
+    except (ValueError, TypeError):  # the message is corrupt
+        return False

@@ -1,0 +1,176 @@
+"""Debounced calls. `test_model` explores their races."""
+
+import asyncio
+import threading
+from unittest.mock import call
+
+import pytest
+
+import embedq
+from embedq import Broker, InvalidOption, JobFailed, RetryPolicy, current_job
+from embedq.testing import Sandbox
+from tests.polling import wait_until
+from tests.processes import TIMEOUT_S
+
+
+@pytest.fixture
+def app(sandbox_storage):
+    with Sandbox() as sandbox:
+        broker, runs = Broker("app.db"), []
+
+        @broker.job(retry=RetryPolicy(base=60, jitter="none"))
+        def reindex(revision: int):
+            runs.append((revision, round((sandbox.now - started).total_seconds())))
+            if revision < 0 and current_job().attempt == 1:
+                raise OSError
+
+        started = sandbox.now
+        yield sandbox, reindex.using(unique_key="doc", debounce="5s"), runs
+
+
+def test_waiting_call_keeps_its_id_takes_the_newest_arguments_and_restarts_its_delay(app):
+    sandbox, reindex, runs = app
+    first = reindex.using(headers={"old": "1"}).enqueue(1)
+    sandbox.advance("4s")
+    second = reindex.using(headers={"new": "2"}, priority=3).enqueue(2)
+    reindex.using(unique_key="other").enqueue(9)
+    assert (second.id, second.duplicate, first.duplicate) == (first.id, True, False)
+    status = first.status()
+    assert (status.args, status.headers, status.priority) == ([2], {"new": "2"}, 3)
+    sandbox.advance("1m")
+    assert runs == [(2, 9), (9, 9)]
+
+
+def test_max_delay_counts_from_the_first_call(app):
+    sandbox, reindex, runs = app
+    for revision in range(8):
+        reindex.using(max_delay="10s").enqueue(revision)
+        sandbox.advance("3s")
+    assert runs == [(3, 10), (7, 22)]
+
+
+def test_retrying_call_keeps_its_arguments_and_gets_one_successor(app):
+    sandbox, reindex, runs = app
+    first = reindex.enqueue(-1)
+    sandbox.advance("10s")
+    second, third = reindex.enqueue(2), reindex.enqueue(3)
+    assert first.id != second.id == third.id
+    sandbox.advance("2m")
+    assert runs == [(-1, 5), (3, 15), (-1, 65)]
+
+
+def test_calls_of_one_batch_replace_each_other(app):
+    sandbox, reindex, runs = app
+    jobs = reindex.producer
+    calls = [reindex.call(1), reindex.using(unique_key="other").call(9), reindex.call(2)]
+    first, _, second = jobs.enqueue_many(calls)
+    assert asyncio.run(reindex.aenqueue(3)).id == second.id == first.id
+    sandbox.advance("1m")
+    assert [revision for revision, _ in runs] == [3, 9]
+
+
+def test_call_with_another_ordering_key_is_stored_separately(app):
+    sandbox, reindex, runs = app
+    for revision, key in enumerate("aab"):
+        reindex.using(ordering_key=key).enqueue(revision)
+    sandbox.advance("1m")
+    assert runs == [(1, 5), (2, 5)]
+
+
+def test_ttl_counts_from_the_newest_call(app):
+    sandbox, reindex, runs = app
+    for revision in range(3):
+        reindex.using(ttl="6s").enqueue(revision)
+        sandbox.advance("4s")
+    sandbox.advance("1m")
+    assert runs == [(2, 13)]
+
+
+def test_sandbox_lists_the_newest_arguments():
+    with Sandbox() as sandbox:
+        job = Broker("app.db").job(lambda n: n, name="job")
+        for n in range(3):
+            job.using(unique_key="a", debounce=1).enqueue(n)
+        assert sandbox.calls(job) == [call(2)]
+
+
+def test_released_call_with_a_stored_step_keeps_its_arguments(idle):
+    job = idle.job(lambda n: n, name="job").using(unique_key="a", debounce=0)
+    first, delivery = job.enqueue(1), idle.queue("job").get(timeout=0)
+    idle.backend.admin.job_save_step("job", delivery.seq, delivery.lease.counter, "step", b"1")
+    delivery.release()
+    assert job.enqueue(2).id != first.id
+    assert first.status().args == [1]
+
+
+@pytest.mark.parametrize("role", ["host", "client"])
+def test_prefetched_call_is_replaced(path, role):
+    started, finish, runs = threading.Event(), threading.Event(), []
+    producer, worker = Broker(path, durability="normal"), Broker(path, durability="normal")
+
+    def reindex(revision):
+        if revision == "slow":
+            started.set()
+            finish.wait(TIMEOUT_S)
+        runs.append(revision)
+
+    job = producer.job(reindex, name="job")
+    worker.job(reindex, name="job", prefetch=500)
+    (worker if role == "host" else producer).wait_until_served()
+    debounced = job.using(unique_key="doc", debounce=0)
+    first = producer.jobs.enqueue_many(
+        [*map(job.call, [*range(50), "slow"]), debounced.call("old")]
+    )
+    with worker:
+        assert started.wait(TIMEOUT_S)
+        second = debounced.enqueue("new")
+        finish.set()
+        second.result(TIMEOUT_S)
+    producer.stop()
+    assert second.id == first[-1].id
+    assert runs[50:] == ["slow", "new"]
+
+
+def test_last_arguments_of_concurrent_producers_always_run(location):
+    with Broker(location, durability="normal") as broker:
+        seen = {}
+        job = broker.job(seen.__setitem__, name="job", concurrency=2)
+
+        def produce(key):
+            for revision in range(40):
+                job.using(unique_key=key, ordering_key=key, debounce=0).enqueue(key, revision)
+
+        threads = [threading.Thread(target=produce, args=[key]) for key in "abc"]
+        [thread.start() for thread in threads]
+        [thread.join() for thread in threads]
+        wait_until(lambda: not broker.queue("job").stats().length)
+        assert seen == dict.fromkeys("abc", 39)
+
+
+@pytest.mark.parametrize(
+    ("options", "argument"),
+    [
+        ({"debounce": 1}, "debounce"),
+        ({"debounce": 1, "dedup_key": "a"}, "debounce"),
+        ({"unique_key": "a", "debounce": 5, "ttl": 2}, "ttl"),
+        ({"unique_key": "a", "max_delay": 1}, "max_delay"),
+        ({"unique_key": "a", "debounce": 2, "max_delay": 1}, "max_delay"),
+        ({"unique_key": "a", "debounce": -1}, "debounce"),
+        ({"unique_key": "a", "debounce": "soon"}, "debounce"),
+        ({"unique_key": "a", "debounce": 1, "delay": 1}, "delay"),
+        ({"unique_key": "a", "debounce": 1, "unique_until": "finish"}, "unique_until"),
+    ],
+)
+def test_invalid_options(idle, options, argument):
+    with pytest.raises(InvalidOption) as caught:
+        idle.job(print, name="job").using(**options)
+    assert caught.value.details["argument"] == argument
+
+
+def test_gather_refuses_debounced_calls():
+    with Sandbox():
+        broker = Broker("app.db")
+        child = broker.job(lambda: 1, name="child").using(unique_key="a", debounce=1)
+        parent = broker.job(lambda: embedq.gather("all", [child.call()]), name="parent")
+        with pytest.raises(JobFailed, match="cannot debounce"):
+            parent.enqueue().result()
