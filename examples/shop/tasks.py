@@ -1,5 +1,6 @@
 """The shop's jobs. A job runs at least once, so each one is safe to repeat."""
 
+import logging
 import os
 import time
 
@@ -12,7 +13,9 @@ import embedq
 REVIEW_ABOVE = 500  # euros
 MAIL_RETRY = embedq.RetryPolicy(max_attempts=8, base="10m", cap="6h", jitter="equal")
 
-broker = embedq.Broker(os.environ.get("EMBEDQ_PATH") or DATA / "queue.db", grace="20s")
+log = logging.getLogger("shop")
+queue_path = os.environ.get("EMBEDQ_PATH") or DATA / "queue.db"
+broker = embedq.Broker(queue_path, grace="20s", job_logs="info")
 outbox = broker.outbox(engine)
 
 
@@ -20,6 +23,7 @@ outbox = broker.outbox(engine)
 def fulfil(order: int) -> str:
     """Prepare and ship an order. The job occupies no worker while it waits."""
     needs_review = load(order).total > REVIEW_ABOVE
+    log.info("order %d %s", order, "needs approval" if needs_review else "is accepted")
     if needs_review and not embedq.wait_for("approved", bool, timeout="3d"):
         embedq.step("decline", decline, order)
         return "declined"
@@ -46,6 +50,13 @@ def print_label(order: int) -> str:
 def send_confirmation(order: int, to: str) -> None:
     """Tell the customer that the order was received."""
     send_mail(f"order-{order}", to, f"Thank you for order {order}.")
+
+
+@broker.on_failure
+@broker.job(queue="orders")
+def notify_staff(job: embedq.JobStatus) -> str:
+    """Leave a note for the staff about a job that has no attempts left, and return its path."""
+    return save(f"failures/{job.id}.txt", f"{job.name} {job.kwargs} failed: {job.reason}\n")
 
 
 @broker.schedule("0 3 * * *", name="nightly-report")
@@ -81,6 +92,7 @@ def decline(number: int) -> None:
 
 def send_mail(message_id: str, to: str, text: str) -> None:
     """Simulate a mail service, which is down while the file `mail-outage` exists."""
+    log.info("sending %s", message_id)
     if (DATA / "mail-outage").exists():
         raise ConnectionError("the mail server is unavailable")
     save(f"mail/{message_id}.txt", f"To: {to}\n\n{text}\n")

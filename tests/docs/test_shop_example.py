@@ -200,6 +200,7 @@ def test_orders_survive_a_reload_and_kills_and_an_operator_finds_their_jobs(shop
 
         find_the_jobs_of_an_order(shop, page, reviewed)
         find_the_slowest_job(shop, page)
+        read_the_note_and_the_log(shop)
         failed = find_the_failures(shop, page)
         retry_now(shop, page, unconfirmed)
         assert find_the_failures(shop, page) == failed
@@ -289,6 +290,14 @@ def find_the_slowest_job(shop, page):
     page.goto("jobs")
     follow(page, "link", "Statistics")
     assert listed(page) == [job["name"] for job in jobs]
+
+
+def read_the_note_and_the_log(shop):
+    (report,) = shop.cli("jobs", "list", "--state", "failed")["jobs"]
+    note = shop.data / f"failures/{report['id']}.txt"
+    assert note.read_text("utf-8").startswith("tasks.send_sales_report {} failed: ")
+    logs = shop.broker.jobs.get(report["id"]).logs()
+    assert [record.message for record in logs] == ["sending sales-report"]
 
 
 def find_the_failures(shop, page):
