@@ -20,6 +20,7 @@ def test_ratios_are_computed_within_each_round():
         ("scaling", "stats ms, 300 queues"),
         ("listeners", "TMQ"),
         ("job_limits", "jobs beside an exhausted rate"),
+        ("job_features", "3 records, stored"),
         ("outbox", "relay from SQLite"),
         ("migration", "migration with unique keys ms"),
     ],

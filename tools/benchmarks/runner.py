@@ -38,7 +38,7 @@ DEFAULT_SUITES = (
     "outbox",
     "web",
 )
-SUITES = (*DEFAULT_SUITES, "migration", "postgres", "postgres_route", "spark")
+SUITES = (*DEFAULT_SUITES, "job_features", "migration", "postgres", "postgres_route", "spark")
 BASELINE = " [baseline]"
 
 Samples = dict[str, list[float]]
