@@ -21,6 +21,7 @@ from embedq.spark.pipelines.periods import Period, TimeBound
 from embedq.spark.pipelines.reading import read_period, require_dataset
 from embedq.spark.pipelines.storage import open_archive
 from embedq.spark.sessions import expose_embedq_errors, register
+from embedq.support.database_url import is_postgres_url
 from embedq.support.fingerprints import error_location, fingerprint
 
 if TYPE_CHECKING:
@@ -102,14 +103,15 @@ def triage(
     """
     register(spark)
     period = Period.of(since, until)
-    states = overrides.pop("states", None) if isinstance(options, str | os.PathLike) else None
-    source = resolve_source(options, overrides)
-    if isinstance(source, dict):
-        return _count_causes(_read_dead_letters(spark, source | period.read_options()))
+    if not isinstance(options, str | os.PathLike) or is_postgres_url(options):
+        settings = resolve_options(options, overrides, "options") | period.read_options()
+        return _count_causes(_read_dead_letters(spark, settings))
+    states = overrides.pop("states", None)
+    resolve_source(options, overrides)  # rejects other read options
     reasons = [name.strip().lower() for name in str(states).split(",")] if states else []
     if not set(reasons) <= set(known := list(map(str, Reason))):
         raise invalid_option("states", states, f"must be one of {', '.join(known)}")
-    dataset = require_dataset(open_archive(spark, source, "options"), "dead", "options")
+    dataset = require_dataset(open_archive(spark, options, "options"), "dead", "options")
 
     def count() -> list[Cause]:
         letters = read_period(dataset, period, _COLUMNS)

@@ -112,7 +112,7 @@ def compact(
     for directory in directories:
         dataset = Dataset(directory)
         retry_if_compacted([dataset], partial(merge_groups, directory, dataset))
-        # Deleting last makes a concurrent reader start again at most once.
+        # Deleting last makes a concurrent reader start again only once per dataset.
         merged = dataset.merged()
         for name in dataset.names():
             if any(each.replaces(name) for each in merged):

@@ -6,6 +6,7 @@ there and, if the counts are equal, writes the manifest.
 
 from __future__ import annotations
 
+import json
 import threading
 from concurrent.futures import Future
 from contextlib import suppress
@@ -99,7 +100,9 @@ def write_files(directory: Directory, rows: DataFrame, columns: Columns) -> Mani
     from pyspark.sql import Observation, functions as f  # noqa: PLC0415
 
     observation = Observation()
-    totals = f.count(f.lit(1)).alias("rows"), f.collect_set("queue").alias("queues")
+    # Spark 4.0 returns an observed array as a Java object.
+    queues = f.to_json(f.sort_array(f.collect_set("queue")))
+    totals = f.count(f.lit(1)).alias("rows"), queues.alias("queues")
     observed = rows.observe(observation, *totals, *_range_aggregates(columns))
     observed.write.mode("overwrite").parquet(directory.uri)
     metrics, files = _metrics(observation, directory), directory.names()
@@ -109,7 +112,7 @@ def write_files(directory: Directory, rows: DataFrame, columns: Columns) -> Mani
             f"the executors wrote {read:,} rows to {str(directory)!r}, "
             f"but the driver sees {visible:,}"
         )
-    return Manifest(files, read, rows.columns, sorted(metrics["queues"]), _ranges(metrics))
+    return Manifest(files, read, rows.columns, json.loads(metrics["queues"]), _ranges(metrics))
 
 
 def commit(directory: Directory, manifest: Manifest) -> None:
