@@ -940,6 +940,7 @@ class OracleStore:
     """Applies each commit to a copy of all tables, which makes it atomic but slow."""
 
     workflows = None  # not modelled; see tests/workflows
+    dead_jobs = None  # not modelled; see tests/jobs/test_model.py
     is_local = True
     is_lost = False
     lost_groups = ()
