@@ -284,7 +284,7 @@ def find_the_slowest_job(shop, page):
     jobs = shop.cli("jobs", "stats")["jobs"]
     timed = [job for job in jobs if job["p95_s"] is not None]
     (report,) = [job for job in jobs if job["p95_s"] is None]
-    assert sorted(job["name"] for job in timed) == JOBS
+    assert sorted(job["name"] for job in timed) == sorted([*JOBS, "tasks.notify_staff"])
     assert timed == sorted(timed, key=lambda job: -job["p95_s"])
     assert (report["name"], report["failures"]) == ("tasks.send_sales_report", 1)
     page.goto("jobs")
