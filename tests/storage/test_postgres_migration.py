@@ -109,7 +109,7 @@ def test_only_the_owner_of_the_tables_can_migrate(url, current):
     execute(url, f"CREATE ROLE {owner}; CREATE ROLE {guest} LOGIN")
     execute(url, f"ALTER SCHEMA {name} OWNER TO {owner}")
     for table in schema.TABLES:
-        execute(url, f"ALTER TABLE {table} OWNER TO {owner}")
+        execute(url, f"ALTER TABLE IF EXISTS {table} OWNER TO {owner}")
     for objects in ("SCHEMA", "ALL TABLES IN SCHEMA", "ALL SEQUENCES IN SCHEMA"):
         execute(url, f"GRANT ALL ON {objects} {name} TO {guest}")
     before, guest_url = layout(url), url.replace("test@", f"{guest}@")
@@ -124,6 +124,8 @@ def test_only_the_owner_of_the_tables_can_migrate(url, current):
     host(guest_url)
     assert layout(url) == current
     execute(url, f"REVOKE {owner} FROM {guest}")
+    access = "SELECT relowner,CAST(relacl AS TEXT) FROM pg_class WHERE oid=to_regclass('{}')"
+    assert len({execute(url, access.format(table))[0] for table in schema.TABLES}) == 1
     host(guest_url)
 
 

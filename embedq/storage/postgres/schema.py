@@ -43,6 +43,18 @@ FROM unnest(string_to_array(?,',')) name JOIN pg_class ON oid=to_regclass(name)
 WHERE NOT pg_has_role(relowner,'USAGE') LIMIT 1
 """
 
+#: Gives a new table the owner and the privileges of `msg`, so that no role loses access.
+_COPY_ACCESS: Final = """
+DO $$ DECLARE command TEXT; BEGIN
+  FOR command IN
+    SELECT format('ALTER TABLE {table} OWNER TO %I', pg_get_userbyid(relowner))
+    FROM pg_class WHERE oid=to_regclass('msg')
+    UNION ALL SELECT format('GRANT %s ON {table} TO %s', privilege_type,
+      CASE grantee WHEN 0 THEN 'PUBLIC' ELSE quote_ident(pg_get_userbyid(grantee)) END)
+    FROM pg_class, aclexplode(relacl) WHERE oid=to_regclass('msg')
+  LOOP EXECUTE command; END LOOP;
+END $$
+"""
 #: `setval` needs a privilege that roles usually lack. This function has the owner's privileges,
 #: and does only what the caller could do with many inserts.
 _SKIP_IDS: Final = """
@@ -261,7 +273,7 @@ def _migration(missing: list[Addition]) -> Iterator[str]:
 
 
 def _require_ownership(db: PostgresConnection, missing: list[Addition]) -> None:
-    tables = ",".join(each.table for each in missing if not each.is_table)
+    tables = ",".join("msg" if each.is_table else each.table for each in missing)
     for table, owner, role in db.execute(_OWNED_BY_OTHERS, (tables,)):
         raise StoreFailed(
             f"{db.url} must be migrated to format {file_schema.VERSION}, which requires the owner "
@@ -281,6 +293,8 @@ def migrate(db: PostgresConnection) -> None:
         _require_ownership(db, missing)
         for statement in _migration(missing):
             db.execute(statement)
+        for table in (each.name for each in missing if each.is_table):
+            db.execute(_COPY_ACCESS.format(table=table))
     if db.execute("SELECT to_regprocedure('skip_ids(regclass,bigint)') IS NULL").fetchone()[0]:
         db.execute(_SKIP_IDS)
     db.execute(
