@@ -56,7 +56,7 @@ def committed(folder, include, column):
     from pyarrow import parquet
 
     tables = (
-        parquet.ParquetFile(file).read([column]) for file in committed_files(folder, include)
+        parquet.read_table(file, columns=[column]) for file in committed_files(folder, include)
     )
     return sorted(value for table in tables for value in table[column].to_pylist())
 

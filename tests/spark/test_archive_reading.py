@@ -13,6 +13,9 @@ from embedq.clock import VirtualClock
 from embedq.errors import StorageError
 from embedq.policy import QueuePolicy
 from embedq.spark.pipelines import archive, committed_files, compact, replay, report, triage
+from embedq.spark.pipelines.batches import Dataset
+from embedq.spark.pipelines.storage import open_archive
+from embedq.spark.pipelines.writing import append
 from tests.spark.archives import START
 
 DAY = timedelta(days=1)
@@ -102,6 +105,8 @@ def test_recipe_reads_each_committed_row_once(spark, folder, monkeypatch, librar
     listing, *recipes = re.findall(r"```python no-run\n(.*?)```", section, re.DOTALL)
     (recipe,) = (each for each in recipes if f"{library}." in each)
     add_uncommitted_files(folder)
+    dataset = Dataset(open_archive(spark, folder) / "dead")
+    assert append(dataset, spark.read.parquet(*committed_files(folder, "dead")), 3) == 0
     monkeypatch.chdir(folder.parent)
     for _ in range(2):
         names = {"spark": spark}
