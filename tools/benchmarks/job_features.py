@@ -83,17 +83,12 @@ def drain_discarded(run: Run) -> float:
     return drain(three_records, {}, run)
 
 
-def enqueue(run: Run, *, is_debounced: bool) -> float:
-    """Enqueue calls one at a time. The debounced ones replace each other under 100 keys."""
+def enqueue(call: Callable[[Any, int], object], run: Run) -> float:
+    """Enqueue one call at a time. `call` takes the job and the number of the call."""
     broker, numbers = Broker(run.path), count()
     job = broker.job(three_records, name="add")
-
-    def debounced() -> None:
-        n = next(numbers)
-        job.using(unique_key=str(n % 100), debounce="1h", max_delay="2h").enqueue(n, 2)
-
     try:
-        return rate(debounced if is_debounced else lambda: job.enqueue(1, 2), run.count(1500))
+        return rate(lambda: call(job, next(numbers)), run.count(1500))
     finally:
         broker.stop()
 
@@ -105,12 +100,16 @@ CASES: dict[str, Case] = {
     "3 records, discarded": drain_discarded,
     "3 records, to a file": drain_to_file,
     "3 records, stored": partial(drain, three_records, {"job_logs": "info"}),
-    "enqueue": partial(enqueue, is_debounced=False),
-    "debounced enqueue": partial(enqueue, is_debounced=True),
+    "enqueue": partial(enqueue, lambda job, n: job.enqueue(n, 2)),
+    "delayed enqueue": partial(enqueue, lambda job, n: job.using(delay="1h").enqueue(n, 2)),
+    "debounced enqueue": partial(  # the calls replace each other under 100 keys
+        enqueue, lambda job, n: job.using(unique_key=str(n % 100), debounce="1h").enqueue(n, 2)
+    ),
 }
 RATIOS = [
     ("3 records, stored", "jobs without records"),
     ("3 records, stored", "3 records, discarded"),
     ("3 records, stored", "3 records, to a file"),
     ("debounced enqueue", "enqueue"),
+    ("debounced enqueue", "delayed enqueue"),
 ]
