@@ -37,7 +37,7 @@ _LOGIN: Final = Cause("check the role, and its password in the URL, PGPASSWORD o
 _CERTIFICATE_HINT: Final = "check sslmode, sslrootcert, sslcert and the host name in the URL"
 _LIMIT: Final = Cause(
     "close other connections, or raise max_connections or the connection limit of the role; "
-    "embedq needs up to 7 for the host, and 1 for each other process",
+    "embedq needs up to 8 for the host, and 1 for each other process",
     is_temporary=True,
 )
 #: The causes by a part of the message. The first match applies.
