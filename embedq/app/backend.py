@@ -268,8 +268,9 @@ class BackendHolder:
             node = self.runtime.open_node(self, self.pinned_settings, self.clock, self.limits)
             backend: Backend = node.backend
             try:
-                backend.redact = redact = self.settings.redact
-                backend.events.hide = None if redact is None else safe_redactor(redact)
+                # In a sandbox or a worker process, another broker may have set them.
+                if (redact := self.settings.redact) is not None:
+                    backend.redact, backend.events.hide = redact, safe_redactor(redact)
                 self.subscriptions.attach(backend.events)  # first, to receive startup events
                 backend.announce()
                 self._store_queue_defaults(backend)

@@ -117,6 +117,7 @@ def test_secrets_are_redacted_before_they_are_stored(sandbox):
     broker = Broker("app.db", job_logs="info", redact=[r"token=\S+"], redact_args=["card"])
     job = broker.job(lambda card: log.info("token=abc for %s", card), name="pay")
     handle = job.enqueue("4111222233334444")
+    Broker("app.db").queue("other").put(1)  # it shares the sandbox's engine
     handle.result()
     assert messages(handle) == ["[hidden] for [hidden]"]
 
