@@ -13,10 +13,10 @@ from embedq.clock import VirtualClock
 from embedq.errors import StorageError
 from embedq.policy import QueuePolicy
 from embedq.spark.pipelines import archive, committed_files, compact, replay, report, triage
-from embedq.spark.pipelines.batches import Dataset
+from embedq.spark.pipelines.batches import MANIFEST, Dataset
 from embedq.spark.pipelines.storage import open_archive
 from embedq.spark.pipelines.writing import append
-from tests.spark.archives import START
+from tests.spark.archives import START, committed
 
 DAY = timedelta(days=1)
 GUIDE = Path(__file__).parents[2] / "docs/spark-pipelines.md"
@@ -53,7 +53,7 @@ def add_uncommitted_files(folder):
         shutil.copy(file, copy)
 
 
-def test_pipelines_read_the_committed_files_of_a_period(spark, folder, tmp_path):
+def test_pipelines_read_the_committed_files_of_a_period(spark, folder, tmp_path, caplog):
     from pyarrow import parquet
 
     with Broker(tmp_path / "copies.db") as broker:
@@ -68,8 +68,8 @@ def test_pipelines_read_the_committed_files_of_a_period(spark, folder, tmp_path)
             ),
         ]
         oldest = (folder / "dead/batch=00000000").rename(tmp_path / "batch")
-        with pytest.raises(StorageError, match="begins with batch 1"):
-            readers[2]()
+        assert replay(spark, folder, broker.queue("recent"), dead=True).put == 5
+        assert "lacks the batches before number 1" in caplog.text
         oldest.rename(folder / "dead/batch=00000000")
         add_uncommitted_files(folder)
         first = next(folder.glob("dead/batch=00000000/*.parquet"))
@@ -96,6 +96,26 @@ def test_pipelines_read_the_committed_files_of_a_period(spark, folder, tmp_path)
         committed_files(folder)
     with pytest.raises(InvalidOption, match="only Spark"):
         committed_files("s3a://bucket/archive")
+
+
+@pytest.mark.parametrize("lost", ["", MANIFEST], ids=["directory", "manifest"])
+def test_missing_last_batch_is_reported_and_can_be_archived_again(
+    spark, original, folder, caplog, lost
+):
+    source = {"path": str(original.parent / "q.db"), "subscribe": "orders", "include": "dead"}
+    (folder / "dead/batch=00000002" / lost).rename(folder.parent / "lost")
+    assert archive(spark, source, folder).rows == 0
+    assert "ends with batch 1, expected 2" in caplog.text
+    with pytest.raises(StorageError, match=r"batch=00000002.*a run has committed it"):
+        committed_files(folder, "dead")
+    shutil.rmtree(folder / "_checkpoint/dead")
+    assert archive(spark, source, folder).rows == 3
+    assert committed(folder, "dead", "number") == [1, 2, 3, 4, 5, 6]
+
+
+def test_empty_period_is_reported(folder, caplog):
+    assert committed_files(folder, "dead", since=DAY, until=2 * DAY) == []
+    assert "the period is empty" in caplog.text
 
 
 @pytest.mark.parametrize("library", ["pandas", "duckdb", "spark"])

@@ -11,7 +11,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from embedq.errors import EmbedqError, InvalidOption
+from embedq.errors import EmbedqError, InvalidOption, short_repr
 from embedq.spark.datasource.options import (
     QueueOrOptions,
     parse_read_options,
@@ -19,7 +19,7 @@ from embedq.spark.datasource.options import (
 )
 from embedq.spark.datasource.scanner import open_scanner
 from embedq.spark.dependencies import spark_version
-from embedq.spark.pipelines.batches import Dataset, retry_if_compacted
+from embedq.spark.pipelines.batches import COLUMNS, SUMMARY, Dataset, retry_if_compacted
 from embedq.spark.pipelines.reading import archived_queues
 from embedq.spark.pipelines.storage import Directory, not_shared, open_directory, read_parquet
 from embedq.spark.pipelines.writing import append, highest_position
@@ -33,9 +33,6 @@ if TYPE_CHECKING:
 BATCH_ROWS: Final = 500_000
 #: Options that must stay the same for the lifetime of an archive.
 _SUBSCRIPTION_OPTIONS: Final = ("subscribe", "subscribepattern", "states")
-#: The record of a dataset's subscription and the end offset of its last complete run. It remains
-#: when the checkpoint is removed. Releases up to 0.2.0 did not write it.
-_SUMMARY: Final = "_archive.json"
 #: The record of the difference between the archive's batch numbers and Spark's.
 _NUMBERING: Final = "numbering.json"
 
@@ -107,6 +104,12 @@ def archive(
 
     target = open_directory(spark, folder, "folder")
     settings = _with_defaults(resolve_options(options, overrides, "options"))
+    if settings["include"].lower() not in COLUMNS:
+        raise InvalidOption(
+            f"include must be one of {', '.join(COLUMNS)}, got {short_repr(settings['include'])}",
+            hint="call archive() once for each value, with the same folder",
+            argument="include",
+        )
     state = _Archive(target, settings["include"])
     if "jobcolumns" not in settings:
         columns = state.columns()
@@ -148,7 +151,7 @@ class _Archive:
         #: The numbers of the last batches that Spark began and finished, or -1.
         self.planned, self.finished = self._last_logged("offsets"), self._last_logged("commits")
         has_batches = self.dataset.last_number() >= 0
-        self.summary = (has_batches and self.dataset.directory.read_record(_SUMMARY)) or {}
+        self.summary = (has_batches and self.dataset.directory.read_record(SUMMARY)) or {}
 
     def columns(self) -> list[str] | None:
         """Return the columns of the last committed batch, or None if there is none."""
@@ -231,9 +234,18 @@ class _Archive:
     def record_run(self, settings: Mapping[str, str], offset: Mapping[str, Any]) -> None:
         """Record a complete run. An empty `offset` keeps the previous one."""
         offset = offset or self.summary.get("offset", {})
-        summary = {"subscription": _subscription(settings), "offset": offset}
+        last = self.dataset.last_number()
+        # Without a checkpoint, the run has appended the rows of any missing batches.
+        if self.planned >= 0 and (expected := self.summary.get("batch", -1)) > last:
+            _log.warning(
+                "the archive %r ends with batch %d, expected %d; restore the missing batches, or "
+                "delete %r and run again to append their rows from the database",
+                *(str(self.dataset.directory), last, expected, str(self.checkpoint)),
+            )
+            last = expected
+        summary = {"subscription": _subscription(settings), "offset": offset, "batch": last}
         if summary != self.summary and self.dataset.directory.exists():
-            self.dataset.directory.write_record(_SUMMARY, summary)
+            self.dataset.directory.write_record(SUMMARY, summary)
 
     def _archived_subscription(self, settings: Mapping[str, str]) -> dict[str, str] | None:
         """Return the summary's subscription, or the archived queues if `settings` omit one."""

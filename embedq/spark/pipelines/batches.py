@@ -25,6 +25,9 @@ from embedq.spark.pipelines.storage import Directory
 T = TypeVar("T")
 
 MANIFEST: Final = "_commit/manifest.json"
+#: The record of a dataset's subscription, and of the end offset and the last batch of its latest
+#: complete run. It remains when the checkpoint is removed. Releases up to 0.2.0 did not write it.
+SUMMARY: Final = "_archive.json"
 #: The number of the batch that was begun last, by which release 0.4.0 finds an uncommitted one.
 _STARTED: Final = "_started/batch.json"
 #: The number from which all committed batches have manifests.
@@ -142,12 +145,16 @@ class Dataset:
         found = filter(None, map(BatchName.parse, self.directory.names()))
         return sorted(found, key=lambda name: name.rank)
 
-    def batches(self) -> list[Batch]:
+    def batches(self, *, is_appending: bool = False) -> list[Batch]:
         """Return the batches that hold each committed row once, in ascending order.
 
+        With `is_appending`, the last batches may be missing, so that they can be written again.
+
         Raises:
-            StorageError: A batch before the last is missing or has no manifest.
+            StorageError: A batch after the oldest is missing or has no manifest.
         """
+        summary = None if is_appending else self.directory.read_record(SUMMARY)
+        last = (summary or {}).get("batch", -1)
         for _ in range(_READ_ATTEMPTS):
             names = self.names()
             for text, record in self.directory.prefetch_records(MANIFEST).items():
@@ -155,7 +162,7 @@ class Dataset:
             batches = list(self._current(names))
             # A compaction commits a merged batch before it deletes anything.
             if [each.name for each in batches if each.name.is_merged] == self.merged():
-                self._check_consecutive(batches, names[0].first if names else 0)
+                self._check_consecutive(batches, names[0].first if names else last + 1, last)
                 return batches
         raise StorageError(
             f"{str(self.directory)!r} was compacted during each of {_READ_ATTEMPTS} listings",
@@ -225,13 +232,11 @@ class Dataset:
         except msgspec.ValidationError as error:
             raise damaged(self.directory / name, f"its manifest is invalid ({error})") from error
 
-    def _check_consecutive(self, batches: Iterable[Batch], expected: int) -> None:
+    def _check_consecutive(self, batches: Iterable[Batch], expected: int, last: int) -> None:
         for batch in batches:
             first = batch.name.first
             if first > expected:
-                last = f"-{first - 1:08}" if first - 1 > expected else ""
-                missing = self.directory / f"batch={expected:08}{last}"
-                raise damaged(missing, f"it has no manifest, although batch {first} follows it")
+                raise self._missing(expected, first - 1, f"batch {first} follows it")
             if first < expected:
                 raise StorageError(
                     f"{str(batch.directory)!r} repeats batch {first}, which an earlier directory "
@@ -239,6 +244,14 @@ class Dataset:
                     hint="restore the archive from one backup, without the files of other copies",
                 )
             expected = batch.name.last + 1
+        if expected <= last:
+            raise self._missing(expected, last, "a run has committed it")
+
+    def _missing(self, first: int, last: int, evidence: str) -> StorageError:
+        name = f"batch={first:08}" + (f"-{last:08}" if last > first else "")
+        return damaged(
+            self.directory / name, f"it is missing or has no manifest, although {evidence}"
+        )
 
 
 def files_of(batches: Iterable[Batch]) -> list[Directory]:
@@ -251,7 +264,8 @@ def damaged(batch: Directory, evidence: str) -> StorageError:
     return StorageError(
         f"the archived batch {str(batch)!r} is incomplete: {evidence}",
         hint="restore it from a backup, or wait until the archive is fully copied; to accept the "
-        f'loss of its rows, write {{"files": [], "rows": 0}} to {str(batch / MANIFEST)!r}',
+        "loss of its rows, create any missing directories and write "
+        f'{{"files": [], "rows": 0}} to {str(batch / MANIFEST)!r}',
     )
 
 

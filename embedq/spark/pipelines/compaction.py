@@ -94,7 +94,7 @@ def compact(
     if not directories:
         raise InvalidOption(
             f"{str(archive)!r} is not an archive: it contains no history/, messages/ or dead/",
-            hint="pass a directory written by archive()",
+            hint="pass the folder that was given to archive(), not one of its subdirectories",
             argument="folder",
         )
     done = Compacted(0, 0, 0)

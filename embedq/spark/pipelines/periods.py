@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -13,6 +14,8 @@ if TYPE_CHECKING:
 
 #: An absolute time, or a duration before now.
 TimeBound = datetime | timedelta
+
+_log = logging.getLogger("embedq.spark")
 
 
 class Period(NamedTuple):
@@ -27,7 +30,12 @@ class Period(NamedTuple):
     ) -> Period:
         """Validate the arguments and resolve durations. Raises InvalidOption."""
         now = datetime.fromtimestamp((clock or SystemClock()).time(), UTC)
-        return cls(_ms("since", since, now), _ms("until", until, now))
+        start, end = _ms("since", since, now), _ms("until", until, now)
+        if start is not None and end is not None and start >= end:
+            _log.warning(
+                "the period is empty, because since=%r is not before until=%r", since, until
+            )
+        return cls(start, end)
 
     def overlaps(self, first: int, last: int) -> bool:
         """Return whether the period contains a time from `first` to `last`, inclusive."""
@@ -56,8 +64,9 @@ def _ms(name: str, value: object, now: datetime) -> int | None:
         return None
     at = now - value if isinstance(value, timedelta) else value
     if not isinstance(at, datetime) or at.tzinfo is None:
+        got = "a datetime without a time zone" if isinstance(at, datetime) else short_repr(value)
         raise InvalidOption(
-            f"{name} must be a timezone-aware datetime or a timedelta, got {short_repr(value)}",
+            f"{name} must be a timezone-aware datetime or a timedelta, got {got}",
             hint="use datetime(2027, 1, 31, tzinfo=UTC), or timedelta(hours=1) for an hour ago",
             argument=name,
         )

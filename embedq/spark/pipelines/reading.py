@@ -84,7 +84,8 @@ def no_batches(folder: Directory, include: str, argument: str) -> InvalidOption:
     """Create the error for an archive that lacks a dataset."""
     return InvalidOption(
         f"the archive {folder} has no batches for include={include}",
-        hint=f'run archive() with the option include="{include}", or correct the path',
+        hint=f'run archive() with the option include="{include}", or pass the directory that '
+        f"contains {include}/",
         argument=argument,
     )
 
@@ -93,7 +94,12 @@ def select_batches(dataset: Dataset, period: Period, column: str) -> list[Batch]
     """Return the verified batches that may have rows whose time `column` is in a period."""
     batches = dataset.batches()
     if batches and (first := batches[0].name.first) and period.since is None:
-        _log.warning("%r lacks the batches before number %d", str(dataset.directory), first)
+        _log.warning(
+            "%r lacks the batches before number %d, so their rows are omitted; if they were "
+            "deleted on purpose, pass since= (--since), and otherwise restore them and give a "
+            "replay a new name",
+            *(str(dataset.directory), first),
+        )
     if others := [name for name in dataset.directory.names() if not BatchName.parse(name)]:
         _log.warning(
             "ignoring the entries of %r that are not batches: %s", str(dataset.directory), others

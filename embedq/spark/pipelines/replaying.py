@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from embedq.clock import Clock
-from embedq.errors import InvalidOption, NotRetained, StorageError, short_repr
+from embedq.errors import InvalidOption, NotRetained, short_repr
 from embedq.lifecycle import Outcome
 from embedq.spark.datasource.job_columns import REPLAYED_FROM
 from embedq.spark.datasource.options import (
@@ -106,7 +106,8 @@ class ReplayFilter:
             ("fingerprints", fingerprints),
         ):
             if isinstance(texts, str):
-                raise invalid_option(name, texts, "must be a sequence of strings")
+                message = f"{name} must be a sequence of strings, got {short_repr(texts)}"
+                raise InvalidOption(message, hint=f"pass [{short_repr(texts)}]", argument=name)
         known = [outcome.name.lower() for outcome in Outcome]
         for outcome in outcomes:
             if outcome not in known:
@@ -204,15 +205,6 @@ class ReplaySource:
         if missing:
             raise _unknown_queue(min(missing), str(self._folder), names)
         return [name for name in names if not filters.queues or name in filters.queues]
-
-    def check_complete(self, feed: ScanSource) -> None:
-        """Refuse an archive without its first batches, because progress would skip them later."""
-        if self._folder is not None and (first := self._dataset(feed).names()[0].first):
-            raise StorageError(
-                f"{str(self._folder / feed)!r} begins with batch {first}, expected batch 0",
-                hint="wait until the archive is fully copied or, if the earlier batches were "
-                "deleted, pass since= (--since)",
-            )
 
     def feed(self, feed: ScanSource, columns: Sequence[str], period: Period) -> DataFrame:
         """Read one table. Rows whose message was put outside `period` may be omitted."""
@@ -393,8 +385,6 @@ def replay(
             hint="choose another target, or pass same_queue=True (--same-queue)",
             argument="same_queue",
         )
-    if since is None and last_position < 0:
-        reader.check_complete(filters.feed)
 
     def load() -> tuple[DataFrame, int, int]:
         matching = select(reader, filters, period)

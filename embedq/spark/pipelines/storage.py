@@ -105,7 +105,8 @@ def open_archive(
     if not folder.exists():
         raise InvalidOption(
             f"{str(folder)!r} is not an archive: the directory does not exist",
-            hint="pass a directory written by archive()",
+            hint="pass a directory written by archive()"
+            + ("" if argument == "folder" else ", or a queue object instead of its name"),
             argument=argument,
         )
     return folder

@@ -67,7 +67,7 @@ def _omit_archived(
     dataset: Dataset, directory: Directory, rows: DataFrame, ranges: dict[str, tuple[int, int]]
 ) -> Manifest:
     """Write a batch again, without the rows that committed batches hold."""
-    columns, batches = dataset.columns, dataset.batches()
+    columns, batches = dataset.columns, dataset.batches(is_appending=True)
     for column in {columns.position, columns.time} & ranges.keys():
         span = Period(ranges[column][0], ranges[column][1] + 1)
         batches = [batch for batch in batches if batch.may_contain(column, span.overlaps)]

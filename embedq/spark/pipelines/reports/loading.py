@@ -57,7 +57,8 @@ def load_archive(folder: Directory, period: Period) -> ReportInput:
     if not any((folder / name).exists() for name in ("history", "dead", "_checkpoint")):
         raise InvalidOption(
             f"{str(folder)!r} is not an archive: it contains neither history/ nor dead/",
-            hint="pass a directory written by archive(), or queue.spark_options()",
+            hint="pass the directory written by archive(), not one of its subdirectories, or "
+            "queue.spark_options()",
             argument="source",
         )
     # One DataFrame serves deliveries and failures, because each one looks up every file.
