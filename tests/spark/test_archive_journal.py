@@ -143,7 +143,7 @@ def test_archive_agrees_with_the_journal(spark, postgres, tmp_path, seed):
     ("fault", "finding"),
     [
         ((batches.Batch, "may_contain", lambda *_: False), "repeated rows"),
-        ((batches.BatchName, "replaces", lambda merged, other: merged != other), "missing rows"),
+        ((batches.BatchName, "replaces", lambda merged, other: merged != other), "is missing"),
     ],
     ids=["archive-repeats-rows", "compaction-deletes-too-much"],
 )
@@ -155,5 +155,5 @@ def test_journal_detects_a_planted_fault(spark, tmp_path, monkeypatch, fault, fi
         scenario.work()
         scenario.archive()
     scenario.compact()
-    with pytest.raises((AssertionError, StorageError)):
+    with pytest.raises((AssertionError, StorageError), match=finding):
         scenario.check()
