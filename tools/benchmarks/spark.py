@@ -12,6 +12,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from statistics import median
 from time import perf_counter, process_time
+from typing import Any, cast
 from unittest.mock import patch
 
 import msgspec
@@ -225,10 +226,10 @@ def long_archive(run: Run) -> dict[str, float]:
     The results are CPU times of this process and the JVM.
     """
     spark, hours = _session(), max(run.count(1_000), 20)
-    jvm = spark._jvm.java.lang.ProcessHandle.current()  # noqa: SLF001
+    jvm = cast("Any", spark)._jvm.java.lang.ProcessHandle.current()  # noqa: SLF001
 
     def cpu_time() -> float:
-        return process_time() + jvm.info().totalCpuDuration().get().toMillis() / 1000
+        return process_time() + float(jvm.info().totalCpuDuration().get().toMillis()) / 1000
 
     with Broker(run.path, durability="normal") as broker:
         options, queue = _fill(broker, 24), broker.queue("orders", Order)
