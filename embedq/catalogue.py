@@ -421,6 +421,7 @@ FIELDS: Final[Mapping[str, str]] = {
     "hook": "the kind and name of a hook",
     "id": "message id",
     "seq": "message sequence number",
+    "job": "job name, or empty for a plain message",
     "attempt": "attempt number, starting at 1",
     "crashes": "worker and host crashes during this message",
     "count": "number of messages, files or clients",
