@@ -3,6 +3,7 @@
 import io
 import logging
 import os
+import re
 import sys
 from logging.handlers import MemoryHandler
 
@@ -110,7 +111,7 @@ def test_run_with_worker_processes(tmp_path):
     )
     text = done.stderr.decode()
     check(text)
-    assert "shop: converting start\n  FORGED" in text
+    assert re.search(r"shop: converting start \(job shop.convert, \w+\)\n  FORGED", text)
     assert text.count("\nValueError: start\n  FORGED") == 2
 
 
