@@ -352,14 +352,60 @@ def test_empty_batch_fails_if_commits_are_lost_after_its_check(broker, monkeypat
 
 
 @pytest.mark.broker(file=True)
-def test_batch_write_can_skip_numbers_unless_it_fails_on_data_loss(broker):
-    def write(batch, **options):
-        given = broker.queue("out").spark_options(sinkId="etl", batchId=batch, **options)
+@pytest.mark.parametrize("value", [None, True, False, "yes"])
+def test_batch_write_can_skip_numbers_and_ignores_fail_on_data_loss(broker, value):
+    for batch in (3, 4, 6):
+        given = broker.queue("out").spark_options(
+            sinkId="etl", batchId=batch, failOnDataLoss=value
+        )
         writer = direct.writer_of(given)
         writer.commit([writer.write(direct.bodies(b"x"))])
+    assert broker.queue("out").stats().length == 3
 
-    write(3)
-    write(4, failOnDataLoss=True)
-    with pytest.raises(MessagesGone):
-        write(6, failOnDataLoss=True)
-    assert broker.queue("out").stats().length == 2
+
+@pytest.mark.broker(file=True)
+def test_sink_treats_an_invalid_fail_on_data_loss_as_unset(broker):
+    options = {"sinkId": "etl", "failOnDataLoss": "no"}
+    publish(broker, 1, b"1", **options)
+    with pytest.raises(MessagesGone, match="expected batch 2"):
+        publish(broker, 3, b"3", **options)
+
+
+@pytest.mark.usefixtures("query_id")
+@pytest.mark.broker(file=True)
+@pytest.mark.parametrize("options", [{}, {"sinkId": "etl"}, {"failOnDataLoss": True}])
+def test_sink_can_change_its_queue_and_return(broker, caplog, options):
+    # Spark repeats batch 5, because the query had stopped before it updated its checkpoint.
+    for number, queue in zip([0, 1, 2, 3, 4, 5, 5, 6], "abacbbab", strict=True):
+        publish(broker, number, number.to_bytes(), queue=queue, **options)
+    stored = {name: [each.body[0] for each in broker.queue(name).peek(9)] for name in "abc"}
+    assert stored == {"a": [0, 2, 5], "b": [1, 4, 5, 6], "c": [3]}
+    assert "expected batch" not in caplog.text
+
+
+@pytest.mark.usefixtures("query_id")
+@pytest.mark.parametrize("saved", [1, 2, 3])
+def test_sink_that_changed_its_queue_names_the_first_lost_batch(tmp_path, saved):
+    database, queues = File(tmp_path), "abbaa"
+    with database.open() as broker:
+        publish(broker, 3, queue="b", sinkId="another")
+        for number, queue in enumerate(queues[:4]):
+            if number == saved:
+                database.back_up(broker)
+            publish(broker, number, number.to_bytes(), queue=queue)
+    database.restore()
+    with database.open() as broker:
+        with pytest.raises(MessagesGone, match=f"delete the files of batch {saved} and later"):
+            publish(broker, 4, queue="a")
+        for number in range(saved, 5):
+            publish(broker, number, number.to_bytes(), queue=queues[number])
+        stored = [each.body[0] for name in "ab" for each in broker.queue(name).peek(9)]
+        assert stored == [0, 3, 4, 1, 2]
+
+
+@pytest.mark.broker(file=True)
+def test_later_batch_of_an_earlier_query_with_the_same_sink_id_hides_no_loss(broker):
+    publish(broker, 9, queue="earlier", sinkId="etl")
+    publish(broker, 0, sinkId="etl")
+    with pytest.raises(MessagesGone, match="expected batch 1"):
+        publish(broker, 2, sinkId="etl")

@@ -49,7 +49,14 @@ from embedq.broker.staging import (
     encode_messages,
 )
 from embedq.clock import SystemClock, parse_duration
-from embedq.errors import InvalidOption, InvalidPayload, MessagesGone, QueueFull, UnsupportedOption
+from embedq.errors import (
+    InvalidOption,
+    InvalidPayload,
+    MessagesGone,
+    QueueFull,
+    QueueNotFound,
+    UnsupportedOption,
+)
 from embedq.ipc.spark_credentials import refuse_passwords
 from embedq.limits import LIMITS
 from embedq.names import check_key, check_queue_name
@@ -102,7 +109,7 @@ class WriteOptions(NamedTuple):
     `sink` and `batch` identify a batch for deduplication; None means that the streaming query
     supplies the value. `body` is the name of the body column. `timeout_s` limits the wait for
     space in a full queue. If `consecutive` is set, a batch requires the previous one. `strict`
-    also requires it of a sink that the database does not know.
+    also requires it of a sink that has published nothing to the queue.
     """
 
     endpoint: str
@@ -153,10 +160,8 @@ def parse_write_options(
         raise invalid_option("mode", mode, "must be atomic or direct")
     if older not in {"error", "skip"}:
         raise invalid_option("olderBatches", older, "must be error or skip")
-    # Spark commits every batch of a stream, even an empty one. Other callers can skip numbers.
-    consecutive = settings.get("failondataloss", str(streaming)).lower()
-    if consecutive not in {"true", "false"}:
-        raise invalid_option("failOnDataLoss", consecutive, "must be true or false")
+    # Like the other read options, it can have any value in a write.
+    fail_on_data_loss = settings.get("failondataloss", "").lower()
     sink, batch = _parse_sink(settings, streaming=streaming)
     columns, body = _check_columns(schema)
     timeout = settings.get("puttimeout", "60s")
@@ -174,8 +179,9 @@ def parse_write_options(
         batch=batch,
         direct=mode == "direct",
         older=cast('Literal["error", "skip"]', older),
-        consecutive=consecutive == "true",
-        strict="failondataloss" in settings,
+        # Spark commits every batch of a stream, even an empty one. Other callers can skip numbers.
+        consecutive=streaming and fail_on_data_loss != "false",
+        strict=fail_on_data_loss == "true",
         timeout_s=timeout_s,
         columns=columns,
         body=body,
@@ -480,7 +486,10 @@ class Sink:
         """Raise MessagesGone if the database lacks a batch that Spark will not repeat."""
         queue = self._options.queue
         newest = admin.newest_batch(queue, sink)
-        first = 0 if newest is None else newest + 1
+        if newest is not None and newest + 1 >= batch:
+            return
+        # The query may have written to other queues since. A restore affects all of them.
+        first = max((n + 1 for n in _newest_batches(admin, sink) if n <= batch), default=0)
         if first >= batch:
             return
         remedy = (
@@ -547,6 +556,14 @@ class StreamWriter(Sink, DataSourceStreamWriter, DataSourceArrowWriter):
         """Discard the staged rows."""
         del batchId
         self._abort(messages)
+
+
+def _newest_batches(admin: Admin, sink: str) -> Iterator[int]:
+    """Yield the number of a sink's latest batch in each queue that has one."""
+    for queue in admin.queues():
+        with suppress(QueueNotFound):  # it was deleted after the listing
+            if (newest := admin.newest_batch(queue, sink)) is not None:
+                yield newest
 
 
 def _query_sink_id(query: str | None) -> str:
