@@ -218,7 +218,7 @@ class MessagesGone(QueueError):
     code = "messages_gone"
     hint = (
         "set failOnDataLoss=false (--allow-data-loss on the command line) to skip the missing "
-        "messages, or use a new checkpoint"
+        "messages, or use a new checkpoint with startingOffsets=earliest to read all that remain"
     )
 
 

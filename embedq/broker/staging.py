@@ -434,7 +434,8 @@ def _check_replay(queue: QueueState, earlier: SinkRow, record: SinkRow, older: s
 def _batch_conflict(message: str) -> InvalidOption:
     return InvalidOption(
         message,
-        hint="use a new sinkId with a new checkpoint; to resume from an older checkpoint whose "
+        hint="use a new sinkId with a new checkpoint, and the read option "
+        "startingOffsets=earliest to skip no rows; to resume from an older checkpoint whose "
         "batches are already in the queue, set olderBatches=skip",
         argument="sinkId",
     )

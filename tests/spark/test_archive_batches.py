@@ -1,5 +1,6 @@
 """The rules that commit and replace batches. pyarrow writes the files, so no JVM is needed."""
 
+import re
 import shutil
 from contextlib import suppress
 from functools import partial
@@ -122,6 +123,16 @@ DAMAGE = {
     "has no manifest": lambda batch: (batch / MANIFEST).unlink(),
     "batch 4 follows": shutil.rmtree,
 }
+#: The rows of batch 3 that each kind of damage destroys.
+LOST = {"is missing": {6}, "unreadable": {6}, "batch 4 follows": {6, 7}}
+
+
+def follow_hint(error):
+    """Write the manifest that an error suggests, and return its path."""
+    text, path = re.fullmatch(r".* write (\{.*\}) to '(.*)'", error.hint).groups()
+    Path(path).parent.mkdir(parents=True, exist_ok=True)
+    Path(path).write_text(text)
+    return Path(path)
 
 
 @pytest.mark.parametrize("evidence", DAMAGE)
@@ -133,11 +144,45 @@ def test_damage_is_reported_with_a_remedy(new_archive, evidence):
     for read in (seqs, lambda folder: compact(None, folder)):
         with pytest.raises(StorageError, match=evidence) as raised:
             read(folder)
-    assert raised.value.hint.endswith(f"""{{"files": [], "rows": 0}} to '{batch / MANIFEST}'""")
-    (batch / "_commit").mkdir(parents=True, exist_ok=True)
-    (batch / MANIFEST).write_text('{"files": [], "rows": 0}')
+    assert follow_hint(raised.value) == batch / MANIFEST
     compact(None, folder)
-    assert seqs(folder) == [0, 1, 2, 3, 4, 5, 8, 9]
+    assert seqs(folder) == [seq for seq in ALL if seq not in LOST.get(evidence, ())]
+
+
+def test_remedy_does_not_commit_a_file_that_the_manifest_omits(new_archive):
+    folder = new_archive()
+    batch = folder / "messages/batch=00000003"
+    shutil.copy(batch / "part-7.parquet", batch / "copy.parquet")
+    (batch / "part-6.parquet").unlink()
+    with pytest.raises(StorageError) as raised:
+        seqs(folder)
+    follow_hint(raised.value)
+    assert seqs(folder) == [0, 1, 2, 3, 4, 5, 7, 8, 9]
+
+
+@pytest.mark.parametrize("deleted", [None, 3, 4])
+@pytest.mark.parametrize("is_merged", [False, True])
+def test_remedies_keep_the_files_of_batches_without_manifests(new_archive, is_merged, deleted):
+    folder = new_archive()
+    messages = folder / "messages"
+    dataset(folder).begin(0)
+    for number in (0, 1):
+        shutil.rmtree(messages / f"batch={number:08}")
+        write_batch(folder, number)
+    if is_merged:
+        compact(None, folder)
+        (messages / "batch=00000000-00000002-fffffffffff").mkdir()  # of a killed compaction
+    write_batch(folder, 5)
+    for manifest in sorted(messages.glob(f"*/{MANIFEST}"))[:-1]:
+        manifest.unlink()
+    if deleted:
+        shutil.rmtree(next(messages.glob(f"batch={deleted:08}*")))
+    for _ in range(3 if is_merged else 5):
+        with pytest.raises(StorageError, match="has no manifest") as raised:
+            seqs(folder)
+        follow_hint(raised.value)
+    compact(None, folder)
+    assert seqs(folder) == [seq for seq in range(12) if seq // 2 != deleted]
 
 
 def test_uncommitted_files_are_ignored_and_a_wrong_merge_is_not_committed(new_archive, caplog):

@@ -99,7 +99,7 @@ def test_archive_of_a_replaced_database_needs_allow_data_loss(pipeline, monkeypa
     monkeypatch.setenv("EMBEDQ_PATH", "new.db")
     error, hint = pipeline(*command, code=4).splitlines()
     assert error.startswith("error: offset 6 belongs to database")
-    assert hint.endswith("or use a new checkpoint")
+    assert hint.endswith("a new checkpoint with startingOffsets=earliest to read all that remain")
     result = pipeline(*command, "--allow-data-loss", "--json")
     assert result["written"]["messages"]["rows"] == 8
     assert "recreated or replaced" in result["warnings"][0]

@@ -109,6 +109,38 @@ def test_unusable_group_and_checkpoint(broker):
     assert Query(**query.options).run(group="lake") == [[1]]
 
 
+def publish(broker, batch, *bodies, **options):
+    given = broker.queue("target").spark_options(sinkId="etl", **options)
+    writer = direct.writer_of(given, streaming=True)
+    writer.commit([writer.write(direct.bodies(*bodies))], batch)
+
+
+@pytest.mark.parametrize("options", [{}, {"group": "lake"}], ids=["retain", "group"])
+@pytest.mark.parametrize("fault", ["database", "format", "lost-batch", "sink-id"])
+def test_new_checkpoint_skips_no_rows(api, broker, fault, options):
+    queue = broker.queue("orders", retain="1d")
+    query = Query(**queue.spark_options(**options))
+    query.run()
+    queue.put(b"x")
+    query.run()
+    query.run()  # advances the group
+
+    def fail():
+        if fault == "lost-batch":
+            publish(broker, 1, failOnDataLoss=True)
+        elif fault == "sink-id":
+            publish(broker, 0, b"x")
+            publish(broker, 0, b"x", b"y")
+        else:
+            query.offset |= {"db": "another"} if fault == "database" else {"v": 2}
+            query.run()
+
+    with suggests("new checkpoint") as raised:
+        fail()
+    advice = dict(re.findall(r"(startingOffsets)=(\w+)", raised.value.hint))
+    assert Query(**query.options).run(**advice) == [[1, 2]]
+
+
 @pytest.mark.parametrize(
     ("wrong", "hint", "fix"),
     [

@@ -377,7 +377,8 @@ def position_of(offset: OffsetJson) -> int:
     if offset.get("v") != _OFFSET_VERSION or not isinstance(position, int):
         raise InvalidOption(
             f"the checkpoint contains an offset in an unsupported format: {offset!r}",
-            hint="upgrade embedq, or use a new checkpointLocation",
+            hint="upgrade embedq, or use a new checkpointLocation with startingOffsets=earliest "
+            "to read all rows that remain",
             argument="checkpointLocation",
         )
     return position

@@ -496,7 +496,7 @@ class Sink:
             f"delete the files of batch {first} and later, with their .crc files, from the "
             "checkpoint's `offsets` and `commits` directories"
             if first
-            else "use a new checkpoint"
+            else "use a new checkpoint with the read option startingOffsets=earliest"
         )
         problem = (
             f"queue {queue!r}: sink {sink!r} expected batch {first}, got batch {batch}: the "

@@ -239,7 +239,9 @@ class _Archive:
         if self.planned >= 0 and (expected := self.summary.get("batch", -1)) > last:
             _log.warning(
                 "the archive %r ends with batch %d, expected %d; restore the missing batches, or "
-                "delete %r and run again to append their rows from the database",
+                "delete %r and run again with startingOffsets=earliest, the default, to append "
+                "the rows that the database still has; if a batch lacks only its manifest, first "
+                "call committed_files() and write the manifest that its error suggests",
                 *(str(self.dataset.directory), last, expected, str(self.checkpoint)),
             )
             last = expected

@@ -12,8 +12,10 @@ rows of batches F to L.
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import cache
 from typing import Final, NamedTuple, TypeVar
 
@@ -248,10 +250,20 @@ class Dataset:
             raise self._missing(expected, last, "a run has committed it")
 
     def _missing(self, first: int, last: int, evidence: str) -> StorageError:
-        name = f"batch={first:08}" + (f"-{last:08}" if last > first else "")
-        return damaged(
-            self.directory / name, f"it is missing or has no manifest, although {evidence}"
-        )
+        """Create the error for the first directory of a gap.
+
+        A manifest for the whole gap would replace the directories in it that still have files.
+        """
+        present = [name for name in self.names() if first <= name.first and name.last <= last]
+        if found := [self.directory / name.text for name in present if name.first == first]:
+            # The others were left by interrupted compactions.
+            batch = max(found, key=lambda each: sum(_readable_files(each).values()))
+        else:
+            last = present[0].first - 1 if present else last
+            batch = self.directory / (
+                f"batch={first:08}" + (f"-{last:08}" if last > first else "")
+            )
+        return damaged(batch, f"it is missing or has no manifest, although {evidence}")
 
 
 def files_of(batches: Iterable[Batch]) -> list[Directory]:
@@ -259,14 +271,26 @@ def files_of(batches: Iterable[Batch]) -> list[Directory]:
     return [file for batch in batches for file in batch.files]
 
 
-def damaged(batch: Directory, evidence: str) -> StorageError:
-    """Create the error for a batch whose committed rows cannot be read."""
+def damaged(batch: Directory, evidence: str, files: Sequence[str] | None = None) -> StorageError:
+    """Create the error for a batch whose committed `files`, if known, cannot all be read."""
+    readable = _readable_files(batch, files)
+    manifest = json.dumps({"files": list(readable), "rows": sum(readable.values())})
     return StorageError(
         f"the archived batch {str(batch)!r} is incomplete: {evidence}",
-        hint="restore it from a backup, or wait until the archive is fully copied; to accept the "
-        "loss of its rows, create any missing directories and write "
-        f'{{"files": [], "rows": 0}} to {str(batch / MANIFEST)!r}',
+        hint="restore it from a backup, or wait until the archive is fully copied; to keep its "
+        "readable files and accept the loss of any other rows, create any missing directories "
+        f"and write {manifest} to {str(batch / MANIFEST)!r}",
     )
+
+
+def _readable_files(batch: Directory, files: Sequence[str] | None = None) -> dict[str, int]:
+    """Return the row count of each readable file among `files`, or among all Parquet files."""
+    counts = {}
+    for name in batch.names():
+        if name.endswith(".parquet") if files is None else name in files:
+            with suppress(Exception):  # each file system and Parquet reader has its own errors
+                counts[name] = batch.count_rows([batch / name])
+    return counts
 
 
 def retry_if_compacted(datasets: Sequence[Dataset], read: Callable[[], T]) -> T:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from embedq.errors import InvalidOption
@@ -153,11 +154,12 @@ def verify(batches: Sequence[Batch]) -> None:
 
 def _verify_batch(batch: Batch) -> None:
     directory, manifest = batch.directory, batch.manifest
+    incomplete = partial(damaged, directory, files=manifest.files)
     if missing := set(manifest.files) - set(directory.names()):
-        raise damaged(directory, f"the file {min(missing)!r} is missing")
+        raise incomplete(f"the file {min(missing)!r} is missing")
     try:
         rows = directory.count_rows(batch.files)
     except Exception as error:
-        raise damaged(directory, f"a file is unreadable ({first_line(error)})") from error
+        raise incomplete(f"a file is unreadable ({first_line(error)})") from error
     if rows != manifest.rows:
-        raise damaged(directory, f"its files have {rows:,} rows, expected {manifest.rows:,}")
+        raise incomplete(f"its files have {rows:,} rows, expected {manifest.rows:,}")
