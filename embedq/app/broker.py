@@ -543,11 +543,19 @@ class Broker:
             return lambda function: self.jobs.add(function, options)
         return self.jobs.add(function, options)
 
-    def on_failure(self, handler: Callable[[JobStatus], Any], /) -> Job[[JobStatus], Any, Any]:
+    @overload
+    def on_failure(self, handler: Callable[[JobStatus], Any], /) -> Job[[JobStatus], Any, Any]: ...
+    @overload
+    def on_failure(
+        self, /
+    ) -> Callable[[Callable[[JobStatus], Any]], Job[[JobStatus], Any, Any]]: ...
+    def on_failure(self, handler: Any = ..., /) -> Any:
         """Like `Job.on_failure`, for every job in the database.
 
         The handler is not called for its own failure, or for that of a job that it has enqueued.
         """
+        if handler is ...:
+            return self.on_failure
         return self.jobs.add_failure_handler(EVERY_JOB, handler)
 
     def schedule(

@@ -74,26 +74,34 @@ class FailureHandlers:
         self._script_names = script_names
         #: The names of each job and its handler.
         self._pairs: dict[tuple[str, str], None] = {}
-        self._stored: object = None
+        self._stored: list[FailureHandler] = []
+        #: The backend and its number of handshakes when they were stored.
+        self._host: object = None
 
     def add(self, job: str, handler: AnyJob) -> None:
         """Declare a handler for the job with a name, or for `EVERY_JOB`."""
         self._pairs[job, handler.name] = None
 
     def store(self, backend: Backend, *, is_worker: bool) -> None:
-        """Add the handlers to the database, unless they are the same as in the last call."""
-        if (declared := self._declared()) and self._stored != (backend, declared):
-            backend.admin.job_save_failure_handlers(declared, [] if is_worker else None)
-            self._stored = (backend, declared)
+        """Store the new declarations, and after a change of host, those that the database lacks.
+
+        Only a new declaration overwrites a row: a newer worker may have changed the others.
+        """
+        declared, host = self._declared(), (backend, backend.handshakes)
+        if new := [each for each in declared if each not in self._stored]:
+            backend.admin.job_save_failure_handlers(new, [] if is_worker else None)
+        if host != self._host and len(new) < len(declared):
+            backend.admin.job_save_failure_handlers(declared, None)
+        self._stored, self._host = declared, host
 
     def synchronize(self, backend: Backend) -> None:
-        """Like `store`, but also remove the handlers that the imported code no longer declares."""
-        declared = self._declared()
+        """Overwrite the stored handlers, and remove those that the imported code has dropped."""
+        declared, host = self._declared(), (backend, backend.handshakes)
         modules = {module_name(job.function) for job in list(self._jobs.values())}
         # Without handlers, a worker also starts with an older host or a full disk.
         with suppress(*() if declared else (EmbedqError,)):
             backend.admin.job_save_failure_handlers(declared, sorted(modules))
-        self._stored = (backend, declared)
+        self._stored, self._host = declared, host
 
     def _declared(self) -> list[FailureHandler]:
         return [

@@ -234,7 +234,13 @@ class Job(Generic[P, C, R]):
     def _declared_queue(self) -> str:
         return self.declared_options.get("queue", self.name)
 
-    def on_failure(self, handler: Callable[[JobStatus], Any], /) -> Job[[JobStatus], Any, Any]:
+    @overload
+    def on_failure(self, handler: Callable[[JobStatus], Any], /) -> Job[[JobStatus], Any, Any]: ...
+    @overload
+    def on_failure(
+        self, /
+    ) -> Callable[[Callable[[JobStatus], Any]], Job[[JobStatus], Any, Any]]: ...
+    def on_failure(self, handler: Any = ..., /) -> Any:
         """Decorate a function that is enqueued when a call of this job has failed for good.
 
         The commit that dead-letters the call also enqueues the handler, once. A cancellation does
@@ -244,13 +250,15 @@ class Job(Generic[P, C, R]):
             handler: A function or job that takes the `JobStatus` of the failed call.
 
         Returns:
-            The handler's `Job`.
+            The handler's `Job`, or a decorator if `handler` is omitted.
 
         Raises:
             InvalidOption: The handler does not accept one positional argument.
             UnsupportedOption: The host runs an older version of embedq.
         """
-        return self.producer.add_failure_handler(self.name, handler)  # type: ignore[no-any-return]
+        if handler is ...:
+            return self.on_failure
+        return self.producer.add_failure_handler(self.name, handler)
 
     def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
         """Return the message body for a call."""

@@ -75,7 +75,7 @@ class Jobs:
         self._queues: dict[str, Any] = {}
         self._other_queues: dict[str, Any] = {}
         #: For each queue, the backend and host process with which it was last registered.
-        self._registered: dict[str, tuple[object, object]] = {}
+        self._registered: dict[str, tuple[object, ...]] = {}
         self._aliases = ScriptAliases(self._jobs, self._add_alias)
         self._failure_handlers = FailureHandlers(self._jobs, self._aliases.names_of)
         self._key_services: dict[str, LimitKeyService] = {}  # by queue
@@ -425,7 +425,7 @@ class Jobs:
         if not callable(handler):
             raise InvalidOption(
                 f"a failure handler must be a function or a job, got {short_repr(handler)}",
-                hint="put @job.on_failure, without parentheses, above `def handler(job)`",
+                hint="put @job.on_failure, without arguments, above `def handler(job)`",
                 argument="handler",
             )
         known = (each for each in list(self._jobs.values()) if each.function is handler)
@@ -690,9 +690,9 @@ class Jobs:
         """Return the job that this process has declared with a name, if any."""
         return self._jobs.get(name)
 
-    def _host(self) -> tuple[object, object]:
+    def _host(self) -> tuple[object, ...]:
         backend = self._broker.backend
-        return backend, backend.host_pid
+        return backend, backend.host_pid, backend.handshakes  # a new host can have the same pid
 
     def _is_registered(self, queue: str) -> bool:
         host = self._host()  # the pid is None during a failover

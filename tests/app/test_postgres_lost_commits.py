@@ -11,7 +11,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from embedq import Broker
+from embedq import Broker, RetryPolicy
 from embedq.errors import GroupNotFound
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.support.database_url import parse_url
@@ -54,6 +54,9 @@ def test_consumers_continue_if_the_standby_lacks_their_queue_or_group(server, st
     def subscribe(queue, group):
         broker.queue(queue).consumer(group=group)(lambda body: received.append((group, body)))
 
+    failing = broker.job(lambda: 1 / 0, name="failing", retry=RetryPolicy(max_attempts=1))
+    failed = []
+    failing.on_failure(broker.job(failed.append, name="handler"))
     subscribe("kept", "audit")
     subscribe("events", "first")
     subscribe("events", "second")
@@ -85,6 +88,10 @@ def test_consumers_continue_if_the_standby_lacks_their_queue_or_group(server, st
     wait_until(lambda: declarations() == before)
     for job in jobs:
         assert job.enqueue(2).result(TIMEOUT_S) == 2
+    wait_until(lambda: {"failing", "handler"} <= {*host.backend.admin.job_queues()})
+    call = failing.enqueue()
+    wait_until(lambda: failed)
+    assert [status.id for status in failed] == [call.id]
     wait_until(lambda: host.queue("kept").groups and len(host.queue("events").groups) == 2)
     host.queue("kept").put(b"last")
     host.queue("events").put(b"last")

@@ -1,13 +1,14 @@
 """`on_failure` handlers. `test_model` checks that each failure enqueues them once."""
 
 import sqlite3
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import pytest
 
 import embedq
 from embedq import Broker, InvalidOption, JobStatus, Reject, RetryPolicy, StoreFull
 from embedq.storage.ops import PutRows
+from embedq.storage.read.failure_handlers import failure_handlers
 from embedq.testing import Crash, Sandbox
 from tests.cli.conftest import Command
 from tests.polling import wait_until
@@ -178,6 +179,65 @@ def test_only_a_worker_with_the_module_of_a_handler_removes_it(location):
     assert count_after_a_failure() == 2
     start("alerts", declares=True)
     assert count_after_a_failure() == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("change", "priorities"), [("lost", [1]), ("replaced", [2]), ("removed", [])]
+)
+def test_worker_adds_only_missing_handlers_after_a_change_of_host(path, change, priorities):
+    def open_broker(role):
+        broker = Broker(path, role=role, durability="normal")
+        stack.callback(broker.stop)
+        return broker
+
+    def start_worker(priority):
+        broker = open_broker("client")
+        job = broker.job(charge, name="charge")
+        if priority:
+            job.on_failure(broker.job(recorder("handler", []), name="handler", priority=priority))
+        broker.start()
+        return broker
+
+    def stored():
+        handlers = host.backend.reader.read(failure_handlers)
+        return [each.message.priority for each in handlers if each.handler == "handler"]
+
+    with ExitStack() as stack:
+        host = open_broker("host")
+        host.start()
+        worker = start_worker(1)
+        if change != "lost":
+            start_worker(2 if change == "replaced" else None).stop()
+        handshakes = worker.backend.handshakes
+        host.stop()
+        if change == "lost":
+            with closing(sqlite3.connect(path)) as db, db:
+                assert db.execute("DELETE FROM failure_handler").rowcount == 1
+        host.start()  # with the same process id
+        wait_until(lambda: worker.backend.handshakes > handshakes)
+        worker.jobs.scheduler.run_due()
+        assert stored() == priorities
+        worker.on_failure(worker.job(print, name="later"))
+        assert stored() == priorities
+
+
+def test_decorators_accept_empty_parentheses(sandbox):
+    broker, failed = Broker("app.db"), []
+    job = broker.job(charge, name="charge", retry=ONCE)
+
+    @job.on_failure()
+    def own(status):
+        failed.append(("own", status.name))
+
+    @broker.on_failure()
+    def every(status):
+        failed.append(("every", status.name))
+
+    job.enqueue(1)
+    sandbox.run_until_idle()
+    assert sorted(failed) == [("every", "charge"), ("own", "charge")]
+    assert isinstance(own, embedq.Job)
 
 
 def test_failed_commit_stores_neither_the_dead_letter_nor_the_handler(idle, monkeypatch):
