@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import Final
+
+from embedq.tuples import NamedTuple
 
 #: Level of per-message events, which are counted but never logged or dispatched.
 COUNTED: Final = 0

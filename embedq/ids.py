@@ -5,13 +5,12 @@ for a keyed hash that ties the id to one database. A message in an outbox has no
 yet, so its id is "f", 11 digits for the time in milliseconds, and 20 random digits.
 """
 
-import hmac
 import os
 from collections.abc import Iterable
-from hashlib import blake2b
 from typing import Final
 
 from embedq.errors import InvalidOption, LimitExceeded, UnknownMessage, short_repr
+from embedq.support.digests import blake2b, compare_digest
 
 SEQ_MAX: Final = (1 << 48) - 1
 KEY_BYTES: Final = 16
@@ -75,7 +74,7 @@ class MessageIds:
         if not _HEX.issuperset(message_id):
             raise _unknown(message_id, "has characters other than 0-9 and a-f", _ID_HINT)
         seq = int(message_id[:_SEQ_DIGITS], 16)
-        if not hmac.compare_digest(self._tag(seq), message_id[_SEQ_DIGITS:]):
+        if not compare_digest(self._tag(seq), message_id[_SEQ_DIGITS:]):
             if is_outbox_id(message_id):
                 problem = "was not issued by this store; it has the form of an outbox row's id"
                 raise _unknown(message_id, problem, _OUTBOX_HINT)
@@ -96,7 +95,7 @@ class MessageIds:
         return blake2b(seq.to_bytes(8, "big"), key=self._key, digest_size=_TAG_BYTES).hexdigest()
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, MessageIds) and hmac.compare_digest(self._key, other._key)
+        return isinstance(other, MessageIds) and compare_digest(self._key, other._key)
 
     def __hash__(self) -> int:
         return hash(self._key)

@@ -1,8 +1,9 @@
 """Message states and transitions. docs/reference/lifecycle.md is generated from this module."""
 
-from dataclasses import dataclass
 from enum import IntEnum, StrEnum
 from typing import Final
+
+import msgspec
 
 from embedq.errors import UsageError
 
@@ -100,8 +101,7 @@ class Reason(StrEnum):
     MOVED = "moved"
 
 
-@dataclass(frozen=True, slots=True)
-class Transition:
+class Transition(msgspec.Struct, frozen=True):
     """A permitted state change. A state of None means that the message does not exist."""
 
     event: Event

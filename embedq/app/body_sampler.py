@@ -1,16 +1,17 @@
 """Check a sample of the bodies of typed queues, and log the values that will arrive changed."""
 
 import logging
-import re
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final
+
+import msgspec
 
 from embedq.broker.redaction import Redact, safe_redactor
 from embedq.payload import encode, find_changes
 from embedq.support.imports import imported_module
+from embedq.support.patterns import lazy_pattern
 from embedq.support.printable import escape_controls
 from embedq.support.roundtrip import RoundTripError, UndecodableError
 
@@ -23,15 +24,14 @@ SAMPLE_INTERVAL: Final = 101
 #: Limits the tracked classes, and the changes per class, because both can be generated from data.
 _TRACKED_MAX: Final = 1_000
 _TEXT_MAX: Final = 400
-_SUBSCRIPT: Final = re.compile(r"\[.*?\](?=[.\[]|$)")
+_SUBSCRIPT: Final = lazy_pattern(r"\[.*?\](?=[.\[]|$)")
 
 
-@dataclass(slots=True)
-class _ClassState:
+class _ClassState(msgspec.Struct):
     puts: int = 0
     #: Set if a model's validators need other dump options than its schema indicates.
     check_all: bool = False
-    logged: dict[str, RoundTripError] = field(default_factory=dict)
+    logged: dict[str, RoundTripError] = msgspec.field(default_factory=dict)
 
 
 class BodySampler:

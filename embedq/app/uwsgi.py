@@ -9,7 +9,6 @@ those that were started are started again in the workers.
 from __future__ import annotations
 
 import atexit
-import ctypes
 import logging
 import os
 import sys
@@ -101,6 +100,8 @@ class _MasterHooks:
 
 def _register_with_libc(before_fork: Callable[[], None]) -> None:
     """Call a function before every fork(). uWSGI has no such hook for Python code."""
+    import ctypes  # noqa: PLC0415  # lazy import
+
     callback = ctypes.CFUNCTYPE(None)(before_fork)
     immortalise(callback)
     libc = ctypes.CDLL(None)

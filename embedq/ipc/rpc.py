@@ -8,7 +8,7 @@ that do not use it.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import cache
 from typing import Any, NamedTuple, cast, get_type_hints
 
@@ -60,16 +60,30 @@ def _wire_parameters(signature: inspect.Signature) -> list[inspect.Parameter]:
     return [each for name, each in signature.parameters.items() if name not in _NOT_SENT]
 
 
+class _MethodSpecs(Mapping[str, MethodSpec]):
+    """Builds each entry on first use, because most clients call only a few methods."""
+
+    def __init__(self) -> None:
+        members = inspect.getmembers(Admin, inspect.isfunction)
+        self._methods = {name: method for name, method in members if not name.startswith("_")}
+
+    def __getitem__(self, name: str) -> MethodSpec:
+        return _method_spec(self._methods[name])
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._methods)
+
+    def __len__(self) -> int:
+        return len(self._methods)
+
+
 @cache
 def method_specs() -> Mapping[str, MethodSpec]:
     """Return all RPC methods by name."""
-    return {
-        name: _method_spec(method)
-        for name, method in inspect.getmembers(Admin, inspect.isfunction)
-        if not name.startswith("_")
-    }
+    return _MethodSpecs()
 
 
+@cache
 def _method_spec(method: Callable[..., Any]) -> MethodSpec:
     hints = get_type_hints(method)
     result = hints.pop("return")

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import errno
-import hashlib
 import os
-import re
 import stat
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 from embedq.errors import InsecurePermissions, InvalidOption, StoreFailed
 from embedq.ipc.progress.results import SUFFIX as RESULTS
@@ -36,6 +34,9 @@ from embedq.platform.permissions import (
 from embedq.storage.disk.files import translate_os_error
 from embedq.storage.disk.lockfile import owner_of
 from embedq.support.database_url import is_postgres_url
+from embedq.support.digests import blake2b
+from embedq.support.patterns import lazy_pattern
+from embedq.tuples import NamedTuple
 
 if TYPE_CHECKING:
     from embedq.ipc.keys import ClientKeys
@@ -49,7 +50,7 @@ _SOCKET: Final = ".sock"
 _REMOVED: Final = ".removed"
 _SCHEME: Final = "ipc://"
 _PRIVATE: Final = 0o700
-_TOKEN: Final = re.compile("[0-9a-f]{32}")
+_TOKEN: Final = lazy_pattern("[0-9a-f]{32}")
 _EPOCH_DIGITS: Final = 12  # the path must still fit after many epochs
 #: The environment variables that complete a PostgreSQL URL.
 _URL_DEFAULTS: Final = ("PGHOST", "PGHOSTADDR", "PGPORT", "PGDATABASE", "PGUSER", "PGSERVICE")
@@ -110,7 +111,7 @@ def resolve_runtime_dir(
 
 def _private_dir(identity: str | Path, database: str | Path, env: Mapping[str, str]) -> Path:
     """Return a directory of this user, named after `identity`, in which a socket path fits."""
-    digest = hashlib.blake2b(os.fsencode(identity), digest_size=10).hexdigest()
+    digest = blake2b(os.fsencode(identity), digest_size=10).hexdigest()
     for parent in _candidate_roots(env):
         if _fits(candidate := Path(parent) / f"embedq-{user_id()}" / digest):
             return candidate

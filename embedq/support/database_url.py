@@ -6,10 +6,11 @@ The rest of embedq sees only the public URL, so no error, log or page can contai
 from __future__ import annotations
 
 import re
-from typing import Final, NamedTuple
+from typing import Final
 from urllib.parse import unquote
 
 from embedq.errors import InvalidOption
+from embedq.tuples import NamedTuple
 
 DEFAULT_SCHEMA: Final = "embedq"
 #: Seconds between the log records about one outage of the server.

@@ -7,7 +7,7 @@ Python's fork hooks, so entry points also call `detect_fork`.
 
 from __future__ import annotations
 
-import ctypes
+import _ctypes  # `ctypes` takes six times as long to import.
 import functools
 import os
 import threading
@@ -112,7 +112,7 @@ def immortalise(obj: object) -> None:
     that the parent uses, or delete the live WAL. A module-level list is not enough, because the
     interpreter clears modules at exit.
     """
-    ctypes.pythonapi.Py_IncRef(ctypes.py_object(obj))
+    _ctypes.Py_INCREF(obj)
 
 
 def _release_locks() -> None:

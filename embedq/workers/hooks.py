@@ -13,11 +13,13 @@ from contextlib import (
     contextmanager,
     nullcontext,
 )
-from dataclasses import dataclass
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+import msgspec
 
 from embedq.errors import InvalidOption, short_repr
+from embedq.tuples import NamedTuple
 from embedq.workers.origin import Origin, current_factory_call, current_origin
 from embedq.workers.signature import inspect_signature, is_async
 
@@ -52,8 +54,7 @@ class HookReference(NamedTuple):
         return self.kind if self.kind == _APPLICATION else f"{self.kind}({self.name})"
 
 
-@dataclass(eq=False, slots=True)
-class Registration:
+class Registration(msgspec.Struct, eq=False):
     """A hook, and the call of an application factory during which it was registered."""
 
     hook: Hook

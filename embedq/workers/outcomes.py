@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from datetime import timedelta
 from typing import Final
+
+import msgspec
 
 from embedq.broker.dispositions import ACK, Disposition, Nack, Rejected
 from embedq.clock import parse_duration
@@ -26,8 +28,7 @@ class PermanentFailure(Reject):
     """Raised by embedq for an error that every retry would repeat. It is logged as an ERROR."""
 
 
-@dataclass(frozen=True, slots=True)
-class AttemptInfo:
+class AttemptInfo(msgspec.Struct, frozen=True):
     """The inputs to a retry decision.
 
     `max_attempts` is 0 for unlimited attempts. `age_s` is the number of seconds since the put.

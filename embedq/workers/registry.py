@@ -6,8 +6,9 @@ import inspect
 import logging
 import weakref
 from collections.abc import Callable, Collection, Iterator
-from dataclasses import replace
 from typing import TYPE_CHECKING, ClassVar
+
+from msgspec.structs import replace
 
 from embedq.broker.redaction import Redact
 from embedq.errors import DuplicateConsumer, InvalidOption

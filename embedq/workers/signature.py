@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import functools
 import inspect
-import re
 import sys
 import types
 import typing
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from inspect import Parameter
 from typing import Any, Final, Literal
 
+import msgspec
+
 from embedq.errors import InvalidOption
 from embedq.payload import resolve_alias, unsupported_type
+from embedq.support.patterns import lazy_pattern
 
 Role = Literal["body", "delivery", "batch", "bodies"]
 #: Calls the handler with (body or batch, delivery), omitting arguments that it does not take.
@@ -26,13 +27,12 @@ _POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD
 _VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 _ANYTHING: Final = (_EMPTY, Any, object)
 #: Matches `Delivery` or `Batch`, possibly optional, in an annotation that cannot be evaluated.
-_WRAPPER_ANNOTATION: Final = re.compile(
+_WRAPPER_ANNOTATION: Final = lazy_pattern(
     r"(?:None\s*\|\s*|(?:\w+\.)*Optional\[)?(?:\w+\.)*(Delivery|Batch)\b(\[)?"
 )
 
 
-@dataclass(frozen=True, slots=True)
-class Signature:
+class Signature(msgspec.Struct, frozen=True):
     """How to call a handler.
 
     `type` is the annotated body type, or None. `takes` is the role of the main parameter.

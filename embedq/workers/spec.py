@@ -5,13 +5,15 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+import msgspec
 
 from embedq.broker.jobs.calls import job_name
 from embedq.broker.limits.options import DeliveryLimit
 from embedq.errors import InvalidOption
 from embedq.policy import RetryPolicy
+from embedq.tuples import NamedTuple
 from embedq.workers.signature import Signature, describe_handler
 
 if TYPE_CHECKING:
@@ -22,8 +24,7 @@ PREFETCH_MAX: Final = 512
 _MOVE_HINT = "move it to the top level of a module, where another process can import it"
 
 
-@dataclass(frozen=True, slots=True)
-class Route:
+class Route(msgspec.Struct, frozen=True):
     """The function and the options with which one message is handled."""
 
     #: Receives the body and the delivery.
@@ -66,8 +67,7 @@ class Router(Protocol):
         ...
 
 
-@dataclass(eq=False, slots=True, kw_only=True)
-class ConsumerSpec:
+class ConsumerSpec(msgspec.Struct, eq=False, kw_only=True):
     """The validated options of one consumer, built by `make_spec`.
 
     The fields mirror the arguments of `Queue.consumer`, with durations in seconds and sizes in

@@ -9,13 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from embedq.broker.core import Core
 from embedq.broker.jobs import schedules
 from embedq.errors import ScheduleNotFound
 from embedq.storage.read.jobs import ScheduleDefinition, ScheduleRecord
 from embedq.support.locks import new_lock
+from embedq.tuples import NamedTuple
 
 T = TypeVar("T")
 

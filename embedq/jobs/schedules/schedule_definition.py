@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
+
+import msgspec
 
 from embedq.broker.backend import Backend
 from embedq.errors import InvalidOption, short_repr
@@ -21,8 +22,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger("embedq.jobs")
 
 
-@dataclass(slots=True)
-class Schedule:
+class Schedule(msgspec.Struct):
     """A declared schedule and this process's position in it, which is valid for `backend`."""
 
     name: str

@@ -7,7 +7,6 @@ the class is not an enumeration. Newer types therefore use that form, with their
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import math
 from collections.abc import Callable, Iterable, Mapping
@@ -18,7 +17,7 @@ from enum import Enum
 from functools import partial
 from itertools import count, islice
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType, NoneType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from uuid import UUID
 
 import msgspec
@@ -46,6 +45,8 @@ from embedq.jobs.step_errors.stored_objects import (
     original_class,
     short_name,
 )
+from embedq.support.imports import imported_module
+from embedq.tuples import NamedTuple
 
 #: The size of an error's values as JSON. Its messages and type names have the same limit each.
 LIMIT_BYTES: Final = 1 << 20
@@ -466,6 +467,8 @@ def _content(value: Any, base: Any) -> object:  # noqa: ANN401
 
 
 def _body_timeout() -> float:
+    if (asyncio := imported_module("asyncio")) is None:
+        return BODY_TIMEOUT_S
     try:
         asyncio.get_running_loop()
     except RuntimeError:

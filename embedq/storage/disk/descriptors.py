@@ -9,8 +9,9 @@ import errno
 import logging
 import os
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Final
+
+import msgspec
 
 from embedq.platform.open_files import open_descriptors, open_file_limits, set_open_file_limit
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
@@ -28,8 +29,7 @@ _log = logging.getLogger("embedq")
 _lock = new_rlock()
 
 
-@dataclass(slots=True)
-class _Change:
+class _Change(msgspec.Struct):
     """The soft limit that the application had, and the one that embedq has set since."""
 
     original: int = 0

@@ -11,10 +11,11 @@ import os
 import stat
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Final
+
+import msgspec
 
 from embedq import platform
 from embedq.errors import (
@@ -79,8 +80,7 @@ _NETWORK: Final = frozenset(
 )
 
 
-@dataclass(frozen=True, slots=True)
-class DatabaseFiles:
+class DatabaseFiles(msgspec.Struct, frozen=True):
     """A validated database file and the paths of its auxiliary files.
 
     `path` has its symbolic links resolved. `created` is true if `prepare` created the file.

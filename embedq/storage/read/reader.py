@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 from embedq.clock import Clock
 from embedq.errors import QueueNotFound, short_repr
@@ -13,6 +13,7 @@ from embedq.storage import statements as sql
 from embedq.storage.database import Connection
 from embedq.storage.read import browse, job_logs, job_scan, jobs, outbox, queries, ranges, timeline
 from embedq.storage.rows import DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
+from embedq.tuples import NamedTuple
 
 P = ParamSpec("P")
 T = TypeVar("T")
