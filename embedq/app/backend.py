@@ -11,9 +11,7 @@ from contextlib import closing, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, ClassVar, TypeAlias
 
-from embedq.access.host_view import HostView
 from embedq.access.location import Location, locate
-from embedq.access.observer import host_of
 from embedq.app.host import Host
 from embedq.app.roles import Node, open_node
 from embedq.app.runtime import Runtime
@@ -38,9 +36,11 @@ from embedq.events import Events, Listener, check_listener
 from embedq.limits import Limits, queue_defaults_of, unsupported_values
 from embedq.support.fork import detect_fork, immortalise, on_fork
 from embedq.support.imports import imported_module
+from embedq.support.lazy_modules import lazy_module
 from embedq.support.locks import LazyRLock, new_lock
 
 if TYPE_CHECKING:
+    from embedq.access import host_view, observer as observers
     from embedq.access.observer import Observer
     from embedq.access.view import View
     from embedq.app.outbox.interface import DeclaredOutboxes
@@ -50,6 +50,9 @@ if TYPE_CHECKING:
     from embedq.propagation import Variables
     from embedq.storage.retained_memory import RetainedMemoryStore
     from embedq.workers.manager import ConsumerManager
+else:
+    host_view = lazy_module("embedq.access.host_view", globals())
+    observers = lazy_module("embedq.access.observer", globals())
 
 #: A backend and its handle for one queue. The pair is valid until the backend is closed.
 OpenQueue: TypeAlias = "tuple[Backend, QueueHandle]"
@@ -224,7 +227,7 @@ class BackendHolder:
         """Reads through the backend or, after `close`, without becoming the host again."""
         memory = self._closed_memory
         if not self._stopped or (memory is None and not self.location.is_readable):
-            return HostView(self.backend)
+            return host_view.HostView(self.backend)
         from embedq.access import view  # noqa: PLC0415  # lazy import
 
         if memory is None:
@@ -235,7 +238,7 @@ class BackendHolder:
         """Return `view`, creating the queue first unless it is deleted or the broker stopped."""
         if self._stopped or name in self._deleted:
             return self.view
-        return HostView(self.open_queue(name)[0])
+        return host_view.HostView(self.open_queue(name)[0])
 
     def running_host(self, observer: Observer) -> Backend | None:
         """Return the host for monitoring, or None. This never makes the broker the host.
@@ -245,7 +248,7 @@ class BackendHolder:
         if self.may_become_host:
             return observer.host(self.path)
         observer.close()
-        return host_of(self.backend, observer.timeout)
+        return observers.host_of(self.backend, observer.timeout)
 
     @contextmanager
     def temporary_backend(self) -> Iterator[Backend]:

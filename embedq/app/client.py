@@ -15,6 +15,7 @@ from embedq.errors import EmbedqError
 from embedq.ipc.routes import IN_PROCESS
 from embedq.limits import Limits
 from embedq.support.database_url import OUTAGE_REPORT_S
+from embedq.support.lazy_modules import DelayedLoader
 
 if TYPE_CHECKING:
     from embedq.app.host_preference import Candidate
@@ -127,6 +128,7 @@ class Client:
         self._shared = shared
         self._endpoint_check: _EndpointCheck | None = None
         self._candidate: Candidate | None = None
+        self._loader = DelayedLoader()
 
     @classmethod
     def connect(
@@ -220,6 +222,7 @@ class Client:
     def serve(self) -> None:
         """Announce this process's host, and report hosts that do not serve its `endpoint`."""
         self._announce(self.host)
+        self._loader.start()
         if self._endpoint_check is not None:
             self._endpoint_check.start(self.backend.events)
 
@@ -264,6 +267,7 @@ class Client:
     def close(self) -> None:
         """Disconnect, then shut down the host if this process started one."""
         try:
+            self._loader.stop()
             if not self._shared:
                 self.backend.close()
         finally:

@@ -17,8 +17,10 @@ from embedq.clock import Clock
 from embedq.errors import EmbedqError, StoreClosed
 from embedq.ipc.routes import IN_PROCESS
 from embedq.limits import Limits
+from embedq.storage.disk import descriptors
 from embedq.support.fork import finish_before_fork
 from embedq.support.lazy import paused_gc
+from embedq.support.lazy_modules import load_lazy_modules
 
 # The engine and the server are imported on demand: clients need neither, and the server loads
 # asyncio and ZeroMQ.
@@ -36,6 +38,8 @@ if TYPE_CHECKING:
 #: How long a host without consumers waits before it starts its IPC server. Loading asyncio and
 #: ZeroMQ would otherwise add a third to the run time of a script that puts a message and exits.
 SERVE_DELAY_S: Final = 0.1
+#: The delay is extended while fewer descriptors are free than the server needs.
+_SERVER_DESCRIPTORS: Final = 24
 
 
 def open_server(
@@ -57,6 +61,7 @@ def open_server(
     """
     from embedq.ipc.host.server import Server  # noqa: PLC0415
 
+    load_lazy_modules()
     tcp = None if endpoint == NO_ENDPOINT else _tcp_config(endpoint, keys)
     engine = _open_engine(path, durability, limits, clock, redact)
     try:
@@ -141,7 +146,7 @@ class Host:
     #: While the start of the server is delayed: setting it ends the delay.
     _delay: threading.Event | None = None
     _closing = False
-    _is_served = False
+    _is_served = _is_postponed = False
     route = IN_PROCESS
     wants_lock = False
 
@@ -154,6 +159,7 @@ class Host:
             from embedq.broker.engine import Engine  # noqa: PLC0415
             from embedq.storage import retained_memory  # noqa: PLC0415
 
+            load_lazy_modules()
             self.memory = retained_memory.RetainedMemoryStore()
             self.backend = Engine(self.memory, clock=clock, limits=limits)
             self.backend.maintenance.start()
@@ -197,6 +203,7 @@ class Host:
             # Two threads that import the same packages can see partly initialized modules.
             import embedq.ipc.host.server  # noqa: F401, PLC0415
 
+            load_lazy_modules()
             self._delay.set()
 
     def _start_server(self) -> None:
@@ -205,6 +212,10 @@ class Host:
                 self._delay.wait(SERVE_DELAY_S)
                 if self._closing:
                     return
+                if not (self._delay.is_set() or descriptors.are_free(_SERVER_DESCRIPTORS)):
+                    self._postpone()
+                    return
+                load_lazy_modules()
                 from embedq.ipc.host.server import Server  # noqa: PLC0415
 
                 self._server = Server(self.backend, self._path)
@@ -218,6 +229,16 @@ class Host:
             # Python 3.12 and later refuse to start a thread while the process exits.
             if threading.main_thread().is_alive() or not isinstance(error, RuntimeError):
                 self.backend.abort("embedq-ipc-start", error)
+
+    def _postpone(self) -> None:
+        """Repeat the delay in a new thread, because a fork waits for the end of this one."""
+        if not self._is_postponed:
+            self._is_postponed = True
+            detail = f"the server starts when {_SERVER_DESCRIPTORS} file descriptors are free"
+            self.backend.events.emit(
+                "not_served", path=self.path, detail=f"{detail}; {descriptors.HINT}"
+            )
+        self.serve()
 
     @property
     def address(self) -> HostInfo | None:
@@ -239,8 +260,10 @@ class Host:
         """Wait until the server has started or failed to start."""
         if not self._closing:
             self.serve_now()
-        if self._startup is not None:
-            self._startup.join()
+        joined = None
+        while (thread := self._startup) is not joined and thread is not None:  # see `_postpone`
+            thread.join()
+            joined = thread
 
     def set_consumers(self, has_consumers: Callable[[], bool]) -> None:
         """Do nothing, because the host of a file keeps its lock."""

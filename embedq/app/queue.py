@@ -24,7 +24,6 @@ from embedq.app.options import (
     make_drafts,
     timeout_seconds,
 )
-from embedq.app.spark_options import build_spark_options
 from embedq.broker.async_variant import async_variant
 from embedq.broker.core import Progress
 from embedq.broker.dead_letters import DeadLetters
@@ -41,13 +40,17 @@ from embedq.payload import BYTES
 from embedq.policy import Duration, QueuePolicy, RetryPolicy
 from embedq.propagation import current_headers, with_headers
 from embedq.storage.rows import Stored
+from embedq.support.lazy_modules import lazy_module
 from embedq.support.unknown_names import check_known
 from embedq.workers.services import ServiceFactory
 
 if TYPE_CHECKING:
+    from embedq.app import spark_options as spark
     from embedq.broker.admin import Admin
     from embedq.broker.backend import Backend, GroupHandle, QueueHandle
     from embedq.workers.spec import ConsumerSpec
+else:
+    spark = lazy_module("embedq.app.spark_options", globals())
 
 _log = logging.getLogger("embedq")
 _decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
@@ -633,7 +636,7 @@ class Queue(Generic[T]):
         Raises:
             InvalidOption: An option cannot be converted, or the broker is in memory.
         """
-        return build_spark_options(self._holder, self.name, overrides)
+        return spark.build_spark_options(self._holder, self.name, overrides)
 
     # Inspection and administration
 

@@ -10,7 +10,7 @@ the variant, so that waiting calls do not occupy threads.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import msgspec
 
@@ -27,22 +27,14 @@ from embedq.broker.dispositions import BY_ID, parse_disposition
 from embedq.broker.expiry import set_expiry
 from embedq.broker.features import Feature
 from embedq.broker.idle import IdleState, IdleWait, Target
-from embedq.broker.imported import ImportedLetter, import_dead_letters
-from embedq.broker.jobs import schedules, suspension, tasks as job_tasks
-from embedq.broker.jobs.blockers import Blockers, host_blockers
 from embedq.broker.jobs.declarations import Declarations
 from embedq.broker.jobs.failure_handlers import save_handlers
 from embedq.broker.jobs.run_now import run_now
-from embedq.broker.jobs.waiting import await_job, wait_for_job
-from embedq.broker.limits import keys as limit_keys
 from embedq.broker.limits.limiter import limits_of, set_limits
 from embedq.broker.limits.options import DeliveryLimit
 from embedq.broker.monitoring import history
 from embedq.broker.monitoring.consumer_metrics import ConsumerMetrics
-from embedq.broker.monitoring.counts_report import CountsReport, host_counts
-from embedq.broker.monitoring.delivery_status import DeliveryStatus, summarize_deliveries
 from embedq.broker.monitoring.processes import ProcessInfo
-from embedq.broker.monitoring.running import ProcessActivity, process_activity
 from embedq.broker.monitoring.stats import (
     BrokerStats,
     GroupStats,
@@ -65,7 +57,6 @@ from embedq.broker.staging import (
     stage_put,
 )
 from embedq.broker.state import GroupState, QueueState, Waiter
-from embedq.broker.successors import KeyHead, claim_successors, settle_successors
 from embedq.errors import InvalidOption
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import EndStep, MarkJobQueue, SaveJobSignatures, SaveProgress, SaveStep
@@ -73,20 +64,10 @@ from embedq.storage.ops.job_logs import SaveLogs
 from embedq.storage.ops.jobs import SaveLateStep
 from embedq.storage.ops.journal import SaveCause, SaveObservations, SaveStepErrors
 from embedq.storage.ops.redaction import AddRedactionRules, ClearRedactionRules
-from embedq.storage.read import (
-    browse,
-    jobs as job_queries,
-    journal,
-    outbox as outbox_queries,
-    reopening,
-    scan,
-    timeline,
-    workflows,
-)
+from embedq.storage.read import jobs as job_queries, journal, reopening, workflows
 from embedq.storage.read.failure_handlers import FailureHandler
 from embedq.storage.read.history import JobTotals
 from embedq.storage.read.job_logs import AttemptLines, LogChunk
-from embedq.storage.read.job_scan import JobFilter, ScanResult
 from embedq.storage.read.jobs import (
     JOB_GROUP,
     JobProgress,
@@ -94,9 +75,43 @@ from embedq.storage.read.jobs import (
     ScheduleDefinition,
     ScheduleRecord,
 )
-from embedq.storage.read.outbox import OutboxMessage, OutboxStatus, Relayed
 from embedq.storage.rows import DeadRow, DeliveryRow, Stored
 from embedq.storage.staged import Part
+from embedq.support.lazy_modules import lazy_module
+
+if TYPE_CHECKING:
+    from embedq.broker import imported, successors
+    from embedq.broker.jobs import blockers, schedules, suspension, tasks as job_tasks, waiting
+    from embedq.broker.limits import keys as limit_keys
+    from embedq.broker.monitoring import (
+        counts_report,
+        delivery_status as statuses,
+        running as activity,
+    )
+    from embedq.storage.read import (
+        browse,
+        job_scan as job_scans,
+        outbox as outbox_queries,
+        scan,
+        timeline,
+    )
+else:
+    imported = lazy_module("embedq.broker.imported", globals())
+    schedules = lazy_module("embedq.broker.jobs.schedules", globals())
+    suspension = lazy_module("embedq.broker.jobs.suspension", globals())
+    job_tasks = lazy_module("embedq.broker.jobs.tasks", globals())
+    blockers = lazy_module("embedq.broker.jobs.blockers", globals())
+    waiting = lazy_module("embedq.broker.jobs.waiting", globals())
+    limit_keys = lazy_module("embedq.broker.limits.keys", globals())
+    counts_report = lazy_module("embedq.broker.monitoring.counts_report", globals())
+    statuses = lazy_module("embedq.broker.monitoring.delivery_status", globals())
+    activity = lazy_module("embedq.broker.monitoring.running", globals())
+    successors = lazy_module("embedq.broker.successors", globals())
+    browse = lazy_module("embedq.storage.read.browse", globals())
+    outbox_queries = lazy_module("embedq.storage.read.outbox", globals())
+    scan = lazy_module("embedq.storage.read.scan", globals())
+    timeline = lazy_module("embedq.storage.read.timeline", globals())
+    job_scans = lazy_module("embedq.storage.read.job_scan", globals())
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
@@ -284,12 +299,12 @@ class Admin:
         return self._queue(queue).read(self._engine.store, after, limit)
 
     @requires(Feature.MONITORING)
-    def delivery_status(self, queue: str, seqs: list[int]) -> list[DeliveryStatus]:
+    def delivery_status(self, queue: str, seqs: list[int]) -> list[statuses.DeliveryStatus]:
         """Return the attempts and last error of messages, for each group that received them."""
         groups = {group.id: group.name for group in list(self._queue(queue).groups)}
         with self._engine.prefetched.recalled(self._queue(queue), seqs):
             rows = self._engine.reader.deliveries(seqs)
-        return list(summarize_deliveries(rows, groups))
+        return list(statuses.summarize_deliveries(rows, groups))
 
     @non_idempotent
     def settle_by_id(
@@ -305,17 +320,19 @@ class Admin:
 
     @requires(Feature.SUCCESSORS)
     def claim_successors(
-        self, queue: str, group: str, heads: list[KeyHead], limit: int
+        self, queue: str, group: str, heads: list[successors.KeyHead], limit: int
     ) -> list[tuple[int, Stored]]:
         """Claim messages that follow leased ones in their ordering key. See `successors`."""
-        return claim_successors(self._engine, self._group(queue, group), heads, limit)
+        return successors.claim_successors(self._engine, self._group(queue, group), heads, limit)
 
     @requires(Feature.SUCCESSORS)
     def settle_successors(
         self, queue: str, group: str, acked: dict[int, int], released: dict[int, int]
     ) -> list[int]:
         """Settle claimed successors, given as {seq: token}. Return the stale acks."""
-        return settle_successors(self._engine, self._group(queue, group), acked, released)
+        return successors.settle_successors(
+            self._engine, self._group(queue, group), acked, released
+        )
 
     def set_expiry(self, queue: str, seq: int, expires_at_ms: int | None) -> bool:
         """Set a message's expiry time, or clear it with None. Returns whether it exists."""
@@ -346,9 +363,9 @@ class Admin:
         return self._engine.process_registry.processes()
 
     @requires(Feature.JOB_INSPECTION)
-    def process_activity(self) -> list[ProcessActivity]:
+    def process_activity(self) -> list[activity.ProcessActivity]:
         """Like `processes`, with the messages that each is handling."""
-        return process_activity(self._engine)
+        return activity.process_activity(self._engine)
 
     @requires(Feature.MONITORING)
     def report_metrics(self, increments: list[ConsumerMetrics]) -> None:
@@ -390,9 +407,9 @@ class Admin:
     # Dead letters
 
     @requires(Feature.DEAD_LETTER_IMPORT)
-    def import_dead_letters(self, queue: str, letters: list[ImportedLetter]) -> int:
+    def import_dead_letters(self, queue: str, letters: list[imported.ImportedLetter]) -> int:
         """Store the dead letters whose dedup key is new, and return their number."""
-        return import_dead_letters(self._engine, self._queue(queue), letters)
+        return imported.import_dead_letters(self._engine, self._queue(queue), letters)
 
     def dead_count(self, queue: str) -> int:
         """Return the number of dead letters in a queue."""
@@ -463,9 +480,9 @@ class Admin:
         return job_tasks.observe_job(self._engine, seq)
 
     @requires(Feature.JOB_INSPECTION)
-    def job_blockers(self, seq: int) -> Blockers | None:
+    def job_blockers(self, seq: int) -> blockers.Blockers | None:
         """Return what prevents the delivery of a job, or None unless it is waiting."""
-        return host_blockers(self._engine, seq)
+        return blockers.host_blockers(self._engine, seq)
 
     @requires(Feature.JOB_INSPECTION)
     def job_timeline(self, seq: int) -> timeline.TimelineRecord:
@@ -524,7 +541,9 @@ class Admin:
         self._engine.writer.run(StoreOnlyTask(SaveLogs(chunks, is_late=True), size))
 
     @requires(Feature.JOB_SEARCH)
-    def job_scan(self, selection: JobFilter, before: int | None, limit: int) -> ScanResult:
+    def job_scan(
+        self, selection: job_scans.JobFilter, before: int | None, limit: int
+    ) -> job_scans.ScanResult:
         """Return up to `limit` of the next jobs that may match, or count them if it is 0."""
         engine = self._engine
         if selection.words and selection.state is None:  # a long search must not stop prefetching
@@ -561,10 +580,10 @@ class Admin:
     @requires(Feature.JOBS)
     def job_wait(self, seq: int, timeout: float) -> None:
         """Wait until a job finishes, for at most `timeout` seconds or one minute."""
-        wait_for_job(self._engine, seq, timeout)
+        waiting.wait_for_job(self._engine, seq, timeout)
 
     async def _async_job_wait(self, seq: int, timeout: float) -> None:
-        await await_job(self._engine, seq, timeout)
+        await waiting.await_job(self._engine, seq, timeout)
 
     @requires(Feature.JOBS)
     def job_cancel(self, seq: int, *, force: bool) -> JobRecord | None:
@@ -836,8 +855,12 @@ class Admin:
 
     @requires(Feature.OUTBOX)
     def outbox_put(
-        self, outbox: str, generation: int, queue: str, messages: list[OutboxMessage]
-    ) -> Relayed:
+        self,
+        outbox: str,
+        generation: int,
+        queue: str,
+        messages: list[outbox_queries.OutboxMessage],
+    ) -> outbox_queries.Relayed:
         """Store the leading rows that fit into the queue, and skip those that were stored."""
         from embedq.broker.outbox import RelayTask  # noqa: PLC0415  # lazy import
 
@@ -848,8 +871,8 @@ class Admin:
 
     @requires(Feature.OUTBOX)
     def outbox_cancel(
-        self, outbox: str, generation: int, queue: str, message: OutboxMessage
-    ) -> Relayed:
+        self, outbox: str, generation: int, queue: str, message: outbox_queries.OutboxMessage
+    ) -> outbox_queries.Relayed:
         """Store the call of a row as a cancelled job, unless the row has been relayed."""
         from embedq.broker.outbox import CancelCallTask  # noqa: PLC0415  # lazy import
 
@@ -874,23 +897,23 @@ class Admin:
         return self._engine.reader.outbox_job(key)
 
     @requires(Feature.OUTBOX)
-    def outbox_report(self, status: OutboxStatus) -> None:
+    def outbox_report(self, status: outbox_queries.OutboxStatus) -> None:
         """Store a relay's report about its outbox."""
         from embedq.storage.ops.outbox import SaveOutboxReport  # noqa: PLC0415  # lazy import
 
         self._engine.writer.run(StoreOnlyTask(SaveOutboxReport(status)))
 
     @requires(Feature.OUTBOX)
-    def outbox_reports(self) -> list[OutboxStatus]:
+    def outbox_reports(self) -> list[outbox_queries.OutboxStatus]:
         """Return the latest report about each outbox."""
         return self._engine.reader.outbox_reports()
 
     # Stored data, for the views of `embedq.access`
 
     @requires(Feature.REMOTE_LISTING)
-    def stored_counts(self) -> CountsReport:
+    def stored_counts(self) -> counts_report.CountsReport:
         """Count the stored messages and dead letters of all queues."""
-        return host_counts(self._engine)
+        return counts_report.host_counts(self._engine)
 
     @requires(Feature.REMOTE_LISTING)
     def message_page(self, queue: int, after: int, limit: int) -> list[Stored]:

@@ -5,20 +5,26 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from embedq.broker.delivery import Delivery
 from embedq.broker.jobs.calls import job_name
 from embedq.errors import InvalidOption, short_repr
-from embedq.jobs.dispatch import make_handler
-from embedq.jobs.enclosure import Enclosure
 from embedq.jobs.job import AnyJob
 from embedq.jobs.logs.sender import LogSender
 from embedq.policy import RetryPolicy
 from embedq.storage.read.jobs import JOB_GROUP
+from embedq.support.lazy_modules import lazy_module
 from embedq.workers.options import make_spec
 from embedq.workers.spec import ConsumerSpec, Route, reference_to
+
+if TYPE_CHECKING:
+    from embedq.jobs import dispatch, enclosure
+else:
+    dispatch = lazy_module("embedq.jobs.dispatch", globals())
+    enclosure = lazy_module("embedq.jobs.enclosure", globals())
 
 _log = logging.getLogger("embedq.jobs")
 
@@ -81,16 +87,39 @@ class JobRouter:
         is_async = self._signature.is_async or _runs_on_loop(job)
         call = self._signature.call
         if is_async:
-            call = make_handler(self._jobs, self._redactor, is_async=True)
+            call = _make_handler(self._jobs, self._redactor, is_async=True)
         retry = job.retry or RetryPolicy()
         level = self._log_level(job)
         return Route(
             *(call, is_async, job.timeout, retry),
             strict_timeout=True,
             job=job.name,
-            enclose=Enclosure(job, self._redactor, level, self._log_sender, is_async=is_async),
+            enclose=enclosure.Enclosure(
+                job, self._redactor, level, self._log_sender, is_async=is_async
+            ),
             stores_logs=level is not None,
         )
+
+
+def _make_handler(
+    jobs: Mapping[str, AnyJob],
+    redactor: Callable[[bytes], Callable[[str], str]],
+    *,
+    is_async: bool,
+) -> Callable[..., object]:
+    """Return a `def` or `async def` handler that can run all `jobs`."""
+
+    def run(body: bytes, delivery: Delivery[bytes], spark: object = None) -> object:
+        return dispatch.run_job(jobs, redactor, body, delivery, spark)
+
+    async def arun(body: bytes, delivery: Delivery[bytes]) -> object:
+        return await dispatch.arun_job(jobs, redactor, body, delivery)
+
+    handler: Callable[..., object] = arun if is_async else run
+    # With a fixed name, each new consumer of the queue replaces the previous one, and a worker
+    # process can find it after importing the jobs.
+    handler.__name__ = handler.__qualname__ = "run_jobs"
+    return handler
 
 
 def _runs_on_loop(job: AnyJob) -> bool:
@@ -114,7 +143,7 @@ def consumer_spec(
     policy = members[0].retry
     is_async = all(job.is_async for job in members)
     spec: ConsumerSpec = make_spec(
-        make_handler(jobs, lambda body: spec.redactor(body), is_async=is_async),  # noqa: PLW0108
+        _make_handler(jobs, lambda body: spec.redactor(body), is_async=is_async),  # noqa: PLW0108
         queue=queue,
         group=JOB_GROUP,
         name=queue if any(job.name == queue for job in members) else f"{queue} jobs",

@@ -21,31 +21,14 @@ from embedq.workers.outcomes import PermanentFailure
 UNKNOWN_JOB_DELAY_S: Final = 60.0
 
 
-def make_handler(
-    jobs: Mapping[str, AnyJob], redactor: Redactor, *, is_async: bool
-) -> Callable[..., object]:
-    """Return a `def` or `async def` handler that can run all `jobs`."""
-
-    def run(body: bytes, delivery: Delivery[bytes], spark: object = None) -> object:
-        return _run(jobs, redactor, body, delivery, spark)
-
-    async def arun(body: bytes, delivery: Delivery[bytes]) -> object:
-        return await _arun(jobs, redactor, body, delivery)
-
-    handler: Callable[..., object] = arun if is_async else run
-    # With a fixed name, each new consumer of the queue replaces the previous one, and a worker
-    # process can find it after importing the jobs.
-    handler.__name__ = handler.__qualname__ = "run_jobs"
-    return handler
-
-
-def _run(
+def run_job(
     jobs: Mapping[str, AnyJob],
     redactor: Redactor,
     body: bytes,
     delivery: Delivery[bytes],
     spark: object = None,
 ) -> object:
+    """Run the call in `body` on this thread."""
     job, function, args, kwargs = _decode(jobs, body)
     if job.takes_spark:
         job.bind_spark(spark, args, kwargs)
@@ -75,14 +58,15 @@ def _run(
     return _disposition(job, delivery, value, started_ms, backend.monotonic() - started)
 
 
-async def _arun(
+async def arun_job(
     jobs: Mapping[str, AnyJob], redactor: Redactor, body: bytes, delivery: Delivery[bytes]
 ) -> object:
+    """Async variant of `run_job`."""
     import asyncio  # noqa: PLC0415  # lazy import
 
     job, function, args, kwargs = _decode(jobs, body)
     if not job.is_async:
-        return await asyncio.to_thread(_run, jobs, redactor, body, delivery)
+        return await asyncio.to_thread(run_job, jobs, redactor, body, delivery)
     backend = delivery.backend
     started_ms, started = backend.now_ms(), backend.monotonic()
     context, value = JobContext(delivery, job, redactor), None

@@ -14,9 +14,6 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 from msgspec.structs import replace
 
 from embedq.broker.async_variant import async_variant
-from embedq.broker.jobs.suspension import check_signal
-from embedq.broker.jobs.waiting import WAIT_MAX_S
-from embedq.broker.redactor import Redactor
 from embedq.clock import SystemClock, parse_duration
 from embedq.errors import (
     InvalidOption,
@@ -28,20 +25,30 @@ from embedq.errors import (
     short_repr,
 )
 from embedq.ids import MessageIds, is_outbox_id
-from embedq.jobs.context import CURRENT_JOB, current_job
 from embedq.jobs.encoding.values import UNTYPED, ValueCodec
-from embedq.jobs.failures import job_error
 from embedq.jobs.host import JobBroker, JobOutboxes
 from embedq.jobs.logs.records import JobLogRecord, log_records
 from embedq.jobs.status import JobStatus, job_status
 from embedq.message import Receipt
 from embedq.policy import Duration
 from embedq.storage.read.jobs import FINAL_STATES, JobRecord
+from embedq.support.lazy_modules import lazy_module
 from embedq.support.serializable import Serializable
 from embedq.support.unknown_names import explain_attributes
+from embedq.workers.running_job import CURRENT_JOB
 
 if TYPE_CHECKING:
     import asyncio
+
+    from embedq.broker import redactor as redaction
+    from embedq.broker.jobs import suspension, waiting
+    from embedq.jobs import context as job_context, failures
+else:
+    suspension = lazy_module("embedq.broker.jobs.suspension", globals())
+    waiting = lazy_module("embedq.broker.jobs.waiting", globals())
+    redaction = lazy_module("embedq.broker.redactor", globals())
+    job_context = lazy_module("embedq.jobs.context", globals())
+    failures = lazy_module("embedq.jobs.failures", globals())
 
 R = TypeVar("R")
 _log = logging.getLogger("embedq.jobs")
@@ -266,7 +273,7 @@ class JobHandle(Serializable, Generic[R]):
         """
         backend = self._broker.backend
         data = UNTYPED.encode(value, f"signal {short_repr(name)}", exact=False)
-        check_signal(name, data, backend.limits)
+        suspension.check_signal(name, data, backend.limits)
         accepted = backend.admin.job_signal(self._stored_seq(), name, data)
         if accepted is None:
             existing(None, self.id)
@@ -333,7 +340,7 @@ class JobHandle(Serializable, Generic[R]):
 
     def _warn_of_deadlock(self, record: JobRecord) -> None:
         """Warn once if the running job occupies one of the workers that this job needs."""
-        running = current_job().waits.delivery
+        running = job_context.current_job().waits.delivery
         key = (record.queue, record.name)
         if (
             running.queue == record.queue
@@ -368,14 +375,16 @@ class JobHandle(Serializable, Generic[R]):
                 f"job {record.name!r} ({self.id}) is still {record.state}"
                 + (hint if record.state == "queued" else "")
             )
-        return min(seconds, WAIT_MAX_S)
+        return min(seconds, waiting.WAIT_MAX_S)
 
     def _outcome(self, record: JobRecord) -> R:
         label = f"job {record.name!r} ({self.id})"
         if record.state != "succeeded":
             error = record.errors[-1] if record.errors else None
             path = self._broker.holder.path
-            raise job_error(record.name, self.id, record.state, record.reason, error, path)
+            raise failures.job_error(
+                record.name, self.id, record.state, record.reason, error, path
+            )
         if record.result is None:
             raise InvalidPayload(f"the result of {label} is damaged", hint="run `embedq check`")
         codec = self._codec_for(record.name)
@@ -389,12 +398,12 @@ class JobHandle(Serializable, Generic[R]):
         return f"<JobHandle {self.id}>"
 
 
-def display_redactor(broker: JobBroker) -> Redactor:
+def display_redactor(broker: JobBroker) -> redaction.Redactor:
     """Return a redactor for the broker's own settings and the rules in its database."""
     holder = broker.holder
     view = holder.view
     rules = {*holder.redaction_rules(), *view.redaction_rules()}
-    return Redactor(sorted(rules), holder.settings.redact).with_signatures(view)
+    return redaction.Redactor(sorted(rules), holder.settings.redact).with_signatures(view)
 
 
 def handles_for(

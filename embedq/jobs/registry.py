@@ -12,49 +12,65 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import msgspec
 
-from embedq.access.older_hosts import find_schedule
 from embedq.broker.async_variant import async_variant
 from embedq.broker.backend import Backend
 from embedq.broker.features import Feature
 from embedq.broker.jobs.failure_handlers import inherited_headers
-from embedq.broker.jobs.schedules import schedule_not_found
 from embedq.broker.monitoring.history import JobStats, check_period
-from embedq.broker.redactor import Redactor
 from embedq.clock import parse_duration
 from embedq.errors import EmbedqError, InvalidOption, StorageError, UnsupportedOption, short_repr
 from embedq.ids import is_outbox_id
 from embedq.jobs.aliases import ScriptAliases
 from embedq.jobs.call import CallBatch, JobCall
 from embedq.jobs.consumer import consumer_spec, queue_options
-from embedq.jobs.context import CURRENT_JOB
 from embedq.jobs.encoding.values import UNTYPED, ValueCodec
 from embedq.jobs.failure_handlers import FailureHandlers, check_handler
 from embedq.jobs.foreign import job_of
 from embedq.jobs.handle import JobHandle, display_redactor, handles_for, job_seq
 from embedq.jobs.host import BatchProducer, JobBroker
-from embedq.jobs.inspection import actions
-from embedq.jobs.inspection.search import JobSearch, PastTime, as_listed, make_filter
 from embedq.jobs.inspection.unknown import UnknownCallCheck
 from embedq.jobs.job import AnyJob, Job, JobOptions, inherit_options
-from embedq.jobs.limit_keys import LimitKeyService
 from embedq.jobs.methods import MethodJob, class_suffix, is_unbound_method, number_instances
-from embedq.jobs.schedules.schedule_definition import Schedule, make_definition
 from embedq.jobs.schedules.scheduler import Scheduler
-from embedq.jobs.status import JobPage, JobStatus, ScheduleStatus, job_status, schedule_status
+from embedq.jobs.status import (
+    JobPage,
+    JobStatus,
+    PastTime,
+    ScheduleStatus,
+    job_status,
+    schedule_status,
+)
 from embedq.message import Draft, Receipt
 from embedq.names import check_key
 from embedq.policy import Duration
 from embedq.propagation import current_headers, with_headers
-from embedq.storage.read.job_scan import JobFilter
 from embedq.storage.read.jobs import JOB_GROUP, JobState, ScheduleDefinition, check_page_size
+from embedq.support.lazy_modules import lazy_module
 from embedq.support.locks import new_rlock
 from embedq.support.log_levels import LEVELS
+from embedq.workers.running_job import CURRENT_JOB
 from embedq.workers.signature import describe_handler
 
 if TYPE_CHECKING:
     from zoneinfo import ZoneInfo
 
+    from embedq.access import older_hosts
+    from embedq.broker import redactor as redaction
+    from embedq.broker.jobs import schedules as stored_schedules
     from embedq.broker.jobs.timetable import Timetable
+    from embedq.jobs import limit_keys
+    from embedq.jobs.inspection import actions, search as job_search
+    from embedq.jobs.schedules import schedule_definition
+    from embedq.storage.read import job_scan
+else:
+    older_hosts = lazy_module("embedq.access.older_hosts", globals())
+    stored_schedules = lazy_module("embedq.broker.jobs.schedules", globals())
+    redaction = lazy_module("embedq.broker.redactor", globals())
+    actions = lazy_module("embedq.jobs.inspection.actions", globals())
+    job_search = lazy_module("embedq.jobs.inspection.search", globals())
+    limit_keys = lazy_module("embedq.jobs.limit_keys", globals())
+    schedule_definition = lazy_module("embedq.jobs.schedules.schedule_definition", globals())
+    job_scan = lazy_module("embedq.storage.read.job_scan", globals())
 
 R = TypeVar("R")
 _log = logging.getLogger("embedq.jobs")
@@ -78,7 +94,7 @@ class Jobs:
         self._registered: dict[str, tuple[object, ...]] = {}
         self._aliases = ScriptAliases(self._jobs, self._add_alias)
         self._failure_handlers = FailureHandlers(self._jobs, self._aliases.names_of)
-        self._key_services: dict[str, LimitKeyService] = {}  # by queue
+        self._key_services: dict[str, limit_keys.LimitKeyService] = {}  # by queue
         self.scheduler = Scheduler(broker, self._register_queues)
 
     # Inspection
@@ -189,8 +205,8 @@ class Jobs:
         *,
         errors: bool,
         parent: str | None,
-    ) -> JobFilter:
-        return make_filter(
+    ) -> job_scan.JobFilter:
+        return job_search.make_filter(
             self._broker.holder.view,
             state=state,
             name=name,
@@ -202,19 +218,19 @@ class Jobs:
             parent=parent,
         )
 
-    def _search(self, selection: JobFilter) -> JobSearch:
+    def _search(self, selection: job_scan.JobFilter) -> job_search.JobSearch:
         view = self._broker.holder.view
-        redactor = display_redactor(self._broker) if selection.words else Redactor()
-        return JobSearch(view.job_scan, view.ids, redactor, selection)
+        redactor = display_redactor(self._broker) if selection.words else redaction.Redactor()
+        return job_search.JobSearch(view.job_scan, view.ids, redactor, selection)
 
     def _page(
-        self, selection: JobFilter, before: str | None, limit: int, timeout: float | None
+        self, selection: job_scan.JobFilter, before: str | None, limit: int, timeout: float | None
     ) -> JobPage:
         check_page_size(limit)
         ids = self._broker.holder.view.ids
         seq = None if before is None else job_seq(ids, before)
         found = self._search(selection).page(seq, limit, timeout)
-        jobs = [job_status(as_listed(record), ids) for record in found.records]
+        jobs = [job_status(job_search.as_listed(record), ids) for record in found.records]
         return JobPage(jobs, None if found.before is None else ids.encode(found.before))
 
     # Actions on a selection
@@ -276,9 +292,9 @@ class Jobs:
         """Return the status of a schedule, or raise ScheduleNotFound."""
         check_key(name, "schedule name")
         backend = self.scheduler.declare_all()
-        record = find_schedule(backend, name)
+        record = older_hosts.find_schedule(backend, name)
         if record is None:
-            raise schedule_not_found(name)
+            raise stored_schedules.schedule_not_found(name)
         return schedule_status(record, backend.ids, backend.now_ms())
 
     def set_schedule(
@@ -401,7 +417,7 @@ class Jobs:
                 self._broker.add_service(self.scheduler)
                 self._broker.add_service(UnknownCallCheck(self._queues, self._jobs))
             if job.queue not in self._key_services and any(x.computed_key for x in job.limits):
-                self._key_services[job.queue] = LimitKeyService(job.queue, self._jobs)
+                self._key_services[job.queue] = limit_keys.LimitKeyService(job.queue, self._jobs)
                 self._broker.add_service(self._key_services[job.queue])
             # A Django task is declared once for each queue, with the same function.
             if previous is not None and (
@@ -466,7 +482,9 @@ class Jobs:
     ) -> None:
         """Declare a schedule. See `Broker.schedule`."""
         definition = self._definition(job, timetable, args, kwargs, catch_up, overlap)
-        schedule = Schedule(definition.job if name is None else name, timetable, definition)
+        schedule = schedule_definition.Schedule(
+            definition.job if name is None else name, timetable, definition
+        )
         if name is None and (declared := self._jobs.get(definition.job)) is not None:
             schedule.name += class_suffix(declared, schedule.instance)
         name = schedule.name
@@ -502,7 +520,7 @@ class Jobs:
             message = "a schedule cannot enqueue its job in a transaction"
             raise InvalidOption(message, hint="remove transaction= from using()", argument="job")
         body, options = job.encode(args, kwargs), job.put_options(args, kwargs)
-        return make_definition(
+        return schedule_definition.make_definition(
             job.name,
             job.queue,
             body,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 import msgspec
@@ -40,6 +40,9 @@ __all__ = [
     "schedule_status",
     "to_datetime",
 ]
+
+#: An aware datetime, or an age such as "12h".
+PastTime = datetime | timedelta | str | float
 
 
 class JobPage(Serializable, msgspec.Struct, frozen=True):

@@ -42,6 +42,7 @@ from embedq.platform.signals import CANCEL, KILL, leave_interrupts_to_parent, se
 from embedq.propagation import context_without
 from embedq.support.command_output import flush_printed_lines, keep_loggers_enabled
 from embedq.support.database_url import hide_password
+from embedq.support.lazy_modules import load_lazy_modules
 from embedq.workers import django_databases
 from embedq.workers.claims import Claimer
 from embedq.workers.console_log import ConsoleHandler, ConsoleOptions, name_jobs_in_last_resort
@@ -181,6 +182,7 @@ class Worker:
         if config.complete_url is not None:
             hide_password(config.complete_url)
         spec, consumers = _load_application(config)
+        load_lazy_modules()  # not during a handler, whose timeout would include the time
         self._hooks = consumers.hooks
         for label, reason in load_hooks(self._hooks, config.hooks).items():
             self._sender.send(Notification("hook", label, fields={"reason": reason}))

@@ -11,7 +11,7 @@ import re
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -23,6 +23,7 @@ from embedq.clock import SystemClock, parse_duration
 from embedq.errors import InvalidOption, JobNotFound, UnsupportedOption, short_repr
 from embedq.ids import MessageIds
 from embedq.jobs.handle import job_seq
+from embedq.jobs.status import PastTime
 from embedq.storage.read.job_scan import JobFilter, ScanResult, is_short_id
 from embedq.storage.read.jobs import LISTED_BYTES, PAGE_MAX, STATES, JobRecord, check_state
 from embedq.support.patterns import lazy_pattern
@@ -31,8 +32,6 @@ from embedq.tuples import NamedTuple
 if TYPE_CHECKING:
     from embedq.access.view import View
 
-#: An aware datetime, or an age such as "12h".
-PastTime = datetime | timedelta | str | float
 #: The method `job_scan` of a view.
 Scan = Callable[[JobFilter, int | None, int], ScanResult]
 

@@ -5,14 +5,19 @@ from __future__ import annotations
 import threading
 from contextlib import suppress
 from itertools import groupby
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from embedq.broker.backend import Backend
 from embedq.errors import EmbedqError, StorageError
-from embedq.jobs.logs.run_log import RunLog
+from embedq.support.lazy_modules import lazy_module
 from embedq.support.locks import new_rlock
 from embedq.support.wakeup import Wakeup
 from embedq.workers.supervision import supervised_thread
+
+if TYPE_CHECKING:
+    from embedq.jobs.logs import run_log
+else:
+    run_log = lazy_module("embedq.jobs.logs.run_log", globals())
 
 #: A record is sent at the first or second interval after it was logged.
 INTERVAL_S: Final = 0.3
@@ -27,9 +32,9 @@ class LogSender:
         self._wakeup = Wakeup()
         self._thread: threading.Thread | None = None
         #: For a run that has ended, the value is set when its records are stored or lost.
-        self._logs: dict[RunLog, Wakeup | None] = {}
+        self._logs: dict[run_log.RunLog, Wakeup | None] = {}
 
-    def watch(self, log: RunLog, done: Wakeup | None = None) -> None:
+    def watch(self, log: run_log.RunLog, done: Wakeup | None = None) -> None:
         """Send the records of a run periodically, or with `done`, its last records now."""
         with self._lock:
             self._logs[log] = done
@@ -40,13 +45,13 @@ class LogSender:
         if done is not None:
             self._wakeup.set()
 
-    def forget(self, log: RunLog) -> None:
+    def forget(self, log: run_log.RunLog) -> None:
         """Stop sending the records of a run."""
         if (done := self._logs.pop(log, None)) is not None:
             done.set()
 
     def _run(self) -> None:
-        seen: dict[RunLog, Wakeup | None] = {}
+        seen: dict[run_log.RunLog, Wakeup | None] = {}
         while True:
             self._wakeup.wait(INTERVAL_S)
             with self._lock:
@@ -62,7 +67,7 @@ class LogSender:
                 for start in range(0, len(logs), _CHUNKS_PER_COMMIT):
                     self._send(backend, logs[start : start + _CHUNKS_PER_COMMIT])
 
-    def _send(self, backend: Backend, logs: list[RunLog]) -> None:
+    def _send(self, backend: Backend, logs: list[run_log.RunLog]) -> None:
         ended = [log for log in logs if log.is_closed]
         try:
             for log in logs:
@@ -80,7 +85,7 @@ class LogSender:
             self.forget(log)
 
 
-def _check_journal(log: RunLog) -> None:
+def _check_journal(log: run_log.RunLog) -> None:
     stored = log.delivery.backend.admin.job_journal(log.delivery.seq)
     if not (stored.steps or stored.sleeps or stored.waits or stored.errors or stored.interrupted):
         log.note_empty_journal()

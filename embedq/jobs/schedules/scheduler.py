@@ -12,17 +12,23 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from embedq.access import older_schedules
-from embedq.access.older_hosts import find_schedule
 from embedq.broker.backend import Backend
 from embedq.broker.features import Feature
 from embedq.errors import EmbedqError, QueueFull, ScheduleNotFound
 from embedq.jobs.host import JobBroker
-from embedq.jobs.schedules.schedule_definition import Schedule
+from embedq.support.lazy_modules import lazy_module
 from embedq.support.locks import new_lock
 from embedq.workers.services import ServiceFactory, ServiceThread
+
+if TYPE_CHECKING:
+    from embedq.access import older_hosts, older_schedules
+    from embedq.jobs.schedules import schedule_definition
+else:
+    older_schedules = lazy_module("embedq.access.older_schedules", globals())
+    older_hosts = lazy_module("embedq.access.older_hosts", globals())
+    schedule_definition = lazy_module("embedq.jobs.schedules.schedule_definition", globals())
 
 _log = logging.getLogger("embedq.jobs")
 
@@ -39,7 +45,7 @@ class Scheduler(ServiceFactory):
         self._broker = broker
         self._register_queues = register_queues
         self._lock = new_lock()
-        self.schedules: dict[str, Schedule] = {}
+        self.schedules: dict[str, schedule_definition.Schedule] = {}
         self._next_dynamic_tick: int | None = None
 
     def create_service(self, backend: Backend) -> ServiceThread:
@@ -97,7 +103,7 @@ class Scheduler(ServiceFactory):
         schedule = self.schedules.get(name)
         if schedule is None or schedule.backend is None:
             return schedule is not None
-        return find_schedule(self._broker.backend, name) is not None
+        return older_hosts.find_schedule(self._broker.backend, name) is not None
 
     def remove(self, name: str) -> None:
         """Remove a stored schedule, and stop proposing its ticks."""
@@ -137,7 +143,7 @@ class Scheduler(ServiceFactory):
         return enqueued + count
 
 
-def _declare(schedule: Schedule, backend: Backend, now: int) -> None:
+def _declare(schedule: schedule_definition.Schedule, backend: Backend, now: int) -> None:
     if _renew(schedule, backend, now):
         return
     declare, handshakes = backend.admin.schedule_declare, backend.handshakes
@@ -152,7 +158,7 @@ def _declare(schedule: Schedule, backend: Backend, now: int) -> None:
     schedule.backend, schedule.handshakes, schedule.declared_at = backend, handshakes, now
 
 
-def _renew(schedule: Schedule, backend: Backend, now: int) -> bool:
+def _renew(schedule: schedule_definition.Schedule, backend: Backend, now: int) -> bool:
     """Repeat an earlier declaration. Return False if there is none or the host cannot renew it."""
     if schedule.declared_at is None or not backend.supports(Feature.SCHEDULE_DECLARATIONS):
         return False
@@ -166,7 +172,7 @@ def _renew(schedule: Schedule, backend: Backend, now: int) -> bool:
     return True
 
 
-def _enqueue_ticks(schedule: Schedule, backend: Backend, now: int) -> int:
+def _enqueue_ticks(schedule: schedule_definition.Schedule, backend: Backend, now: int) -> int:
     due = schedule.timetable.due(schedule.last_tick, now, schedule.definition.catch_up)
     enqueued = 0
     try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 from embedq.clock import Clock
 from embedq.errors import QueueNotFound, short_repr
@@ -11,9 +11,18 @@ from embedq.ids import MessageIds
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
 from embedq.storage.database import Connection
-from embedq.storage.read import browse, job_logs, job_scan, jobs, outbox, queries, ranges, timeline
+from embedq.storage.read import job_logs, jobs, queries, ranges
 from embedq.storage.rows import DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
+from embedq.support.lazy_modules import lazy_module
 from embedq.tuples import NamedTuple
+
+if TYPE_CHECKING:
+    from embedq.storage.read import browse, job_scan as job_scans, outbox, timeline
+else:
+    browse = lazy_module("embedq.storage.read.browse", globals())
+    job_scans = lazy_module("embedq.storage.read.job_scan", globals())
+    outbox = lazy_module("embedq.storage.read.outbox", globals())
+    timeline = lazy_module("embedq.storage.read.timeline", globals())
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -152,16 +161,16 @@ class DatabaseReader:
 
     def job_scan(
         self,
-        selection: job_scan.JobFilter,
+        selection: job_scans.JobFilter,
         before: int | None,
         limit: int,
         *,
         candidates: list[int] | None = None,
-        live_spans: job_scan.LiveSpans | None = None,
-    ) -> job_scan.ScanResult:
+        live_spans: job_scans.LiveSpans | None = None,
+    ) -> job_scans.ScanResult:
         """Filter or count the next jobs. See `job_scan.scan`."""
         return self.read_status(
-            job_scan.scan,
+            job_scans.scan,
             self.ids,
             self.now_ms(),
             selection,
