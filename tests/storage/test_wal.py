@@ -90,6 +90,26 @@ def test_large_commits_use_three_times_the_interval(
     assert log.is_due()
 
 
+@pytest.mark.parametrize(
+    ("synchronous", "checkpoints", "commits", "factor"),
+    [
+        ("FULL", 8, 3, 3),
+        ("FULL", 8, 5, 2),
+        ("FULL", 8, SMALL, 1),
+        ("FULL", 7, 3, 1),
+        ("NORMAL", 8, 3, 1),
+    ],
+)
+def test_sustained_load_waits_for_more_commits(
+    connection, clock, synchronous, checkpoints, commits, factor
+):
+    connection.execute(f"PRAGMA synchronous={synchronous}")
+    log = WriteAheadLog(connection, EACH, clock)
+    for _ in range(checkpoints):
+        assert log.checkpoint()
+    assert due_at(log, clock, seconds=1, commits=commits) == factor * EACH
+
+
 def test_checkpoint_is_due_when_a_burst_ends(log: WriteAheadLog, clock: VirtualClock) -> None:
     log.written, log.commits = EACH, 50
     assert not log.is_due()

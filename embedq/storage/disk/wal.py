@@ -17,6 +17,7 @@ _BURST: Final = 10
 _BURST_PAGES_S: Final = 8_000  # pages per second
 _BULK: Final = 3
 _BULK_COMMIT: Final = 16  # pages
+_SUSTAINED: Final = 8  # checkpoints
 _LONG_COMMIT: Final = 10_000  # pages
 _FULL: Final = 2
 
@@ -26,8 +27,11 @@ def checkpoint_pages(connection: sqlite3.Connection, limits: Limits) -> int:
 
     With synchronous=NORMAL a checkpoint also syncs the WAL, so the interval is shorter.
     """
-    is_full = connection.execute("PRAGMA synchronous").fetchone()[0] >= _FULL
-    return limits.checkpoint_pages if is_full else limits.checkpoint_pages // 4
+    return limits.checkpoint_pages if _syncs_commits(connection) else limits.checkpoint_pages // 4
+
+
+def _syncs_commits(connection: sqlite3.Connection) -> bool:
+    return bool(connection.execute("PRAGMA synchronous").fetchone()[0] >= _FULL)
 
 
 @dataclass(slots=True)
@@ -51,11 +55,18 @@ class WriteAheadLog:
     A steady load checkpoints every `checkpoint_pages` pages to keep pauses short. Bulk loads gain
     10-40% throughput from longer intervals, so the interval is multiplied by _BURST above
     _BURST_PAGES_S, and by _BULK for large commits.
+
+    A checkpoint adds three syncs, which is significant if it follows few commits, as in a loop of
+    `get` and `ack`. The interval is then also extended, until it has `checkpoint_pages` commits
+    and at most by _BULK. A short-lived host would lose more time by growing the WAL, so this only
+    begins after _SUSTAINED checkpoints. It does not apply with synchronous=NORMAL, where the
+    interval limits what a power failure can lose.
     """
 
     __slots__ = (
         "_clock",
         "_connection",
+        "_min_commits",
         "_postponed",
         "_since",
         "checkpoint_pages",
@@ -71,6 +82,7 @@ class WriteAheadLog:
         self._connection = connection
         self._clock = clock
         self.checkpoint_pages = checkpoint_pages
+        self._min_commits = checkpoint_pages if _syncs_commits(connection) else 0
         #: The store's estimate of the pages written since the last checkpoint.
         self.written = 0
         self.commits = 0  # since the last checkpoint
@@ -99,7 +111,8 @@ class WriteAheadLog:
         now = self._clock.monotonic()
         burst = self.checkpoint_pages > _BURST_PAGES_S * (now - self._since)
         bulk = self.written >= _BULK_COMMIT * self.commits
-        factor = _BURST if burst else _BULK if bulk else 1
+        early = self.commits < self._min_commits and self.health.checkpoints >= _SUSTAINED
+        factor = _BURST if burst else _BULK if bulk or early else 1
         self._since = now
         if ample and self.written < factor * self.checkpoint_pages:
             self.next = self.written + self.checkpoint_pages
