@@ -2,7 +2,8 @@
 
 import pytest
 
-from benchmarks import runner
+from benchmarks import runner, slow_sync
+from tests.platforms import needs
 
 
 def test_ratios_are_computed_within_each_round():
@@ -29,6 +30,27 @@ def test_case_prints_a_row(suite, case, tmp_path, capsys):
     options = [f"--only={case}", "--rounds=1", "--scale=0.01", f"--dir={tmp_path}"]
     assert runner.main([suite, *options]) == 0
     assert f"| {case}" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+@needs("LD_PRELOAD")
+def test_sync_delay_reaches_the_syncs_of_sqlite(tmp_path, capsys):
+    options = ["--only=^put$", "--rounds=1", "--scale=0.001", f"--dir={tmp_path}"]
+    assert runner.main(["commits", "--sync-delay=0.1", *options]) == 0
+    assert "| put, syncs per 1,000 | 1,0" in capsys.readouterr().out
+
+
+def test_library_that_was_not_preloaded_is_reported(monkeypatch):
+    monkeypatch.setenv("LD_PRELOAD", f"a folder/{slow_sync.LIBRARY}")
+    monkeypatch.setattr("ctypes.CDLL", lambda _: object())
+    with pytest.raises(RuntimeError, match="was not preloaded"):
+        slow_sync.calls()
+
+
+def test_negative_sync_delay_is_refused(capsys):
+    with pytest.raises(SystemExit):
+        runner.main(["commits", "--sync-delay=-1"])
+    assert "--sync-delay must not be negative" in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("postgres")

@@ -19,6 +19,7 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
+from benchmarks import slow_sync
 from benchmarks.measure import TIMEOUT_S, Run
 
 PACKAGE = Path(__file__).resolve().parent
@@ -26,6 +27,7 @@ DEFAULT_SUITES = (
     "producers",
     "bodies",
     "consumers",
+    "commits",
     "scaling",
     "listeners",
     "jobs",
@@ -51,10 +53,13 @@ def measure(
     paths = os.pathsep.join(map(str, (checkout, checkout / "transports", PACKAGE.parent)))
     arguments = [f"--child={case}", f"--scale={options.scale}", f"--round-number={round_number}"]
     with TemporaryDirectory(dir=options.dir) as folder:
+        environment = {**os.environ, "PYTHONPATH": paths}
+        if options.sync_delay:
+            environment["LD_PRELOAD"] = str(slow_sync.build(Path(folder), options.sync_delay))
         subprocess.run(
             [sys.executable, PACKAGE, suite, *arguments],
             cwd=folder,
-            env={**os.environ, "PYTHONPATH": paths},
+            env=environment,
             stdout=sys.__stderr__,
             timeout=4 * TIMEOUT_S,
             check=True,
@@ -104,13 +109,25 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--scale", type=float, default=1.0, help="factor for all sizes")
     parser.add_argument("--dir", type=Path, default=Path.cwd(), help="folder on the disk to test")
     parser.add_argument("--baseline", type=Path, help="another checkout to compare with")
+    parser.add_argument(
+        "--sync-delay",
+        type=float,
+        default=0,
+        metavar="MS",
+        help="add this time to every fsync and fdatasync (needs Linux and a C compiler)",
+    )
     parser.add_argument("--child", help=argparse.SUPPRESS)
     parser.add_argument("--round-number", type=int, default=0, help=argparse.SUPPRESS)
     options = parser.parse_args(argv)
     if unknown := set(options.suites) - set(SUITES):
         parser.error(f"unknown suite {min(unknown)!r}; choose from {', '.join(SUITES)}")
+    if options.sync_delay < 0:
+        parser.error(f"--sync-delay must not be negative, got {options.sync_delay:g}")
+    if options.sync_delay and not slow_sync.is_supported():
+        parser.error("--sync-delay needs Linux and `cc`; use --dir with a slow disk instead")
     options.rounds = options.rounds or (2 if options.suites == ["postgres"] else 3)
     if options.child:
+        slow_sync.calls()  # the dynamic linker only warns if it cannot preload the library
         case = import_module(f"benchmarks.{options.suites[0]}").CASES[options.child]
         result = case(Run(Path.cwd(), options.scale, is_reversed=options.round_number % 2 == 1))
         Path("result.json").write_text(json.dumps(result), encoding="utf-8")
@@ -118,7 +135,8 @@ def main(argv: Sequence[str]) -> int:
     print(
         f"Python {platform.python_version()}, SQLite {sqlite3.sqlite_version}, "
         f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}, {options.rounds} rounds. "
-        "Values are messages per second unless the name gives a unit."
+        + (f"Each sync is delayed by {options.sync_delay:g} ms. " if options.sync_delay else "")
+        + "Values are messages per second unless the name gives a unit."
     )
     for suite in options.suites:
         ratios = import_module(f"benchmarks.{suite}").RATIOS
