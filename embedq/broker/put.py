@@ -10,6 +10,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import repeat
 
 from embedq.broker import debounce
 from embedq.broker.claim import LARGE_BODY_BYTES, abandon_wait, wait_until
@@ -231,16 +232,28 @@ class PlainPut(PutTask):
 class RowsPut(PutTask):
     """Store messages that may have headers or options."""
 
-    __slots__ = ("_releases", "op")
+    __slots__ = ("_expires", "_has_unique_keys", "_priority", "_releases", "op")
 
     def __init__(self, engine: Core, queue: QueueState, rows: Sequence[Row], now: int) -> None:
-        super().__init__(engine, queue, sum(len(row.body) for row in rows))
+        size = 0
+        self._priority = 0  # the highest
+        self._expires: int | None = None  # the earliest
+        self._has_unique_keys = False
+        for row in rows:
+            size += len(row.body)
+            if row.priority > self._priority:  # noqa: PLR1730  # faster than `max`
+                self._priority = row.priority
+            if row.expires is not None and (self._expires is None or row.expires < self._expires):
+                self._expires = row.expires
+            if row.unique_key is not None:
+                self._has_unique_keys = True
+        super().__init__(engine, queue, size)
         self.op = PutRows(queue.id, now, rows)
         self._releases: Sequence[Task] = ()
 
     def prepare(self) -> Sequence[Op]:
         """Return the put and its handoffs."""
-        if any(row.unique_key is not None for row in self.op.rows):
+        if self._has_unique_keys:
             ops: Sequence[Op] = [*self._prepare_keys(), *self._with_handoffs(self.op)]
         else:
             ops = self._with_handoffs(self.op)
@@ -268,8 +281,11 @@ class RowsPut(PutTask):
 
     def receipts(self) -> list[Receipt]:
         """Return one receipt per row. Valid after the commit."""
-        stored, ids = set(self.op.stored), self._engine.ids
-        return [Receipt(ids, seq, index not in stored) for index, seq in enumerate(self.op.seqs)]
+        op, ids = self.op, self._engine.ids
+        if len(op.stored) == len(op.seqs):
+            return list(map(Receipt, repeat(ids), op.seqs))
+        stored = set(op.stored)
+        return [Receipt(ids, seq, index not in stored) for index, seq in enumerate(op.seqs)]
 
     def _deliverable(self, group: GroupState, now: int) -> Sequence[int]:
         rows, index = self.op.rows, group.index
@@ -309,10 +325,10 @@ class RowsPut(PutTask):
             handed = {group: frozenset(each) for group, each in self._deliver_handoffs().items()}
         if op.stored:
             queue.count_stored(len(op.stored), op.seqs[op.stored[0]], op.seqs[op.stored[-1]])
-            if expiries := [row.expires for row in op.rows if row.expires is not None]:
-                self._engine.maintenance.expiry.rescan(min(expiries))
-            if priority := max([row.priority for row in op.rows]):
-                self._engine.recalls.recall(queue.id, below=priority)
+            if self._expires is not None:
+                self._engine.maintenance.expiry.rescan(self._expires)
+            if self._priority:
+                self._engine.recalls.recall(queue.id, below=self._priority)
         for position in op.stored:
             seq, row = op.seqs[position], op.rows[position]
             for group in queue.groups:
