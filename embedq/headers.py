@@ -1,10 +1,15 @@
-"""Validation of message headers."""
+"""Validation and decoding of message headers."""
 
 from collections.abc import Mapping
+
+import msgspec
 
 from embedq.errors import InvalidName, InvalidOption, LimitExceeded
 from embedq.limits import LIMITS, Limits
 from embedq.names import check_header_name
+
+#: Decodes the stored form of headers.
+decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
 
 
 def checked_headers(headers: object, limits: Limits) -> dict[str, str] | None:

@@ -6,16 +6,14 @@ from collections.abc import Mapping, Sequence
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final, TypeAlias
 
-import msgspec
-
 from embedq.errors import InvalidOption, short_repr
+from embedq.headers import decode_headers
 from embedq.names import check_header_name
 
 #: Precedes the name of the variable.
 HEADER_PREFIX: Final = "embedq-context-"
 
 Variables: TypeAlias = Sequence[ContextVar[Any]]
-_decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
 
 
 def with_variables(known: Variables, added: Sequence[object]) -> tuple[ContextVar[Any], ...]:
@@ -65,7 +63,7 @@ def with_headers(options: Mapping[str, Any], headers: Mapping[str, str]) -> Any:
 def common_headers(stored: Sequence[bytes | None]) -> dict[str, str]:
     """Return the headers that have the same value in all messages of a handler call."""
     try:
-        first, *others = [_decode_headers(each) if each else {} for each in stored] or [{}]
+        first, *others = [decode_headers(each) if each else {} for each in stored] or [{}]
     except (ValueError, TypeError):
         return {}
     return {name: x for name, x in first.items() if all(o.get(name) == x for o in others)}

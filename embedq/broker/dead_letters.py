@@ -14,7 +14,7 @@ import msgspec
 from embedq import payload
 from embedq.broker.async_variant import async_variant
 from embedq.broker.core import Core, Progress, check_progress, emit_message_event
-from embedq.broker.failure_log import job_of_message, log_dead_letter
+from embedq.broker.failure_log import is_logging, job_of_message, log_dead_letter
 from embedq.broker.jobs.calls import job_name
 from embedq.broker.limits.options import JOB_HEADER
 from embedq.broker.redaction import Redact, redact_error, safe_redactor
@@ -22,6 +22,7 @@ from embedq.broker.refill import advance_key
 from embedq.broker.state import GroupState, QueueState
 from embedq.clock import parse_duration
 from embedq.errors import InvalidOption, UniqueKeyHeld, UnknownMessage, short_repr
+from embedq.headers import decode_headers
 from embedq.ids import MessageIds
 from embedq.lifecycle import Reason
 from embedq.message import AttemptRecord, DeadLetter, ErrorInfo, Receipt, draft
@@ -40,7 +41,6 @@ T = TypeVar("T")
 Since = str | float | timedelta | datetime
 _log = logging.getLogger("embedq")
 _decode_attempts = msgspec.msgpack.Decoder(list[AttemptRecord]).decode
-_decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
 
 
 class _Named(Protocol):
@@ -282,7 +282,7 @@ class DeadLetterReader:
         names = {group.id: group.name for group in self._queue.groups}
         no_headers: dict[str, str] = {}
         headers = (
-            None if row.headers is None else _decode_or(row.headers, _decode_headers, no_headers)
+            None if row.headers is None else _decode_or(row.headers, decode_headers, no_headers)
         )
         return DeadLetter(
             self._ids,
@@ -645,8 +645,9 @@ def _emit_dead(engine: Core, group: GroupState, op: MoveToDead, *, logged: bool)
         error = ErrorInfo.decode(op.error)
         first_line = error.message.partition("\n")[0][:_EVENT_ERROR_CHARS]
         detail = f"{detail}: {error.type}: {first_line}"
-    if not logged:
-        log_dead_letter(engine, group, op, detail)
-    job = job_of_message(engine, group, op.seq) if engine.events.wanted("dead") else ""
+    must_log = not logged and is_logging(engine)
+    job = job_of_message(engine, group, op.seq) if must_log or engine.events.wanted("dead") else ""
+    if must_log:
+        log_dead_letter(engine, group, op, detail, job)
     fields = {"reason": str(op.reason), "detail": detail, "job": job}
     emit_message_event(engine, "dead", group, op.seq, **fields)

@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Final
 
 from embedq.broker.core import Core, StoreOnlyTask, emit_message_event
-from embedq.broker.failure_log import job_of_message, log_expiry
+from embedq.broker.failure_log import is_logging, job_of_message, log_expiry
 from embedq.broker.refill import discard_messages, recover_leases
 from embedq.broker.state import GroupState, QueueState
 from embedq.lifecycle import Reason
@@ -82,16 +82,21 @@ class ExpireMessagesTask(Task):
     def _emit(self, name: str, group: GroupState, seqs: list[int], **fields: str) -> None:
         events = self._engine.events
         more, summary = len(seqs) - 1 if len(seqs) > _LOGGED_MAX else 0, dict(fields)
+        jobs: dict[int, str] = {}
         if name == "dead":
             summary["detail"] += f"; {more} more messages also expired" if more else ""
+        if name == "dead" and is_logging(self._engine):
             for seq in seqs[: len(seqs) - more]:
-                log_expiry(self._engine, group, seq, summary["detail"])
+                jobs[seq] = job_of_message(self._engine, group, seq)
+                log_expiry(self._engine, group, seq, summary["detail"], jobs[seq])
         if more and not events.has_listeners(name):
             events.add(name, group.queue.name, more)
             seqs, fields = seqs[:1], summary
         for seq in seqs:
             if name == "dead" and events.wanted(name):
-                fields["job"] = job_of_message(self._engine, group, seq)
+                fields["job"] = (
+                    jobs[seq] if seq in jobs else job_of_message(self._engine, group, seq)
+                )
             emit_message_event(self._engine, name, group, seq, **fields)
 
 

@@ -19,11 +19,15 @@ from embedq.support.log_entries import LogEntry
 _log = logging.getLogger("embedq")
 
 
-def log_dead_letter(engine: Core, group: GroupState, op: MoveToDead, detail: str) -> None:
+def is_logging(engine: Core) -> bool:
+    """Return whether the record of a dead letter can have a receiver."""
+    return _log.isEnabledFor(logging.ERROR) or bool(engine.events.log_targets)
+
+
+def log_dead_letter(
+    engine: Core, group: GroupState, op: MoveToDead, detail: str, job: str
+) -> None:
     """Log a dead letter: as an ERROR if its last attempt failed, and otherwise as a WARNING."""
-    if not (_log.isEnabledFor(logging.ERROR) or engine.events.log_targets):
-        return
-    job = job_of_message(engine, group, op.seq)
     error = None
     if (
         op.reason is Reason.CRASHED
@@ -39,12 +43,12 @@ def log_dead_letter(engine: Core, group: GroupState, op: MoveToDead, detail: str
     _write(engine, group, op.seq, job, text, "dead", fields=fields, error=error)
 
 
-def log_expiry(engine: Core, group: GroupState, seq: int, detail: str) -> None:
+def log_expiry(engine: Core, group: GroupState, seq: int, detail: str, job: str) -> None:
     """Log a message that was dead-lettered because it expired."""
     if _log.isEnabledFor(logging.WARNING):
         text = f"was dead-lettered: {Reason.EXPIRED} ({detail})"
         fields = {"reason": str(Reason.EXPIRED), "detail": detail}
-        _write(engine, group, seq, job_of_message(engine, group, seq), text, "dead", fields=fields)
+        _write(engine, group, seq, job, text, "dead", fields=fields)
 
 
 def log_crash(

@@ -2,13 +2,16 @@
 
 import sqlite3
 from contextlib import ExitStack, closing
+from unittest import mock
 
 import pytest
 
 import embedq
 from embedq import Broker, InvalidOption, JobStatus, Reject, RetryPolicy, StoreFull
 from embedq.storage.ops import PutRows
+from embedq.storage.read import queries
 from embedq.storage.read.failure_handlers import failure_handlers
+from embedq.support.log_entries import LogEntry
 from embedq.testing import Crash, Sandbox
 from tests.cli.conftest import Command
 from tests.polling import wait_until
@@ -302,6 +305,23 @@ def test_dead_event_names_the_job(idle, clock, how):
         "q": "charge",
         "plain": "",
     }
+
+
+@pytest.mark.parametrize("reason", ["corrupt", "expired"])
+def test_name_of_a_dead_job_is_read_once(idle, path, clock, monkeypatch, reason):
+    notices, entries = [], []
+    monkeypatch.setattr(LogEntry, "write", lambda entry: entries.append(entry.job))
+    idle.on("dead", notices.append)
+    idle.job(charge, name="charge").using(ttl=1).enqueue(1)
+    with mock.patch.object(queries, "call_body", wraps=queries.call_body) as read:
+        if reason == "expired":
+            clock.advance(5)
+        else:
+            with closing(sqlite3.connect(path)) as db, db:
+                db.execute("UPDATE msg SET crc=crc+1")
+        assert idle.queue("charge").get_many(1) == []
+        wait_until(lambda: notices and entries)
+    assert (read.call_count, notices[0].fields["job"], entries) == (1, "charge", ["charge"])
 
 
 def test_invalid_handlers(idle):

@@ -16,6 +16,7 @@ from embedq.broker.core import Core, StoreOnlyTask
 from embedq.broker.encoding import row_from_draft
 from embedq.broker.jobs.calls import job_name
 from embedq.broker.put import RowsPut
+from embedq.headers import decode_headers
 from embedq.message import Draft
 from embedq.propagation import HEADER_PREFIX
 from embedq.storage.ops import Transaction
@@ -27,7 +28,6 @@ from embedq.storage.rows import Row
 
 #: The chain as a JSON list.
 CHAIN_HEADER: Final = "embedq-failure-chain"
-_decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
 _decode_call = msgspec.json.Decoder(dict[str, object]).decode
 
 
@@ -82,7 +82,7 @@ def _calls(
     from embedq.broker.jobs.status import job_status  # noqa: PLC0415  # lazy import
 
     try:
-        headers = _decode_headers(record.headers or b"\x80")
+        headers = decode_headers(record.headers or b"\x80")
     except (ValueError, TypeError):  # the message is corrupt
         headers, record = {}, replace(record, headers=None)
     if not isinstance(record.body, bytes):

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-import msgspec
-
+from embedq.headers import decode_headers
 from embedq.ids import OUTBOX_ID_HEADER
 from embedq.storage.dialect import lookup
 from embedq.storage.ops.base import Transaction
@@ -28,7 +27,6 @@ WHERE m.seq>coalesce(g.floor,0) AND NOT {_STARTED}
 _REPLACE: Final = (
     "UPDATE msg SET crc=?,priority=?,due=?,expires=?,max_attempts=?,headers=?,body=? WHERE seq=?"
 )
-_decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
 
 
 def replace_waiting(
@@ -55,6 +53,6 @@ def replace_waiting(
 
 def _is_from_outbox(headers: bytes | None) -> bool:
     try:
-        return headers is not None and OUTBOX_ID_HEADER in _decode_headers(headers)
+        return headers is not None and OUTBOX_ID_HEADER in decode_headers(headers)
     except (ValueError, TypeError):  # the message is corrupt
         return False
