@@ -140,14 +140,19 @@ def test_group_advances_only_past_verified_rows(spark, lake, tmp_path, monkeypat
     assert manifest["files"] == sorted(file.name for file in folder.rglob("*.parquet"))
 
 
-def test_plain_path_is_local_whatever_the_default_file_system(spark, lake, tmp_path, monkeypatch):
+@pytest.mark.parametrize("aggregates", [False, True], ids=["sample", "aggregation"])
+def test_plain_path_is_local_whatever_the_default_file_system(
+    spark, lake, tmp_path, monkeypatch, aggregates
+):
     from embedq.spark.pipelines.reports import aggregation
 
-    def count_deliveries(rows, _):
+    def count_deliveries(rows, *args):
         counts.append(rows.deliveries.count())
+        if aggregates:
+            return aggregate(rows, *args)
         return report_samples.first_attempts(orders=[(9, 1)] * 2)
 
-    counts = []
+    counts, aggregate = [], aggregation.aggregate
     monkeypatch.setattr(aggregation, "aggregate", count_deliveries)
     with Broker(tmp_path / "q.db") as broker:
         queue = broker.queue("orders", retain="1d")
@@ -177,6 +182,8 @@ def test_plain_path_is_local_whatever_the_default_file_system(spark, lake, tmp_p
     with pytest.raises(StorageError, match="is missing"):
         pipelines.committed_files(f"{lake}/archive", spark=spark)
     assert done.plots
+    if aggregates:
+        assert done.deliveries == 3
     assert (counts, done.page) == ([3], f"{lake}/report/report.html")
     files = (tmp_path / "lake/report").rglob("[!.]*.*")
     assert {f"{lake}/{file.relative_to(tmp_path / 'lake')}" for file in files} == {

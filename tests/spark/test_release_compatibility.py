@@ -8,7 +8,8 @@ from unittest.mock import ANY
 import pytest
 
 from embedq import Broker
-from tests.compat.stores import stores_since
+from tests.compat.stores import POSTGRES_RELEASES
+from tests.released import since
 from tests.spark import attached
 from tests.spark.archives import committed
 
@@ -33,13 +34,20 @@ print(*task.map(lambda name: __import__(name).__file__).collect())
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("release", "store"), stores_since("0.1.0"))
+@pytest.mark.parametrize(
+    ("release", "store", "runs_report"),
+    [
+        *((release, "sqlite", True) for release in since("0.1.0")),
+        *(pytest.param(x, "postgres", True, marks=pytest.mark.system) for x in POSTGRES_RELEASES),
+        ("0.2.0", "sqlite", False),  # for runs that have no time for a report
+    ],
+)
 def test_released_archive_resumes_and_replays(
-    request, spark, release_envs, *, release, store, tmp_path
+    request, spark, release_envs, *, release, store, runs_report, tmp_path
 ):
     from pyarrow import parquet
 
-    from embedq.spark.pipelines import archive, committed_files, compact, replay
+    from embedq.spark.pipelines import archive, committed_files, compact, replay, report
     from embedq.spark.pipelines.periods import Period
     from embedq.spark.pipelines.reports.loading import load_archive
     from embedq.spark.pipelines.storage import open_archive
@@ -84,6 +92,8 @@ def test_released_archive_resumes_and_replays(
     assert "lateness_s" in parquet.read_schema(newest).names
     mixed = load_archive(open_archive(spark, folder), Period()).deliveries.collect()
     assert len(mixed) == 3
+    if runs_report:
+        assert report(spark, folder, tmp_path / "report").deliveries == 3
     assert compact(spark, folder) == (3, 2, 4)
     shutil.rmtree(folder / "_checkpoint")
     with Broker(location) as broker:
@@ -93,3 +103,5 @@ def test_released_archive_resumes_and_replays(
     merged = committed_files(folder)[0]
     assert "lateness_s" in parquet.read_schema(merged).names
     assert len(committed(folder, "history", "id")) == 3
+    if runs_report:
+        assert report(spark, folder, tmp_path / "compacted").deliveries == 3
