@@ -37,6 +37,21 @@ def stack():
         yield stack
 
 
+def declare_failure_handler(broker):
+    """Declare a failing job and its handler. Return a function that checks one failure."""
+    failing = broker.job(lambda: 1 / 0, name="failing", retry=RetryPolicy(max_attempts=1))
+    failed = []
+    failing.on_failure(broker.job(failed.append, name="handler"))
+
+    def check():
+        wait_until(lambda: {"failing", "handler"} <= {*broker.backend.admin.job_queues()})
+        call = failing.enqueue()
+        wait_until(lambda: failed)
+        assert [status.id for status in failed] == [call.id]
+
+    return check
+
+
 def test_consumers_continue_if_the_standby_lacks_their_queue_or_group(server, stack, monkeypatch):
     url = server.new_schema()
     host = stack.enter_context(Broker(url))
@@ -54,9 +69,7 @@ def test_consumers_continue_if_the_standby_lacks_their_queue_or_group(server, st
     def subscribe(queue, group):
         broker.queue(queue).consumer(group=group)(lambda body: received.append((group, body)))
 
-    failing = broker.job(lambda: 1 / 0, name="failing", retry=RetryPolicy(max_attempts=1))
-    failed = []
-    failing.on_failure(broker.job(failed.append, name="handler"))
+    check_failure_handler = declare_failure_handler(broker)
     subscribe("kept", "audit")
     subscribe("events", "first")
     subscribe("events", "second")
@@ -88,10 +101,7 @@ def test_consumers_continue_if_the_standby_lacks_their_queue_or_group(server, st
     wait_until(lambda: declarations() == before)
     for job in jobs:
         assert job.enqueue(2).result(TIMEOUT_S) == 2
-    wait_until(lambda: {"failing", "handler"} <= {*host.backend.admin.job_queues()})
-    call = failing.enqueue()
-    wait_until(lambda: failed)
-    assert [status.id for status in failed] == [call.id]
+    check_failure_handler()
     wait_until(lambda: host.queue("kept").groups and len(host.queue("events").groups) == 2)
     host.queue("kept").put(b"last")
     host.queue("events").put(b"last")
