@@ -31,6 +31,7 @@ from pyspark.sql.types import (
 )
 
 from embedq.errors import InvalidOption, StoreCorrupt
+from embedq.headers import decode_headers
 from embedq.ids import MessageIds
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
@@ -45,7 +46,6 @@ from embedq.spark.datasource.job_columns import read_steps, read_tick
 from embedq.storage.read import scan
 from embedq.storage.read.scan import ScanResult, ScanSource
 
-_HEADERS: Final = msgspec.msgpack.Decoder(dict[str, str])
 _ATTEMPTS: Final = msgspec.msgpack.Decoder(list[msgspec.Raw])
 _ERROR_INDEX: Final = 5  # index of the error in an AttemptRecord
 _MICROS_PER_MS: Final = 1000
@@ -204,7 +204,7 @@ def _headers(raw: RawColumns) -> pa.Array:
 
 def _read_headers(value: bytes) -> list[tuple[str, str]] | None:
     try:
-        return list(_HEADERS.decode(value).items())
+        return list(decode_headers(value).items())
     except (msgspec.MsgspecError, UnicodeDecodeError):  # corrupt headers read as NULL
         return None
 

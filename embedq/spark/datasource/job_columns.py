@@ -7,12 +7,12 @@ from typing import Final
 import msgspec
 
 from embedq.broker.jobs.schedules import TICK_HEADER
+from embedq.headers import decode_headers
 from embedq.storage.rows import REDRIVEN_FROM
 
 #: The header that `replay` adds to a copy.
 REPLAYED_FROM: Final = "replayed-from"
 
-_HEADERS: Final = msgspec.msgpack.Decoder(dict[str, str])
 _STEP_RUNS: Final = msgspec.json.Decoder(list[tuple[int, str, str, int]])
 _TICK_DIGITS: Final = 14  # a larger value is not a valid timestamp
 
@@ -30,7 +30,7 @@ def read_steps(value: bytes) -> list[tuple[str, str, float]] | None:
 def read_tick(value: bytes) -> int | None:
     """Return the time in ms for which a schedule enqueued a call, given its stored headers."""
     try:
-        headers = _HEADERS.decode(value)
+        headers = decode_headers(value)
     except (msgspec.MsgspecError, UnicodeDecodeError):
         return None
     if REDRIVEN_FROM in headers or REPLAYED_FROM in headers:
