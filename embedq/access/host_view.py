@@ -6,13 +6,12 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from embedq.access import older_hosts
-from embedq.access.older_hosts import if_supported
-from embedq.access.stored_stats import correct_counts
-from embedq.broker.dead_letters import DeadLetters
 from embedq.storage.rows import DeadRow, DeliveryRow, Stored
+from embedq.support.lazy_modules import lazy_module
 
 if TYPE_CHECKING:
+    from embedq.access import older_hosts, stored_stats
+    from embedq.broker import dead_letters as letters
     from embedq.broker.backend import Backend, QueueHandle
     from embedq.broker.jobs.blockers import Blockers
     from embedq.broker.monitoring.counts_report import CountsReport
@@ -23,6 +22,10 @@ if TYPE_CHECKING:
     from embedq.storage.read.jobs import JobRecord, ScheduleRecord
     from embedq.storage.read.outbox import OutboxStatus
     from embedq.storage.read.timeline import TimelineRecord
+else:
+    older_hosts = lazy_module("embedq.access.older_hosts", globals())
+    stored_stats = lazy_module("embedq.access.stored_stats", globals())
+    letters = lazy_module("embedq.broker.dead_letters", globals())
 
 R = TypeVar("R", Stored, DeadRow)
 
@@ -82,16 +85,16 @@ class HostView:
         """Return one dead letter."""
         return self._admin.dead_letter(seq, group)
 
-    def dead_letters(self, queue: str) -> DeadLetters:
+    def dead_letters(self, queue: str) -> letters.DeadLetters:
         """Return the value of `Queue.dead`."""
-        return DeadLetters(self._backend, self.queue(queue))
+        return letters.DeadLetters(self._backend, self.queue(queue))
 
     # Statistics
 
     def counts(self) -> CountsReport:
         """Count the stored messages and dead letters of all queues."""
         report = self._admin.stored_counts()
-        correct_counts(report.counts, self.stats)
+        stored_stats.correct_counts(report.counts, self.stats)
         return report
 
     def stats(self, running: int = 0, stuck: int = 0) -> BrokerStats:
@@ -138,7 +141,7 @@ class HostView:
 
     def job_signatures(self) -> dict[str, list[str]]:
         """Return the names of the positional parameters of each job that has been declared."""
-        return if_supported(self._admin.job_signatures, {})
+        return older_hosts.if_supported(self._admin.job_signatures, {})
 
     def stored_blockers(self, _seq: int, /) -> Blockers | None:
         """Return None, because this view cannot read the store."""
@@ -154,11 +157,11 @@ class HostView:
 
     def outbox_reports(self) -> list[OutboxStatus]:
         """Return the latest report of a relay about each outbox."""
-        return if_supported(self._admin.outbox_reports, [])
+        return older_hosts.if_supported(self._admin.outbox_reports, [])
 
     def redaction_rules(self) -> list[tuple[str, str]]:
         """Return the kind and text of each stored redaction rule."""
-        return if_supported(self._admin.redaction_rules, [])
+        return older_hosts.if_supported(self._admin.redaction_rules, [])
 
 
 def _collect(

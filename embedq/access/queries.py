@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Concatenate, ParamSpec, TypeVar
 
-from embedq.broker.jobs.blockers import Blockers, stored_blockers
-from embedq.broker.monitoring import history
-from embedq.broker.monitoring.stats import QueueStats
 from embedq.storage.database import Connection
 from embedq.storage.read import browse, jobs, queries, reopening, settled
 from embedq.storage.read.reader import DatabaseReader
+from embedq.support.lazy_modules import lazy_module
+
+if TYPE_CHECKING:
+    from embedq.broker.jobs import blockers
+    from embedq.broker.monitoring import history
+    from embedq.broker.monitoring.stats import QueueStats
+else:
+    blockers = lazy_module("embedq.broker.jobs.blockers", globals())
+    history = lazy_module("embedq.broker.monitoring.history", globals())
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -49,9 +55,9 @@ class StoreQueries(DatabaseReader):
         now, wanted = self.now_ms(), list(seqs)
         return self.read(lambda db: {seq for seq in wanted if jobs.get_job(db, seq, now)})
 
-    def stored_blockers(self, seq: int, /) -> Blockers | None:
+    def stored_blockers(self, seq: int, /) -> blockers.Blockers | None:
         """Return the reasons for waiting that are known without a host."""
-        return stored_blockers(self, seq)
+        return blockers.stored_blockers(self, seq)
 
     def saved_histories(
         self, queues: Iterable[QueueStats], period: str

@@ -13,11 +13,7 @@ from msgspec.structs import replace
 from embedq.access.host_view import HostView
 from embedq.access.observer import NO_RESPONSE, Connect
 from embedq.access.queries import StoreQueries
-from embedq.access.stored_dead_letters import stored_dead_letters
-from embedq.access.stored_stats import correct_counts, stored_stats
 from embedq.broker.features import Feature
-from embedq.broker.monitoring import history
-from embedq.broker.monitoring.counts_report import CountsReport, counts_report
 from embedq.errors import GroupNotFound, QueueNotFound, StorageError
 from embedq.ids import SEQ_MAX
 from embedq.ipc.runtime_dir import find_host
@@ -27,16 +23,24 @@ from embedq.storage.read.job_scan import JobFilter, LiveSpans, ScanResult
 from embedq.storage.read.open_deliveries import last_possibly_open, may_have_open
 from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.read.standalone import StandaloneReader
+from embedq.support.lazy_modules import lazy_module
 
 if TYPE_CHECKING:
+    from embedq.access import stored_dead_letters as stored_letters, stored_stats
     from embedq.broker.backend import Backend
     from embedq.broker.dead_letters import DeadLetters
+    from embedq.broker.monitoring import counts_report, history
     from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
     from embedq.broker.redaction import Redact
     from embedq.storage.database import Connection
     from embedq.storage.disk.lockfile import Owner
     from embedq.storage.read.timeline import TimelineRecord
     from embedq.storage.rows import DeliveryRow, Stored
+else:
+    stored_letters = lazy_module("embedq.access.stored_dead_letters", globals())
+    stored_stats = lazy_module("embedq.access.stored_stats", globals())
+    counts_report = lazy_module("embedq.broker.monitoring.counts_report", globals())
+    history = lazy_module("embedq.broker.monitoring.history", globals())
 
 T = TypeVar("T")
 
@@ -183,14 +187,14 @@ class StoreView(StoreQueries):
 
     def dead_letters(self, queue: str) -> DeadLetters:
         """Return the value of `Queue.dead`, without the methods that change dead letters."""
-        return stored_dead_letters(self, self.queue(queue), self._redact)
+        return stored_letters.stored_dead_letters(self, self.queue(queue), self._redact)
 
     # Statistics
 
-    def counts(self) -> CountsReport:
+    def counts(self) -> counts_report.CountsReport:
         """Count the stored messages and dead letters of all queues."""
-        report = counts_report(self.store, self.store.path, self.store.signature)
-        correct_counts(report.counts, lambda: self._ask(_stats_of, lambda: None))
+        report = counts_report.counts_report(self.store, self.store.path, self.store.signature)
+        stored_stats.correct_counts(report.counts, lambda: self._ask(_stats_of, lambda: None))
         report.counts.exact &= self.host_error is None
         return report
 
@@ -198,7 +202,7 @@ class StoreView(StoreQueries):
         """Return the statistics of all queues. Without a host, its counters are zero."""
         stats = self._ask(
             lambda host: host.admin.stats(running=running, stuck=stuck),
-            lambda: stored_stats(self._store, running, stuck),
+            lambda: stored_stats.stored_stats(self._store, running, stuck),
         )
         return stats if self.host_error is None else replace(stats, exact=False)
 
@@ -220,7 +224,7 @@ class StoreView(StoreQueries):
         """Return the intervals of a queue, or of all queues. A host has the unsaved ones too."""
 
         def backlog() -> int:
-            queues = stored_stats(self._store).queues
+            queues = stored_stats.stored_stats(self._store).queues
             return sum(each.length for each in queues if queue in {None, each.name})
 
         def stored() -> list[history.QueueInterval]:

@@ -101,12 +101,15 @@ def _open_engine(
 
 def _may_be_short_script(settings: Settings) -> bool:
     """Return whether the server's modules are not loaded yet, and no client expects a server."""
-    from embedq.ipc.runtime_dir import previous_sessions  # noqa: PLC0415
+    from embedq.ipc.runtime_dir import find_host, previous_sessions  # noqa: PLC0415
 
     # uWSGI forks without Python's hooks, so it would not wait for imports in another thread.
     if "asyncio" in sys.modules or "uwsgi" in sys.modules or settings.tcp_endpoint is not None:
         return False
-    return not (settings.location.is_postgres or previous_sessions(settings.path))
+    if settings.location.is_postgres:
+        return False
+    # If the sessions have a host, this process will become a client.
+    return not previous_sessions(settings.path) or find_host(settings.path) is not None
 
 
 def _tcp_config(endpoint: str | None, keys: str | None) -> TcpConfig | None:

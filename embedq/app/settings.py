@@ -25,7 +25,9 @@ from embedq.platform.shell import syntax_problem
 from embedq.policy import Duration
 from embedq.storage.disk.files import check_name
 from embedq.support.database_url import without_credentials
+from embedq.support.field_methods import FieldMethods
 from embedq.support.log_levels import OFF, parse_log_level
+from embedq.support.patterns import lazy_pattern
 from embedq.support.textfile import expand_path, parse_file, read_text
 
 Durability = Literal["full", "normal"]
@@ -43,8 +45,8 @@ NO_ENDPOINT: Final = "off"
 _PATH_SETTINGS: Final = ("path", "keys")
 
 
-@dataclass(frozen=True, slots=True)
-class Settings:
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
+class Settings(FieldMethods):
     """The effective settings of a broker.
 
     The attributes match the arguments of `Broker`; `grace` is in seconds. `sources` maps each
@@ -109,16 +111,22 @@ def _parse_path(value: object, label: str) -> str:
         return locate(text).public_path(label)
     if not text or "\0" in os.fsdecode(text):
         raise invalid_value(label, value, "a path", f"for example, {_path_example(label)}")
-    if re.match(_MISTYPED_URL, os.fsdecode(text)) and not os.path.lexists(text):
+    text = os.fsdecode(text)
+    # The tests for substrings avoid compiling the patterns for an ordinary path.
+    if (
+        (":" in text or "=" in text)
+        and re.match(_MISTYPED_URL, text)
+        and not os.path.lexists(text)
+    ):
         raise InvalidOption(  # the value is omitted, because it can contain a password
             f"{label} resembles a PostgreSQL connection string, but is not a postgresql:// URL",
             hint="pass postgresql://user@host/database as a str, without quotes or spaces around "
             "it; for a file of that name, start the path with ./",
             argument=label,
         )
-    path = expand_home(os.fsdecode(text), label)
+    path = expand_home(text, label)
     location = locate(path)
-    if _URL.match(path) and not location.is_remote:
+    if "://" in path and _URL.match(path) and not location.is_remote:
         hint = f"use a file, such as {_path_example(label)}, or postgresql://host/database"
         raise invalid_value(label, without_credentials(path), "a path or a PostgreSQL URL", hint)
     if location.is_remote and not is_endpoint(path, to_bind=False):
@@ -143,7 +151,7 @@ def expand_home(path: str, label: str) -> str:
             argument=label,
         )
     portable = path.replace(os.sep, "/")
-    if not _SHELL_PREFIX.match(portable):
+    if not (portable.startswith(("~", "$")) and _SHELL_PREFIX.match(portable)):
         return path
     expanded = str(expand_path(portable))
     if _SHELL_PREFIX.match(expanded.replace(os.sep, "/")):
@@ -248,14 +256,14 @@ _BOOLEANS: Final = {"1": True, "true": True, "yes": True, "on": True} | {
     "no": False,
     "off": False,
 }
-_SHELL_PREFIX: Final = re.compile(r"~[^/]*/|~$|\$(\w+|\{\w+\})(/|$)")
+_SHELL_PREFIX: Final = lazy_pattern(r"~[^/]*/|~$|\$(\w+|\{\w+\})(/|$)")
 #: A URL in quotes, as a Path or for JDBC, or libpq's keywords with one that no file name has.
 _MISTYPED_URL: Final = (
     r"""[\s"']*((jdbc:)?postgres(ql)?(\+\w+)?:[/\\]"""
     r"|(?=\w+=\S+ +\w+=)(\w+=\S+ +)*(dbname|password)=)"
 )
 #: A single letter before the colon is a drive.
-_URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+://")
+_URL: Final = lazy_pattern(r"[A-Za-z][A-Za-z0-9+.-]+://")
 _PARSERS: Final[Mapping[str, Callable[[object, str], object]]] = {
     "path": _parse_path,
     "durability": _parse_durability,

@@ -11,8 +11,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from embedq.errors import InsecurePermissions, InvalidOption, StoreFailed
-from embedq.ipc.progress.results import SUFFIX as RESULTS
-from embedq.ipc.progress.table import SUFFIX as MARKS, is_alive
 from embedq.platform.endpoint import MAX_SOCKET_PATH, SHORT_FOLDERS
 from embedq.platform.files import (
     NO_FOLLOW,
@@ -35,11 +33,16 @@ from embedq.storage.disk.files import translate_os_error
 from embedq.storage.disk.lockfile import owner_of
 from embedq.support.database_url import is_postgres_url
 from embedq.support.digests import blake2b
+from embedq.support.lazy_modules import lazy_module
 from embedq.support.patterns import lazy_pattern
 from embedq.tuples import NamedTuple
 
 if TYPE_CHECKING:
     from embedq.ipc.keys import ClientKeys
+    from embedq.ipc.progress import results as result_files, table as progress_table
+else:
+    result_files = lazy_module("embedq.ipc.progress.results", globals())
+    progress_table = lazy_module("embedq.ipc.progress.table", globals())
 
 _FOLDER: Final = ".ipc"
 _POINTER: Final = "runtime-dir"
@@ -327,7 +330,11 @@ def previous_sessions(path: str | os.PathLike[str]) -> set[bytes]:
     try:
         for folder in progress_dirs(path):
             with suppress(FileNotFoundError, NotADirectoryError):
-                names += [entry.stem for entry in folder.iterdir() if entry.name.endswith(MARKS)]
+                names += [
+                    entry.stem
+                    for entry in folder.iterdir()
+                    if entry.name.endswith(progress_table.SUFFIX)
+                ]
     except OSError as error:
         raise translate_os_error(Path(path), "list the previous host's sessions", error) from error
     return {bytes.fromhex(name) for name in names if _TOKEN.fullmatch(name)}
@@ -335,7 +342,7 @@ def previous_sessions(path: str | os.PathLike[str]) -> set[bytes]:
 
 def progress_path(folders: Sequence[Path], token: bytes) -> Path:
     """Return the path of a session's progress table in one of the `progress_dirs`."""
-    paths = [folder / f"{token.hex()}{MARKS}" for folder in folders]
+    paths = [folder / f"{token.hex()}{progress_table.SUFFIX}" for folder in folders]
     return next(filter(os.path.exists, paths), paths[0])
 
 
@@ -351,7 +358,8 @@ def remove_stale_files(folder: Path, epoch: int) -> list[Path]:
         if entry.suffix == _REMOVED:
             remove_unless_mapped(entry)
         elif stale or (
-            entry.suffix in {MARKS, RESULTS} and not is_alive(entry.with_suffix(MARKS))
+            entry.suffix in {progress_table.SUFFIX, result_files.SUFFIX}
+            and not progress_table.is_alive(entry.with_suffix(progress_table.SUFFIX))
         ):
             remove(entry)
             removed.append(entry)

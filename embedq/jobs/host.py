@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from embedq.broker.backend import Backend
 from embedq.message import Draft, Receipt
 from embedq.policy import Duration
-from embedq.workers.services import ServiceFactory
-from embedq.workers.spec import ConsumerSpec
 
 if TYPE_CHECKING:
     from embedq.access.view import View
+    from embedq.broker.backend import Backend
     from embedq.broker.redaction import Redact
     from embedq.broker.redaction_rules import Rule
     from embedq.limits import Limits
     from embedq.propagation import Variables
     from embedq.storage.read.jobs import JobRecord
     from embedq.workers.manager import ConsumerManager
+    from embedq.workers.services import ServiceFactory
+    from embedq.workers.spec import ConsumerSpec
 
 T = TypeVar("T")
 

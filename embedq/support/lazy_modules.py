@@ -41,7 +41,7 @@ class _LazyModule:
         return getattr(self.__load__(), attribute)
 
     def __load__(self) -> object:  # The name must not hide one of the module.
-        module = _import(self.__name)
+        module = imported_module(self.__name) or _import(self.__name)
         for key, value in self.__namespace.copy().items():
             if value is self:
                 self.__namespace[key] = module
@@ -93,7 +93,10 @@ def lazy_module(name: str, namespace: dict[str, Any]) -> object:
         return module
     placeholder = _LazyModule(name, namespace)
     _pending[placeholder] = None  # first, because another thread may be in `load_lazy_modules`
-    return import_module(name) if _is_eager else placeholder
+    if not _is_eager:
+        return placeholder
+    _pending.pop(placeholder, None)
+    return import_module(name)
 
 
 def load_lazy_modules() -> None:

@@ -18,6 +18,7 @@ from starlette.types import Receive, Scope, Send
 from embedq import errors
 from embedq.access.view import reusing_connections
 from embedq.app.broker import Broker
+from embedq.support.lazy_modules import load_lazy_modules
 from embedq.web import security
 from embedq.web.context import Context, SharedState
 from embedq.web.declarations import Declarations
@@ -75,6 +76,7 @@ class Dashboard:
     def __init__(
         self, source: Source, policy: security.AccessPolicy, broker: Broker | None = None
     ) -> None:
+        load_lazy_modules()
         self._declarations = None if broker is None else Declarations(broker)
         self.shared = SharedState(source, policy)
         self._policy = policy

@@ -13,11 +13,12 @@ import inspect
 import os
 import re
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
 
 from embedq.support.imports import imported_module
+from embedq.tuples import NamedTuple
 
 _ADDRESS: Final = ("NAME", "HOST", "PORT", "USER")
 _FILE_NAME: Final = "django-databases.json"

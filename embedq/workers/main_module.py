@@ -11,7 +11,8 @@ import sys
 from importlib.machinery import PathFinder
 from pathlib import Path
 from types import ModuleType
-from typing import NamedTuple
+
+from embedq.tuples import NamedTuple
 
 
 class UnguardedMain(Exception):

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 from contextvars import ContextVar
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from embedq.broker.delivery import Delivery
+if TYPE_CHECKING:
+    from embedq.broker.delivery import Delivery
 
 
 class RunningJob(Protocol):

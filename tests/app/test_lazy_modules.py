@@ -112,6 +112,7 @@ def test_long_running_process_has_no_placeholders(app):
     assert (app.first, app.second) == (sys.modules["lazy_first"], sys.modules["lazy_second"])
     del sys.modules["lazy_second"]
     assert lazy_module("lazy_second", {}) is sys.modules["lazy_second"]
+    assert not lazy_modules._pending
 
 
 def test_delayed_loader_retries_until_the_import_succeeds(app, monkeypatch):

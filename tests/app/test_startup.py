@@ -1,4 +1,4 @@
-"""A script that puts one message does not load what only servers and consumers need."""
+"""A short script or command does not load what only servers and consumers need."""
 
 import gc
 import subprocess
@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from embedq import Broker
+from embedq.ipc.runtime_dir import previous_sessions
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S, run
 
@@ -14,7 +15,7 @@ pytestmark = pytest.mark.slow
 
 #: Modules and packages that the script must not import.
 UNUSED = """
-asyncio click cronsim difflib multiprocessing socket sqlite_utils ssl subprocess
+asyncio click cronsim ctypes difflib hashlib multiprocessing socket sqlite_utils ssl subprocess
 tempfile tomllib watchdog zmq zoneinfo
 concurrent.futures.process
 embedq.cli embedq.ipc.client embedq.ipc.host.server embedq.ipc.keys embedq.ipc.protocol
@@ -37,10 +38,144 @@ print(*set(sys.modules) - before)
 """
 
 
+#: Declares a job and enqueues it. No delay ends unless the rest of the script shortens it.
+PRODUCER = """
+import atexit, os, sys, time
+from embedq import Broker
+from embedq.app import host
+from embedq.support import lazy_modules
+host.SERVE_DELAY_S = lazy_modules.LOAD_DELAY_S = {delay}
+broker = Broker("q.db")
+
+@broker.job(name="work")
+def work(text): ...
+
+handle = work.enqueue("hello")
+"""
+#: What no process loads for enqueuing or listing jobs.
+NOT_FOR_JOBS = """
+asyncio cronsim multiprocessing psycopg sqlite_utils ssl watchdog
+embedq.app.outbox embedq.ipc.host.server embedq.jobs.context embedq.jobs.dispatch
+embedq.jobs.step_errors embedq.jobs.workflows embedq.net embedq.spark embedq.storage.postgres
+embedq.storage.salvage embedq.web embedq.workers.manager embedq.workers.runner
+""".split()
+NOT_FOR_PRODUCERS = ["click", "embedq.access.host_view", "embedq.jobs.inspection.search"]
+
+
+def output(folder, script):
+    ended = run([sys.executable, "-c", script], cwd=folder, capture_output=True, text=True)
+    assert (ended.returncode, ended.stderr) == (0, "")
+    return ended.stdout
+
+
+def among(names, modules):
+    return {name for name in names for each in modules if f"{each}.".startswith(f"{name}.")}
+
+
 def imported(folder, more=""):
-    command = [sys.executable, "-c", SCRIPT.format(more=more)]
-    modules = run(command, cwd=folder, capture_output=True, text=True, check=True).stdout.split()
-    return {name for name in UNUSED for each in modules if f"{each}.".startswith(f"{name}.")}
+    modules = among(UNUSED, output(folder, SCRIPT.format(more=more)).split())
+    return modules - {"ctypes"} if sys.platform == "win32" else modules
+
+
+@pytest.mark.parametrize(
+    ("role", "limit", "unused"),
+    [
+        ("host", 282, [*NOT_FOR_PRODUCERS, "embedq.ipc.client", "zmq"]),
+        ("client", 304, [*NOT_FOR_PRODUCERS, "embedq.ipc.host.requests"]),
+        ("command", 162, ["embedq.app.broker", "embedq.broker.core", "embedq.storage.ops", "zmq"]),
+    ],
+)
+def test_short_process_loads_a_limited_number_of_modules(tmp_path, role, limit, unused):
+    script = PRODUCER.format(delay=3600) + "broker.stop()"
+    if role == "command":
+        script = "from embedq.cli import run; run(['jobs', 'list', '--db', 'q.db'], 'embedq')"
+    report = "import atexit, sys; atexit.register(lambda: print(*sys.modules))\n"
+    with Broker(tmp_path / "q.db") as broker, Broker(tmp_path / "q.db") as worker:
+        if role == "client":
+            worker.queue("q").consumer(lambda _: None)
+            wait_until(lambda: previous_sessions(tmp_path / "q.db"))
+        else:
+            worker.stop()
+            broker.stop()
+        modules = output(tmp_path, report + script).splitlines()[-1].split()
+    assert among(NOT_FOR_JOBS + unused, modules) == set()
+    assert 100 < sum(name.startswith("embedq") for name in modules) <= limit
+
+
+EXHAUST = """
+import resource
+resource.setrlimit(resource.RLIMIT_NOFILE, (200, 200))
+files = []
+
+def exhaust():
+    try:
+        while True:
+            files.append(os.open(os.devnull, os.O_RDONLY))
+    except OSError:
+        pass
+
+def wait_until(condition):
+    while not condition():
+        time.sleep(0.01)
+"""
+USE = "print(broker.jobs.list()[0].state, handle.status().name)"
+#: Each continues `PRODUCER`, and prints "queued work".
+FIRST_USES = {
+    "other directory and path": f"os.chdir('..'); del sys.path[:]; {USE}",
+    "at exit": f"atexit.register(lambda: {USE})",
+    "in threads": f"""
+from concurrent.futures import ThreadPoolExecutor
+calls = [broker.jobs.list, broker.jobs.counts, handle.status, broker.stats, broker.jobs.schedules]
+sys.setswitchinterval(1e-5)
+list(ThreadPoolExecutor(5).map(lambda call: call(), calls))
+{USE}
+""",
+    "no descriptors at exit": f"{EXHAUST}\nexhaust(); work.enqueue(1); print('queued work')",
+    "no descriptors for the first attempt": f"""{EXHAUST}
+exhaust()
+try:
+    broker.jobs.list()
+except OSError:
+    list(map(os.close, files))
+    {USE}
+""",
+    "no descriptors when the server is due": f"""{EXHAUST}
+import logging
+logging.disable()
+node, notices = broker.holder.node, []
+broker.on("not_served", notices.append)
+host.SERVE_DELAY_S = 0.01
+exhaust()
+wait_until(lambda: node._delay._cond._waiters)
+with node._delay._cond:  # Ends the current delay as its timeout would.
+    node._delay._cond.notify_all()
+wait_until(lambda: notices)
+list(map(os.close, files))
+wait_until(lambda: node.address)
+assert not lazy_modules._pending
+{USE}
+""",
+}
+
+
+@pytest.mark.parametrize("name", FIRST_USES)
+def test_first_use_of_lazy_modules(tmp_path, name):
+    if "descriptors" in name and sys.platform == "win32":
+        pytest.skip("only on POSIX")
+    script = PRODUCER.format(delay=3600) + FIRST_USES[name]
+    assert output(tmp_path, script) == "queued work\n"
+
+
+@pytest.mark.parametrize("role", ["host", "client"])
+def test_producer_that_keeps_running_loads_the_lazy_modules(tmp_path, role):
+    script = PRODUCER.format(delay=0.01) + (
+        "while lazy_modules._pending: time.sleep(0.01)\n"
+        "print('embedq.jobs.context' in sys.modules)"
+    )
+    with Broker(tmp_path / "q.db") as broker:
+        if role == "host":
+            broker.stop()
+        assert output(tmp_path, script) == "True\n"
 
 
 def test_script_imports_no_unused_module(tmp_path):

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import datetime
-from typing import Any, Literal, overload
+from typing import TYPE_CHECKING, Any, Literal, overload
 
 import msgspec
 
-from embedq.broker.crash_reports import is_observed_exit
 from embedq.clock import from_ms
 from embedq.ids import MessageIds
 from embedq.message import ErrorInfo
@@ -19,7 +18,13 @@ from embedq.storage.read.jobs import (
     JobState,
 )
 from embedq.storage.read.workflows import SignalRecord, WaitKind, WaitRecord
+from embedq.support.lazy_modules import lazy_module
 from embedq.support.serializable import Serializable
+
+if TYPE_CHECKING:
+    from embedq.broker import crash_reports
+else:
+    crash_reports = lazy_module("embedq.broker.crash_reports", globals())
 
 
 class StepStatus(Serializable, msgspec.Struct, frozen=True):
@@ -236,6 +241,6 @@ def _duration_s(record: JobRecord) -> float | None:
     ended = record.finished if record.state == "succeeded" else record.ended
     if record.started is None or ended is None:
         return None
-    if record.crashed and not any(map(is_observed_exit, record.errors[-1:])):
+    if record.crashed and not any(map(crash_reports.is_observed_exit, record.errors[-1:])):
         return None  # the time until the next host started is not part of the attempt
     return max(0, ended - record.started) / 1000

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from datetime import datetime
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -41,14 +41,19 @@ from embedq.cli.options import (
     redaction_options,
 )
 from embedq.jobs.handle import existing, job_seq
-from embedq.jobs.inspection.explanation import as_text, explain
 from embedq.jobs.inspection.parameters import format_arguments
 from embedq.jobs.inspection.search import JobSearch, as_listed, find_job
-from embedq.jobs.inspection.timeline import Entry, Timeline, TimelineBuilder, failure_workers
 from embedq.jobs.logs.records import JobLogRecord, displayed_records
 from embedq.jobs.status import ChildCounts, SignalStatus, WaitStatus, job_status
 from embedq.support.humanize import elapsed
+from embedq.support.lazy_modules import lazy_module
 from embedq.support.printable import escape_controls, log_text
+
+if TYPE_CHECKING:
+    from embedq.jobs.inspection import explanation as explanations, timeline as timelines
+else:
+    explanations = lazy_module("embedq.jobs.inspection.explanation", globals())
+    timelines = lazy_module("embedq.jobs.inspection.timeline", globals())
 
 _ERROR_CHARS: Final = 500
 
@@ -168,12 +173,18 @@ def show(common: GlobalOptions, job_id: str) -> None:
         view.job_signatures(),
         view.job_timeline(stored.seq),
     )
-    timeline = TimelineBuilder(stored, redactor, view.ids, signatures, view.now_ms()).build(
-        history
+    timeline = timelines.TimelineBuilder(
+        stored, redactor, view.ids, signatures, view.now_ms()
+    ).build(history)
+    reasons = explanations.explain(record, view, hide=redactor.job)
+    status, why = (
+        job_status(record, view.ids),
+        explanations.as_text(reasons, view.ids, view.now_ms()),
     )
-    reasons = explain(record, view, hide=redactor.job)
-    status, why = job_status(record, view.ids), as_text(reasons, view.ids, view.now_ms())
-    workers, logs = failure_workers(record, history), displayed_records(view, stored, redactor)
+    workers, logs = (
+        timelines.failure_workers(record, history),
+        displayed_records(view, stored, redactor),
+    )
     if common.json:
         document = status.to_dict()
         document.update(
@@ -252,7 +263,7 @@ def _log_text(logs: list[JobLogRecord]) -> str:
     return "\n".join(lines)
 
 
-def _timeline_table(timeline: Timeline) -> str:
+def _timeline_table(timeline: timelines.Timeline) -> str:
     rows = [row for entry in timeline.entries for row in _timeline_rows(entry, "")]
     lines = [table(("TIME", "KIND", "NAME", "OUTCOME", "DURATION", "DETAIL"), rows, "DURATION")]
     if timeline.omitted:
@@ -260,7 +271,7 @@ def _timeline_table(timeline: Timeline) -> str:
     return "\n".join(lines)
 
 
-def _timeline_rows(entry: Entry, indent: str) -> Iterator[tuple[str, ...]]:
+def _timeline_rows(entry: timelines.Entry, indent: str) -> Iterator[tuple[str, ...]]:
     due = f"due {_time(entry.due_at)}" if entry.due_at else ""
     yield (
         _time(entry.started_at or entry.finished_at),

@@ -183,6 +183,8 @@ def _parse_mounts(mountinfo: str) -> tuple[Mount, ...]:
 
 def _unescape(field: str) -> str:
     # Space, tab, newline and backslash are written as a backslash and three octal digits.
+    if "\\" not in field:
+        return field
     return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), field)
 
 
