@@ -22,7 +22,13 @@ ROOT = Path(__file__).resolve().parent.parent
 # Makes the tests package importable.
 sys.path.insert(0, str(ROOT))
 
-from tests.reliability.cluster.faults import DATABASE_ONLY, FAULTS, applicable_faults, run_faults
+from tests.reliability.cluster.faults import (
+    DATABASE_ONLY,
+    FAULTS,
+    PREFETCH,
+    applicable_faults,
+    run_faults,
+)
 
 
 def main() -> int:
@@ -37,6 +43,7 @@ def main() -> int:
         action="store_true",
         help="drop all packets between the application machines",
     )
+    parser.add_argument("--prefetch", action="store_true", help="add jobs that are prefetched")
     options = parser.parse_args()
     applicable = applicable_faults(database_only=options.database_only)
     names = options.only or applicable
@@ -48,7 +55,7 @@ def main() -> int:
     folders = [Path(tempfile.mkdtemp(prefix="embedq-cluster-")) for _ in range(options.jobs)]
     print("logs:", *folders, flush=True)
     with ThreadPoolExecutor(options.jobs) as pool:
-        mode = [DATABASE_ONLY] * options.database_only
+        mode = [DATABASE_ONLY] * options.database_only + [PREFETCH] * options.prefetch
         shares = [mode + steps[n :: options.jobs] for n in range(options.jobs)]
         reports = list(pool.map(run_faults, folders, shares))
 

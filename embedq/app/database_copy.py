@@ -20,8 +20,7 @@ from embedq.broker.host import open_engine
 from embedq.errors import InvalidOption, NotAnEmbedqFile, StoreInUse
 from embedq.ipc import runtime_dir
 from embedq.ipc.host.progress_recovery import recover_progress
-from embedq.ipc.progress.results import SUFFIX as RESULTS
-from embedq.ipc.progress.table import is_alive
+from embedq.ipc.progress.table import RECORD_SUFFIXES, is_alive
 from embedq.platform.permissions import make_private_folder
 from embedq.platform.retry import remove_tree
 from embedq.storage.copy import file, postgres
@@ -185,7 +184,8 @@ def _recover(staged: Path, source: str, lock_record: bytes, tables: dict[bytes, 
     folder = runtime_dir.create_runtime_dir(runtime_dir.progress_dirs(staged)[0])
     for path in tables.values():
         shutil.copy(path, folder)
-        with suppress(FileNotFoundError):
-            shutil.copy(path.with_suffix(RESULTS), folder)
+        for suffix in RECORD_SUFFIXES:
+            with suppress(FileNotFoundError):
+                shutil.copy(path.with_suffix(suffix), folder)
     with open_engine(staged, durability="normal", maintenance=False, survivors=tables) as engine:
         recover_progress(engine, strict=True)

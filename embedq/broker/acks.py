@@ -14,12 +14,14 @@ from embedq.broker.core import Core
 from embedq.broker.dead_letters import record_dead_letter
 from embedq.broker.dispositions import LOG_SEPARATOR, AckWithResult
 from embedq.broker.encoding import truncate_text
+from embedq.broker.prefetched import load_times
 from embedq.broker.redaction import safe_redactor
 from embedq.broker.refill import advance_key
-from embedq.broker.state import GroupState, Lease
+from embedq.broker.state import NO_TIMES, GroupState, Lease
 from embedq.lifecycle import Outcome, Reason
 from embedq.storage.ops import Ack as AckOp, MoveToDead, Op, Release, SaveResults, ToTail
 from embedq.storage.ops.job_logs import SaveLogs
+from embedq.storage.ops.prefetch import SetStarted
 from embedq.storage.read.job_logs import LogChunk
 from embedq.storage.writer import Task
 
@@ -54,7 +56,9 @@ class SettleTask(Task):
             self.stale = [lease for lease in leases if table.get(lease.seq) is not lease]
         for lease in self._valid:
             del table[lease.seq]
-        return self.ops() if self._valid else ()
+        if not self._valid:
+            return ()
+        return self.ops() if self._group.queue.policy.retain_ms is None else self.history_ops()
 
     def undo(self) -> None:
         """Restore the leases."""
@@ -64,6 +68,16 @@ class SettleTask(Task):
     def ops(self) -> Sequence[Op]:
         """Return the operations for the valid leases."""
         raise NotImplementedError
+
+    def history_ops(self) -> Sequence[Op]:
+        """Like `ops`, and store the times of the handlers of prefetched messages."""
+        load_times(self._valid)
+        starts = [
+            SetStarted(self._group.id, lease.seq, lease.attempt, lease.times[0])
+            for lease in self._valid
+            if lease.times is not None
+        ]
+        return [*starts, *self.ops()]
 
 
 class AckTask(SettleTask):
@@ -76,6 +90,13 @@ class AckTask(SettleTask):
         seqs = [lease.seq for lease in self._valid]
         self._op = AckOp(self._group.id, self._engine.now_ms(), seqs)
         return (self._op,)
+
+    def history_ops(self) -> Sequence[Op]:
+        """Store the times with the ack, which updates each row only once."""
+        load_times(self._valid)
+        ops = self.ops()
+        self._op.times = [lease.times or NO_TIMES for lease in self._valid]
+        return ops
 
     def apply(self) -> None:
         """Update the counts and unblock ordering keys and suspects."""
@@ -219,6 +240,10 @@ class ReleaseTask(SettleTask):
         """Return one operation for all leases."""
         deliveries = [(lease.seq, lease.attempt) for lease in self._valid]
         return (Release(self._group.id, deliveries),)
+
+    def history_ops(self) -> Sequence[Op]:
+        """Return `ops`, because a release leaves no history."""
+        return self.ops()
 
     def apply(self) -> None:
         """Requeue the messages, wake waiters and emit `released`."""

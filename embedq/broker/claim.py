@@ -10,12 +10,14 @@ from embedq.broker.acks import DropLeasesTask, RejectTask, ReleaseTask, ReleaseU
 from embedq.broker.core import BarrierTask, CompositeTask, Core, emit_message_event
 from embedq.broker.crash_reports import crash_summary, host_crash_error, host_crash_summary
 from embedq.broker.dead_letters import record_dead_letter
+from embedq.broker.dispositions import UNSTARTED
 from embedq.broker.encoding import checksum
 from embedq.broker.expiry import EXPIRED_DETAIL, expire_ahead
 from embedq.broker.ready import Entry, LimiterHooks, Timeline
 from embedq.broker.refill import rebuild_index, refill_index
 from embedq.broker.settle import Settlement, SettlePairs
 from embedq.broker.state import (
+    NO_TIMES,
     ClaimOptions,
     GroupState,
     Lease,
@@ -28,7 +30,7 @@ from embedq.errors import GroupNotFound
 from embedq.lifecycle import Outcome, Reason
 from embedq.message import ErrorInfo
 from embedq.storage.ops import MoveToDead, Op, Redelivery, Start
-from embedq.storage.ops.prefetch import WithholdLastAttempts
+from embedq.storage.ops.prefetch import Withhold
 from embedq.storage.rows import Stored
 from embedq.storage.writer import Task
 from embedq.tuples import NamedTuple
@@ -73,7 +75,7 @@ class ClaimTask(Task):
     )
 
     _start: Start | None
-    _withhold: WithholdLastAttempts | None
+    _withhold: Withhold | None
 
     def __init__(
         self,
@@ -142,7 +144,12 @@ class ClaimTask(Task):
     def _may_prefetch(self) -> bool:
         group, engine = self._group, self._engine
         limits = (group.lowest_max_attempts, group.queue.policy.max_crashes)
-        return (engine.store.is_local or 1 not in limits) and engine.prefetched.admit(group.queue)
+        return (self._is_recoverable or 1 not in limits) and engine.prefetched.admit(group.queue)
+
+    @property
+    def _is_recoverable(self) -> bool:
+        """Whether the next host could read the progress of prefetched deliveries."""
+        return self._engine.store.is_local and (self._prefetch is None or self._prefetch.is_stored)
 
     def _start_plain(self, seq: int, now: int) -> Sequence[Op]:
         """Fast path of `_start_deliveries` for one plain, fresh message."""
@@ -193,16 +200,18 @@ class ClaimTask(Task):
         self._start = start
         self._register(start)
         dead = [op for op, _ in self._dead_letters]
-        if self._prefetch is None or engine.store.is_local:
+        if self._prefetch is None or self._is_recoverable:
             return (start, *dead)
-        # A host on another machine would count each prefetched delivery as a crash.
+        # The next host may have to count each prefetched delivery as a crash.
         seqs, crashes = [lease.seq for lease in self.leases], group.queue.policy.max_crashes or 0
-        self._withhold = WithholdLastAttempts(group.id, seqs, group.lowest_max_attempts, crashes)
+        # A put cannot wait for a remote client to report whether the holder of a key is running.
+        keys = not self._prefetch.is_stored
+        self._withhold = Withhold(group.id, seqs, group.lowest_max_attempts, crashes, keys)
         return (start, self._withhold, *dead)
 
     def withheld(self) -> set[int]:
         """Return the seqs to release: a message that must not be prefetched, and all after it."""
-        if self._withhold is None or not (found := self._withhold.withheld()):
+        if self._withhold is None or not (found := self._withhold.withheld):
             return set()
         self.should_retry = False
         seqs = [lease.seq for lease in self.leases]
@@ -260,8 +269,10 @@ class ClaimTask(Task):
             leases = [by_seq[seq] for seq in self._order if seq in by_seq]
         self.leases = leases  # set first, so that an interrupted caller can release them
         table = group.leases
+        is_timed = self._prefetch is not None and group.queue.policy.retain_ms is not None
+        times = NO_TIMES if is_timed else None
         for lease in leases:
-            lease.prefetched_by = self._prefetch
+            lease.prefetched_by, lease.outcome, lease.times = self._prefetch, UNSTARTED, times
             lease.liveness_check = self._liveness_check
             table[lease.seq] = lease
 

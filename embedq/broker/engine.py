@@ -483,7 +483,7 @@ class Engine:
         """
         if type(pairs) is list and len(pairs) == 1 and pairs[0][1] is ACK:  # as in `Delivery.ack`
             lease = pairs[0][0]
-            if lease.entry is None:
+            if lease.entry is None and lease.times is None:
                 ack = AckOneTask(self, lease)
                 self.writer.run(ack)
                 return ack.stale

@@ -2,7 +2,8 @@
 
 A prefetched message is leased before its handler starts and stays leased after it returns. The
 host reads the real state from the consumer's progress record and settles the lease itself, so it
-never waits for a consumer. The consumer's own settlement is then stale and has no effect.
+never waits for a handler. The consumer's own settlement is then stale and has no effect. The
+record of a client on another machine is updated first, which takes one round trip.
 """
 
 from __future__ import annotations
@@ -11,10 +12,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import chain, compress, groupby
 from operator import attrgetter, not_
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from embedq.broker.dispositions import UNSTARTED, Disposition
-from embedq.broker.state import GroupState, Lease, ProgressSource, QueueState
+from embedq.broker.state import NO_TIMES, GroupState, Lease, ProgressSource, QueueState
 from embedq.errors import StorageError
 from embedq.tuples import NamedTuple
 
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from embedq.storage.writer import Writer
 
 _Pairs = list[tuple[Lease, Disposition]]
+_outcome_of: Final = attrgetter("outcome")
 
 
 class GroupCounts(NamedTuple):
@@ -40,6 +42,30 @@ class GroupCounts(NamedTuple):
     prefetched: Sequence[int] = ()
 
 
+class MemoryProgress:
+    """A `ProgressSource` in the host's memory.
+
+    `Lease.outcome` is `UNSTARTED`, then None, and finally the ack if the handler succeeds.
+    """
+
+    is_stored = True
+
+    def refresh(self, leases: Sequence[Lease]) -> Callable[[], object] | None:  # noqa: ARG002
+        """Do nothing, because the record is current."""
+        return None
+
+    def outcomes(self, leases: Sequence[Lease]) -> _Pairs:
+        """Return the current state of prefetched deliveries."""
+        return [(lease, how) for lease in leases if (how := lease.outcome)]
+
+    def finished(self, leases: Sequence[Lease]) -> list[bool | None]:
+        """Return whether each prefetched delivery has succeeded."""
+        return [None if how is None else how is not UNSTARTED for how in map(_outcome_of, leases)]
+
+    def load_times(self, leases: Sequence[Lease]) -> None:
+        """Do nothing, because the leases have them."""
+
+
 class Prefetched:
     """The prefetched deliveries of all queues. Thread-safe. A queue of None means all queues."""
 
@@ -52,6 +78,8 @@ class Prefetched:
         #: The queues that may have prefetched deliveries. Modified under the writer lock.
         self._active: set[QueueState] = set()
         self._suspended: list[QueueState | None] = []
+        #: The sources that need `refresh`, while their sessions exist.
+        self.remote: set[ProgressSource] = set()
 
     def admit(self, queue: QueueState) -> bool:
         """Return whether a claim may prefetch from a queue. Requires the writer lock."""
@@ -66,9 +94,10 @@ class Prefetched:
         Acks remain uncommitted only if each will delete its message and more messages are waiting.
         That is the usual case, in which polling the statistics should not cause commits.
         """
+        self.refresh(group.queue)
         counts = self._counts(group)
         if counts.uncommitted and not (group.ack_deletes and counts.waiting and counts.floor):
-            self.settle_finished(group.queue)
+            self._commit(_acks(outcomes_of(self._leases(group.queue))))
             return self._counts(group)
         return counts
 
@@ -99,9 +128,15 @@ class Prefetched:
         seqs, states = _states(_by_source(leases))
         return {seq: state for seq, state in zip(seqs, states, strict=True) if state is not None}
 
+    def refresh(self, queue: QueueState | None = None) -> None:
+        """Ask the clients on other machines for their progress. Call it without the lock."""
+        if self.remote:
+            _refresh(self._leases(queue))
+
     def settle_finished(self, queue: QueueState | None = None) -> None:
         """Commit the acks and job results of handlers that have returned."""
-        self._commit(_acks(_outcomes(self._leases(queue))))
+        self.refresh(queue)
+        self._commit(_acks(outcomes_of(self._leases(queue))))
 
     @contextmanager
     def recalled(
@@ -120,17 +155,20 @@ class Prefetched:
 
     def _recall(self, leases: Sequence[Lease], seqs: set[int] | None) -> None:
         if seqs is not None:
-            wanted = _outcomes(lease for lease in leases if lease.seq in seqs)
+            selected = [lease for lease in leases if lease.seq in seqs]
+            _refresh(selected)
+            wanted = outcomes_of(selected)
             if not wanted:
                 return
             if not any(outcome is UNSTARTED for _, outcome in wanted):
-                self._commit(_acks(_outcomes(leases)))
+                self._commit(_acks(outcomes_of(leases)))
                 return
         # A consumer records a start and then checks the counters. The opposite order here ensures
         # that a message which appears as unstarted never starts.
         for queue_id in {lease.group.queue.id for lease in leases}:
             self._recalls().recall(queue_id)
-        self._commit(_outcomes(leases))
+        _refresh(leases)
+        self._commit(outcomes_of(leases))
 
     def _leases(self, queue: QueueState | None) -> list[Lease]:
         leases: list[Lease] = []
@@ -171,12 +209,26 @@ def _states(
     return seqs, states
 
 
-def _outcomes(leases: Iterable[Lease]) -> _Pairs:
+def outcomes_of(leases: Iterable[Lease]) -> _Pairs:
+    """Return `ProgressSource.outcomes` for those of `leases` that are prefetched."""
     pairs: _Pairs = []
     for source, own in _by_source(leases).items():
         if source is not None:
             pairs += source.outcomes(own)
     return pairs
+
+
+def _refresh(leases: Iterable[Lease]) -> None:
+    waits = [source.refresh(own) for source, own in _by_source(leases).items() if source]
+    for wait in filter(None, waits):
+        wait()
+
+
+def load_times(leases: Iterable[Lease]) -> None:
+    """Read the times that local clients have recorded, but not sent."""
+    for source, own in _by_source(lease for lease in leases if lease.times is NO_TIMES).items():
+        if source is not None:
+            source.load_times(own)
 
 
 def _acks(pairs: _Pairs) -> _Pairs:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import mmap
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
@@ -44,6 +44,8 @@ class Recalls:
     def __init__(self, memory: mmap.mmap | None = None) -> None:
         self._words = memoryview(memory or bytearray(TABLE_BYTES)).cast("Q")
         self._lock = new_rlock()  # a signal handler may call the broker
+        #: Called after each recall, possibly under the writer lock.
+        self.on_recall: Callable[[], object] = lambda: None
 
     def row(self, queue_id: int) -> memoryview:
         """Return a live view of a queue's row."""
@@ -56,6 +58,7 @@ class Recalls:
         with self._lock:
             for priority in range(below):
                 row[priority] += 1
+        self.on_recall()
 
     def retire(self) -> None:
         """Recall everything and stop prefetching with this table, because it is being replaced."""

@@ -171,6 +171,7 @@ def pause_queue(engine: Core, queue: QueueState, *, paused: bool) -> None:
         engine.events.emit("paused" if paused else "resumed", queue=queue.name)
 
     engine.writer.run(ExclusiveOpsTask([Pause(queue.id, paused)], on_commit))
+    engine.prefetched.refresh(queue)  # the recall has now reached the clients on other machines
 
 
 def find_group(queue: QueueState, name: str) -> GroupState | None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import Final, Protocol
 
 from embedq.broker.attempt_limits import AttemptLimits
 from embedq.broker.dispositions import Disposition
@@ -30,6 +30,12 @@ from embedq.tuples import NamedTuple
 class ProgressSource(Protocol):
     """A consumer's record of which prefetched deliveries have started and finished."""
 
+    #: Whether the next host on this machine can read the record.
+    is_stored: bool
+
+    def refresh(self, leases: Sequence[Lease]) -> Callable[[], object] | None:
+        """Start to update the record of these leases. Call the result to wait for that."""
+
     def outcomes(self, leases: Sequence[Lease]) -> list[tuple[Lease, Disposition]]:
         """Return an ack or `UNSTARTED` for each lease, omitting running and failed ones.
 
@@ -41,6 +47,14 @@ class ProgressSource(Protocol):
 
         This is cheaper than `outcomes`, which also reads the results of jobs.
         """
+
+    def load_times(self, leases: Sequence[Lease]) -> None:
+        """Set `Lease.times` from the record, if they are not in this process's memory."""
+
+
+#: The wall clock times in ms at which a handler started and ended. 0 means unknown or not yet.
+Times = tuple[int, int]
+NO_TIMES: Final[Times] = (0, 0)
 
 
 #: Returns whether the holder of a lease is still running. It must not block or call the engine.
@@ -67,13 +81,19 @@ class Lease:
         "group",
         "liveness_check",
         "message",
+        "outcome",
         "prefetched_by",
         "seq",
         "session",
+        "times",
     )
 
     #: Set before the claim returns.
     message: Stored
+    #: Set in the host if the message was prefetched. See `MemoryProgress`.
+    outcome: Disposition | None
+    #: Set in a client if the handler may start only with the host's permit.
+    needs_permit = False
 
     def __init__(
         self,
@@ -97,6 +117,9 @@ class Lease:
         self.liveness_check: LivenessCheck | None = None
         #: Set in the host if the message was prefetched.
         self.prefetched_by: ProgressSource | None = None
+        #: Set if the message was prefetched and its queue keeps a history, which has these times
+        #: instead of those of the claim and the commit.
+        self.times: Times | None = None
 
     @property
     def key(self) -> str | None:

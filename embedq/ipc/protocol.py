@@ -33,7 +33,7 @@ from embedq.broker.dispositions import (
     Released,
 )
 from embedq.broker.redaction import Redact
-from embedq.broker.state import Lease
+from embedq.broker.state import Lease, Times
 from embedq.errors import EmbedqError, InvalidOption, LimitExceeded, NoHost
 from embedq.ipc.rows import Debounced, Row as WireRow, UniqueKeys
 from embedq.lifecycle import Outcome, Reason
@@ -60,6 +60,8 @@ PUT_BATCHES: Final = "put_batches"
 #: Values of `WorkerExit.killed_for`.
 KILLED_FOR_TIMEOUT: Final = "timeout"
 KILLED_FOR_DRAIN: Final = "drain"
+#: The slot of a prefetched lease whose progress the client sends in a `Report`.
+REPORTED_SLOT: Final = -2
 _ENCODE_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
 _encode = msgspec.msgpack.Encoder().encode
 ACK_CODE, NACK_CODE, REJECT_CODE, RELEASE_CODE = range(4)
@@ -96,6 +98,7 @@ class HeldLease(msgspec.Struct, frozen=True, array_like=True, gc=False):
         mark: The lease's slot in the progress table, or -1.
         keep: The host should renew the lease automatically.
         outside: The message was delivered to a listener's network client.
+        times: See `Lease.times`.
     """
 
     group: int
@@ -105,6 +108,7 @@ class HeldLease(msgspec.Struct, frozen=True, array_like=True, gc=False):
     mark: int = -1
     keep: bool = False
     outside: bool = False
+    times: Times | None = None
 
 
 class WireDisposition(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -125,10 +129,17 @@ class WireDisposition(msgspec.Struct, frozen=True, array_like=True, gc=False):
     unstarted: bool = False
     logged: bool = False
     run_us: int | None = None
+    times: Times | None = None
 
 
 class WireLease(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A delivery sent to a client. `mark` is its slot in the progress table, or -1."""
+    """A delivery sent to a client.
+
+    Attributes:
+        mark: Its slot in the progress table, `REPORTED_SLOT`, or -1.
+        timed: The client must record `Lease.times`.
+        permitted: With `REPORTED_SLOT`, whether the handler may start without a `Report`.
+    """
 
     counter: int
     attempt: int
@@ -137,6 +148,8 @@ class WireLease(msgspec.Struct, frozen=True, array_like=True, gc=False):
     max_attempts: int  # 0 means unlimited
     suspect: bool
     message: Stored
+    timed: bool = False
+    permitted: bool = False
 
 
 class WorkerExit(msgspec.Struct, frozen=True, array_like=True):
@@ -242,6 +255,8 @@ class SettleAndClaim(Request, frozen=True, tag=4):
         keep: Renew the new leases automatically while the session exists.
         outside: The messages are for a listener's network clients.
         prefetch: The client checks the recall counters before it starts each message.
+        permits: Set if the client can ask for permits instead. It is the number of the first
+            messages whose permits the response should include.
     """
 
     n: int
@@ -254,6 +269,7 @@ class SettleAndClaim(Request, frozen=True, tag=4):
     seen: int = 0
     outside: bool = False
     prefetch: bool = False
+    permits: int | None = None
 
 
 class Cancel(Request, frozen=True, tag=5):
@@ -298,6 +314,25 @@ class Bye(Request, frozen=True, tag=10):
     """Close the session and release its leases."""
 
     n: int
+
+
+class Report(Request, frozen=True, tag=11):
+    """Report the progress of prefetched deliveries, and ask for permits to start further ones.
+
+    The host commits nothing, so the client must still settle them. The response is `Permits`.
+
+    Attributes:
+        acks: The deliveries that have succeeded since the last report.
+        wanted: The counters of the leases that will start next, in order.
+        returned: The counters of the leases whose permits the client gives up unused.
+        answers: The number of the `ReportWanted` that has caused this report, or 0.
+    """
+
+    n: int
+    acks: list[WireDisposition]
+    wanted: list[int] = []
+    returned: list[int] = []
+    answers: int = 0
 
 
 class Response(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -418,8 +453,32 @@ class Refused(Response, frozen=True, tag=12):
     versions: list[int] = []
 
 
+class Permits(Response, frozen=True, tag=13):
+    """The first `count` leases of `Report.wanted` may start. The others were recalled."""
+
+    n: int
+    count: int
+
+
+class ReportWanted(Response, frozen=True, tag=14):
+    """Notification that asks for a `Report`, which returns the unused permits of some leases."""
+
+    number: int
+    counters: list[int]
+
+
 AnyRequest = (
-    Hello | Put | PutRows | SettleAndClaim | Cancel | Extend | AutoRenew | Call | Subscribe | Bye
+    Hello
+    | Put
+    | PutRows
+    | SettleAndClaim
+    | Cancel
+    | Extend
+    | AutoRenew
+    | Call
+    | Subscribe
+    | Bye
+    | Report
 )
 AnyResponse = (
     Welcome
@@ -434,6 +493,8 @@ AnyResponse = (
     | LeasesLost
     | Shutdown
     | Refused
+    | Permits
+    | ReportWanted
 )
 
 _F = TypeVar("_F", Request, Response)
@@ -520,16 +581,16 @@ def disposition_to_wire(
     lease: Lease, disposition: Disposition, redact: Redact | None
 ) -> WireDisposition:
     """Convert a disposition, redacting its error before it leaves this process."""
-    token = (lease.group.id, lease.seq, lease.counter)
+    group, seq, counter, times = lease.group.id, lease.seq, lease.counter, lease.times
     if disposition is ACK:  # several times faster than a class pattern
-        return WireDisposition(*token)
+        return WireDisposition(group, seq, counter, times=times)
     if isinstance(disposition, AckWithResult):
-        group, seq, counter = token  # `*token` with keywords would create a dict
         result, run_us = disposition.result, disposition.run_us
-        return WireDisposition(group, seq, counter, result=result, run_us=run_us)
+        return WireDisposition(group, seq, counter, result=result, run_us=run_us, times=times)
+    token = (group, seq, counter)
     match disposition:
         case Ack():
-            return WireDisposition(*token)
+            return WireDisposition(*token, times=times)
         case Released():
             return WireDisposition(
                 *token, RELEASE_CODE, tail=disposition.tail, unstarted=disposition.unstarted
@@ -542,6 +603,7 @@ def disposition_to_wire(
                 delay_ms=round(disposition.delay_s * 1000),
                 outcome=int(disposition.outcome),
                 tail=disposition.tail,
+                times=times,
             )
         case Rejected():
             return WireDisposition(
@@ -553,6 +615,7 @@ def disposition_to_wire(
                 detail=redaction.safe_redactor(redact)(disposition.detail),
                 by=disposition.by,
                 logged=disposition.logged,
+                times=times,
             )
         case _:
             assert_never(disposition)

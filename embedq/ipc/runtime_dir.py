@@ -39,9 +39,7 @@ from embedq.tuples import NamedTuple
 
 if TYPE_CHECKING:
     from embedq.ipc.keys import ClientKeys
-    from embedq.ipc.progress import results as result_files, table as progress_table
 else:
-    result_files = lazy_module("embedq.ipc.progress.results", globals())
     progress_table = lazy_module("embedq.ipc.progress.table", globals())
 
 _FOLDER: Final = ".ipc"
@@ -358,7 +356,7 @@ def remove_stale_files(folder: Path, epoch: int) -> list[Path]:
         if entry.suffix == _REMOVED:
             remove_unless_mapped(entry)
         elif stale or (
-            entry.suffix in {progress_table.SUFFIX, result_files.SUFFIX}
+            entry.suffix in {progress_table.SUFFIX, *progress_table.RECORD_SUFFIXES}
             and not progress_table.is_alive(entry.with_suffix(progress_table.SUFFIX))
         ):
             remove(entry)

@@ -151,6 +151,9 @@ class Claimer:
         lease = buffer.take()
         if lease is not None:
             return (lease,)
+        if buffer.waiting:
+            buffer.wait_for_permit()
+            return ()
         leases = self._refill(buffer)
         for lease in leases:
             buffer.tracker.started(lease)
@@ -175,7 +178,7 @@ class Claimer:
             # Progress slots must not stay occupied during a long wait.
             timeout = 0.0 if len(settlements) > 1 else None
             return self._commit(buffer, settlements, 1, timeout)
-        leases = self._commit(buffer, settlements, plan.limit, **buffer.tracker.claim_options)
+        leases = self._commit(buffer, settlements, plan.limit, **buffer.claim_options)
         buffer.fill(plan, leases, alive)
         if self._fetch is not None and len(leases) == plan.limit >= _PIPELINE_MIN:
             buffer.pipeline(plan, self._fetch)

@@ -4,7 +4,8 @@ A consumer with a fast handler claims several messages in one commit and acknowl
 next claim. Three mechanisms keep that from changing the delivery semantics:
 
 - A progress table records each start and outcome. The host reads it after a crash, and before an
-  operation that depends on which messages are running (see `broker.prefetched`).
+  operation that depends on which messages are running (see `broker.prefetched`). A client on
+  another machine reports them instead (see `ipc.client.permits`).
 - Recall counters stop a prefetched message from starting after a pause, purge, cancel or more
   urgent put.
 - A background thread commits the outcomes and releases the unstarted messages after `HOLD_S`, so a
@@ -19,8 +20,9 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import islice
 from time import perf_counter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 from weakref import WeakSet
 
 from embedq.broker.backend import Backend
@@ -30,13 +32,16 @@ from embedq.broker.recalls import SUSPENDED, Recalls
 from embedq.broker.state import Lease
 from embedq.ipc.progress.tracker import make_tracker
 from embedq.support.locks import new_lock
+from embedq.support.wakeup import Wakeup
 from embedq.workers.invocation import Settlements
+from embedq.workers.permit_window import PermitWindow
 from embedq.workers.runner import Runner
 from embedq.workers.spec import PREFETCH_MAX
 from embedq.workers.supervision import MAX_BACKOFF_S, MIN_BACKOFF_S, supervised_thread
 
 if TYPE_CHECKING:
     from embedq.ipc.client.engine import Fetch
+    from embedq.ipc.client.handles import RemoteLease
 
 #: One claim covers about this many seconds of work.
 PREFETCH_S: Final = 0.02
@@ -48,6 +53,8 @@ WARMUP_CALLS: Final = 16
 PREFETCH_BYTES: Final = 4 << 20
 #: Handler calls without prefetching after the queue was empty, where it costs an extra request.
 _IDLE_CALLS: Final = 2
+#: In a remote client, where the host may withhold every message, it doubles up to this limit.
+_MAX_IDLE_CALLS: Final = 128
 #: The factor by which the claim size can grow.
 _GROWTH: Final = 4
 #: The weight of a new sample in the moving average of handler durations.
@@ -137,9 +144,17 @@ class PrefetchBuffer:
 
     The owner calls `plan`, claims and calls `fill`; then `take` and `finish` for each message;
     then `collect`, commits and calls `committed`. Other threads may collect too.
+
+    `on_permits` is called on another thread when the host has answered a request for permits.
     """
 
-    def __init__(self, runner: Runner, prefetcher: Prefetcher, concurrency: int = 1) -> None:
+    def __init__(
+        self,
+        runner: Runner,
+        prefetcher: Prefetcher,
+        concurrency: int = 1,
+        on_permits: Callable[[], object] | None = None,
+    ) -> None:
         spec = runner.spec
         self.tracker = prefetcher.tracker
         self.waiting: deque[Lease] = deque()
@@ -172,10 +187,15 @@ class PrefetchBuffer:
         self._pipelined: tuple[PrefetchPlan, Fetch] | None = None
         self._size = _GROWTH * concurrency
         self._warmup = WARMUP_CALLS
+        self._idle_calls = _IDLE_CALLS
         self._duration_s = 0.0
         #: Totals since the last call of `plan`.
         self._calls = self._bytes = self._wasted = 0
         self._busy_s = 0.0
+        self._answered = Wakeup()
+        self._window = PermitWindow(runner.backend, concurrency, on_permits or self._answered.set)
+        #: When messages that need permits were last added, or 0.0.
+        self._filled_at = 0.0
         prefetcher.register(self)
 
     def discard_plan(self) -> None:
@@ -198,6 +218,11 @@ class PrefetchBuffer:
         expected = counters.tolist()
         return None if expected[SUSPENDED] else PrefetchPlan(limit, counters, expected, recalls)
 
+    @property
+    def claim_options(self) -> dict[str, Any]:
+        """The extra arguments for a planned claim."""
+        return self.tracker.options_for(2 * self._window.size)
+
     def _next_size(self) -> int:
         """Update the estimates from the calls since the last claim, and return the claim size."""
         calls, body_bytes, mean_s = self._calls, self._bytes, self._busy_s / self._calls
@@ -210,8 +235,12 @@ class PrefetchBuffer:
                 self._warmup = WARMUP_CALLS
         else:
             self._size = max(self._size, _GROWTH * calls)
+        self._window.resize(self._duration_s)
+        if self._filled_at:  # With the waits for permits, the claim must end before its deadline.
+            by_pace = int(calls * HOLD_S / 2 / (perf_counter() - self._filled_at))
+            self._size = max(min(by_pace, _GROWTH * calls, self._size), 2 * self._window.size)
         self._calls = self._bytes = self._wasted = 0
-        self._busy_s = 0.0
+        self._busy_s = self._filled_at = 0.0
         per_slot = int(PREFETCH_S / max(self._duration_s, 1e-6))
         if self._warmup > 0 or per_slot <= 1:
             return 1
@@ -222,14 +251,17 @@ class PrefetchBuffer:
         policy = self._runner.group.queue.policy
         if policy.max_length is not None:
             return False  # The host would refuse.
-        # The history of a retained message would show the times of its claim, not of its handler.
-        return not self._strict or (policy.max_crashes != 1 and policy.retain_ms is None)
+        is_history_exact = policy.retain_ms is None or self.tracker.has_times()
+        return not self._strict or (policy.max_crashes != 1 and is_history_exact)
 
     def fill(self, plan: PrefetchPlan, leases: Sequence[Lease], alive: Callable[[], bool]) -> None:
         """Add the result of a planned claim. The leases are renewed while `alive()` is true."""
         if not leases:
-            self._warmup = _IDLE_CALLS
+            self._warmup = self._idle_calls
+            if self.tracker.is_remote:
+                self._idle_calls = min(2 * self._idle_calls, _MAX_IDLE_CALLS)
             return
+        self._idle_calls = _IDLE_CALLS
         usable = self.tracker.track(leases, alive)
         self._lowest_max_attempts = leases[0].group.lowest_max_attempts or sys.maxsize
         if plan.recalls is not self.tracker.recalls():
@@ -245,6 +277,7 @@ class PrefetchBuffer:
                 self._wasted += len(leases) - usable
                 self._warmup = usable + 1
             self.deadline = perf_counter() + HOLD_S
+            self._filled_at = perf_counter() if leases[0].needs_permit else 0.0
             self._prefetcher.watch(self)
 
     def _count_prefetchable(self, leases: Sequence[Lease]) -> int:
@@ -292,7 +325,10 @@ class PrefetchBuffer:
             return ()
 
     def take(self) -> Lease | None:
-        """Record the start of the next message and return it, or None if the owner must claim."""
+        """Record the start of the next message and return it, or None if the owner must claim.
+
+        If messages are still waiting after None, the next one lacks its permit.
+        """
         try:
             lease = self.waiting.popleft()  # Atomic, so the usual case needs no lock.
         except IndexError:
@@ -307,15 +343,37 @@ class PrefetchBuffer:
             and lease.group.leases.get(lease.seq) is lease  # `is_held`, inlined
             and (message.expires is None or message.expires > self._runner.backend.now_ms())
         ):
+            if lease.needs_permit and not self._use_permit(cast("RemoteLease", lease)):
+                return None
             self.tracker.started(lease)
             # Check again: the host releases recalled messages whose start it has not seen.
             if plan.counters[priority] == plan.expected[priority]:
                 return lease
-            self.tracker.ended([(lease, UNSTARTED)])
+        self._give_back(lease)
+        return None
+
+    def _give_back(self, lease: Lease) -> None:
+        """Release a message that must not start, and all that wait behind it."""
+        self.tracker.ended([(lease, UNSTARTED)])
         with self._lock:
             self.waiting.appendleft(lease)
             self._release_waiting()
-        return None
+
+    def _use_permit(self, lease: RemoteLease) -> bool:
+        """Return whether a message may start. Otherwise, it waits again or is released."""
+        if not (is_permitted := lease.use_permit()):
+            if lease.permit is False:
+                self._give_back(lease)
+                return False
+            self.waiting.appendleft(lease)
+        with self._lock:
+            upcoming = list(islice(self.waiting, 2 * self._window.size - 1))
+        self._window.ask(upcoming)
+        return is_permitted
+
+    def wait_for_permit(self) -> None:
+        """Block briefly if `take` has returned None although messages are waiting."""
+        self._answered.wait(_TICK_S)
 
     def _release_waiting(self) -> None:
         with suppress(IndexError):
@@ -331,7 +389,7 @@ class PrefetchBuffer:
         with self._lock:
             self.finished += settlements
             for lease, disposition in settlements:
-                if disposition is ACK:
+                if disposition is ACK and recoverable:
                     continue
                 # `_is_at_risk` parses the body of a call, which a plain message does not need.
                 is_safe = (

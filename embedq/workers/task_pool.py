@@ -64,7 +64,7 @@ class TaskPool:
         self.cancel_grace_s = 0.0
         self._loop = loop
         self._tasks: dict[Invocation, asyncio.Task[None]] = {}
-        self._buffer = PrefetchBuffer(runner, prefetcher, self.spec.concurrency)
+        self._buffer = PrefetchBuffer(runner, prefetcher, self.spec.concurrency, self._on_permits)
         #: The context that handler tasks copy. One task starts the next, but must not affect it.
         self._context = contextvars.Context()
         self._committing = False
@@ -198,7 +198,7 @@ class TaskPool:
         if plan is None:
             self._launch(await self._commit(settlements, free))
         else:
-            leases = await self._commit(settlements, plan.limit, **buffer.tracker.claim_options)
+            leases = await self._commit(settlements, plan.limit, **buffer.claim_options)
             buffer.fill(plan, leases, self._is_alive)
 
     async def _commit(
@@ -231,6 +231,11 @@ class TaskPool:
     def _wake(self) -> None:
         if self._wakeup is not None:
             self._wakeup.set()
+
+    def _on_permits(self) -> None:
+        """Wake the dispatcher. Called on the connection thread."""
+        with suppress(RuntimeError):  # The loop is closed.
+            self._loop.call_soon_threadsafe(self._wake)
 
     async def _settle_and_claim(
         self,

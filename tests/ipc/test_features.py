@@ -22,8 +22,10 @@ from tests.processes import line_of
 FEATURES_OF_0_4_0 = set(Feature) - {
     Feature.DEBOUNCE,
     Feature.FAILURE_HANDLERS,
+    Feature.HANDLER_TIMES,
     Feature.JOB_LOGS,
     Feature.MESSAGE_STATES,
+    Feature.REMOTE_PREFETCH,
     Feature.REOPENING,
     Feature.SUPERVISION,
     Feature.TURNS,

@@ -56,6 +56,7 @@ REQUESTS: list[protocol.AnyRequest] = [
     protocol.Call(1, "verb", msgspec.Raw(b"\x92\x01\x02")),
     protocol.Subscribe(["a", "b"]),
     protocol.Bye(1),
+    protocol.Report(9, [protocol.WireDisposition(1, 2, 3, times=(4, 5))], [6], [7], 8),
 ]
 RESPONSES: list[protocol.AnyResponse] = [
     protocol.Welcome(1, 2, 3, 4, bytes(16), 5, [(0, 9)], 6),
@@ -69,6 +70,8 @@ RESPONSES: list[protocol.AnyResponse] = [
     protocol.Event("dead", 1.5, {"queue": "q", "seq": 7}),
     protocol.LeasesLost([1, 2]),
     protocol.Shutdown("why"),
+    protocol.Permits(9, 1),
+    protocol.ReportWanted(8, [7]),
     protocol.Refused("code", "message", [1]),
 ]
 

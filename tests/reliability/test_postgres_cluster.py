@@ -31,6 +31,14 @@ CASES = {
         "host-without-clients",
         "use-wildcard",
     ],
+    "prefetch": ["prefetch", "kill-client", "kill-host", "isolate-client", "handover"],
+    "prefetch-database-only": [
+        "prefetch",
+        "database-only",
+        "kill-client",
+        "freeze-client",
+        "kill-host",
+    ],
     "long": ["long-outage", "lock-queues", "lock-groups", "lock-any-table"],
 }
 
@@ -55,7 +63,7 @@ def test_guarantees_hold_through_faults(faults, tmp_path, case):
         names = faults.applicable_faults(database_only=database_only)
         steps = list(islice(cycle(names), first, first + FAULTS_PER_SEED))
         random.Random(case).shuffle(steps)
-        steps += [faults.DATABASE_ONLY] * database_only
+        steps += [faults.DATABASE_ONLY] * database_only + [faults.PREFETCH] * (case // 2 % 2)
     report = faults.run_faults(tmp_path, steps)
     assert report.problems == []
     assert [each.fault for each in report.outcomes] == [x for x in steps if x in faults.FAULTS]

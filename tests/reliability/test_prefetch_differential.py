@@ -25,17 +25,21 @@ CASES = [
     (pool, kind, ROLES[(p + k) % 2], 0)
     for (p, pool), (k, kind) in itertools.product(enumerate(POOLS), enumerate(KINDS))
 ]
+CASES += [(pool, kind, "remote", 0) for pool in POOLS for kind in KINDS]
+CASES += [("thread", "consumer", "host", 1), ("process", "job", "client", 1)]
 if os.environ.get("EMBEDQ_TEST_LONG"):
-    CASES = list(itertools.product(POOLS, KINDS, ROLES, range(5)))
+    CASES = list(itertools.product(POOLS, KINDS, (*ROLES, "remote"), range(5)))
 
 
-def random_actions(rng, kind):
+def random_actions(rng, kind, role):
     """Return the action for each message number that has one. The last action is an exit."""
     names = ["stats", "peek", "cancel", "urgent", "ordered", "fail", "reject", "bound"]
     if kind == "job":
         names += ["status", "running", "unique"]
     last, other = rng.sample(["stop", "pause"], 2)
-    names += [*rng.choices(names, k=6), other, "kill"]
+    names += [*rng.choices(names, k=6), other]
+    if role != "remote":  # where a kill also costs the messages with a permit an attempt
+        names.append("kill")
     rng.shuffle(names)
     actions, number = {}, 0
     for name in [*names, rng.choice([last, last, "purge"])]:
@@ -49,16 +53,17 @@ def run(folder, role, **program):
     """Run a program to its last action, and return its trace and the final state."""
     folder.mkdir()
     actions = program["actions"]
-    (folder / "program.json").write_text(json.dumps({"total": max(actions) + 20, **program}))
+    program = {"total": max(actions) + 20, "role": role, "retains": False, **program}
+    (folder / "program.json").write_text(json.dumps(program))
     exits = [name for name in list(actions.values())[:-1] if name in EXITS]
     with ExitStack() as stack:
         broker = Broker(folder / "q.db", durability="normal")
-        if role == "client":
+        if role != "host":
             stack.enter_context(broker)
         for name in [*exits, None]:
             status = launcher.run([SCRIPT], cwd=folder, timeout=100)
             assert status == (-signal.SIGKILL if name == "kill" else 0)
-            if role == "client":
+            if role != "host":
                 until(lambda: not any(group.leases for group in broker.backend.groups()))
         if role == "host":
             stack.enter_context(broker)
@@ -93,8 +98,10 @@ def outcomes(folder, role, fault="", **program):
 
 @pytest.mark.parametrize(("pool", "kind", "role", "seed"), CASES)
 def test_prefetching_changes_only_the_speed(tmp_path, pool, kind, role, seed):
-    actions = random_actions(random.Random(f"{pool} {kind} {role} {seed}"), kind)
-    default, single = outcomes(tmp_path, role, pool=pool, kind=kind, actions=actions)
+    actions = random_actions(random.Random(f"{pool} {kind} {role} {seed}"), kind, role)
+    default, single = outcomes(
+        tmp_path, role, pool=pool, kind=kind, actions=actions, retains=seed % 2
+    )
     assert default == single
     leased = read_log(tmp_path / "default" / "leased")
     assert [name for name, _ in leased] == list(actions.values())

@@ -3,6 +3,7 @@
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import msgspec
@@ -27,9 +28,10 @@ class ConsumerEnv:
     """An "orders" queue with helpers to run consumers on it.
 
     `engine` is the host. Consumers use `backend`, which is an IPC client if `path` is given.
+    With `is_remote`, that client has no progress table, like one on another machine.
     """
 
-    def __init__(self, path: Path | None = None) -> None:
+    def __init__(self, path: Path | None = None, *, is_remote: bool = False) -> None:
         self.engine: Engine = open_engine(":memory:" if path is None else path)
         self.backend: Engine | RemoteEngine = self.engine
         self.server: Server | None = None
@@ -37,6 +39,8 @@ class ConsumerEnv:
             self.server = Server(self.engine, path)
             self.server.start()
             self.backend = RemoteEngine(path)
+            if is_remote:
+                self.backend._create_progress_table = lambda: None
             self.backend.open(TIMEOUT_S)
         self.queue: QueueState = self.engine.queue("orders")
         self.group: GroupState = self.engine.group(self.queue)
@@ -89,13 +93,19 @@ class ConsumerEnv:
         self.engine.close()
 
 
-@pytest.fixture(params=["host", pytest.param("client", marks=pytest.mark.slow)])
-def env(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ConsumerEnv]:
-    made = ConsumerEnv(None if request.param == "host" else tmp_path / "bench.db")
+@contextmanager
+def consumer_env(role: str, folder: Path) -> Iterator[ConsumerEnv]:
+    made = ConsumerEnv(None if role == "host" else folder / "bench.db", is_remote=role == "remote")
     try:
         yield made
     finally:
         made.close()
+
+
+@pytest.fixture(params=["host", pytest.param("client", marks=pytest.mark.slow)])
+def env(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ConsumerEnv]:
+    with consumer_env(request.param, tmp_path) as made:
+        yield made
 
 
 @pytest.fixture(autouse=True)

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import errno
-import threading
 from collections import Counter
 
 import pytest
 
-from embedq import Delivery, RetryPolicy
+from embedq import RetryPolicy
 from embedq.broker.dispositions import RELEASED, Nack
 from embedq.broker.purge import purge_group, purge_queue
 from embedq.errors import InvalidOption, StoreBusy
@@ -20,87 +19,10 @@ from embedq.ipc.runtime_dir import resolve_runtime_dir
 from embedq.message import Draft
 from embedq.workers import prefetch
 from embedq.workers.options import make_spec
-from tests.workers.conftest import TIMEOUT_S
+from tests.workers.prefetching import BLOCKED, JSON, TOTAL, consumer, deterministic_sizes, env
 from tests.workers.process_app import App, until
 
-TOTAL = 60
-#: The handler blocks at this message, which is in the middle of a prefetched claim.
-BLOCKED = 10
-JSON = 2
-
-
-@pytest.fixture(autouse=True)
-def _deterministic_sizes(monkeypatch):
-    """Make claims of 1, 4, 16, ... messages, regardless of machine speed."""
-    capacity, lock = prefetch.Prefetcher.capacity, threading.Lock()
-
-    def open_first(prefetcher):
-        with lock:
-            prefetcher.tracker.open()
-        return capacity(prefetcher)
-
-    monkeypatch.setattr(prefetch.Prefetcher, "capacity", open_first)
-    for name, value in {"PREFETCH_S": 1e6, "HOLD_S": 1e6, "WARMUP_CALLS": 1}.items():
-        monkeypatch.setattr(prefetch, name, value)
-
-
-class Consumer:
-    """Records each call and the messages that were leased at that time."""
-
-    def __init__(self, env, kind):
-        self.env, self.kind = env, kind
-        self.seen, self.attempts, self.leased = [], set(), {}
-        self.resume = threading.Event()
-        self.fails = None
-
-    def record(self, number, delivery):
-        self.leased[number] = sorted(seq - self.first for seq in list(self.env.group.leases))
-        self.attempts.add(delivery.attempt)
-        self.seen.append(number)
-        if number == self.fails:
-            raise ValueError(number)
-        return number == BLOCKED
-
-    def thread(self, number: int, delivery: Delivery):
-        if self.record(number, delivery):
-            self.resume.wait(TIMEOUT_S)
-
-    async def task(self, number: int, delivery: Delivery):
-        if self.record(number, delivery):
-            await asyncio.to_thread(self.resume.wait, TIMEOUT_S)
-
-    def put(self, numbers, options=lambda _: {}):
-        drafts = [Draft(b"%d" % number, JSON, **options(number)) for number in numbers]
-        return self.env.engine.put_drafts(self.env.queue, drafts)[0].seq
-
-    def start(self, put_options=lambda _: {}, **options):
-        self.first = self.put(range(TOTAL), put_options)
-        self.manager = self.env.consume(getattr(self, self.kind), **options)
-        self.env.until(lambda: BLOCKED in self.seen)
-
-    def start_prefetched(self, *args, **options):
-        self.start(*args, **options)
-        assert BLOCKED + 3 in self.leased[BLOCKED]
-
-    def pass_deadline(self):
-        (buffer,) = self.manager._prefetcher._buffers
-        buffer.deadline = 1e-9
-
-    def finish(self):
-        self.resume.set()
-        self.env.until(self.env.drained)
-        return self.seen
-
-    @property
-    def most_leased(self):
-        return max(map(len, self.leased.values()))
-
-
-@pytest.fixture(params=["thread", "task"])
-def consumer(request, env):
-    made = Consumer(env, request.param)
-    yield made
-    made.resume.set()
+__all__ = ["consumer", "deterministic_sizes", "env"]  # fixtures
 
 
 def test_fast_handler_shares_commits_and_frees_its_slots(env, consumer):
@@ -151,6 +73,7 @@ def test_prefetched_message_can_be_cancelled(env, consumer):
     assert consumer.finish() == [n for n in range(TOTAL) if n != BLOCKED + 1]
 
 
+@pytest.mark.parametrize("env", ["host", "client"], indirect=True)
 def test_cancel_between_the_check_and_the_start_prevents_the_start(env, consumer, monkeypatch):
     consumer.start_prefetched()
     tracker, seq = consumer.manager._prefetcher.tracker, consumer.first + BLOCKED + 1
@@ -275,7 +198,10 @@ def test_unique_key_follows_the_handler_and_not_the_lease(env, consumer, until_s
     def options(number):
         return {"unique_key": str(number), "unique_until_start": until_start}
 
-    consumer.start_prefetched(options)
+    consumer.start(options)
+    assert (
+        BLOCKED + 3 in consumer.leased[BLOCKED]
+    ) != consumer.manager._prefetcher.tracker.is_remote
     drafts = [Draft(b"99", JSON, **options(BLOCKED + offset)) for offset in (-1, 0, 1)]
     receipts = env.engine.put_drafts(env.queue, drafts)
     assert [receipt.duplicate for receipt in receipts] == [False, running, True]
@@ -310,7 +236,7 @@ def test_final_attempt_is_claimed_on_its_own(consumer):
         ({"prefetch": 7, "retry": RetryPolicy(max_attempts=1)}, {}, 7),
         ({"rate": "10000/s"}, {}, 1),
         ({}, {"max_crashes": 1}, 1),
-        ({}, {"retain_ms": 60_000}, 1),
+        ({}, {"retain_ms": 60_000}, 39),
         ({"prefetch": 7}, {"retain_ms": 60_000}, 7),
         ({}, {"max_length": 100, "when_full": "reject"}, 1),
         ({"prefetch": 7}, {"max_length": 100, "when_full": "block"}, 1),

@@ -48,7 +48,7 @@ def host(run: Run) -> dict[str, float]:
 def client(label: str, workers: int, run: Run) -> dict[str, float]:
     """The producer and the workers are in a TCP client."""
     with database() as url, remote_host(url, "tcp"), remote_client(url, "tcp") as broker:
-        return workload(label, run, broker, batches=3, workers=workers)
+        return workload(label, run, broker, batches=10, workers=workers)
 
 
 def threads(label: str, delay_s: float, run: Run) -> dict[str, float]:

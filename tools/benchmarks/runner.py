@@ -28,6 +28,7 @@ DEFAULT_SUITES = (
     "bodies",
     "consumers",
     "commits",
+    "retention",
     "scaling",
     "listeners",
     "jobs",

@@ -99,6 +99,7 @@ def _stuck_records(process: ProcessInfo, worker: str) -> list[RunningRecord]:
 def _running(engine: Core) -> list[tuple[int, int]]:
     """Return the seq and group of each lease whose handler has started and not ended."""
     found: list[tuple[int, int]] = []
+    engine.prefetched.refresh()
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
         for group in engine.groups():

@@ -129,7 +129,7 @@ class Connection:
         hello: Builds the Hello frame for each connection attempt.
         host_timeout: Seconds without a host until requests raise NoHost, or None for no limit.
         on_welcome: Called after each handshake, before requests are resent.
-        on_push: Called with each Event, LeasesLost and Shutdown frame.
+        on_push: Called with each notification, such as an Event or a Shutdown frame.
         on_late_claim: Called with the group ID and the leases if the host responds to a claim
             that has already failed, for example with NoHost.
         on_lost: Called when the connection is lost.

@@ -35,6 +35,7 @@ from embedq.ids import MessageIds
 from embedq.ipc import protocol
 from embedq.ipc.client.connection import TICK_S, BuildRequest, Connection, RunDirectly, result_of
 from embedq.ipc.client.handles import HeldLeases, RemoteGroup, RemoteLease, RemoteQueue
+from embedq.ipc.client.permits import Reporter
 from embedq.ipc.client.probe import HostProbe
 from embedq.ipc.client.releases import PendingReleases
 from embedq.ipc.client.request_table import PendingRequest
@@ -253,6 +254,7 @@ class RemoteEngine:
         )
         self.probe = HostProbe(self._connection, self.path)
         self._releases = PendingReleases(self._connection, self.held_leases)
+        self.reporter = Reporter(self._connection, self.held_leases)
         self._waits: dict[Waiter, int] = {}
         self._waits_lock = new_lock()
         self.events = RemoteEvents(self.clock, self._subscribe)
@@ -260,10 +262,7 @@ class RemoteEngine:
         self.office = self.admin  # Compatibility alias (0.1.0).
 
     def open(self, timeout: float | None = None) -> None:
-        """Connect. Raises NoHost, InsecurePermissions, StoreFailed, or the host's refusal.
-
-        A TCP client has no progress table, so the host counts all its deliveries as started.
-        """
+        """Connect. Raises NoHost, InsecurePermissions, StoreFailed, or the host's refusal."""
         try:
             if self.keys is None:
                 check_user(self.path)
@@ -368,6 +367,8 @@ class RemoteEngine:
             self.events.forward(Notice(response.name, response.at, response.fields))
         elif isinstance(response, protocol.LeasesLost):
             self.held_leases.drop_counters(response.counters)
+        elif isinstance(response, protocol.ReportWanted):
+            self.reporter.answer(response)
 
     def _subscribe(self, names: list[str]) -> None:
         if self.events.runs_consumers and self.supports(Feature.FAILURE_RECORDS):
@@ -447,20 +448,34 @@ class RemoteEngine:
         """Record that handlers are starting. Only started deliveries count as attempts."""
         table = self._progress
         for lease in leases:
+            if lease.times is not None:
+                lease.times = (self.now_ms(), 0)
             if isinstance(lease, RemoteLease) and table is not None:
                 wait_until_free(self._progress_lock)
                 with self._progress_lock:
                     lease.progress = Progress.LISTENER if lease.for_listener else STARTED
                     table.start(lease.slot, lease.counter, for_listener=lease.for_listener)
+                    if lease.times is not None:
+                        table.save_times(lease.slot, lease)
 
     def ended(self, pairs: SettlePairs) -> bool:
         """Record outcomes that are not sent yet, and return whether all would survive a kill."""
         table, recoverable = self._progress, True
         for lease, disposition in pairs:
-            if not isinstance(lease, RemoteLease) or table is None:
+            if lease.times is not None:
+                lease.times = (lease.times[0], self.now_ms())
+            if not isinstance(lease, RemoteLease):
+                continue
+            if lease.needs_permit:
+                recoverable &= self.reporter.ended(lease, disposition)
+                continue
+            recoverable &= table is not None and self._is_tracked
+            if table is None:
                 continue
             wait_until_free(self._progress_lock)
             with self._progress_lock:
+                if lease.times is not None:
+                    recoverable &= table.save_times(lease.slot, lease)
                 if disposition is ACK:
                     lease.progress = DONE
                     table.ack(lease.slot, lease.counter)
@@ -471,7 +486,7 @@ class RemoteEngine:
                 else:
                     lease.progress = FAILED
                     recoverable &= table.finish(lease.slot, lease.counter, disposition)
-        return recoverable and table is not None and self._is_tracked
+        return recoverable
 
     def now_ms(self) -> int:
         """Return the host's wall clock time in milliseconds."""
@@ -708,12 +723,14 @@ class RemoteEngine:
         auto_renew: LivenessCheck | bool = False,
         ahead: bool = False,
         prefetch: bool = False,
+        permits: int = 0,
     ) -> ClaimResult:
         """Settle deliveries and claim messages in one request; see `Engine.settle_and_claim`.
 
         With `auto_renew`, the host renews the leases while this process is connected and the
         liveness check, if any, passes. With `ahead`, they do not count as started until `started`
-        is called. With `prefetch`, the host may recall them until then.
+        is called. With `prefetch`, the host may recall them until then, and a client without a
+        progress table gets the permits for the first `permits` messages.
         """
         pairs, excess = self._split(pairs)
         stale = self.settle(excess) if excess else []
@@ -722,7 +739,13 @@ class RemoteEngine:
         if waiter is not None and waiter.cancelled:
             limit = 0
         build = self._build_claim(
-            group, pairs, limit, lease_s, timeout, auto_renew=bool(auto_renew), prefetch=prefetch
+            group,
+            pairs,
+            limit,
+            lease_s,
+            timeout,
+            auto_renew=bool(auto_renew),
+            permits=permits if prefetch else None,
         )
         finish = partial(
             self._finish_claim, group, pairs, ahead=ahead, stale=stale, auto_renew=auto_renew
@@ -743,7 +766,7 @@ class RemoteEngine:
             limit,
             lambda: self._finish_claim(group, pairs, submitted[0], ahead=True, auto_renew=True),
         )
-        build = self._build_claim(group, pairs, limit, None, 0.0, auto_renew=True, prefetch=True)
+        build = self._build_claim(group, pairs, limit, None, 0.0, auto_renew=True, permits=0)
         self._connection.wait_until_sent(
             self._connection.send(build, fetch.on_response, on_created=submitted.append)
         )
@@ -761,6 +784,7 @@ class RemoteEngine:
         auto_renew: LivenessCheck | bool = False,
         ahead: bool = False,
         prefetch: bool = False,
+        permits: int = 0,
     ) -> ClaimResult:
         """Async variant of `settle_and_claim`. Cancellation releases any claimed messages."""
         pairs, excess = self._split(pairs)
@@ -775,7 +799,7 @@ class RemoteEngine:
             lease_s,
             timeout,
             auto_renew=bool(auto_renew),
-            prefetch=prefetch,
+            permits=permits if prefetch else None,
             for_listener=for_listener,
         )
         finish = partial(
@@ -854,9 +878,10 @@ class RemoteEngine:
         timeout: float | None,
         *,
         auto_renew: bool,
-        prefetch: bool,
+        permits: int | None,
         for_listener: bool = False,
     ) -> BuildRequest:
+        """Build a claim, which prefetches unless `permits` is None."""
         dispositions = self._encode_dispositions(pairs)
         wait_ms, lease_ms = _to_ms(timeout), _to_ms(lease_s)
         return lambda n, seen: SettleAndClaim(
@@ -869,7 +894,8 @@ class RemoteEngine:
             auto_renew,
             seen,
             for_listener,
-            prefetch,
+            permits is not None,
+            permits,
         )
 
     def _encode_dispositions(self, pairs: SettlePairs) -> list[protocol.WireDisposition]:
@@ -906,6 +932,7 @@ class RemoteEngine:
         response = cast("protocol.SettleAndClaimResult", result_of(pending))
         leases = [lease for lease, _ in pairs]
         self.held_leases.drop(leases)
+        self.reporter.settled(leases)
         return [leases[position] for position in response.stale]
 
     def _register_waiter(self, waiter: Waiter, n: int) -> None:
@@ -975,6 +1002,7 @@ class RemoteEngine:
         If no host responds, the progress table is kept so that a host can settle them later.
         """
         disconnected = self.host_pid is None
+        self.reporter.flush()
         self._connection.close(wait=wait)
         unreported = disconnected and (
             bool(self.held_leases) or self._connection.has_abandoned_claims

@@ -8,9 +8,9 @@ from typing import Final
 from embedq.broker.admin import GroupInfo, QueueInfo
 from embedq.broker.attempt_limits import AttemptLimits
 from embedq.broker.ready import Entry
-from embedq.broker.state import Lease
+from embedq.broker.state import NO_TIMES, Lease
 from embedq.ipc.progress.table import Progress, encode_word
-from embedq.ipc.protocol import HeldLease, WireLease
+from embedq.ipc.protocol import REPORTED_SLOT, HeldLease, WireLease
 from embedq.support.locks import new_lock
 
 
@@ -66,7 +66,7 @@ class RemoteGroup(AttemptLimits):
 class RemoteLease(Lease):
     """A lease issued by the host. `slot` is its index in the progress table."""
 
-    __slots__ = ("for_listener", "progress", "slot")
+    __slots__ = ("for_listener", "is_begun", "needs_permit", "permit", "progress", "slot")
 
     def __init__(self, group: RemoteGroup, wire: WireLease, now: float) -> None:
         message, deadline = wire.message, now + wire.lease_ms / 1000
@@ -74,12 +74,34 @@ class RemoteLease(Lease):
         Lease.__init__(self, group, message.seq, wire.attempt, wire.counter, deadline)  # type: ignore[arg-type]
         self.message = message
         self.slot = wire.mark
+        self.needs_permit = wire.mark == REPORTED_SLOT
+        if self.needs_permit:
+            #: Whether the host has granted or refused the permit, or None if it must be asked.
+            self.permit: bool | None = wire.permitted or None
+            self.is_begun = False
+        if wire.timed:
+            self.times = NO_TIMES
         self.progress: Progress | None = None
         self.for_listener = False
         if wire.suspect or message.key is not None:
             entry = Entry(message.priority, wire.attempt, 0, message.key, wire.max_attempts)
             entry.suspect = wire.suspect
             self.entry = entry
+
+    def use_permit(self) -> bool:
+        """Return whether the handler may start. If so, the permit can no longer be returned."""
+        self.is_begun = True  # `return_permit` has the opposite order, so at most one succeeds
+        if self.permit:
+            return True
+        self.is_begun = False
+        return False
+
+    def return_permit(self) -> bool:
+        """Give up the permit, and return whether there was an unused one."""
+        if not (self.needs_permit and self.permit):
+            return False
+        self.permit = None
+        return not self.is_begun
 
 
 class HeldLeases:
@@ -137,6 +159,10 @@ class HeldLeases:
         if table.get(lease.seq) is lease:
             del table[lease.seq]
 
+    def find(self, counters: Iterable[int]) -> list[RemoteLease]:
+        """Return the leases with these counters, omitting unknown ones."""
+        return list(filter(None, map(self._by_counter.get, counters)))
+
     def __len__(self) -> int:
         return len(self._by_counter)
 
@@ -159,6 +185,7 @@ class HeldLeases:
                     mark=lease.slot,
                     keep=lease in self._renewed,
                     outside=lease.for_listener,
+                    times=lease.times,
                 )
                 for lease in self._presented
             ]

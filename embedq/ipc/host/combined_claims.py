@@ -1,9 +1,9 @@
 """One settlement and one claim for the concurrent requests of a consumer's threads.
 
-A consumer that does not prefetch, such as one in a TCP client, sends a request for each message,
-which settles the previous one. While messages are ready, these requests are combined and committed
-like puts, without a coroutine for each. A request that gets no message in this way, for any
-reason, continues as an ordinary claim, which waits or reports the error.
+A consumer that does not prefetch sends a request for each message, which settles the previous
+one. While messages are ready, these requests are combined and committed like puts, without a
+coroutine for each. A request that gets no message in this way, for any reason, continues as an
+ordinary claim, which waits or reports the error.
 """
 
 from __future__ import annotations
@@ -173,7 +173,7 @@ class ClaimCombiner:
             session.committing.discard(n)
             session.cache_result(n, stale)
             wire_leases, size, undelivered = deliver(
-                engine, session, leases[index : index + 1], for_listener=request.outside
+                engine, session, leases[index : index + 1], request
             )
             if wire_leases:
                 session.waiters.pop(n, None)

@@ -9,7 +9,7 @@ from embedq.broker.dispositions import Disposition
 from embedq.broker.engine import Engine
 from embedq.broker.state import Lease
 from embedq.ipc.host.session import Session, SessionLease
-from embedq.ipc.protocol import WireDisposition, WireLease, disposition_from_wire
+from embedq.ipc.protocol import SettleAndClaim, WireDisposition, WireLease, disposition_from_wire
 
 #: Estimated encoded size of a message, excluding its body and headers.
 _ENVELOPE: Final = 128
@@ -18,12 +18,14 @@ _ENVELOPE: Final = 128
 def settle_pairs(
     dispositions: Sequence[WireDisposition], found: Sequence[SessionLease | None]
 ) -> list[tuple[Lease, Disposition]]:
-    """Pair the leases that were found with their dispositions."""
-    return [
-        (held.lease, disposition_from_wire(dispositions[position]))
-        for position, held in enumerate(found)
-        if held is not None
-    ]
+    """Pair the leases that were found with their dispositions, and set their times."""
+    pairs = []
+    for wire, held in zip(dispositions, found, strict=False):
+        if held is not None:
+            if wire.times is not None:
+                held.lease.times = wire.times
+            pairs.append((held.lease, disposition_from_wire(wire)))
+    return pairs
 
 
 def stale_positions(found: Sequence[SessionLease | None], stale: Sequence[Lease]) -> list[int]:
@@ -33,9 +35,15 @@ def stale_positions(found: Sequence[SessionLease | None], stale: Sequence[Lease]
 
 
 def deliver(
-    engine: Engine, session: Session, leases: Sequence[Lease], *, for_listener: bool
+    engine: Engine,
+    session: Session,
+    leases: Sequence[Lease],
+    request: SettleAndClaim,
+    recalls: Sequence[int] = (),
 ) -> tuple[list[WireLease], int, list[Lease]]:
-    """Add leases to the session for one response.
+    """Add leases to the session for the response to `request`.
+
+    `recalls` has the recall counters before a claim that prefetches.
 
     Returns:
         Their wire form, its estimated size, and the leases that the caller must release, because
@@ -46,7 +54,7 @@ def deliver(
     undelivered: list[Lease] = []
     now, limit = engine.monotonic(), engine.limits.batch_bytes
     can_receive = session.is_connected and not session.is_backpressured
-    deadline, remaining_ms = 0.0, 0
+    deadline, remaining_ms, reported = 0.0, 0, session.reported
     group_attempts = leases[0].group.max_attempts if leases else 0
     for lease in leases:
         message = lease.message
@@ -60,10 +68,23 @@ def deliver(
             remaining_ms = max(0, round((deadline - now) * 1000))
         max_attempts = group_attempts if message.max_attempts is None else message.max_attempts
         suspect = lease.entry is not None and lease.is_suspect
-        slot = session.add(lease, for_listener=for_listener)
+        if reported is not None and lease.prefetched_by is reported:
+            held = session.add_reported(lease, recalls)
+            slot = held.slot
+            permitted = len(wire_leases) < (request.permits or 0) and reported.grant(held)
+        else:
+            slot, permitted = session.add(lease, for_listener=request.outside), False
         wire_leases.append(
             WireLease(
-                lease.counter, lease.attempt, slot, remaining_ms, max_attempts, suspect, message
+                lease.counter,
+                lease.attempt,
+                slot,
+                remaining_ms,
+                max_attempts,
+                suspect,
+                message,
+                lease.times is not None,
+                permitted,
             )
         )
     return wire_leases, size, undelivered

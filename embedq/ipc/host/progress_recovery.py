@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from embedq.broker.acks import save_results_op
+from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.crash_reports import describe_crash
 from embedq.broker.dispositions import AckWithResult
 from embedq.broker.engine import Engine
@@ -16,14 +17,16 @@ from embedq.broker.lease_recovery import left_open
 from embedq.broker.leases import is_unique_counter
 from embedq.broker.redaction import Redact, encode_error
 from embedq.broker.refill import rebuild_index
-from embedq.broker.state import GroupState
+from embedq.broker.state import NO_TIMES, GroupState, Times
 from embedq.errors import EmbedqError
 from embedq.ipc import runtime_dir
 from embedq.ipc.progress.table import Progress, decode_words, is_alive, read_slots, saved_results
+from embedq.ipc.progress.times import read_times
 from embedq.ipc.progress.tracker import HOST_TOKEN_PREFIX
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.storage.ops import Ack, Fail, Op, Release
+from embedq.storage.ops.prefetch import SetStarted
 from embedq.storage.read.open_deliveries import resumable_sessions
 from embedq.storage.rows import CrashReport, DeliveryRow
 from embedq.storage.writer import Task
@@ -53,6 +56,7 @@ def recover_progress(
     try:
         folders = runtime_dir.progress_dirs(engine.path)
         results: dict[int, AckWithResult] = {}
+        times: dict[int, Times] = {}
         progress = {}
         tokens = runtime_dir.previous_sessions(engine.path)
         sessions = store.find_sessions(tokens) if tokens else {}
@@ -66,10 +70,13 @@ def recover_progress(
             if not is_alive(path) and (words := read_slots(path)):
                 progress[session] = decode_words(words)
                 results |= saved_results(path, words)
+                times |= read_times(path)
+        if times:
+            _store_starts(engine, times)
         rows = left_open(engine) if progress or not store.clean else []
         if progress:
             tracked = [row for row in rows if row.session in progress]
-            engine.writer.run(_RecoverProgress(engine, tracked, progress, results, hosts))
+            engine.writer.run(_RecoverProgress(engine, tracked, progress, results, times, hosts))
         if rows:
             _record_interruptions(engine, rows, progress, hosts, redact)
     except (OSError, EmbedqError) as error:
@@ -77,6 +84,17 @@ def recover_progress(
             raise
         # The IPC server and maintenance try again.
         _log.warning("cannot recover the open deliveries of %s: %s", engine.path, error)
+
+
+def _store_starts(engine: Engine, times: Mapping[int, Times]) -> None:
+    """Store when the handlers of open deliveries started. `times` is keyed by lease counter."""
+    ops = [
+        SetStarted(row.group, row.seq, row.attempt, times[row.counter][0])
+        for row in left_open(engine)
+        if row.counter in times and is_unique_counter(row.counter)
+    ]
+    if ops:
+        engine.writer.run(ExclusiveOpsTask(ops))
 
 
 def _record_interruptions(
@@ -117,6 +135,7 @@ class _RecoverProgress(Task):
         "_released",
         "_results",
         "_rows",
+        "_times",
     )
 
     exclusive = True
@@ -127,6 +146,7 @@ class _RecoverProgress(Task):
         rows: Sequence[DeliveryRow],
         progress: Mapping[int, Mapping[int, Progress]],
         results: Mapping[int, AckWithResult],
+        times: Mapping[int, Times],
         hosts: set[int],
     ) -> None:
         super().__init__(64)
@@ -134,6 +154,7 @@ class _RecoverProgress(Task):
         self._open = rows
         self._progress = progress
         self._results = results
+        self._times = times
         self._hosts = hosts
 
     def prepare(self) -> Sequence[Op]:
@@ -151,14 +172,16 @@ class _RecoverProgress(Task):
             if (ack := self._results.get(row.counter)) is not None:
                 ops.append(save_results_op([(row.seq, row.attempt, ack)], now, row.session))
                 progress = Progress.DONE
+            times = self._times.get(row.counter, NO_TIMES)
             if progress is None:
                 ops.append(Release(group.id, [(row.seq, row.attempt)]))
                 self._released[session] += 1
             elif progress is Progress.DONE:
-                self._acks.setdefault(group, Ack(group.id, now, [])).seqs.append(row.seq)
+                self._acks.setdefault(group, Ack(group.id, now, [])).add(row.seq, times)
             elif progress is Progress.FAILED:
                 error = encode_error(_OUTCOME_LOST, None)
-                ops.append(Fail(group.id, row.seq, row.attempt, now, Outcome.FAILED, now, error))
+                ended = min(times[1] or now, now)
+                ops.append(Fail(group.id, row.seq, row.attempt, ended, Outcome.FAILED, now, error))
             else:
                 continue  # see `_record_interruptions`
             self._rows.append((group, row))

@@ -17,15 +17,15 @@ from embedq.broker.failure_log import log_kill
 from embedq.broker.idempotence import RequestLog
 from embedq.broker.lease_recovery import PresentedLease, ReissueTask, left_open
 from embedq.broker.leases import RecoveredLease, RecoveredLeases
+from embedq.broker.prefetched import outcomes_of
 from embedq.broker.settle import Settlement
 from embedq.broker.state import Lease
 from embedq.errors import EmbedqError, StoreFailed
 from embedq.ipc import protocol, runtime_dir
 from embedq.ipc.host.session import Session, SessionLease
-from embedq.ipc.progress.results import SUFFIX as RESULTS
 from embedq.ipc.progress.shared_recalls import create_recalls, remove_recalls
-from embedq.ipc.progress.table import SUFFIX, Progress, owner_pid
-from embedq.ipc.protocol import KILLED_FOR_TIMEOUT, WorkerExit
+from embedq.ipc.progress.table import RECORD_SUFFIXES, SUFFIX, Progress, owner_pid
+from embedq.ipc.protocol import KILLED_FOR_TIMEOUT, REPORTED_SLOT, WorkerExit
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.storage.ops import CloseSession, StopAwaiting
@@ -79,13 +79,14 @@ def classify_deliveries(
 ) -> OrphanedDeliveries:
     """Decide how to settle a session's deliveries. `cause` is stored with failed attempts."""
     progress = session.progress(epoch)
+    session.load_times([held.lease for held in session.leases.values()])
     pairs: list[tuple[Lease, Disposition]] = []
     crashed: list[Lease] = []
     timed_out: list[Lease] = []
     released = 0
     for counter, held in session.leases.items():
-        result = session.results.get(counter)
-        disposition = result or _disposition(held, progress.get(counter), cause, report)
+        known = held.lease.outcome if held.slot == REPORTED_SLOT else session.results.get(counter)
+        disposition = known or _disposition(held, progress.get(counter), cause, report)
         if disposition is not None:
             pairs.append((held.lease, disposition))
             released += isinstance(disposition, Released)
@@ -299,7 +300,7 @@ class SessionCleanup:
     async def release(self, session: Session, counters: list[int]) -> None:
         """Release leases without counting an attempt, but acknowledge those that finished."""
         held = [session.leases[counter].lease for counter in counters if counter in session.leases]
-        known = dict(session.outcomes([lease for lease in held if lease.prefetched_by]))
+        known = dict(outcomes_of(held))
         session.settling.update(counters)
         try:
             if pairs := [(lease, known.get(lease, RELEASED)) for lease in held]:
@@ -316,8 +317,8 @@ class SessionCleanup:
         ):
             return
         try:
-            runtime_dir.remove(Path(table_path).with_suffix(RESULTS))
-            runtime_dir.remove(Path(table_path))
+            for suffix in (*RECORD_SUFFIXES, SUFFIX):
+                runtime_dir.remove(Path(table_path).with_suffix(suffix))
         except StoreFailed as error:
             _log.warning("%s", error.message)
 

@@ -21,7 +21,7 @@ from embedq.broker.idempotence import IdempotentPuts, IdempotentRowsPut
 from embedq.broker.multi_put import MultiQueueRequest
 from embedq.broker.put import RowsPut
 from embedq.broker.settle import Settlement, SettlePairs
-from embedq.broker.state import GroupState, Lease, QueueState
+from embedq.broker.state import GroupState, Lease, ProgressSource, QueueState
 from embedq.errors import (
     EmbedqError,
     GroupNotFound,
@@ -34,6 +34,7 @@ from embedq.ipc import protocol
 from embedq.ipc.host.calls import CallHandler, OnWorkerExit
 from embedq.ipc.host.combined_claims import ClaimCombiner
 from embedq.ipc.host.leases import deliver, settle_pairs, stale_positions
+from embedq.ipc.host.permits import RemotePrefetching
 from embedq.ipc.host.session import Session, SessionLease
 from embedq.ipc.protocol import check_put, check_row, error_to_wire
 from embedq.ipc.rows import rows_from_wire, rows_to_wire
@@ -126,6 +127,7 @@ class RequestHandler:
         self.calls = CallHandler(engine, handlers, on_worker_exit, self.respond)
         self._settlements: list[_SettleRequest] = []
         self._claims = ClaimCombiner(engine, self.respond, self._claim_alone)
+        self._remote = RemotePrefetching(engine, self.respond)
         self._linger_timer: asyncio.TimerHandle | None = None
         self._commits: list[tuple[Task, _OnDone]] = []
         #: Tasks that were submitted to the writer thread and have not completed.
@@ -135,6 +137,7 @@ class RequestHandler:
             protocol.Put: self._put,
             protocol.PutRows: self._put_rows,
             protocol.SettleAndClaim: self._settle_or_claim,
+            protocol.Report: self._report,
             protocol.Extend: self._as_task(self._extend),
             protocol.Call: self._call,
             protocol.Bye: self._as_task(self._bye),
@@ -162,6 +165,8 @@ class RequestHandler:
 
     def respond(self, session: Session, response: protocol.Response, size: int = 64) -> None:
         """Queue a response, to be sent at the end of this loop iteration."""
+        if self._remote.has_recall:  # it must precede the response to the call that caused it
+            self._remote.withdraw_recalled()
         if session.address is not None:
             session.enqueue(response, size)
             self._flush(session)
@@ -508,6 +513,7 @@ class RequestHandler:
         found, taken = session.begin_settle(() if cached is not None else request.endings)
         expired: list[Lease] = []
         try:
+            recalls = self._recalls(request)
             pairs = settle_pairs(request.endings, found)
             if session.is_backpressured:
                 expired = await self._engine.asettle(pairs)
@@ -521,13 +527,19 @@ class RequestHandler:
         leases, expired = result.leases, expired + result.stale
         stale = cached if isinstance(cached, list) else stale_positions(found, expired)
         session.cache_result(n, stale)
-        wire_leases, size = await self._deliver(session, leases, request)
+        wire_leases, size = await self._deliver(session, leases, request, recalls)
         while leases and not wire_leases and session.is_connected:
             # The leases were released because the client was not reading. Claim again later.
             await session.wait_writable()
             leases, _ = await self._claim(session, request, ())
-            wire_leases, size = await self._deliver(session, leases, request)
+            wire_leases, size = await self._deliver(session, leases, request, recalls)
         self.respond(session, protocol.SettleAndClaimResult(n, wire_leases, stale), size)
+
+    def _recalls(self, request: protocol.SettleAndClaim) -> Sequence[int]:
+        """Copy the recall counters, which must precede a claim that prefetches."""
+        if request.permits is None:
+            return ()
+        return self._engine.recalls.row(self.group(request.group).queue.id).tolist()
 
     async def _claim(
         self, session: Session, request: protocol.SettleAndClaim, pairs: SettlePairs
@@ -544,23 +556,38 @@ class RequestHandler:
             timeout=None if request.wait_ms is None else request.wait_ms / 1000,
             session=session.id,
             auto_renew=session.is_alive if request.keep else False,
-            prefetch=session if request.prefetch and session.slots else None,
+            prefetch=self._progress_source(session, request),
             waiter=session.waiters.get(request.n),
         )
 
     async def _deliver(
-        self, session: Session, leases: list[Lease], request: protocol.SettleAndClaim
+        self,
+        session: Session,
+        leases: list[Lease],
+        request: protocol.SettleAndClaim,
+        recalls: Sequence[int],
     ) -> tuple[list[protocol.WireLease], int]:
         """Add leases to the session, and return their wire form and estimated size.
 
         Leases are released if they exceed the size limit or the client cannot receive them.
         """
-        wire_leases, size, undelivered = deliver(
-            self._engine, session, leases, for_listener=request.outside
-        )
+        wire_leases, size, undelivered = deliver(self._engine, session, leases, request, recalls)
         if undelivered:
             await self._engine.asettle([(lease, UNSTARTED) for lease in undelivered])
         return wire_leases, size
+
+    def _progress_source(
+        self, session: Session, request: protocol.SettleAndClaim
+    ) -> ProgressSource | None:
+        if request.prefetch and session.slots:
+            return session
+        if request.prefetch and request.permits is not None:
+            return self._remote.source_of(session)
+        return None
+
+    def _report(self, session: Session, request: protocol.Report) -> None:
+        count = 0 if session.reported is None else session.reported.on_report(request)
+        self.respond(session, protocol.Permits(request.n, count))
 
     def _cancel(self, session: Session, request: protocol.Cancel) -> None:
         waiter = session.waiters.get(request.n)

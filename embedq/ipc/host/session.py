@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -24,10 +24,14 @@ from embedq.ipc.progress.table import (
     read_words,
     saved_results,
 )
-from embedq.ipc.protocol import Hello, LeaseToken, Response, WireDisposition
+from embedq.ipc.progress.times import read_times
+from embedq.ipc.protocol import REPORTED_SLOT, Hello, LeaseToken, Response, WireDisposition
 from embedq.ipc.routes import SOCKET
 from embedq.message import ErrorInfo
 from embedq.storage.rows import DeliveryRow
+
+if TYPE_CHECKING:
+    from embedq.ipc.host.permits import ReportedProgress
 
 _log = logging.getLogger("embedq.ipc")
 
@@ -46,15 +50,19 @@ _MESSAGE_FRAMES: Final = 1_000
 
 
 class SessionLease(msgspec.Struct, frozen=True):
-    """A lease and its slot in the client's progress table, or -1 if it has none."""
+    """A lease and its slot in the client's progress table, which is negative if it has none."""
 
     lease: Lease
     slot: int
     for_listener: bool = False
+    #: The recall counters before the claim, if the slot is `REPORTED_SLOT`.
+    recalls: Sequence[int] = ()
 
 
 class Session:
-    """One client, across reconnects. `is_alive`, `outcomes` and `finished` are thread-safe."""
+    """One client, across reconnects. `is_alive` and the `ProgressSource` are thread-safe."""
+
+    is_stored = True
 
     def __init__(
         self, hello: Hello, request_log: RequestLog, slots: int, *, recovering: bool = False
@@ -88,6 +96,9 @@ class Session:
         #: The uncommitted job results by lease counter, as of `snapshot_progress`.
         self.results: dict[int, AckWithResult] = {}
         self.allocate_slots(slots)
+        #: Set once the client prefetches without a progress table.
+        self.reported: ReportedProgress | None = None
+        self.on_end: Callable[[], object] = lambda: None
         self.tasks: dict[int, asyncio.Task[None]] = {}
         self.waiters: dict[int, LoopWaiter] = {}
         self.committing: set[int] = set()
@@ -147,6 +158,7 @@ class Session:
             self._free_slots.remove(presented.mark)
             slot = presented.mark
         self.leases[lease.counter] = SessionLease(lease, slot, presented.outside)
+        lease.times = presented.times
         self.recovered.pop(lease.counter, None)
         self._new_counters[presented.counter] = lease.counter
         self._old_counters[lease.counter] = presented.counter
@@ -169,6 +181,11 @@ class Session:
         slot = self._free_slots.pop() if self._free_slots else -1
         self.leases[lease.counter] = SessionLease(lease, slot, for_listener)
         return slot
+
+    def add_reported(self, lease: Lease, recalls: Sequence[int]) -> SessionLease:
+        """Like `add`, for a prefetched lease whose progress the client reports."""
+        held = self.leases[lease.counter] = SessionLease(lease, REPORTED_SLOT, recalls=recalls)
+        return held
 
     def begin_settle(
         self, dispositions: Iterable[WireDisposition]
@@ -199,6 +216,8 @@ class Session:
     def remove_leases(self, counters: Sequence[int]) -> None:
         """Remove leases and free their slots."""
         self.settling.difference_update(counters)
+        if self.reported is not None:
+            self.reported.forget(counters)
         if self.known_started or self.recovered or self._old_counters:  # only after a failover
             for counter in counters:
                 self.known_started.discard(counter)
@@ -228,6 +247,9 @@ class Session:
         self.remove_leases(lost)
         return lost
 
+    def refresh(self, leases: Sequence[Lease]) -> None:
+        """Do nothing, because the client's table is current. See `ProgressSource`."""
+
     def outcomes(self, leases: Sequence[Lease]) -> list[tuple[Lease, Disposition]]:
         """Read the current state of prefetched deliveries. See `ProgressSource`."""
         return [] if self.table_path is None else read_outcomes(self.table_path, leases)
@@ -236,6 +258,12 @@ class Session:
         """Read whether each prefetched delivery has succeeded. See `ProgressSource`."""
         path = self.table_path
         return [None] * len(leases) if path is None else read_finished(path, leases)
+
+    def load_times(self, leases: Sequence[Lease]) -> None:
+        """Read the times of deliveries. See `ProgressSource`."""
+        recorded = {} if self.table_path is None else read_times(self.table_path)
+        for lease in leases:
+            lease.times = recorded.get(lease.counter, lease.times)
 
     def progress(self, epoch: int) -> Mapping[int, Progress]:
         """Return the progress of each started delivery, by lease counter.
@@ -298,6 +326,8 @@ class Session:
     def begin_connection(self) -> None:
         """Discard the responses for the previous connection, and record the running requests."""
         self.clear_outbox()
+        if self.reported is not None:
+            self.reported.end_waits()
         self._in_flight_at_reconnect = {*self.tasks, *self.committing}
 
     def cache_result(self, n: int, result: object) -> None:
@@ -376,6 +406,7 @@ class Session:
         for unsubscribe in self.subscriptions.values():
             unsubscribe()
         self.subscriptions.clear()
+        self.on_end()
         self.clear_outbox()
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from embedq.broker.core import ExclusiveOpsTask
+from embedq.broker.dispositions import UNSTARTED
 from embedq.broker.engine import Engine
 from embedq.broker.features import Feature
 from embedq.broker.idempotence import RequestLog
@@ -96,7 +97,12 @@ class SessionManager:
         held = set()
         for session in list(self.by_token.values()):
             if session.table_path is None or _owner_is_alive(session.table_path):
-                held |= {each.lease for each in session.leases.values()}
+                # The next host would not know that a reported delivery has not started.
+                held |= {
+                    each.lease
+                    for each in session.leases.values()
+                    if each.slot != protocol.REPORTED_SLOT or each.lease.outcome is not UNSTARTED
+                }
             self._remove(session)
         self.cleanup.close()
         return frozenset(held)

@@ -21,7 +21,8 @@ from typing import Final
 
 from embedq.broker.dispositions import ACK, UNSTARTED, AckWithResult, Disposition
 from embedq.broker.state import Lease
-from embedq.ipc.progress.results import ResultFile, read_results
+from embedq.ipc.progress.results import SUFFIX as RESULTS, ResultFile, read_results
+from embedq.ipc.progress.times import SUFFIX as TIMES, TimesFile
 from embedq.platform import locks
 from embedq.platform.files import (
     NO_BLOCK,
@@ -39,6 +40,8 @@ from embedq.support.locks import new_lock
 
 #: The file name is the session token in hexadecimal, followed by this suffix.
 SUFFIX: Final = ".marks"
+#: The suffixes of the files that a table can have beside it.
+RECORD_SUFFIXES: Final = (RESULTS, TIMES)
 
 #: A client can hold more deliveries than this. Those without a slot count as started.
 SLOTS: Final = 4096
@@ -106,6 +109,7 @@ class ProgressTable:
         self._words = memoryview(self._map).cast("Q")
         self._swap = sys.byteorder != "little"
         self._results = ResultFile(path)
+        self._times = TimesFile(path, slots)
 
     @classmethod
     def create(cls, folder: Path, session: bytes, slots: int = SLOTS) -> ProgressTable:
@@ -151,6 +155,12 @@ class ProgressTable:
         if 0 <= slot < self.slots:  # `_write`, inlined for the hot path
             word = counter | LISTENER_BIT if for_listener else counter
             self._words[slot + 1] = self._little_endian(word) if self._swap else word
+
+    def save_times(self, slot: int, lease: Lease) -> bool:
+        """Record `lease.times` after `start` and before the outcome. Return False on failure."""
+        if lease.times is None or not self.belongs_to(slot, lease.counter):
+            return False
+        return self._times.write(slot, lease.counter, lease.times)
 
     def end(self, slot: int, counter: int, progress: Progress) -> None:
         """Record the outcome of a delivery's handler."""
@@ -213,14 +223,15 @@ class ProgressTable:
         fd, self._fd = self._fd, -1
         self.slots = 0  # abandoned handlers may still try to write
         self._results.close()
+        self._times.close()
         with _owned.lock:
             _owned.held.pop(str(self.path), None)
             self._words.release()  # under the lock, because `_read_table` may be using the mapping
             self._map.close()
             try:
                 if remove:  # after unmapping, which Windows requires
-                    remove_shared(self._results.path)
-                    remove_shared(self.path)
+                    for suffix in (*RECORD_SUFFIXES, SUFFIX):
+                        remove_shared(self.path.with_suffix(suffix))
             except OSError as error:
                 if not is_in_use(error):  # otherwise the next host removes the files
                     raise

@@ -6,13 +6,13 @@ import logging
 import os
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from embedq.broker.backend import Backend
 from embedq.broker.core import ExclusiveOpsTask
-from embedq.broker.dispositions import ACK, UNSTARTED, Ack, Disposition, Released
+from embedq.broker.dispositions import ACK, UNSTARTED, Ack, Released
 from embedq.broker.features import Feature
+from embedq.broker.prefetched import MemoryProgress
 from embedq.broker.recalls import Recalls
 from embedq.broker.settle import SettlePairs
 from embedq.broker.state import Lease
@@ -34,11 +34,13 @@ _log = logging.getLogger("embedq.ipc")
 HOST_TOKEN_PREFIX: Final = b"prefetch"
 
 
-class HostTracker:
+class HostTracker(MemoryProgress):
     """Records the progress of a host's prefetched deliveries and ignores others. Thread-safe.
 
     The host prefetches under a separate session that has a progress table, as a client does.
     """
+
+    is_remote = False
 
     def __init__(self, engine: Engine) -> None:
         #: Extra arguments for a claim that prefetches.
@@ -46,8 +48,6 @@ class HostTracker:
         self._engine = engine
         self._table: ProgressTable | None = None
         self._slots: dict[Lease, int] = {}
-        #: The ack of each tracked delivery that has started, or None unless it has succeeded.
-        self._started: dict[Lease, Ack | None] = {}
         self._free: list[int] = []
         self._lock = new_lock()
 
@@ -79,6 +79,14 @@ class HostTracker:
         self._table = table
         return opened.id
 
+    def options_for(self, _permits: int) -> dict[str, Any]:
+        """Return the extra arguments for a claim that prefetches."""
+        return self.claim_options
+
+    def has_times(self) -> bool:
+        """Return whether the host stores the handler's times of a prefetched delivery."""
+        return True
+
     def recalls(self) -> Recalls | None:
         """Return the host's recall counters."""
         return self._engine.recalls
@@ -101,9 +109,13 @@ class HostTracker:
         """Record that a handler is about to receive a delivery."""
         slot = self._slots.get(lease)
         if slot is not None:
-            self._started[lease] = None
+            lease.outcome = None
             if self._table is not None:
                 self._table.start(slot, lease.counter)
+            if lease.times is not None:
+                lease.times = (self._engine.now_ms(), 0)
+                if self._table is not None:
+                    self._table.save_times(slot, lease)
 
     def ended(self, pairs: SettlePairs) -> bool:
         """Record outcomes that are not committed yet, and return whether all are recoverable."""
@@ -112,10 +124,11 @@ class HostTracker:
             slot = self._slots.get(lease)
             if slot is None:
                 continue
-            if isinstance(disposition, Ack):
-                self._started[lease] = disposition
-            elif disposition is UNSTARTED:
-                self._started.pop(lease, None)
+            if lease.times is not None:
+                lease.times = (lease.times[0], self._engine.now_ms())
+                recoverable &= table is None or table.save_times(slot, lease)
+            if isinstance(disposition, Ack) or disposition is UNSTARTED:
+                lease.outcome = disposition
             if table is None:
                 continue
             if disposition is ACK:
@@ -128,28 +141,17 @@ class HostTracker:
                     recoverable &= table.finish(slot, lease.counter, disposition)
         return recoverable
 
-    def finished(self, leases: Sequence[Lease]) -> list[bool | None]:
-        """Return whether each prefetched delivery has succeeded. See `ProgressSource`."""
-        started = self._started.copy()
-        states = map(started.get, leases, repeat(False))
-        return [None if state is None else state is not False for state in states]
-
-    def outcomes(self, leases: Sequence[Lease]) -> list[tuple[Lease, Disposition]]:
-        """Return the current state of prefetched deliveries. See `ProgressSource`."""
-        started = self._started.copy()
-        return [(lease, how) for lease in leases if (how := started.get(lease, UNSTARTED))]
-
     def forget(self, leases: Iterable[Lease]) -> None:
         """Free the slots of leases whose settlement has been committed."""
         slots = self._slots
         if not slots:
             return
         with self._lock:
-            freed = []
-            for lease in leases:
-                if lease in slots and lease.group.leases.get(lease.seq) is not lease:  # not held
-                    freed.append(slots.pop(lease))
-                    self._started.pop(lease, None)
+            freed = [
+                slots.pop(lease)
+                for lease in leases
+                if lease in slots and lease.group.leases.get(lease.seq) is not lease  # not held
+            ]
             self._free[:0] = freed  # reusing the same slots keeps the result file small
 
     def close(self) -> None:
@@ -169,14 +171,21 @@ class HostTracker:
 
 
 class ClientTracker:
-    """The `HostTracker` interface for a client, whose session already has a progress table."""
+    """The `HostTracker` interface for a client.
+
+    It uses the session's progress table or, if the host cannot read one, permits.
+    """
 
     def __init__(self, backend: RemoteEngine) -> None:
-        self.claim_options: dict[str, Any] = {"ahead": True, "prefetch": True}
         self.started = backend.started
         self.ended = backend.ended
         self._backend = backend
-        self._recalls: tuple[int, Recalls | None] = (0, None)
+        self._recalls: tuple[tuple[int, bool], Recalls | None] = ((0, False), None)
+
+    @property
+    def is_remote(self) -> bool:
+        """Whether the most recent host cannot read a progress table of this client."""
+        return self._backend.progress_table is None
 
     def open(self) -> None:
         """Sync the table. Without it, every delivery counts as started after a power loss."""
@@ -184,25 +193,35 @@ class ClientTracker:
             with suppress(OSError, ValueError):  # ValueError: the backend has closed the table
                 table.sync()
 
+    def options_for(self, permits: int) -> dict[str, Any]:
+        """Return the extra arguments for a claim that prefetches."""
+        return {"ahead": True, "prefetch": True, "permits": permits}
+
+    def has_times(self) -> bool:
+        """Return whether the host stores the handler's times of a prefetched delivery."""
+        return self._backend.supports(Feature.HANDLER_TIMES)
+
     def recalls(self) -> Recalls | None:
         """Return the current host's recall counters, or None if it cannot recall messages."""
-        if not self._backend.supports(Feature.PREFETCH):
+        backend = self._backend
+        epoch, is_remote = host = backend.epoch, self.is_remote
+        if not backend.supports(Feature.REMOTE_PREFETCH if is_remote else Feature.PREFETCH):
             return None
-        epoch, table = self._backend.epoch, self._backend.progress_table
-        if table is None:
-            return None
-        if epoch != self._recalls[0]:
-            folder = runtime_dir.resolve_runtime_dir(self._backend.path)
-            self._recalls = (epoch, open_recalls(folder, epoch))
+        if host != self._recalls[0]:
+            if is_remote:  # these never change: the host checks its own before each permit
+                self._recalls = (host, Recalls())
+            else:
+                folder = runtime_dir.resolve_runtime_dir(backend.path)
+                self._recalls = (host, open_recalls(folder, epoch))
         return self._recalls[1]
 
     def free_slots(self) -> int:
-        """Return the number of further deliveries that can be tracked; 0 for a TCP client."""
+        """Return the number of further deliveries that can be tracked."""
         table = self._backend.progress_table
-        return 0 if table is None else table.slots - len(self._backend.held_leases)
+        return (SLOTS if table is None else table.slots) - len(self._backend.held_leases)
 
     def track(self, leases: Sequence[Lease], _alive: Callable[[], bool]) -> int:
-        """Return how many of the first leases have a slot. The host already renews them."""
+        """Return how many of the first leases are tracked. The host already renews them."""
         slots = [lease.slot for lease in cast("Sequence[RemoteLease]", leases)]
         return slots.index(-1) if -1 in slots else len(slots)
 

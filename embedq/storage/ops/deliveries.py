@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import cache
-from itertools import groupby
+from itertools import chain, groupby
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -13,7 +13,7 @@ import msgspec
 from embedq.lifecycle import Outcome
 from embedq.storage import statements as sql, tail
 from embedq.storage.database import Cursor
-from embedq.storage.dialect import replace
+from embedq.storage.dialect import greatest, replace
 from embedq.storage.fanout import deletion_candidates
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.job_failures import record_failure
@@ -195,17 +195,37 @@ class Start(Op):
 class Ack(Op):
     """Settle open deliveries, ignoring messages that no longer exist.
 
-    A message is deleted once every group has settled it, unless its queue has retention. Result:
-    `removed`, the number of deleted messages.
+    A message is deleted once every group has settled it, unless its queue has retention. The
+    history then gets the start and end in `times`, if it has an entry for each seq. An end of 0
+    stands for `ended`, and a start of 0 for the time of the claim. Result: `removed`, the number
+    of deleted messages.
     """
 
-    __slots__ = ("ended", "group", "removed", "seqs")
+    __slots__ = ("ended", "group", "removed", "seqs", "times")
 
     def __init__(self, group: int, ended: int, seqs: list[int]) -> None:
         self.group = group
         self.ended = ended
         self.seqs = seqs
+        self.times: list[tuple[int, int]] = []
         self.removed = 0
+
+    def add(self, seq: int, times: tuple[int, int]) -> None:
+        """Add a delivery and its times."""
+        self.seqs.append(seq)
+        self.times.append(times)
+
+    def by_times(self) -> Iterator[tuple[int, int, list[int]]]:
+        """Yield the start, the end and the seqs of consecutive deliveries with the same times."""
+        if not self.times:
+            yield 0, self.ended, self.seqs
+            return
+        position = 0
+        for (started, ended), same in groupby(self.times):
+            count = len(list(same))
+            ended = min(ended or self.ended, self.ended)  # noqa: PLW2901
+            yield min(started, ended), ended, self.seqs[position : position + count]
+            position += count
 
     def execute(self, tx: Transaction) -> None:
         execute_acks(tx, [self])
@@ -225,11 +245,15 @@ class Ack(Op):
         return _ACK_PAGES
 
 
+_NOT_BEFORE_CLAIM = greatest("started", "?")
+
+
 @cache
 def close_acked(size: int) -> str:
-    """Mark open deliveries as acked. Parameters: time, closing number, group, then seqs."""
+    """Mark open deliveries as acked. Parameters: start, end, closing number, group, seqs."""
     return (
-        "UPDATE delivery SET ended=?,outcome=10,closed=? "
+        f"UPDATE delivery SET started={_NOT_BEFORE_CLAIM},ended={_NOT_BEFORE_CLAIM},"
+        "outcome=10,closed=? "
         f"WHERE grp=? AND ended IS NULL AND seq IN ({placeholders(size)})"
     )
 
@@ -243,8 +267,12 @@ def execute_acks(tx: Transaction, ops: list[Ack]) -> None:
         tx.receive(request_deletion(tx, seqs), first.count_removed)
         return
     closing = tx.closing_of(first.group)
-    for size, part in sql.in_chunks(seqs):
-        tx.execute(close_acked(size), [first.ended, closing, first.group, *part])
+    runs: Iterable[tuple[int, int, list[int]]] = [(0, first.ended, seqs)]
+    if any(op.times for op in ops):
+        runs = chain.from_iterable(op.by_times() for op in ops)
+    for started, ended, same in runs:
+        for size, part in sql.in_chunks(same):
+            tx.execute(close_acked(size), [started, ended, closing, first.group, *part])
     if closing is None:
         candidates = deletion_candidates(tx.connection, tx.catalogue, first.group, seqs)
         first.removed = delete_settled(tx, candidates)

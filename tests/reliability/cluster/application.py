@@ -2,7 +2,8 @@
 
 It appends its calls to the file `journal`, and produces jobs until the file `finish` exists.
 While the file `hold` exists, its jobs stop just before a write to the store. With the argument
-`--no-consumers`, it only produces jobs.
+`--no-consumers`, it only produces jobs. If the file `prefetch` exists, it also produces
+quick jobs.
 """
 
 import asyncio
@@ -23,6 +24,7 @@ from pathlib import Path
 
 import embedq
 from embedq.jobs import attempt
+from embedq.workers import prefetch
 
 PUT_INTERVAL_S = 0.33
 PUTS_PER_WORKFLOW = 10
@@ -31,6 +33,10 @@ TIMEOUT = "30s"
 
 if Path("no-store-wait").exists():  # a planted bug, which the checks must detect
     attempt.call_store = lambda _, method, *args: method(*args)
+
+QUICK_JOBS = 60 if Path("prefetch").exists() else 0
+if QUICK_JOBS:
+    prefetch.HOLD_S = 10.0  # so that a held job still has prefetched ones behind it in the fault
 
 broker = embedq.Broker()
 job = partial(broker.job, timeout=TIMEOUT)
@@ -119,6 +125,20 @@ async def in_task(tag):
         return await asyncio.to_thread(run.finish)
 
 
+def quick(tag):
+    with running("quick", tag) as run:
+        current, (group,) = embedq.current_job(), broker.backend.queues["quick"].groups
+        run.record("attempt", detail=current.attempt)
+        if any(lease.needs_permit for lease in list(group.leases.values())):
+            run.record("prefetched")
+            run.hold("quick", probability=0.2)
+        run.record("ran", detail=current.id)
+
+
+if QUICK_JOBS:
+    quick = job(quick, name="quick", concurrency=1)
+
+
 def workflow(kind, tag):
     with running(kind, tag) as run:
         run.step("reserve")
@@ -170,6 +190,12 @@ LEAVES = (in_thread, in_process, in_task)
 WORKFLOWS = (thread_workflow, process_workflow, async_workflow)
 
 
+def enqueue_quick_jobs(tag, count):
+    if calls := [quick.call(f"{tag}/{each}") for each in range(count)]:
+        for index, each in enumerate(broker.jobs.enqueue_many(calls)):
+            record("confirmed", "quick", f"{tag}/{index}", each.id)
+
+
 def produce():
     leaves, workflows = cycle(LEAVES), cycle(random.sample(WORKFLOWS, len(WORKFLOWS)))
     unsignalled = []
@@ -185,6 +211,7 @@ def produce():
             record("confirmed", chosen.name, tag, handle.id)
             if (node := broker.holder.current) is not None:  # otherwise the process is stopping
                 record("route", "", "", node.route)
+            enqueue_quick_jobs(tag, QUICK_JOBS if number % 4 == 0 else 0)
             if chosen in WORKFLOWS:
                 unsignalled.append(handle)
             elif unsignalled:

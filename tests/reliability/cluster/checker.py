@@ -145,6 +145,10 @@ def problems(journal, query, interruptions):
     yield from (f"tick {each} did not fire" for each in journal.missed_ticks())
     yield from (f"permanent error: {each}" for each in entries if each.event == "failed")
     yield from (f"dead letter: {row}" for row in query("SELECT * FROM embedq.dead"))
+    attempts = Counter((each.tag, each.detail) for each in entries if each.event == "attempt")
+    yield from (f"attempt was not counted: {key}" for key, n in attempts.items() if n > 1)
+    if attempts and not any(each.event == "prefetched" for each in entries):
+        yield "no client has prefetched"
 
     messages = query("SELECT seq,body FROM audit.message")
     calls = [json.loads(body) for _, body in messages]

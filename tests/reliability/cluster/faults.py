@@ -456,6 +456,8 @@ _REQUIRED_ROUTES = {
 }
 #: This step applies to the whole run: the machines reach PostgreSQL, but not each other.
 DATABASE_ONLY = "database-only"
+#: This step applies to the whole run: there are also jobs that are quick enough for prefetching.
+PREFETCH = "prefetch"
 #: This step moves the host to a wildcard endpoint, which a test may bind only in a namespace.
 USE_WILDCARD = "use-wildcard"
 #: This step plants a bug, which the checks must detect.
@@ -490,6 +492,9 @@ def _run(steps):
     if REMOVE_STORE_WAIT in steps:
         steps.remove(REMOVE_STORE_WAIT)
         Path("no-store-wait").touch()
+    if PREFETCH in steps:
+        steps.remove(PREFETCH)
+        Path("prefetch").touch()
     cluster = Cluster(seed=" ".join(steps), database_only=DATABASE_ONLY in steps)
     steps = [step for step in steps if step != DATABASE_ONLY]
     outcomes, problems = [], []

@@ -10,13 +10,16 @@ import signal
 from pathlib import Path
 
 from embedq import Broker, Delivery, QueueFull, Reject, RetryPolicy, current_job
+from embedq.ipc.client.engine import RemoteEngine
 from embedq.workers import prefetch
 
 PROGRAM = json.loads(Path("program.json").read_text())
 IS_JOB = PROGRAM["kind"] == "job"
 
 broker = Broker("q.db", durability="normal")
-queue = broker.queue("work")
+queue = broker.queue("work", **({"retain": "1h"} if PROGRAM["retains"] else {}))
+if PROGRAM["role"] == "remote":
+    RemoteEngine._create_progress_table = lambda _: None
 
 
 def log(name, *values):
@@ -31,7 +34,11 @@ def id_of(number):
 def put(number, **options):
     if not IS_JOB:
         return queue.put(number, **options)
-    return job.using(unique_key=str(number), **options).enqueue(number)
+    # A remote client prefetches no job with a unique key, so only the checked ones have one there.
+    nearby = {PROGRAM["actions"].get(str(number + offset)) for offset in (-1, 0, 1)}
+    if PROGRAM["role"] != "remote" or "unique" in nearby:
+        options["unique_key"] = str(number)
+    return job.using(**options).enqueue(number)
 
 
 class Actions:
