@@ -53,8 +53,10 @@ WARMUP_CALLS: Final = 16
 PREFETCH_BYTES: Final = 4 << 20
 #: Handler calls without prefetching after the queue was empty, where it costs an extra request.
 _IDLE_CALLS: Final = 2
-#: In a remote client, where the host may withhold every message, it doubles up to this limit.
+#: In a remote client, it doubles up to this limit with each claim that returns few messages. The
+#: host may have withheld the others, which costs a commit.
 _MAX_IDLE_CALLS: Final = 128
+_FEW_MESSAGES: Final = 16
 #: The factor by which the claim size can grow.
 _GROWTH: Final = 4
 #: The weight of a new sample in the moving average of handler durations.
@@ -256,12 +258,15 @@ class PrefetchBuffer:
 
     def fill(self, plan: PrefetchPlan, leases: Sequence[Lease], alive: Callable[[], bool]) -> None:
         """Add the result of a planned claim. The leases are renewed while `alive()` is true."""
+        if self.tracker.is_remote and len(leases) < min(plan.limit, _FEW_MESSAGES):
+            self._warmup = len(leases) + self._idle_calls
+            self._idle_calls = min(2 * self._idle_calls, _MAX_IDLE_CALLS)
+        elif leases:
+            self._idle_calls = max(self._idle_calls // 2, _IDLE_CALLS)
+        else:
+            self._warmup = _IDLE_CALLS
         if not leases:
-            self._warmup = self._idle_calls
-            if self.tracker.is_remote:
-                self._idle_calls = min(2 * self._idle_calls, _MAX_IDLE_CALLS)
             return
-        self._idle_calls = _IDLE_CALLS
         usable = self.tracker.track(leases, alive)
         self._lowest_max_attempts = leases[0].group.lowest_max_attempts or sys.maxsize
         if plan.recalls is not self.tracker.recalls():

@@ -130,12 +130,13 @@ def test_last_attempt_is_withheld_despite_an_explicit_prefetch(consumer):
     assert consumer.most_leased > 1
 
 
-def test_claims_of_withheld_messages_become_rare(env, consumer, monkeypatch):
+@pytest.mark.parametrize("every", [1, 3])
+def test_claims_of_withheld_messages_become_rare(env, consumer, monkeypatch, every):
     claims, build = [], env.backend._build_claim
     monkeypatch.setattr(
         env.backend, "_build_claim", lambda *a, **k: claims.append(k["permits"]) or build(*a, **k)
     )
-    consumer.start(lambda n: {"unique_key": str(n)})
+    consumer.start(lambda n: {} if n % every else {"unique_key": str(n)})
     assert consumer.finish() == list(range(TOTAL))
     assert 0 < sum(each is not None for each in claims) <= 6
 
