@@ -39,6 +39,7 @@ from embedq.tuples import NamedTuple
 
 if TYPE_CHECKING:
     from embedq.ipc.keys import ClientKeys
+    from embedq.ipc.progress import table as progress_table
 else:
     progress_table = lazy_module("embedq.ipc.progress.table", globals())
 
