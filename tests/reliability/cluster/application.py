@@ -36,6 +36,7 @@ if Path("no-store-wait").exists():  # a planted bug, which the checks must detec
 
 QUICK_JOBS = 60 if Path("prefetch").exists() else 0
 if QUICK_JOBS:
+    prefetch.PREFETCH_S = 0.08  # also on a loaded machine, but not for the jobs with steps
     prefetch.HOLD_S = 10.0  # so that a held job still has prefetched ones behind it in the fault
 
 broker = embedq.Broker()
@@ -190,8 +191,9 @@ LEAVES = (in_thread, in_process, in_task)
 WORKFLOWS = (thread_workflow, process_workflow, async_workflow)
 
 
-def enqueue_quick_jobs(tag, count):
-    if calls := [quick.call(f"{tag}/{each}") for each in range(count)]:
+def enqueue_quick_jobs(tag):
+    if QUICK_JOBS and broker.queue("quick").stats().length < QUICK_JOBS:
+        calls = [quick.call(f"{tag}/{each}") for each in range(QUICK_JOBS)]
         for index, each in enumerate(broker.jobs.enqueue_many(calls)):
             record("confirmed", "quick", f"{tag}/{index}", each.id)
 
@@ -211,7 +213,8 @@ def produce():
             record("confirmed", chosen.name, tag, handle.id)
             if (node := broker.holder.current) is not None:  # otherwise the process is stopping
                 record("route", "", "", node.route)
-            enqueue_quick_jobs(tag, QUICK_JOBS if number % 4 == 0 else 0)
+            if number % 4 == 0:
+                enqueue_quick_jobs(tag)
             if chosen in WORKFLOWS:
                 unsignalled.append(handle)
             elif unsignalled:
