@@ -6,7 +6,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
@@ -168,7 +168,9 @@ class Host:
             self.backend.maintenance.start()
         elif _may_be_short_script(settings):
             # The server needs this module, whose import fails once the main thread has ended.
-            import concurrent.futures.thread  # noqa: F401, PLC0415
+            # In that case, this process uses its queues without serving clients.
+            with suppress(RuntimeError):
+                import concurrent.futures.thread  # noqa: F401, PLC0415
 
             self.backend = _open_engine(
                 settings.path, settings.durability, limits, clock, settings.redact

@@ -236,3 +236,29 @@ threading.Thread(target=produce).start()
     assert (ended.returncode, ended.stderr) == (0, "")
     with Broker(tmp_path / "q.db") as broker:
         assert broker.queue("q").stats().length == 2
+
+
+@pytest.mark.skipif(
+    sys.version_info[:2] == (3, 12), reason="only on a Python that starts threads during its exit"
+)
+@pytest.mark.parametrize("caller", ["thread", "exit hook"])
+def test_first_enqueue_after_the_end_of_the_main_thread(tmp_path, caller):
+    script = """
+import atexit, sys, threading
+from embedq import Broker
+job = Broker("q.db").job(lambda: None, name="job")
+
+def produce():
+    threading.main_thread().join()
+    job.enqueue()
+
+if sys.argv[1] == "thread":
+    threading.Thread(target=produce).start()
+else:
+    atexit.register(job.enqueue)
+"""
+    command = [sys.executable, "-c", script, caller]
+    ended = run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert (ended.returncode, ended.stderr) == (0, "")
+    with Broker(tmp_path / "q.db") as broker:
+        assert len(broker.jobs.list()) == 1
