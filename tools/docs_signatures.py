@@ -57,6 +57,7 @@ def _names(module_name: str) -> Mapping[str, Any]:
         for node in block.body
         if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith("embedq")
         for alias in node.names
+        if (alias.asname or alias.name) not in vars(module)  # a lazy module is among the globals
     }
     return imports | vars(module)
 
