@@ -67,9 +67,9 @@ def test_history_has_the_times_of_the_handler_after_a_kill(tmp_path, pool, role)
             stack.enter_context(Broker(path)).stats()
         db = stack.enter_context(closing(sqlite3.connect(path)))
         rows = history(lambda statement: db.execute(statement).fetchall())
+        wait_until(lambda: not list(tmp_path.glob("*.ipc/*.times")))
     assert [row[2] for row in rows] == [Outcome.ACKED] * FATAL + [Outcome.CRASHED]
     assert_times_match(calls, rows)
-    assert not list(tmp_path.glob("*.ipc/*.times"))
 
 
 @pytest.mark.parametrize("pool", ["thread", "task", "process"])
