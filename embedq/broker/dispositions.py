@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from typing import Final, Literal
-
-import msgspec
 
 from embedq.errors import InvalidOption, short_repr
 from embedq.lifecycle import Outcome, Reason
@@ -14,7 +13,8 @@ from embedq.message import ErrorInfo
 BY_ID: Final = "settle_by_id"
 
 
-class Ack(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Ack:
     """The message was processed successfully."""
 
 
@@ -25,7 +25,8 @@ JobResult = tuple[str, bytes, int, int]
 LOG_SEPARATOR: Final = 0
 
 
-class AckWithResult(Ack, frozen=True):
+@dataclass(frozen=True, slots=True, init=False)
+class AckWithResult(Ack):
     """A job succeeded. Its result is stored in the same commit as the acknowledgement.
 
     Crash recovery must not replace it with a plain `Ack`, which would lose the result. `run_us`
@@ -35,8 +36,18 @@ class AckWithResult(Ack, frozen=True):
     result: JobResult
     run_us: int | None = None
 
+    def __init__(self, result: JobResult, run_us: int | None = None) -> None:
+        # The generated method of a frozen dataclass calls `object.__setattr__`, which is slower.
+        _set_result(self, result)
+        _set_run_us(self, run_us)
 
-class Nack(msgspec.Struct, frozen=True):
+
+_set_result: Final = vars(AckWithResult)["result"].__set__
+_set_run_us: Final = vars(AckWithResult)["run_us"].__set__
+
+
+@dataclass(frozen=True, slots=True)
+class Nack:
     """The attempt failed. The message is retried, or dead-lettered if no attempts remain.
 
     Attributes:
@@ -53,7 +64,8 @@ class Nack(msgspec.Struct, frozen=True):
     tail: bool = False
 
 
-class Rejected(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Rejected:
     """The message is dead-lettered regardless of its remaining attempts.
 
     Attributes:
@@ -71,23 +83,12 @@ class Rejected(msgspec.Struct, frozen=True):
     error: ErrorInfo | None = None
     by: str = ""
     outcome: Outcome = Outcome.FAILED
-    logged: bool = False
-    deliberate: bool = False
-
-    def _compared(self) -> tuple[object, ...]:
-        return self.reason, self.detail, self.error, self.by, self.outcome
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, Rejected) and self._compared() == other._compared()
-
-    def __ne__(self, other: object) -> bool:
-        return not self == other
-
-    def __hash__(self) -> int:
-        return hash(self._compared())
+    logged: bool = field(default=False, compare=False)
+    deliberate: bool = field(default=False, compare=False)
 
 
-class Released(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Released:
     """The message is requeued without counting an attempt.
 
     Attributes:
@@ -101,7 +102,8 @@ class Released(msgspec.Struct, frozen=True):
     unstarted: bool = False
 
 
-class Suspended(Released, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Suspended(Released):
     """A run of a job has ended its own lease, as with `Admin.job_suspend`."""
 
     outcome: Literal["suspended", "continued", "cancelled"] = "suspended"

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 from datetime import timedelta
 from typing import Final
 
 import msgspec
-from msgspec.structs import replace
 
 from embedq.broker.dispositions import ACK, Disposition, Nack, Rejected
 from embedq.clock import parse_duration

@@ -6,12 +6,11 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
+from dataclasses import replace
 from functools import partial
 from time import perf_counter
 from types import AsyncGeneratorType, CoroutineType, GeneratorType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
-
-from msgspec.structs import replace
 
 from embedq import tracing
 from embedq.broker.backend import Backend, GroupHandle
