@@ -25,7 +25,8 @@ class _Generated:
 
     def __get__(self, instance: object, owner: type) -> object:
         cls = self._owner
-        standard = namedtuple(  # type: ignore[misc]  # noqa: PYI024
+        define: Any = namedtuple
+        standard = define(
             cls.__name__, cls._fields, defaults=cls._field_defaults.values(), module=cls.__module__
         )
         standard.__new__.__annotations__ = cls.__annotations__
@@ -42,7 +43,8 @@ class _Factory(type):
         if not bases:
             return super().__new__(cls, name, bases, namespace)
         new: Any = type(name, (tuple,), {**namespace, "__slots__": ()})
-        new._fields = new.__match_args__ = fields = tuple(new.__annotations__)
+        new._fields = fields = tuple(new.__annotations__)
+        new.__match_args__ = fields  # type: ignore[misc]
         new._field_defaults = {field: namespace[field] for field in fields if field in namespace}
         for index, field in enumerate(fields):
             setattr(new, field, _TEMPLATE[f"f{index}"])

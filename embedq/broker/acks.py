@@ -72,8 +72,9 @@ class SettleTask(Task):
     def history_ops(self) -> Sequence[Op]:
         """Like `ops`, and store the times of the handlers of prefetched messages."""
         load_times(self._valid)
+        now = self._engine.now_ms()
         starts = [
-            SetStarted(self._group.id, lease.seq, lease.attempt, lease.times[0])
+            SetStarted(self._group.id, lease.seq, lease.attempt, min(lease.times[0], now))
             for lease in self._valid
             if lease.times is not None
         ]

@@ -149,7 +149,7 @@ class ClaimTask(Task):
     @property
     def _is_recoverable(self) -> bool:
         """Whether the next host could read the progress of prefetched deliveries."""
-        return self._engine.store.is_local and (self._prefetch is None or self._prefetch.is_stored)
+        return self._engine.store.is_local and self._prefetch not in self._engine.prefetched.remote
 
     def _start_plain(self, seq: int, now: int) -> Sequence[Op]:
         """Fast path of `_start_deliveries` for one plain, fresh message."""
@@ -205,7 +205,7 @@ class ClaimTask(Task):
         # The next host may have to count each prefetched delivery as a crash.
         seqs, crashes = [lease.seq for lease in self.leases], group.queue.policy.max_crashes or 0
         # A put cannot wait for a remote client to report whether the holder of a key is running.
-        keys = not self._prefetch.is_stored
+        keys = self._prefetch in engine.prefetched.remote
         self._withhold = Withhold(group.id, seqs, group.lowest_max_attempts, crashes, keys)
         return (start, self._withhold, *dead)
 

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from embedq.storage.writer import Writer
 
 _Pairs = list[tuple[Lease, Disposition]]
+#: Starts to update the record of some leases, and may return a function that waits for that.
+Refresh = Callable[[Sequence[Lease]], Callable[[], object] | None]
 _outcome_of: Final = attrgetter("outcome")
 
 
@@ -47,12 +49,6 @@ class MemoryProgress:
 
     `Lease.outcome` is `UNSTARTED`, then None, and finally the ack if the handler succeeds.
     """
-
-    is_stored = True
-
-    def refresh(self, leases: Sequence[Lease]) -> Callable[[], object] | None:  # noqa: ARG002
-        """Do nothing, because the record is current."""
-        return None
 
     def outcomes(self, leases: Sequence[Lease]) -> _Pairs:
         """Return the current state of prefetched deliveries."""
@@ -78,8 +74,8 @@ class Prefetched:
         #: The queues that may have prefetched deliveries. Modified under the writer lock.
         self._active: set[QueueState] = set()
         self._suspended: list[QueueState | None] = []
-        #: The sources that need `refresh`, while their sessions exist.
-        self.remote: set[ProgressSource] = set()
+        #: The sources of clients on other machines, which the next host cannot read.
+        self.remote: dict[ProgressSource | None, Refresh] = {}
 
     def admit(self, queue: QueueState) -> bool:
         """Return whether a claim may prefetch from a queue. Requires the writer lock."""
@@ -131,7 +127,14 @@ class Prefetched:
     def refresh(self, queue: QueueState | None = None) -> None:
         """Ask the clients on other machines for their progress. Call it without the lock."""
         if self.remote:
-            _refresh(self._leases(queue))
+            self._refresh(self._leases(queue))
+
+    def _refresh(self, leases: Iterable[Lease]) -> None:
+        if remote := self.remote.copy():
+            by_source = _by_source(leases).items()
+            waits = [remote[source](own) for source, own in by_source if source in remote]
+            for wait in filter(None, waits):
+                wait()
 
     def settle_finished(self, queue: QueueState | None = None) -> None:
         """Commit the acks and job results of handlers that have returned."""
@@ -156,7 +159,7 @@ class Prefetched:
     def _recall(self, leases: Sequence[Lease], seqs: set[int] | None) -> None:
         if seqs is not None:
             selected = [lease for lease in leases if lease.seq in seqs]
-            _refresh(selected)
+            self._refresh(selected)
             wanted = outcomes_of(selected)
             if not wanted:
                 return
@@ -167,7 +170,7 @@ class Prefetched:
         # that a message which appears as unstarted never starts.
         for queue_id in {lease.group.queue.id for lease in leases}:
             self._recalls().recall(queue_id)
-        _refresh(leases)
+        self._refresh(leases)
         self._commit(outcomes_of(leases))
 
     def _leases(self, queue: QueueState | None) -> list[Lease]:
@@ -216,12 +219,6 @@ def outcomes_of(leases: Iterable[Lease]) -> _Pairs:
         if source is not None:
             pairs += source.outcomes(own)
     return pairs
-
-
-def _refresh(leases: Iterable[Lease]) -> None:
-    waits = [source.refresh(own) for source, own in _by_source(leases).items() if source]
-    for wait in filter(None, waits):
-        wait()
 
 
 def load_times(leases: Iterable[Lease]) -> None:

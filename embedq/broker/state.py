@@ -30,12 +30,6 @@ from embedq.tuples import NamedTuple
 class ProgressSource(Protocol):
     """A consumer's record of which prefetched deliveries have started and finished."""
 
-    #: Whether the next host on this machine can read the record.
-    is_stored: bool
-
-    def refresh(self, leases: Sequence[Lease]) -> Callable[[], object] | None:
-        """Start to update the record of these leases. Call the result to wait for that."""
-
     def outcomes(self, leases: Sequence[Lease]) -> list[tuple[Lease, Disposition]]:
         """Return an ack or `UNSTARTED` for each lease, omitting running and failed ones.
 

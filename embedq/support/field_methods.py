@@ -20,11 +20,11 @@ class FieldMethods:
     def __eq__(self, other: object) -> bool:
         if type(other) is not type(self):
             return NotImplemented
-        values = _values(type(self))
+        values = _values(type(self))  # type: ignore[arg-type]
         return values(self) == values(other)
 
     def __hash__(self) -> int:
-        return hash(_values(type(self))(self))
+        return hash(_values(type(self))(self))  # type: ignore[arg-type]
 
     def __repr__(self) -> str:
         cls: Any = type(self)

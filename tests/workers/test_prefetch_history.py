@@ -2,7 +2,7 @@
 
 import pytest
 
-from embedq import Delivery, Reject
+from embedq import Delivery, Reject, RetryPolicy
 from embedq.broker.features import Feature
 from embedq.ipc.progress.times import TimesFile
 from tests.workers.prefetching import BLOCKED, TOTAL, consumer, deterministic_sizes, env
@@ -45,6 +45,18 @@ def test_history_has_the_times_of_each_call(env, monkeypatch, kind, settled_by):
     rows = env.engine.store.query(lambda db: db.execute(HISTORY).fetchall())
     assert {row[:2]: row[2:] for row in rows} == calls
     assert max(leased) > 10
+
+
+@pytest.mark.parametrize("env", ["remote"], indirect=True)
+@pytest.mark.parametrize("offset_ms", [-3_600_000, 2**63])
+def test_clock_of_a_client_cannot_move_a_call_outside_its_delivery(env, consumer, offset_ms):
+    consumer.fails, before = BLOCKED + 1, env.engine.now_ms()
+    env.backend._clock_offset_ms = offset_ms
+    consumer.start_prefetched(retry=RetryPolicy(give_up_on=ValueError))
+    consumer.finish()
+    rows = env.engine.store.query(lambda db: db.execute(HISTORY).fetchall())
+    assert len(rows) == TOTAL
+    assert all(before <= started <= ended <= env.engine.now_ms() for *_, started, ended in rows)
 
 
 @pytest.mark.parametrize("env", ["client"], indirect=True)

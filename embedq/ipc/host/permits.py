@@ -33,9 +33,7 @@ Respond = Callable[["Session", protocol.Response], object]
 
 
 class ReportedProgress(MemoryProgress):
-    """The `ProgressSource` of one session. Only the methods of that protocol are thread-safe."""
-
-    is_stored = False
+    """The `ProgressSource` of one session. That protocol and `refresh` are thread-safe."""
 
     def __init__(self, engine: Engine, session: Session, respond: Respond) -> None:
         self._engine = engine
@@ -164,13 +162,13 @@ class RemotePrefetching:
         if session.reported is None:
             source = session.reported = ReportedProgress(self._engine, session, self._respond)
             self._sources.add(source)
-            self._engine.prefetched.remote.add(source)
+            self._engine.prefetched.remote[source] = source.refresh
             session.on_end = partial(self._remove, source)
         return session.reported
 
     def _remove(self, source: ReportedProgress) -> None:
         self._sources.discard(source)
-        self._engine.prefetched.remote.discard(source)
+        self._engine.prefetched.remote.pop(source, None)
         source.end_waits()
 
     def _on_recall(self) -> None:

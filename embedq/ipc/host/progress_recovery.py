@@ -88,8 +88,9 @@ def recover_progress(
 
 def _store_starts(engine: Engine, times: Mapping[int, Times]) -> None:
     """Store when the handlers of open deliveries started. `times` is keyed by lease counter."""
+    now = engine.now_ms()
     ops = [
-        SetStarted(row.group, row.seq, row.attempt, times[row.counter][0])
+        SetStarted(row.group, row.seq, row.attempt, min(times[row.counter][0], now))
         for row in left_open(engine)
         if row.counter in times and is_unique_counter(row.counter)
     ]

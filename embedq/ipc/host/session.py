@@ -62,8 +62,6 @@ class SessionLease(msgspec.Struct, frozen=True):
 class Session:
     """One client, across reconnects. `is_alive` and the `ProgressSource` are thread-safe."""
 
-    is_stored = True
-
     def __init__(
         self, hello: Hello, request_log: RequestLog, slots: int, *, recovering: bool = False
     ) -> None:
@@ -246,9 +244,6 @@ class Session:
         ]
         self.remove_leases(lost)
         return lost
-
-    def refresh(self, leases: Sequence[Lease]) -> None:
-        """Do nothing, because the client's table is current. See `ProgressSource`."""
 
     def outcomes(self, leases: Sequence[Lease]) -> list[tuple[Lease, Disposition]]:
         """Read the current state of prefetched deliveries. See `ProgressSource`."""
