@@ -24,7 +24,7 @@ from embedq.support.wakeup import Wakeup
 
 if TYPE_CHECKING:
     from embedq.broker.engine import Engine
-    from embedq.ipc.host.session import Session, SessionLease
+    from embedq.ipc.host.session import Reports, Session, SessionLease
 
 #: Seconds to wait for a report. After that, the messages with a permit count as running.
 REPORT_TIMEOUT_S: Final = 1.0
@@ -157,7 +157,7 @@ class RemotePrefetching:
         self.has_recall = False
         engine.recalls.on_recall = self._on_recall
 
-    def source_of(self, session: Session) -> ReportedProgress:
+    def source_of(self, session: Session) -> Reports:
         """Return the progress of a session, creating it on first use."""
         if session.reported is None:
             source = session.reported = ReportedProgress(self._engine, session, self._respond)

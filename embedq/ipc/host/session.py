@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 import msgspec
 
@@ -14,7 +14,7 @@ from embedq.broker.aio import LoopWaiter
 from embedq.broker.dispositions import AckWithResult, Disposition
 from embedq.broker.idempotence import RequestLog
 from embedq.broker.leases import is_unique_counter
-from embedq.broker.state import Lease
+from embedq.broker.state import Lease, ProgressSource
 from embedq.ipc import protocol
 from embedq.ipc.progress.table import (
     Progress,
@@ -29,9 +29,6 @@ from embedq.ipc.protocol import REPORTED_SLOT, Hello, LeaseToken, Response, Wire
 from embedq.ipc.routes import SOCKET
 from embedq.message import ErrorInfo
 from embedq.storage.rows import DeliveryRow
-
-if TYPE_CHECKING:
-    from embedq.ipc.host.permits import ReportedProgress
 
 _log = logging.getLogger("embedq.ipc")
 
@@ -57,6 +54,22 @@ class SessionLease(msgspec.Struct, frozen=True):
     for_listener: bool = False
     #: The recall counters before the claim, if the slot is `REPORTED_SLOT`.
     recalls: Sequence[int] = ()
+
+
+class Reports(ProgressSource, Protocol):
+    """The progress that a client without a progress table has reported. See `permits`."""
+
+    def grant(self, held: SessionLease) -> bool:
+        """Return whether a lease gets its permit."""
+
+    def on_report(self, report: protocol.Report) -> int:
+        """Record a report, and return the number of permits that it gets."""
+
+    def forget(self, counters: Sequence[int]) -> None:
+        """Discard the permits of leases that have ended."""
+
+    def end_waits(self) -> None:
+        """Stop waiting for reports."""
 
 
 class Session:
@@ -95,7 +108,7 @@ class Session:
         self.results: dict[int, AckWithResult] = {}
         self.allocate_slots(slots)
         #: Set once the client prefetches without a progress table.
-        self.reported: ReportedProgress | None = None
+        self.reported: Reports | None = None
         self.on_end: Callable[[], object] = lambda: None
         self.tasks: dict[int, asyncio.Task[None]] = {}
         self.waiters: dict[int, LoopWaiter] = {}
