@@ -25,7 +25,7 @@ from embedq.jobs.attempt import (
     check_uninterrupted,
     write_fenced,
 )
-from embedq.jobs.encoding.values import step_codec
+from embedq.jobs.encoding.values import ValueCodec, step_codec
 from embedq.jobs.step_errors.omitted import Reader
 from embedq.jobs.step_errors.stored_errors import decode_error, encode_error
 from embedq.jobs.workflows.concurrency import RunningStep, finish_steps
@@ -201,9 +201,9 @@ class StepCall:
             self._due = stored.due
         return MISSING
 
-    def _decode(self, data: bytes) -> object:
+    def _decode(self, data: bytes, codec: ValueCodec | None = None) -> object:
         try:
-            return step_codec(self._function).decode(data, self._what)
+            return (codec or step_codec(self._function)).decode(data, self._what)
         except InvalidPayload as error:
             error.hint = (
                 "make the return annotation of the step's function accept the stored result, for "
@@ -409,7 +409,7 @@ class StepCall:
         journal.discard_nested_errors(self._running)
         journal.compensations.pop(self._name, None)
         journal.note_entries()
-        return self._decode(data)  # every attempt must see the same value
+        return self._decode(data, codec)  # every attempt must see the same value
 
     def _store(self, result: bytes, turn: int | None) -> None:
         """Store the result. Raises StaleLease if the attempt has ended or timed out.
