@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker
+from embedq.ipc import routes
 from embedq.lifecycle import Outcome
 from tests.app.postgres_cluster import execute, on_another_machine
 from tests.ipc.tcp import free_port
@@ -75,8 +76,10 @@ def test_history_has_the_times_of_the_handler_after_a_kill(tmp_path, pool, role)
 @pytest.mark.parametrize("pool", ["thread", "task", "process"])
 @pytest.mark.parametrize("route", ["tcp", "database"])
 def test_kill_on_another_machine_costs_only_the_adjacent_messages_an_attempt(
-    tmp_path, postgres_url, pool, route
+    tmp_path, postgres_url, monkeypatch, pool, route
 ):
+    for prefix, each in routes.BY_PREFIX.items():  # the host does not wait for a lookup
+        monkeypatch.setitem(routes.BY_PREFIX, prefix, each._replace(lookup_s=0.0))
     endpoint = f"tcp://127.0.0.1:{free_port()}" if route == "tcp" else "off"
     with Broker(postgres_url, role="host", endpoint=endpoint) as broker:
         fill(broker)

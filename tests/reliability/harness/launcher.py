@@ -39,6 +39,7 @@ BROKER_MODULES = (
     "embedq.broker.redactor",
     "embedq.ipc.client.engine",
     "embedq.ipc.host.progress_recovery",
+    "embedq.ipc.client.dealer",
     "embedq.ipc.host.router",
     "embedq.ipc.host.server",
     "embedq.jobs.registry",
@@ -167,6 +168,7 @@ def preload(modules: Sequence[str]) -> None:
     """Import modules once, instead of in each child that is forked afterwards."""
     for name in modules:
         importlib.import_module(name)
+    importlib.import_module("embedq.support.lazy_modules").load_lazy_modules()
     gc.freeze()  # a collection in a child would copy every page
 
 
