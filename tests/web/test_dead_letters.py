@@ -7,6 +7,7 @@ import pytest
 from embedq import RetryPolicy, gather, wait_for
 from embedq.errors import InvalidPayload, JobFailed, UnknownMessage
 from embedq.message import UniqueKey
+from embedq.storage.writer import Writer
 from embedq.support.fingerprints import fingerprint
 from embedq.web import error_groups
 from embedq.web.views import dead_letters
@@ -94,13 +95,19 @@ def test_bodies_that_would_not_round_trip_cannot_be_edited(client, orders, body)
     assert client.post("/dead/edit", queue="orders", number=1, body="x").status_code == 409
 
 
-def test_redrive_edited_validates_the_body_and_commits_once(broker, orders):
+def test_redrive_edited_validates_the_body_and_commits_once(orders, monkeypatch):
     original = dead_letter(orders, {"total": -1})
     with pytest.raises(InvalidPayload):
         orders.dead.redrive_edited(original, b"{")
-    commits = broker.stats().commits
+    committers, run = [], Writer.run  # `stats().commits` would include those of the maintenance
+
+    def record(writer, task):
+        committers.append(threading.get_ident())
+        return run(writer, task)
+
+    monkeypatch.setattr(Writer, "run", record)
     receipt = orders.dead.redrive_edited(original, b"{}")
-    assert broker.stats().commits == commits + 1
+    assert committers.count(threading.get_ident()) == 1
     assert [message.id for message in orders.peek()] == [receipt.id]
     with pytest.raises(UnknownMessage):
         orders.dead.redrive_edited(original, b"{}")
