@@ -25,7 +25,7 @@ class _Generated:
 
     def __get__(self, instance: object, owner: type) -> object:
         cls = self._owner
-        define: Any = namedtuple
+        define: Any = namedtuple  # noqa: PYI024
         standard = define(
             cls.__name__, cls._fields, defaults=cls._field_defaults.values(), module=cls.__module__
         )
