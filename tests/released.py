@@ -20,6 +20,7 @@ COMMITS = {
     "0.2.0": "30eeb01aa6bcf2bc7243bf4bb0430fbf1f767430",
     "0.3.0": "8902c9200807e08a178ab9b71a23a6edd7240c50",
     "0.4.0": "cd9a76a83c0cb46dd276d0362d937160d7fcd0a6",
+    "0.5.0": "c2a888fb6075896ef04400882e2cb66a3ac82976",
 }
 #: The last commit that wrote file format 1, before the first release.
 FORMAT_1_COMMIT = "4fe19b3f616033183e60c90a2b70a7f731b75332"
