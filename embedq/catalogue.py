@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from typing import Final
-
-from embedq.tuples import NamedTuple
+from typing import Final, NamedTuple
 
 #: Level of per-message events, which are counted but never logged or dispatched.
 COUNTED: Final = 0

@@ -7,10 +7,11 @@ yet, so its id is "f", 11 digits for the time in milliseconds, and 20 random dig
 
 import os
 from collections.abc import Iterable
+from hashlib import blake2b
+from hmac import compare_digest
 from typing import Final
 
 from embedq.errors import InvalidOption, LimitExceeded, UnknownMessage, short_repr
-from embedq.support.digests import blake2b, compare_digest
 
 SEQ_MAX: Final = (1 << 48) - 1
 KEY_BYTES: Final = 16

@@ -9,8 +9,6 @@ from dataclasses import dataclass, fields
 from functools import lru_cache
 from typing import Any, Final, Self
 
-from embedq.support.field_methods import FieldMethods
-
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
 _YEAR_S: Final = 365 * 24 * 3600.0
@@ -47,8 +45,8 @@ class _RecordsArguments:
         return self
 
 
-@dataclass(frozen=True, slots=True, eq=False, repr=False)
-class Limits(_RecordsArguments, FieldMethods):
+@dataclass(frozen=True, slots=True)
+class Limits(_RecordsArguments):
     """Size limits and tuning parameters of a broker.
 
     Some fields are fixed, can only be raised, or have a range. The broker logs a warning for a

@@ -5,14 +5,13 @@ from typing import Final
 
 from embedq.errors import InvalidName
 from embedq.limits import LIMITS
-from embedq.support.patterns import lazy_pattern
 
 # C0, DEL and C1 controls are invisible in logs and can break text protocols.
 _CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f]")
 _PREVIEW_CHARS: Final = 60
 # The last range is how "surrogateescape" marks bytes that are not UTF-8.
-_TO_ESCAPE: Final = lazy_pattern("[\x00-\x1f%\x7f-\x9f\udc80-\udcff]")
-_ESCAPED: Final = lazy_pattern(b"%([0-9A-F]{2})")
+_TO_ESCAPE: Final = re.compile("[\x00-\x1f%\x7f-\x9f\udc80-\udcff]")
+_ESCAPED: Final = re.compile(b"%([0-9A-F]{2})")
 _ZERO: Final = "%00"
 
 

@@ -6,6 +6,7 @@ Bodies are never pickled. pydantic is optional, so its models are recognized by 
 import dataclasses
 import inspect
 import math
+import re
 import types
 import typing
 from collections.abc import Callable, Iterator
@@ -17,7 +18,6 @@ import msgspec
 
 from embedq.errors import InvalidPayload
 from embedq.support.imports import imported_module
-from embedq.support.patterns import lazy_pattern
 from embedq.support.pydantic_dump import DUMP_OPTIONS, check_secrets, dump_model
 from embedq.support.roundtrip import (
     BINARY_TYPES,
@@ -53,7 +53,7 @@ UNSUPPORTED_TYPE_HINT: Final = (
 )
 #: Queue types that say nothing about the values inside a body.
 _UNVERIFIED: Final = (*_NO_TYPE, dict, list)
-_ERROR_PATH: Final = lazy_pattern(r" - at `\$([^`]*)`")
+_ERROR_PATH: Final = re.compile(r" - at `\$([^`]*)`")
 
 
 def encode(obj: object, type: object = None, *, exact: bool = True) -> tuple[int, bytes]:

@@ -9,7 +9,6 @@ import msgspec
 from embedq.clock import parse_duration
 from embedq.errors import InvalidOption, StoreCorrupt, short_repr
 from embedq.limits import LIMITS
-from embedq.support.field_methods import FieldMethods
 from embedq.support.serializable import Serializable
 from embedq.support.unknown_names import explain_keywords
 
@@ -39,8 +38,8 @@ class Rng(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True, init=False, eq=False, repr=False)
-class RetryPolicy(FieldMethods):
+@dataclass(frozen=True, slots=True, init=False)
+class RetryPolicy:
     """When and how often a failed message is retried.
 
     The backoff is `min(cap, base * factor ** (attempt - 1))`. By default, the four retries wait

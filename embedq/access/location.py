@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from functools import lru_cache
 from pathlib import PurePath
-from typing import Final
+from typing import Final, NamedTuple
 
 from embedq.ipc.address import is_address
 from embedq.support.database_url import (
@@ -16,7 +16,6 @@ from embedq.support.database_url import (
     with_password,
     without_credentials,
 )
-from embedq.tuples import NamedTuple
 
 MEMORY: Final = ":memory:"
 

@@ -1,6 +1,7 @@
 """Check a sample of the bodies of typed queues, and log the values that will arrive changed."""
 
 import logging
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
@@ -11,7 +12,6 @@ import msgspec
 from embedq.broker.redaction import Redact, safe_redactor
 from embedq.payload import encode, find_changes
 from embedq.support.imports import imported_module
-from embedq.support.patterns import lazy_pattern
 from embedq.support.printable import escape_controls
 from embedq.support.roundtrip import RoundTripError, UndecodableError
 
@@ -24,7 +24,7 @@ SAMPLE_INTERVAL: Final = 101
 #: Limits the tracked classes, and the changes per class, because both can be generated from data.
 _TRACKED_MAX: Final = 1_000
 _TEXT_MAX: Final = 400
-_SUBSCRIPT: Final = lazy_pattern(r"\[.*?\](?=[.\[]|$)")
+_SUBSCRIPT: Final = re.compile(r"\[.*?\](?=[.\[]|$)")
 
 
 class _ClassState(msgspec.Struct):

@@ -19,7 +19,6 @@ from embedq.ipc.routes import IN_PROCESS
 from embedq.limits import Limits
 from embedq.storage.disk import descriptors
 from embedq.support.fork import finish_before_fork
-from embedq.support.lazy import paused_gc
 from embedq.support.lazy_modules import load_lazy_modules
 
 # The engine and the server are imported on demand: clients need neither, and the server loads
@@ -77,10 +76,9 @@ def open_server(
 def _open_engine(
     path: str, durability: Durability, limits: Limits, clock: Clock | None, redact: Redact | None
 ) -> Engine:
-    with paused_gc():
-        from embedq.broker.host import open_engine  # noqa: PLC0415
-        from embedq.ipc.host.progress_recovery import recover_progress  # noqa: PLC0415
-        from embedq.ipc.runtime_dir import previous_sessions  # noqa: PLC0415
+    from embedq.broker.host import open_engine  # noqa: PLC0415
+    from embedq.ipc.host.progress_recovery import recover_progress  # noqa: PLC0415
+    from embedq.ipc.runtime_dir import previous_sessions  # noqa: PLC0415
 
     engine = open_engine(
         path,

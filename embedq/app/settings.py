@@ -25,9 +25,7 @@ from embedq.platform.shell import syntax_problem
 from embedq.policy import Duration
 from embedq.storage.disk.files import check_name
 from embedq.support.database_url import without_credentials
-from embedq.support.field_methods import FieldMethods
 from embedq.support.log_levels import OFF, parse_log_level
-from embedq.support.patterns import lazy_pattern
 from embedq.support.textfile import expand_path, parse_file, read_text
 
 Durability = Literal["full", "normal"]
@@ -45,8 +43,8 @@ NO_ENDPOINT: Final = "off"
 _PATH_SETTINGS: Final = ("path", "keys")
 
 
-@dataclass(frozen=True, slots=True, eq=False, repr=False)
-class Settings(FieldMethods):
+@dataclass(frozen=True, slots=True)
+class Settings:
     """The effective settings of a broker.
 
     The attributes match the arguments of `Broker`; `grace` is in seconds. `sources` maps each
@@ -256,14 +254,14 @@ _BOOLEANS: Final = {"1": True, "true": True, "yes": True, "on": True} | {
     "no": False,
     "off": False,
 }
-_SHELL_PREFIX: Final = lazy_pattern(r"~[^/]*/|~$|\$(\w+|\{\w+\})(/|$)")
+_SHELL_PREFIX: Final = re.compile(r"~[^/]*/|~$|\$(\w+|\{\w+\})(/|$)")
 #: A URL in quotes, as a Path or for JDBC, or libpq's keywords with one that no file name has.
 _MISTYPED_URL: Final = (
     r"""[\s"']*((jdbc:)?postgres(ql)?(\+\w+)?:[/\\]"""
     r"|(?=\w+=\S+ +\w+=)(\w+=\S+ +)*(dbname|password)=)"
 )
 #: A single letter before the colon is a drive.
-_URL: Final = lazy_pattern(r"[A-Za-z][A-Za-z0-9+.-]+://")
+_URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+://")
 _PARSERS: Final[Mapping[str, Callable[[object, str], object]]] = {
     "path": _parse_path,
     "durability": _parse_durability,

@@ -16,9 +16,8 @@ from embedq.app.options import invalid_value
 from embedq.errors import InvalidOption
 from embedq.ipc.address import check_key_location
 from embedq.support.imports import imported_module
-from embedq.support.patterns import lazy_pattern
 
-_OPTION_NAME: Final = lazy_pattern("[A-Za-z][A-Za-z0-9.]*")
+_OPTION_NAME: Final = re.compile("[A-Za-z][A-Za-z0-9.]*")
 _EXPECTED: Final = "a string, number, boolean, path or JSON-compatible mapping"
 
 

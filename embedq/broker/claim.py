@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import dropwhile
+from typing import NamedTuple
 from zlib import crc32
 
 from embedq.broker.acks import DropLeasesTask, RejectTask, ReleaseTask, ReleaseUnstartedTask
@@ -33,7 +34,6 @@ from embedq.storage.ops import MoveToDead, Op, Redelivery, Start
 from embedq.storage.ops.prefetch import Withhold
 from embedq.storage.rows import Stored
 from embedq.storage.writer import Task
-from embedq.tuples import NamedTuple
 
 #: After one body exceeds this size, the queue's bodies are read outside the writer lock.
 LARGE_BODY_BYTES = 64 * 1024

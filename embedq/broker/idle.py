@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from typing import NamedTuple
 
 import msgspec
 
@@ -15,7 +16,6 @@ from embedq.broker.refill import rebuild_index, recover_leases, refill_index
 from embedq.broker.state import GroupState, QueueState, Waiter
 from embedq.clock import SystemClock
 from embedq.errors import GroupNotFound
-from embedq.tuples import NamedTuple
 
 #: A queue name and a group name. None selects all consumer groups of the queue.
 Target = tuple[str, str | None]

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from embedq.broker.core import Core, ExclusiveOpsTask, emit_message_event
 from embedq.broker.crash_reports import crash_summary, describe_crash
@@ -34,7 +34,6 @@ from embedq.storage.ops.recovery import MarkUnreported
 from embedq.storage.read.open_deliveries import unreported_attempts
 from embedq.storage.rows import DeliveryRow
 from embedq.storage.writer import Task
-from embedq.tuples import NamedTuple
 
 #: Seconds after the start at which the IPC server has stopped waiting for clients to reconnect.
 SWEEP_AFTER_S: Final = 6.0

@@ -8,6 +8,7 @@ its message is loaded or the client presents it. Otherwise it counts as a failed
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from typing import NamedTuple
 
 from embedq.broker.core import Core
 from embedq.broker.leases import RecoveredLease, RecoveredLeases, is_unique_counter
@@ -20,7 +21,6 @@ from embedq.storage.read.open_deliveries import open_before, resumable_sessions
 from embedq.storage.read.sessions import awaited_sessions
 from embedq.storage.rows import DeliveryRow, LastDelivery
 from embedq.storage.writer import Task
-from embedq.tuples import NamedTuple
 
 
 class PresentedLease(NamedTuple):

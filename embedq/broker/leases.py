@@ -8,12 +8,11 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from embedq.broker.state import GroupState, Lease
 from embedq.errors import EmbedqError
 from embedq.storage.writer import Task, Writer
-from embedq.tuples import NamedTuple
 
 #: Number of tracked seqs (about 250 KB) that triggers the first sweep for settled leases.
 _SWEEP_THRESHOLD: Final = 8_000

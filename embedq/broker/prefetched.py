@@ -12,12 +12,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import chain, compress, groupby
 from operator import attrgetter, not_
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from embedq.broker.dispositions import UNSTARTED, Disposition
 from embedq.broker.state import NO_TIMES, GroupState, Lease, ProgressSource, QueueState
 from embedq.errors import StorageError
-from embedq.tuples import NamedTuple
 
 if TYPE_CHECKING:
     from embedq.broker.recalls import Recalls

@@ -14,10 +14,10 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from hashlib import blake2b
 from typing import Final
 
 from embedq.broker.redaction import HIDDEN, Patterns, Redact
-from embedq.support.digests import blake2b
 
 Rule = tuple[str, str]
 

@@ -8,7 +8,7 @@ deletes the sink's other staged chunks, which belong to failed task attempts.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 from zlib import crc32
 
 import msgspec
@@ -42,7 +42,6 @@ from embedq.storage.staged import (
     encode_chunk,
 )
 from embedq.storage.writer import Task
-from embedq.tuples import NamedTuple
 
 #: Name prefix of sinks that are used for a single write.
 SINGLE_USE_PREFIX: Final = "once:"

@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from embedq.broker.attempt_limits import AttemptLimits
 from embedq.broker.dispositions import Disposition
@@ -24,7 +24,6 @@ from embedq.storage.read.overdue import Cursor
 from embedq.storage.rows import GroupRow, QueueRow, Stored, Tally
 from embedq.storage.store import Store
 from embedq.support.locks import new_lock
-from embedq.tuples import NamedTuple
 
 
 class ProgressSource(Protocol):

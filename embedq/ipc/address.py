@@ -7,10 +7,9 @@ import re
 from typing import Final
 
 from embedq.errors import InvalidOption
-from embedq.support.patterns import lazy_pattern
 
 #: A host name, an IPv4 address, a bracketed IPv6 address or "*", followed by the port.
-_ADDRESS: Final = lazy_pattern(
+_ADDRESS: Final = re.compile(
     r"tcp://(\*|\[[0-9A-Fa-f:.]+(?:%\w+)?\]|[A-Za-z0-9_.-]+):([0-9]{1,5})"
 )
 _PORTS: Final = 1 << 16

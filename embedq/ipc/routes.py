@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
-
-from embedq.tuples import NamedTuple
+from typing import Final, NamedTuple
 
 
 class Route(NamedTuple):

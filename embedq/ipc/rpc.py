@@ -10,7 +10,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache
-from typing import Any, cast, get_type_hints
+from typing import Any, NamedTuple, cast, get_type_hints
 
 import msgspec
 
@@ -18,7 +18,6 @@ from embedq.broker.admin import Admin
 from embedq.broker.features import Feature
 from embedq.errors import InvalidOption, InvalidPayload
 from embedq.storage.read.jobs import JobRecord
-from embedq.tuples import NamedTuple
 
 #: Called with (done, total).
 OnProgress = Callable[[int, int], object]

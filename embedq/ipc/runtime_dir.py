@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import stat
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from hashlib import blake2b
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from embedq.errors import InsecurePermissions, InvalidOption, StoreFailed
 from embedq.platform.endpoint import MAX_SOCKET_PATH, SHORT_FOLDERS
@@ -32,10 +34,7 @@ from embedq.platform.permissions import (
 from embedq.storage.disk.files import translate_os_error
 from embedq.storage.disk.lockfile import owner_of
 from embedq.support.database_url import is_postgres_url
-from embedq.support.digests import blake2b
 from embedq.support.lazy_modules import lazy_module
-from embedq.support.patterns import lazy_pattern
-from embedq.tuples import NamedTuple
 
 if TYPE_CHECKING:
     from embedq.ipc.keys import ClientKeys
@@ -52,7 +51,7 @@ _SOCKET: Final = ".sock"
 _REMOVED: Final = ".removed"
 _SCHEME: Final = "ipc://"
 _PRIVATE: Final = 0o700
-_TOKEN: Final = lazy_pattern("[0-9a-f]{32}")
+_TOKEN: Final = re.compile("[0-9a-f]{32}")
 _EPOCH_DIGITS: Final = 12  # the path must still fit after many epochs
 #: The environment variables that complete a PostgreSQL URL.
 _URL_DEFAULTS: Final = ("PGHOST", "PGHOSTADDR", "PGPORT", "PGDATABASE", "PGUSER", "PGSERVICE")

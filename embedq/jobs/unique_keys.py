@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from hashlib import blake2b
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -11,7 +12,6 @@ from embedq.clock import parse_duration, to_ms
 from embedq.errors import InvalidOption, short_repr
 from embedq.message import UniqueKey
 from embedq.names import check_key
-from embedq.support.digests import blake2b
 
 #: The `max_delay_ms` of a call whose delay can restart indefinitely.
 _NO_MAX_DELAY: Final = 1 << 53

@@ -12,12 +12,12 @@ import os
 import sqlite3
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from embedq.errors import ForkedBroker
 from embedq.platform import locks
 from embedq.support import fork
 from embedq.support.locks import new_lock
-from embedq.tuples import NamedTuple
 
 #: A device and an inode.
 _FileId = tuple[int, int]

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from embedq.policy import QueuePolicy
-from embedq.tuples import NamedTuple
 
 #: The header that contains the original id of a redriven message.
 REDRIVEN_FROM = "redriven-from"

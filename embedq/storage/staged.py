@@ -5,13 +5,13 @@ Chunks are validated when they are staged, because publishing blocks all other w
 
 from __future__ import annotations
 
+from typing import NamedTuple
 from zlib import crc32
 
 import msgspec
 
 from embedq.errors import StageLost
 from embedq.storage.rows import Row
-from embedq.tuples import NamedTuple
 
 
 class StagedRow(NamedTuple):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import cache
-from typing import Final
+from typing import Final, NamedTuple
 from zlib import crc32
 
 import msgspec
@@ -20,7 +20,6 @@ from embedq.storage.dialect import among, either, greatest, json_list, listed, l
 from embedq.storage.read import jobs as job_queries, journal
 from embedq.storage.read.workflows import ChildFailure, WaitRecord, Winner
 from embedq.storage.rows import ATTEMPT_MASK, SUSPENDED
-from embedq.tuples import NamedTuple
 
 #: The deadlines that one commit handles.
 _EXPIRY_BATCH: Final = 1_000

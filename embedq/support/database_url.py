@@ -6,11 +6,10 @@ The rest of embedq sees only the public URL, so no error, log or page can contai
 from __future__ import annotations
 
 import re
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from embedq.errors import InvalidOption
-from embedq.tuples import NamedTuple
 
 DEFAULT_SCHEMA: Final = "embedq"
 #: Seconds between the log records about one outage of the server.

@@ -7,7 +7,7 @@ Python's fork hooks, so entry points also call `detect_fork`.
 
 from __future__ import annotations
 
-import _ctypes  # `ctypes` takes six times as long to import.
+import ctypes
 import functools
 import os
 import threading
@@ -41,6 +41,11 @@ _pid = _notifying_pid = os.getpid()
 _detecting: dict[int, threading.RLock] = {}
 _importing: list[threading.Thread] = []
 _IMPORT_TIMEOUT_S = 30.0
+
+# Indexing returns a new function object. Attribute access returns one that the application shares.
+_increment_refcount = ctypes.pythonapi["Py_IncRef"]
+_increment_refcount.argtypes = [ctypes.py_object]
+_increment_refcount.restype = None
 
 
 def on_fork(obj: ForkAware) -> None:
@@ -112,7 +117,7 @@ def immortalise(obj: object) -> None:
     that the parent uses, or delete the live WAL. A module-level list is not enough, because the
     interpreter clears modules at exit.
     """
-    _ctypes.Py_INCREF(obj)
+    _increment_refcount(obj)
 
 
 def _release_locks() -> None:

@@ -5,13 +5,13 @@ another record: only the lines that structure a traceback start in the first col
 """
 
 import logging
+import re
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from types import TracebackType
 from typing import Final
 
-from embedq.support.patterns import lazy_pattern
 from embedq.support.printable import log_text
 
 #: A logger's filters do not apply to its children, so every logger is listed.
@@ -30,7 +30,7 @@ LOGGERS: Final = (
 )
 
 #: A conversion specifier, whose group is its type, or an escaped percent sign.
-_SPECIFIER: Final = lazy_pattern(r"%[-#+ .0-9]*(.)")
+_SPECIFIER: Final = re.compile(r"%[-#+ .0-9]*(.)")
 
 ExceptionInfo = tuple[type[BaseException], BaseException, TracebackType | None]
 

@@ -11,12 +11,11 @@ from collections.abc import Collection, Iterator, Mapping, Set as AbstractSet
 from contextlib import suppress
 from enum import Enum, auto
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from embedq.support.roundtrip import MaskedSecretError, children
-from embedq.tuples import NamedTuple
 
 #: Arguments for `model_dump_json`, in order of preference.
 DUMP_OPTIONS: Final[tuple[dict[str, bool], ...]] = (

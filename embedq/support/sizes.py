@@ -1,11 +1,11 @@
 """Parsing of byte sizes such as "500MB"."""
 
+import re
 from typing import Final
 
 from embedq.errors import InvalidOption, short_repr
-from embedq.support.patterns import lazy_pattern
 
-_SIZE: Final = lazy_pattern(r"([0-9]{1,18})(?:\.([0-9]{1,18}))?\s*(?:([KMGT])(I)?)?B?")
+_SIZE: Final = re.compile(r"([0-9]{1,18})(?:\.([0-9]{1,18}))?\s*(?:([KMGT])(I)?)?B?")
 
 
 def parse_size(value: object, what: str) -> int:

@@ -2,6 +2,7 @@
 
 import codecs
 import os
+import re
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from pathlib import Path
@@ -9,7 +10,6 @@ from typing import Final, TypeVar
 
 from embedq.errors import InvalidOption
 from embedq.limits import MIB
-from embedq.support.patterns import lazy_pattern
 
 T = TypeVar("T")
 
@@ -24,8 +24,8 @@ _BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF16_BE, "utf-16"),
     (codecs.BOM_UTF8, "utf-8-sig"),
 )
-_UNMARKED_UTF16: Final = lazy_pattern(rb"(?:[\t-~]\0){4}|(?:\0[\t-~]){4}")
-_HOME_VARIABLE: Final = lazy_pattern(r"^\$(HOME|\{HOME\})(?=/|$)")
+_UNMARKED_UTF16: Final = re.compile(rb"(?:[\t-~]\0){4}|(?:\0[\t-~]){4}")
+_HOME_VARIABLE: Final = re.compile(r"^\$(HOME|\{HOME\})(?=/|$)")
 
 
 def expand_path(path: str | os.PathLike[str]) -> Path:

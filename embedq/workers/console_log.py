@@ -8,14 +8,13 @@ import sys
 import traceback
 from collections.abc import Callable
 from datetime import datetime
-from typing import ClassVar, Final, Literal
+from typing import ClassVar, Final, Literal, NamedTuple
 
 from embedq.platform.shell import is_closed_pipe
 from embedq.support.command_output import keep_root_handler
 from embedq.support.log_records import LOGGERS, redact_before_escaping, traceback_text
 from embedq.support.log_routing import TextHandler, is_printed
 from embedq.support.printable import escape_controls, log_text
-from embedq.tuples import NamedTuple
 from embedq.workers.running_job import is_outcome, job_fields
 
 LEVELS: Final = ("debug", "info", "warning", "error", "critical")

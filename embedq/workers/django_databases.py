@@ -13,12 +13,11 @@ import inspect
 import os
 import re
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from embedq.support.imports import imported_module
-from embedq.tuples import NamedTuple
 
 _ADDRESS: Final = ("NAME", "HOST", "PORT", "USER")
 _FILE_NAME: Final = "django-databases.json"

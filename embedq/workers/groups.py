@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import logging
+from typing import NamedTuple
 
 from embedq.broker.backend import Backend, GroupHandle
 from embedq.broker.limits.options import apply_limits
 from embedq.errors import GroupNotFound
 from embedq.policy import QueuePolicy
-from embedq.tuples import NamedTuple
 from embedq.workers.spec import ConsumerSpec
 
 _log = logging.getLogger("embedq")

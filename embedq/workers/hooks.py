@@ -14,12 +14,11 @@ from contextlib import (
     nullcontext,
 )
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
 import msgspec
 
 from embedq.errors import InvalidOption, short_repr
-from embedq.tuples import NamedTuple
 from embedq.workers.origin import Origin, current_factory_call, current_origin
 from embedq.workers.signature import inspect_signature, is_async
 

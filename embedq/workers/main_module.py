@@ -11,8 +11,7 @@ import sys
 from importlib.machinery import PathFinder
 from pathlib import Path
 from types import ModuleType
-
-from embedq.tuples import NamedTuple
+from typing import NamedTuple
 
 
 class UnguardedMain(Exception):

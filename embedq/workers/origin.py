@@ -8,10 +8,9 @@ import inspect
 import operator
 from collections.abc import Iterator, Mapping, Sequence
 from types import FrameType
-from typing import Final
+from typing import Final, NamedTuple
 
 from embedq.support.imports import is_importing
-from embedq.tuples import NamedTuple
 
 #: The names under which Flask's command line finds an application factory.
 _FACTORY_NAMES: Final = frozenset({"create_app", "make_app"})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import re
 import sys
 import types
 import typing
@@ -16,7 +17,6 @@ import msgspec
 
 from embedq.errors import InvalidOption
 from embedq.payload import resolve_alias, unsupported_type
-from embedq.support.patterns import lazy_pattern
 
 Role = Literal["body", "delivery", "batch", "bodies"]
 #: Calls the handler with (body or batch, delivery), omitting arguments that it does not take.
@@ -27,7 +27,7 @@ _POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD
 _VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 _ANYTHING: Final = (_EMPTY, Any, object)
 #: Matches `Delivery` or `Batch`, possibly optional, in an annotation that cannot be evaluated.
-_WRAPPER_ANNOTATION: Final = lazy_pattern(
+_WRAPPER_ANNOTATION: Final = re.compile(
     r"(?:None\s*\|\s*|(?:\w+\.)*Optional\[)?(?:\w+\.)*(Delivery|Batch)\b(\[)?"
 )
 

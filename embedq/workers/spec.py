@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -13,7 +13,6 @@ from embedq.broker.jobs.calls import job_name
 from embedq.broker.limits.options import DeliveryLimit
 from embedq.errors import InvalidOption
 from embedq.policy import RetryPolicy
-from embedq.tuples import NamedTuple
 from embedq.workers.signature import Signature, describe_handler
 
 if TYPE_CHECKING:

@@ -25,7 +25,7 @@ from collections.abc import Callable, MutableSequence, Sequence
 from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
 from types import FrameType
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from embedq.broker.admin import GroupInfo
 from embedq.broker.dispositions import RELEASED, Ack
@@ -43,7 +43,6 @@ from embedq.propagation import context_without
 from embedq.support.command_output import flush_printed_lines, keep_loggers_enabled
 from embedq.support.database_url import hide_password
 from embedq.support.lazy_modules import load_lazy_modules
-from embedq.tuples import NamedTuple
 from embedq.workers import django_databases
 from embedq.workers.claims import Claimer
 from embedq.workers.console_log import ConsoleHandler, ConsoleOptions, name_jobs_in_last_resort

@@ -6,7 +6,7 @@ import logging
 import queue
 from collections.abc import Callable, Mapping, MutableSequence
 from enum import IntEnum
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 
@@ -17,7 +17,6 @@ from embedq.ipc.client.engine import RemoteEvents
 from embedq.platform.pipes import PipeEnd, read_available, send_frame
 from embedq.support.locks import new_lock
 from embedq.support.log_entries import LogEntry
-from embedq.tuples import NamedTuple
 from embedq.workers.supervision import (
     supervised_thread,
 )

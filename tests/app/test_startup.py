@@ -1,6 +1,5 @@
 """A short script or command does not load what only servers and consumers need."""
 
-import gc
 import subprocess
 import sys
 
@@ -15,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 #: Modules and packages that the script must not import.
 UNUSED = """
-asyncio click cronsim ctypes difflib hashlib multiprocessing socket sqlite_utils ssl subprocess
+asyncio click cronsim difflib multiprocessing socket sqlite_utils ssl subprocess
 tempfile tomllib watchdog zmq zoneinfo
 concurrent.futures.process
 embedq.cli embedq.ipc.client embedq.ipc.host.server embedq.ipc.keys embedq.ipc.protocol
@@ -24,7 +23,7 @@ embedq.storage.backup embedq.storage.postgres embedq.storage.verify psycopg
 embedq.workers.manager embedq.workers.options embedq.workers.runner embedq.workers.spec
 """.split()
 SCRIPT = """
-import gc, sys
+import sys
 before = set(sys.modules)
 from embedq import Broker
 from embedq.app import host
@@ -33,7 +32,6 @@ broker = Broker("q.db")
 broker.queue("q").put("hello")
 {more}
 broker.stop()
-assert gc.isenabled()
 print(*set(sys.modules) - before)
 """
 
@@ -73,8 +71,7 @@ def among(names, modules):
 
 
 def imported(folder, more=""):
-    modules = among(UNUSED, output(folder, SCRIPT.format(more=more)).split())
-    return modules - {"ctypes"} if sys.platform == "win32" else modules
+    return among(UNUSED, output(folder, SCRIPT.format(more=more)).split())
 
 
 @pytest.mark.parametrize(
@@ -188,16 +185,6 @@ def test_script_imports_no_unused_module(tmp_path):
 @pytest.mark.parametrize("more", ["broker.wait_until_served()", "broker.start()"])
 def test_server_starts_without_delay_when_it_is_needed(tmp_path, more):
     assert imported(tmp_path, f"{more}; broker.holder.node._startup.join()") >= {"asyncio", "zmq"}
-
-
-def test_opening_another_broker_does_not_visit_the_objects_of_the_application(path, monkeypatch):
-    with Broker(path):
-        pass
-    calls = []
-    for name in ("collect", "freeze", "get_freeze_count"):
-        monkeypatch.setattr(gc, name, lambda name=name: calls.append(name))
-    with Broker(path):
-        assert calls == []
 
 
 def test_producer_that_keeps_running_serves_clients(tmp_path):

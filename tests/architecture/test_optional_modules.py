@@ -27,7 +27,6 @@ MAIN = "sys.modules['__main__']"
 ALLOWED = {
     "embedq/support/imports.py:imported_module": "implements the rule",
     "embedq/support/imports.py:is_importing": "implements the rule",
-    "embedq/support/lazy.py:paused_gc": "counts the modules",
     "embedq/support/lazy.py:lazy_getattr": "sets an attribute of the calling package",
     "embedq/app/host.py:_may_be_short_script": "tests names, and a running import counts",
     "embedq/jobs/encoding/annotations.py:_import": "tests a name before a regular import",

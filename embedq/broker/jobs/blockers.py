@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 
@@ -20,7 +20,6 @@ from embedq.broker.state import GroupState
 from embedq.storage.read import blockers as queries, limits as limit_queries
 from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, JobRecord
 from embedq.storage.read.reader import DatabaseReader
-from embedq.tuples import NamedTuple
 
 _CHILDREN_EXAMINED: Final = 20
 

@@ -9,14 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 
 from embedq.broker.core import Core
 from embedq.errors import ScheduleNotFound
 from embedq.storage.read.jobs import ScheduleDefinition, ScheduleRecord
 from embedq.support.lazy_modules import lazy_module
 from embedq.support.locks import new_lock
-from embedq.tuples import NamedTuple
 
 if TYPE_CHECKING:
     from embedq.broker.jobs import schedules

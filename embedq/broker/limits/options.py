@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Annotated, Final, Protocol
@@ -11,7 +12,6 @@ import msgspec
 from embedq.clock import parse_duration, to_ms
 from embedq.errors import InvalidOption, UnsupportedOption, short_repr
 from embedq.names import check_header_name
-from embedq.support.patterns import lazy_pattern
 
 #: The header that holds a message's limit key by default.
 KEY_HEADER: Final = "limit-key"
@@ -20,7 +20,7 @@ JOB_HEADER: Final = "embedq-job"
 
 _MAX_COUNT: Final = 1_000_000_000
 _MAX_PERIOD_MS: Final = 366 * 86_400_000
-_RATE: Final = lazy_pattern(r"\s*([0-9]{1,10})\s*(?:/| per )\s*(\S.*)")
+_RATE: Final = re.compile(r"\s*([0-9]{1,10})\s*(?:/| per )\s*(\S.*)")
 _Count = Annotated[int, msgspec.Meta(ge=1, le=_MAX_COUNT)]
 
 

@@ -14,10 +14,9 @@ from importlib import import_module
 from importlib.util import resolve_name
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 from embedq.payload import resolve_alias
-from embedq.tuples import NamedTuple
 
 
 class Resolved(NamedTuple):

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, lru_cache
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -22,7 +22,6 @@ from embedq.jobs.encoding.values import (
 )
 from embedq.jobs.encoding.wrappers import POSITIONAL, CallerView, caller_view
 from embedq.jobs.status import JobStatus
-from embedq.tuples import NamedTuple
 from embedq.workers.signature import inspect_signature
 
 _PLAIN_MAX: Final = 64

@@ -6,16 +6,16 @@ A tab precedes the base64 string of `bytes`, and a `Decimal` is a number with a 
 
 from __future__ import annotations
 
+import re
 from base64 import b64decode
 from decimal import Decimal
 from typing import Any, Final
 
 import msgspec
 
-from embedq.support.patterns import lazy_pattern
 from embedq.support.roundtrip import BINARY_TYPES
 
-_MARKED_BYTES: Final = lazy_pattern(rb'\t"[A-Za-z0-9+/]*={0,2}"')
+_MARKED_BYTES: Final = re.compile(rb'\t"[A-Za-z0-9+/]*={0,2}"')
 _decode_with_decimals = msgspec.json.Decoder(
     float_hook=lambda text: Decimal(text) if "E" in text else float(text)
 ).decode

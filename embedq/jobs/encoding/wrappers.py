@@ -13,10 +13,9 @@ import re
 from collections.abc import Callable
 from inspect import Parameter
 from types import FunctionType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from embedq.jobs.encoding.annotations import closure_of, resolve
-from embedq.tuples import NamedTuple
 from embedq.workers.signature import inspect_signature
 
 POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)

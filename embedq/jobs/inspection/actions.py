@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -20,7 +20,6 @@ from embedq.jobs.handle import existing, job_seq
 from embedq.names import check_key
 from embedq.platform.shell import quote
 from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, PAGE_MAX, STATES
-from embedq.tuples import NamedTuple
 
 #: Redacts names of waits and steps, given the seq of their job.
 Hide = Callable[[int, list[str]], list[str]]

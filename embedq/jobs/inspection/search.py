@@ -12,7 +12,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import datetime
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -26,8 +26,6 @@ from embedq.jobs.handle import job_seq
 from embedq.jobs.status import PastTime
 from embedq.storage.read.job_scan import JobFilter, ScanResult, is_short_id
 from embedq.storage.read.jobs import LISTED_BYTES, PAGE_MAX, STATES, JobRecord, check_state
-from embedq.support.patterns import lazy_pattern
-from embedq.tuples import NamedTuple
 
 if TYPE_CHECKING:
     from embedq.access.view import View
@@ -41,7 +39,7 @@ ERRORS: Final = "errors"
 #: The jobs per scan of a search by words, some of which turn out not to match.
 _CANDIDATES: Final = 100
 _MARKERS: Final = (UNAVAILABLE, HIDDEN, "(hidden: the redact= function failed)")
-_NAME_AND_VALUE: Final = lazy_pattern(r"\w[^=]*=.+")
+_NAME_AND_VALUE: Final = re.compile(r"\w[^=]*=.+")
 _TIME_HINT: Final = 'pass an aware datetime, such as datetime.now(UTC), or an age, such as "2h"'
 _monotonic = SystemClock.monotonic
 

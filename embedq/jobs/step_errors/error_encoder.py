@@ -17,7 +17,7 @@ from enum import Enum
 from functools import partial
 from itertools import count, islice
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType, NoneType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 import msgspec
@@ -46,7 +46,6 @@ from embedq.jobs.step_errors.stored_objects import (
     short_name,
 )
 from embedq.support.imports import imported_module
-from embedq.tuples import NamedTuple
 
 #: The size of an error's values as JSON. Its messages and type names have the same limit each.
 LIMIT_BYTES: Final = 1 << 20

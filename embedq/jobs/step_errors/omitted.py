@@ -9,15 +9,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, NoReturn
-
-from embedq.support.patterns import lazy_pattern
-from embedq.tuples import NamedTuple
+from typing import Any, Final, NamedTuple, NoReturn
 
 #: Marks the classes that `substitute_class` creates, and lists the attributes that they replace.
 SUBSTITUTE: Final = "_embedq_substitute"
 #: The names of mapping keys whose values are not stored.
-CREDENTIAL: Final = lazy_pattern("authorization|cookie|key|token|secret|password", re.IGNORECASE)
+CREDENTIAL: Final = re.compile("authorization|cookie|key|token|secret|password", re.IGNORECASE)
 _OPERATORS: Final = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"
 _SPECIAL_METHODS: Final = (
     *(side + name for name in _OPERATORS.split() for side in ("", "r")),

@@ -12,12 +12,11 @@ from contextlib import suppress
 from dataclasses import is_dataclass
 from datetime import datetime, time, timezone
 from types import GetSetDescriptorType, MemberDescriptorType, SimpleNamespace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from embedq.jobs.step_errors.omitted import SUBSTITUTE
-from embedq.tuples import NamedTuple
 
 #: The classes whose subclasses are stored as their content and their attributes.
 _MUTABLE: Final = (OrderedDict, defaultdict, dict, list, set)

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 from embedq.broker.delivery import Delivery
 from embedq.broker.features import Feature
@@ -22,7 +22,6 @@ from embedq.jobs.workflows.turns import Turns
 from embedq.storage.read.journal import Cause, StepError, StoredJournal
 from embedq.storage.read.workflows import WaitRecord
 from embedq.support.locks import new_lock
-from embedq.tuples import NamedTuple
 
 _log = logging.getLogger("embedq.jobs")
 

@@ -9,7 +9,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 from msgspec.structs import replace
 
@@ -34,7 +34,6 @@ from embedq.policy import RetryPolicy
 from embedq.storage.read.journal import StepError, StepErrorState
 from embedq.support.humanize import truncate
 from embedq.support.printable import escape_controls
-from embedq.tuples import NamedTuple
 from embedq.workers.outcomes import PermanentFailure, check_delay, describe_error
 
 _log = logging.getLogger("embedq.jobs")

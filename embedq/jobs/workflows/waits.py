@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from operator import itemgetter
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 
 from msgspec.structs import replace
 
@@ -26,7 +26,6 @@ from embedq.jobs.workflows.mismatches import changing_name, mismatch
 from embedq.names import check_key
 from embedq.storage.read.workflows import WaitRecord
 from embedq.support.locks import new_lock
-from embedq.tuples import NamedTuple
 
 E = TypeVar("E", bound=Exception)
 

@@ -22,11 +22,10 @@ import struct
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from embedq.platform.files import open_descriptor
 from embedq.platform.processes import has_exited
-from embedq.tuples import NamedTuple
 
 assert sys.platform != "win32"  # noqa: S101
 

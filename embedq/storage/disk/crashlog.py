@@ -11,7 +11,7 @@ import stat
 import weakref
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from embedq.limits import LIMITS
 from embedq.platform.files import NO_BLOCK, NO_FOLLOW, open_descriptor, read_at
@@ -22,8 +22,6 @@ from embedq.storage.disk.lockfile import PreviousOwner
 from embedq.storage.rows import CrashReport
 from embedq.support import fork
 from embedq.support.locks import new_lock
-from embedq.support.patterns import lazy_pattern
-from embedq.tuples import NamedTuple
 
 #: Results of `CrashLog.listen`. These values are stored in the lock file.
 RECORDING: Final = "kept"
@@ -37,13 +35,13 @@ STOPPED: Final = "stopped:"
 _MAX_BYTES: Final = 1 << 20
 # The header text is part of the file format and must not change.
 _HEADER: Final = "embedq last words, epoch {epoch}, process {pid}\n"
-_HEADER_PATTERN: Final = lazy_pattern(r"embedq last words, epoch (\d{1,18}), process (\d{1,18})\n")
+_HEADER_PATTERN: Final = re.compile(r"embedq last words, epoch (\d{1,18}), process (\d{1,18})\n")
 #: Windows also logs exceptions that a library goes on to handle. They only have a code.
-_FATAL: Final = lazy_pattern(
+_FATAL: Final = re.compile(
     r"^(?:Fatal Python error|Windows fatal exception): (?!code 0x)(.{1,200})$", re.MULTILINE
 )
 #: The heading of the crashing thread. Earlier releases logged all threads, with the second form.
-_CURRENT: Final = lazy_pattern(
+_CURRENT: Final = re.compile(
     r"^(?:Stack|Current thread .*) \(most recent call first\):\n", re.MULTILINE
 )
 

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
@@ -42,7 +42,6 @@ from embedq.storage.disk.files import (
 )
 from embedq.support import fork
 from embedq.support.locks import new_lock
-from embedq.tuples import NamedTuple
 from embedq.version import __version__
 
 _RECORD_BYTES: Final = 4096  # more than any record: a database path has at most 512 bytes

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import NamedTuple
 from zlib import crc32
 
 import msgspec
@@ -27,7 +28,6 @@ from embedq.storage.ops.messages import DEDUP_FIND, DEDUP_SET, delete_messages, 
 from embedq.storage.ops.reopening import redrive_journal, redrive_parents
 from embedq.storage.read import jobs as job_queries, queries
 from embedq.storage.rows import REDRIVEN_FROM, DeadRow, DeliveryRow, Row, Stored
-from embedq.tuples import NamedTuple
 
 _decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
 DEAD_ADD = (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 from zlib import crc32
 
 import msgspec
@@ -12,7 +13,6 @@ from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.dead_letters import AddDeadLetters
 from embedq.storage.ops.messages import PutPlain, PutRows
 from embedq.storage.staged import Part, PlainChunk, SinkRow, decode_chunk
-from embedq.tuples import NamedTuple
 
 STAGE_ADD = (
     "INSERT INTO stage(queue,sink,token,number,messages,size,at,crc,chunk) "

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from embedq.storage import statements as sql
 from embedq.storage.database import Connection
 from embedq.storage.dialect import JOB_NAME, lookup
 from embedq.storage.read.jobs import JOB_GROUP
-from embedq.tuples import NamedTuple
 
 
 class WaitingMessage(NamedTuple):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import closing
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from embedq.limits import MIB
 from embedq.policy import QueuePolicy
@@ -13,7 +13,6 @@ from embedq.storage.database import Connection
 from embedq.storage.dialect import JOB_NAME, NOT_INDEXED, lookup
 from embedq.storage.read import queries
 from embedq.storage.rows import DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
-from embedq.tuples import NamedTuple
 
 #: A (due, seq) pair that orders messages within a listing.
 Position = tuple[int, int]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
@@ -16,7 +16,6 @@ from embedq.storage.read.history import is_failing
 from embedq.storage.read.overdue import earliest_due
 from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.rows import GroupRow, QueueRow
-from embedq.tuples import NamedTuple
 
 #: Messages counted per snapshot. This limits the delay of checkpoints to about 0.25 s.
 SPAN: Final = 200_000

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from embedq.storage.database import Connection
-from embedq.tuples import NamedTuple
 
 #: The queue id of rows that belong to no single queue.
 ALL_QUEUES: Final = 0

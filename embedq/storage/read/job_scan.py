@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -30,7 +30,6 @@ from embedq.storage.read import jobs, ranges, workflows
 from embedq.storage.read.job_failures import failures_of
 from embedq.storage.read.jobs import JobRecord
 from embedq.storage.statements import is_in
-from embedq.tuples import NamedTuple
 
 #: The digits at the end of an id that pages display.
 SHORT_ID_DIGITS: Final = 8

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from operator import itemgetter
-from typing import Any, Final, Literal, get_args
+from typing import Any, Final, Literal, NamedTuple, get_args
 from zlib import crc32
 
 import msgspec
@@ -34,7 +34,6 @@ from embedq.storage.read.job_failures import FailureRecord, failures_of
 from embedq.storage.rows import SUSPENDED
 from embedq.storage.statements import is_in
 from embedq.support.serializable import Serializable
-from embedq.tuples import NamedTuple
 
 JobState = Literal[
     "delayed", "queued", "running", "suspended", "retrying", "succeeded", "failed", "cancelled"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from embedq.storage.database import Connection
 from embedq.storage.dialect import (
@@ -17,7 +17,6 @@ from embedq.storage.dialect import (
     listed,
     lookup,
 )
-from embedq.tuples import NamedTuple
 
 _LISTED: Final = f"FROM {listed()} {lookup('msg m', 'm.seq=j.value')}"
 _HEADERS: Final = as_blob(json_list("seq", as_hex("headers"), "name"))

@@ -7,13 +7,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from embedq.lifecycle import FINAL
 from embedq.storage.database import Connection
 from embedq.storage.dialect import NOT_INDEXED, among, exists
 from embedq.storage.read.ranges import Range
-from embedq.tuples import NamedTuple
 
 #: A put can commit after its due time, so the cursor stays this many ms behind the clock.
 _COMMIT_LAG_MS: Final = 5_000

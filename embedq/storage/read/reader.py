@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar
 
 from embedq.clock import Clock
 from embedq.errors import QueueNotFound, short_repr
@@ -14,7 +14,6 @@ from embedq.storage.database import Connection
 from embedq.storage.read import job_logs, jobs, queries, ranges
 from embedq.storage.rows import DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
 from embedq.support.lazy_modules import lazy_module
-from embedq.tuples import NamedTuple
 
 if TYPE_CHECKING:
     from embedq.storage.read import browse, job_scan as job_scans, outbox, timeline

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -14,7 +14,6 @@ from embedq.storage.dialect import SORTED_ID, among
 from embedq.storage.read import jobs as job_queries, journal, queries, workflows
 from embedq.storage.read.workflows import WaitRecord, WaitState
 from embedq.storage.rows import DeadRow
-from embedq.tuples import NamedTuple
 
 #: The state of a wait that raises each error.
 _STATE_BY_ERROR: Final[dict[str, WaitState]] = {

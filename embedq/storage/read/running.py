@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from embedq.storage.database import Connection
 from embedq.storage.dialect import JOB_NAME, among, lookup
 from embedq.storage.read.jobs import JOB_GROUP
-from embedq.tuples import NamedTuple
 
 
 class OpenDelivery(NamedTuple):
