@@ -22,14 +22,27 @@ COMMITS = {
     "0.4.0": "cd9a76a83c0cb46dd276d0362d937160d7fcd0a6",
     "0.5.0": "c2a888fb6075896ef04400882e2cb66a3ac82976",
 }
+#: Newest first, because CI runs only the first cases of a slow test.
+VERSIONS = list(reversed(COMMITS))
+#: The first release that writes each storage format.
+FORMATS = {2: "0.1.0", 3: "0.3.0", 4: "0.4.0", 5: "0.5.0"}
 #: The last commit that wrote file format 1, before the first release.
 FORMAT_1_COMMIT = "4fe19b3f616033183e60c90a2b70a7f731b75332"
 
 
 def since(version: str) -> list[str]:
-    """Return a release and all later ones."""
-    versions = list(COMMITS)
-    return versions[versions.index(version) :]
+    """Return a release and all later ones, newest first."""
+    return VERSIONS[: VERSIONS.index(version) + 1]
+
+
+def before(version: str) -> list[str]:
+    """Return the releases that precede a release, newest first."""
+    return VERSIONS[VERSIONS.index(version) + 1 :]
+
+
+def format_of(version: str) -> int:
+    """Return the storage format that a release writes."""
+    return max(number for number, first in FORMATS.items() if version in since(first))
 
 
 def environment(folder: Path, version: str) -> dict[str, str]:
