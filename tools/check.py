@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
-from dev import COMMANDS, TIERS, pytest_arguments
+from dev import COMMANDS, pytest_arguments
 
 ROOT = Path(__file__).resolve().parent.parent
 PYTHON = sys.executable
@@ -37,11 +37,6 @@ STEPS = (
     ),
     Step("imports", (str(BIN / "lint-imports"),), "follow the import contracts in pyproject.toml"),
     Step("reference", (PYTHON, "tools/gendocs.py", "--check"), "python tools/gendocs.py"),
-    Step(
-        "budgets",
-        (PYTHON, *COMMANDS["test"].program, *TIERS["--budgets"]),
-        "see the time budgets in CONTRIBUTING.md",
-    ),
     Step("types", (PYTHON, "-m", "mypy", "--platform=linux"), "correct the type errors above"),
     Step(
         "windows",

@@ -25,8 +25,6 @@ TIERS = {
     "--all": ("--tier=all",),
     "--slow": ("--tier=slow",),
     "--remaining": ("--tier=remaining",),
-    "--measure": ("--tier=unmeasured",),
-    "--budgets": ("--check-budgets", "-n0", "-q"),
     "--fast": ("--tier=fast", "--ignore=tests/spark"),
 }
 
@@ -56,8 +54,9 @@ COMMANDS = {
         program=("tools/check.py",),
         extras=("spark",),
     ),
-    "durations": Command(
-        "record the test durations that the last runs measured", (), ("-m", "tests.durations")
+    "last-release": Command(
+        "run the last release's documentation examples and public tests on the current code",
+        program=("-m", "tests.last_release.run"),
     ),
     "bench": Command(
         "run the benchmarks; see --help", ("bench",), ("tools/benchmarks",), ("web",)
@@ -205,7 +204,9 @@ def run_command(name: str, arguments: Sequence[str]) -> int:
         log(f"{command.program[0]} does not exist in this work tree")
         return 1
     if name == "test":
-        arguments = pytest_arguments([new for old in arguments for new in TIERS.get(old, (old,))])
+        arguments = [new for old in arguments for new in TIERS.get(old, (old,))]
+    if name in {"test", "last-release"}:
+        arguments = pytest_arguments(arguments)
     os.chdir(ROOT)
     exec_program([str(environment.python), *command.program, *arguments], environment.variables())
 

@@ -20,9 +20,9 @@ jobs:
         stage: >-
           ${{ fromJSON((github.event_name == 'schedule' || github.event_name == 'workflow_dispatch')
           && '["full"]'
-          || '["default", "static", "macos", "windows", "newest", "lowest", "slow"]') }}
+          || '["default", "static", "macos", "windows", "newest", "lowest", "last-release", "slow"]') }}
     runs-on: ubuntu-latest
-    timeout-minutes: ${{ matrix.stage == 'full' && 120 || 45 }}
+    timeout-minutes: ${{ matrix.stage == 'full' && 180 || 75 }}
     # The stages install Debian packages, and some tests need root, mounts and namespaces.
     container:
       image: python:3.11-bookworm

@@ -48,7 +48,7 @@ def test_full_run_starts_with_the_ordinary_run(run):
     assert (code, full_code) == (0, 0)
     assert "=== stage default\nran tools/dev.py test\n" in ordinary.partition("static")[0]
     assert full.startswith(ordinary)
-    assert "ran tools/dev.py test --remaining\n" in full.removeprefix(ordinary)
+    assert "ran tools/dev.py test --remaining " in full.removeprefix(ordinary)
 
 
 def test_failed_command_ends_its_stage_and_the_ordinary_run(run):
