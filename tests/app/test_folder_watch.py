@@ -95,6 +95,7 @@ def test_message_describes_the_file(inbox):
         )
 
 
+@pytest.mark.slow
 def test_new_changed_and_renamed_files_are_put(inbox):
     with inbox.watched("*.csv") as files:
         inbox.write("a.csv", "one")
@@ -191,6 +192,7 @@ def test_database_files_are_ignored(inbox):
         inbox.assert_no_more(files)
 
 
+@pytest.mark.slow
 def test_missing_or_replaced_folder_is_picked_up(inbox, monkeypatch):
     monkeypatch.setattr(module, "_RESCAN_S", 0.1)  # renaming the folder produces no event
     inbox.folder.rmdir()

@@ -123,6 +123,7 @@ DEFAULTS = [
 ]
 
 
+@pytest.mark.slow
 def test_every_field_is_read_from_the_limits_of_a_broker():
     files = Path(embedq.__file__).parent.rglob("*.py")
     source = "".join(each.read_text() for each in files)

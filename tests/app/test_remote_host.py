@@ -113,6 +113,7 @@ def test_queue_operations_work_over_tcp(remote: RemoteSetup, local_host: Broker)
         wait_until(lambda: received)
 
 
+@pytest.mark.slow
 def test_thread_and_async_consumers_work_over_tcp(remote: RemoteSetup, local_host: Broker) -> None:
     seen: Counter[str] = Counter()
     broker = remote.broker()

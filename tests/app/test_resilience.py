@@ -55,6 +55,7 @@ def test_folder_watch_reports_an_unexpected_error_and_continues(path, monkeypatc
         assert files.get(30).body.path.endswith("a.csv")
 
 
+@pytest.mark.slow
 def test_failover_reports_an_unexpected_error_and_retries(path, monkeypatch):
     monkeypatch.setattr(failover, "_RETRY_S", 0.2)
     with Broker(path) as host, Broker(path) as client:

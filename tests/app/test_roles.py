@@ -115,6 +115,7 @@ def test_second_broker_in_a_process_is_a_client_of_the_first(path: Path) -> None
         assert on_client.purge() == 1
 
 
+@pytest.mark.slow
 def test_a_consumer_of_a_client_handles_what_the_host_puts(path: Path) -> None:
     seen: list[int] = []
     with Broker(path) as host:

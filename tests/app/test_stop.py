@@ -120,6 +120,7 @@ def test_redefined_handler_replaces_the_running_one(path: Path) -> None:
         wait_until(lambda: seen[-1] == (2, "c"))
 
 
+@pytest.mark.slow
 def test_cancelling_async_exit_ends_the_grace_period(path: Path) -> None:
     broker = Broker(path, grace="10m")
     orders = broker.queue("orders")

@@ -2,12 +2,15 @@
 
 import re
 
+import pytest
+
 from tests.checkout import ROOT
 
 #: A call of `os.open` for anything but a device.
 PLAIN_OPEN = re.compile(r'\bos\.open\((?!os\.devnull|"/dev/)')
 
 
+@pytest.mark.slow
 def test_only_open_descriptor_calls_os_open():
     callers = [
         path.relative_to(ROOT).as_posix()

@@ -108,6 +108,7 @@ def test_module_has_no_forbidden_import_or_call(path: str) -> None:
     assert dangerous_calls(path, source) == []
 
 
+@pytest.mark.slow
 def test_tests_have_no_fixed_sleeps() -> None:
     found = [
         f"{path}:{line}"

@@ -64,6 +64,7 @@ def test_lines_until_reports_the_output_of_an_early_exit():
         lines_until(process, "three")
 
 
+@pytest.mark.slow
 def test_run_kills_the_process_group_on_timeout():
     note = ""
     for timeout in (0.5, 2.0, 8.0, 32.0):  # Retry until the child has had time to start.

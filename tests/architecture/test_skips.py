@@ -37,12 +37,14 @@ def run_pytest(folder: Path, reason: str, ci: str) -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 def test_a_skip_in_ci_is_a_failure(tmp_path: Path) -> None:
     output = run_pytest(tmp_path, "strace is missing", ci="true")
     assert "1 failed, 1 xfailed" in output
     assert "strace is missing" in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("reason", "ci"), [("only on macOS", "true"), ("no strace", "")])
 def test_other_skips_stay_skips(tmp_path: Path, reason: str, ci: str) -> None:
     assert "1 skipped, 1 xfailed" in run_pytest(tmp_path, reason, ci)

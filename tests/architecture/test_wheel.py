@@ -19,6 +19,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return built
 
 
+@pytest.mark.slow
 def test_the_wheel_holds_the_packages_and_no_tests_or_tools(wheel: Path) -> None:
     names = zipfile.ZipFile(wheel).namelist()
     tops = {name.partition("/")[0] for name in names}
@@ -34,6 +35,7 @@ def test_the_wheel_holds_the_packages_and_no_tests_or_tools(wheel: Path) -> None
     assert any(name.endswith("licenses/LICENSE") for name in names)
 
 
+@pytest.mark.slow
 def test_every_module_of_the_product_is_in_the_wheel(wheel: Path) -> None:
     modules = {
         path.relative_to(checkout.ROOT).as_posix().removeprefix("transports/")

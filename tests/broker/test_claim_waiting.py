@@ -232,6 +232,7 @@ def test_close_fails_waiting_claims(group: GroupState, engine: Engine) -> None:
     assert isinstance(waiting.error, StoreClosed)
 
 
+@pytest.mark.slow
 def test_threads_that_wait_and_threads_that_put_lose_no_message() -> None:
     with open_engine(":memory:") as engine:
         queue = engine.queue("orders")

@@ -194,6 +194,7 @@ def test_unreported_attempt_is_deleted_with_its_message(stored_host, removed):
     assert "crashed_delivery" not in host.names()
 
 
+@pytest.mark.slow
 def test_consumer_in_a_client_receives_the_events(location):
     host = Host(location)
     host.put()

@@ -67,6 +67,7 @@ def test_earlier_deadline_does_not_expire_a_redelivery(
     assert engine.expire_leases() == 1
 
 
+@pytest.mark.slow
 def test_settled_message_is_freed_before_its_deadline(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:

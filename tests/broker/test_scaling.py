@@ -22,6 +22,7 @@ def sqlite_steps_per_ack(engine, size, order):
     return len(steps) / size
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [1, -1])
 def test_ack_does_not_visit_every_group(engine, order):
     small, large = (sqlite_steps_per_ack(engine, size, order) for size in (40, 200))

@@ -103,6 +103,7 @@ def purge_delayed(engine, size):
     return lambda: engine.admin.purge("q", "default")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prepare", [many_queues, purge_delayed])
 def test_cost_is_linear(clock, prepare):
     def cost(size):

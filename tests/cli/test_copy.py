@@ -124,6 +124,7 @@ def every_column(new, monkeypatch):
     return path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_table_column_and_counter_survives(embedq, new, every_column, kind, monkeypatch):
     monkeypatch.setattr(postgres_copy, "BATCH_ROWS", 7)

@@ -128,6 +128,7 @@ def test_path_that_is_not_a_regular_file_exits_2(embedq, tmp_path, db):
         assert db.strip(":") in error["message"].lower()
 
 
+@pytest.mark.slow
 @needs("file names that are bytes")
 def test_database_name_may_contain_any_bytes(embedq, tmp_path):
     db = os.fsdecode(os.fsencode(tmp_path) + b"/\xff %?#.db")

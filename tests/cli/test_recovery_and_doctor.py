@@ -126,6 +126,7 @@ def test_salvage_reports_losses_and_keeps_the_source(filled, tmp_path):
     assert {name: (tmp_path / name).read_bytes() for name in before} == before
 
 
+@pytest.mark.slow
 def test_a_file_in_use_is_not_salvaged(filled, tmp_path):
     with open_engine(filled.db):
         code, error = filled.error("salvage", str(filled.db), str(tmp_path / "new.db"))

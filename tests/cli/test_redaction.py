@@ -66,6 +66,7 @@ def assert_hidden(text, where=None):
     assert not [each for each in SECRETS if each in text], (where, text)
 
 
+@pytest.mark.slow
 def test_commands_hide_what_the_application_hides(embedq, ids):
     commands = [("jobs", "show", each) for each in ids]
     commands += [("jobs", "list"), ("peek", "pay", "--full"), ("dead", "list")]
@@ -78,6 +79,7 @@ def test_commands_hide_what_the_application_hides(embedq, ids):
     assert embedq.json("schedules", "list")["schedules"][0]["args"][:2] == ["o", "[hidden]"]
 
 
+@pytest.mark.slow
 def test_separate_dashboard_hides_what_the_application_hides(embedq, ids):
     path = str(embedq.db)
     with closing(FileSource(path, partial(open_backend, GlobalOptions(db=path)))) as source:

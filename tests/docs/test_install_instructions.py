@@ -3,12 +3,15 @@
 import re
 import tomllib
 
+import pytest
+
 from embedq.support.extras import REQUIREMENTS
 from tests.docs.markdown import ROOT
 
 BY_NAME = re.compile(r"embedq\[[a-z,]+\](?! @)|(pipx? install|uv add) ['\"]?embedq(?!\S* @)")
 
 
+@pytest.mark.slow
 def test_nothing_installs_embedq_by_name():
     patterns = ["*.md", "docs/**/*.md", "embedq/**/*.py", "transports/**/*.py", "examples/**/*.py"]
     paths = [path for pattern in patterns for path in ROOT.glob(pattern)]

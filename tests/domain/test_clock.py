@@ -136,6 +136,7 @@ def test_whole_units_are_exact_to_the_millisecond(number, unit):
     assert to_ms(parse_duration(f"{number}{name}", "x")) == number * factor
 
 
+@pytest.mark.slow
 @given(st.text(max_size=12) | st.text("0123456789.dhms", max_size=12))
 def test_arbitrary_text_parses_or_raises_invalid_option(text):
     try:

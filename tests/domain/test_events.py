@@ -40,6 +40,7 @@ def emitted(source: str) -> list[tuple[str, set[str]]]:
     return found
 
 
+@pytest.mark.slow
 def test_every_emit_in_the_product_names_an_event_and_fields_of_the_catalogue():
     calls = [
         call

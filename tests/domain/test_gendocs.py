@@ -22,10 +22,12 @@ def gendocs():
     return module
 
 
+@pytest.mark.slow
 def test_generated_pages_are_up_to_date(gendocs):
     assert gendocs.main(["--check"]) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["errors.md"])
 def test_a_stale_or_missing_page_fails_the_check_and_is_not_written(
     gendocs, name, tmp_path, capsys

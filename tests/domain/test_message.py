@@ -225,6 +225,7 @@ def test_a_dead_letter_keeps_its_attempts():
     assert "attempts=(1 total)" in repr(letter)
 
 
+@pytest.mark.slow
 @given(st.integers(1, 255), st.sampled_from([None, *Outcome]), st.text(max_size=20))
 def test_attempts_survive_msgpack(number, outcome, text):
     record = AttemptRecord(number, 1, None, "w", outcome, ErrorInfo.capped("E", text))
@@ -351,6 +352,7 @@ def test_no_text_makes_a_stored_error_larger_than_its_limit(kind, message, trace
     assert ErrorInfo.decode(info.encode()) == info
 
 
+@pytest.mark.slow
 @example("\ud800" * 5000)
 @given(st.text(any_text, max_size=5000))
 def test_any_exception_text_fits_the_limit(text):

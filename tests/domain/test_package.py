@@ -4,6 +4,8 @@ import re
 import subprocess
 import sys
 
+import pytest
+
 import embedq
 
 HEAVY = ("zmq", "sqlite3", "sqlite_utils", "asyncio", "watchdog", "pydantic", "click", "traceback")
@@ -21,6 +23,7 @@ def test_importing_embedq_loads_nothing_heavy():
     assert not loaded_by("import embedq") & set(HEAVY)
 
 
+@pytest.mark.slow
 def test_the_probe_would_notice_a_heavy_import():
     assert {"sqlite3", "traceback"} <= loaded_by("import embedq, sqlite3, traceback")
 

@@ -343,6 +343,7 @@ FIELD_VALUES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
 @given(
     st.sampled_from(RECORD_FACTORIES),

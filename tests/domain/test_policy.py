@@ -61,6 +61,7 @@ def test_endless_retries_never_overflow():
     assert RetryPolicy(None, base=0, factor=100).delay(10**6, HIGHEST) == 0
 
 
+@pytest.mark.slow
 @given(
     st.integers(1, 10**5),
     st.floats(0, 100),

@@ -139,6 +139,7 @@ def test_tmq_disconnect_before_the_ack_timeout_costs_no_attempt(queue, listen):
     assert queue.dead.list() == []
 
 
+@pytest.mark.slow
 def test_unsent_mmqp_poll_response_costs_no_attempt(queue, listen):
     body = b"b" * 15_000_000  # Larger than any socket buffer.
     listener = listen("MMQP", unsent_most_bytes=1 << 25)

@@ -17,6 +17,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from embedq import Broker
 from tests.interop.adapters import CHANNEL, CONTENT, QUEUE, TIMEOUT_S
 from tests.interop.host import hosting
@@ -218,6 +220,7 @@ def violations(folder: Path, planted: str = "") -> list[str]:
     return wrong
 
 
+@pytest.mark.slow
 def test_kill_under_mixed_load_loses_no_confirmed_message(tmp_path: Path) -> None:
     for attempt in range(KILLS):
         folder = tmp_path / str(attempt)
@@ -236,5 +239,6 @@ PhpmqSession._publish = hasty
 """
 
 
+@pytest.mark.slow
 def test_confirmation_before_commit_is_detected(tmp_path: Path) -> None:
     assert any("are lost" in each for each in violations(tmp_path, planted=EARLY_CONFIRMATION))

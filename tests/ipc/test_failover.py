@@ -199,6 +199,7 @@ def test_reissued_leases_end_with_their_session(hosts: Hosts) -> None:
     assert (again.seq, again.attempt) == (seq, 2)
 
 
+@pytest.mark.slow
 def test_recovered_leases_expire_without_an_ipc_server(
     hosts: Hosts,
 ) -> None:

@@ -160,6 +160,7 @@ def test_unlimited_attempts_end_at_the_maximum_age(path):
         assert handle.status().state == "failed"
 
 
+@pytest.mark.slow
 def test_job_without_a_policy_does_not_use_the_limit_of_an_earlier_job(path):
     with Broker(path, durability="normal") as broker:
         broker.queue("q", retry=policy(2))

@@ -3,11 +3,14 @@
 import re
 import threading
 
+import pytest
+
 from embedq import Broker, JobCancelled, wait_for
 from tests.cli.conftest import Command
 from tests.processes import TIMEOUT_S
 
 
+@pytest.mark.slow
 def test_state_shows_the_progress_of_a_cleanup(location):
     def listed_state():
         return re.search(r" order +(.+?)  ", Command(location).ok("jobs", "list"))[1]

@@ -1,5 +1,7 @@
 """`embedq jobs` and `embedq schedules`."""
 
+import pytest
+
 from embedq import Broker, RetryPolicy, current_job, step
 from embedq.cli.exits import Exit
 from embedq.storage.read import job_scan
@@ -49,6 +51,7 @@ def shop(path):
     return [handle.id for handle in (failed, flaky, *delayed)]
 
 
+@pytest.mark.slow
 def test_search_filters_and_counts(path):
     failed, flaky, *delayed = shop(path)
     run = Command(path)
@@ -73,6 +76,7 @@ def test_search_filters_and_counts(path):
     assert run.error("jobs", "list", "--since", "last night")[0] == Exit.USAGE
 
 
+@pytest.mark.slow
 def test_actions_by_id_and_by_filter(path):
     failed, flaky, first, second, third = shop(path)
     run = Command(path)
@@ -132,6 +136,7 @@ def test_an_action_refuses_a_state_to_which_it_never_applies(path):
         assert advice in error["hint"]
 
 
+@pytest.mark.slow
 def test_commands_accept_a_short_id(path):
     failed, flaky, first, second, third = shop(path)
     run = Command(path)
@@ -171,6 +176,7 @@ def test_ambiguous_short_id_is_refused_with_the_candidates(path, monkeypatch):
     assert run.json("jobs", "count")["cancelled"] == 0
 
 
+@pytest.mark.slow
 def test_unknown_job_name_gets_suggestions(path):
     with Broker(path) as broker:
         for name in ("shop.tasks.pay", "shop.payouts.send", "shop.tasks.confirm", "tidy"):

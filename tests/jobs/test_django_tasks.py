@@ -229,16 +229,19 @@ def run_project(folder, program, options):
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 @POOLS
 def test_backend(tmp_path, options):
     run_project(tmp_path, PROGRAM, options)
 
 
+@pytest.mark.slow
 @POOLS
 def test_values_exceptions_and_results_match_those_of_django(tmp_path, options):
     run_project(tmp_path, VALUES, options)
 
 
+@pytest.mark.slow
 def test_schedules_and_the_sandbox_accept_tasks(tmp_path):
     run_project(tmp_path, SANDBOX, {})
 
@@ -262,6 +265,7 @@ with broker:
 """
 
 
+@pytest.mark.slow
 def test_commands_use_the_queue_that_a_task_declares(tmp_path):
     run_project(tmp_path, DEFAULT_QUEUE, {})
 
@@ -302,5 +306,6 @@ assert len(records) == 1
 """
 
 
+@pytest.mark.slow
 def test_sentry_receives_a_failure_only_from_embedq(tmp_path):
     run_project(tmp_path, SENTRY, {})

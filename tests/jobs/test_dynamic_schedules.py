@@ -44,6 +44,7 @@ def other(idle, path, clock):
     broker.stop()
 
 
+@pytest.mark.slow
 def test_schedules_survive_their_process_and_tick_once_in_few_commits(idle, path, clock):
     before = Broker(path, clock=clock, durability="normal")
     job = declare(before)
@@ -206,6 +207,7 @@ def test_virtual_time_runs_a_schedule_that_a_job_sets():
     assert hours == [1, 3, 5]
 
 
+@pytest.mark.slow
 def test_running_worker_runs_a_schedule_from_the_command_line(path):
     run = Command(path)
     with Broker(path) as broker:

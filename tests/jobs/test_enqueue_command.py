@@ -49,6 +49,7 @@ def test_csv_rows_are_keyword_arguments(run, worker, tmp_path):
     assert results == [[4700, "a;b", True], [4701, "007", True]]
 
 
+@pytest.mark.slow
 def test_csv_larger_than_one_commit(run, path):
     rows = "order_id\n" + "".join(f"{n}\n" for n in range(10_001))
     result = run("jobs", "enqueue", "ship", "--queue", "q", "--csv", "-", stdin=rows)

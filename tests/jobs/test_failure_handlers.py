@@ -153,6 +153,7 @@ def fail_one(broker):
     broker.queue("charge").get(timeout=0).reject("no")
 
 
+@pytest.mark.slow
 def test_only_a_worker_with_the_module_of_a_handler_removes_it(location):
     def start(handler_module, *, declares, is_worker=True):
         broker = Broker(location, durability="normal")
@@ -274,6 +275,7 @@ def test_corrupt_call_is_still_dead_lettered(idle, path, damage):
     assert (len(idle.queue("charge").dead), idle.queue("handler").stats().length) == (1, 1)
 
 
+@pytest.mark.slow
 def test_secret_arguments_stay_hidden_in_the_call_of_the_handler(path):
     broker = Broker(path, redact_args=["card", "pin"])
     job = broker.job(lambda order, card, pin: None, name="charge")

@@ -85,6 +85,7 @@ def test_step_of_a_crashed_worker_has_no_end(job_folder):
     assert step_runs(job_folder / "q.db") == [(1, "exit", None), (2, "exit", 0)]
 
 
+@pytest.mark.slow
 def test_step_that_times_out_has_no_end(idle, clock, path):
     @idle.job(retain="1d", timeout="1m", retry=ONCE)
     def slow():

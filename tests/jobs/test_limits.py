@@ -98,6 +98,7 @@ def test_calls_without_a_computable_key_share_one(sandbox, caplog):
     assert "ZeroDivisionError" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["host", "client"])
 def test_worker_computes_the_keys_of_a_backlog(idle, path, clock, role):
     for number in range(2):

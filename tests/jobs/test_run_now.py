@@ -138,6 +138,7 @@ def test_idle_worker_is_woken(path, role):
         assert handle.result(TIMEOUT_S) == -1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [{}, {"concurrency_per_key": 1, "limit_key": lambda n: str(n % 5)}],

@@ -75,6 +75,7 @@ def test_reset_continues_from_the_current_time(app, clock, hours):
         assert [app.jump(0), app.jump(HOUR), app.jump(0), app.jump(HOUR)] == [0, 1, 0, 1]
 
 
+@pytest.mark.slow
 def test_clock_steps_repeat_no_tick(app, clock):
     rng = random.Random(1)
     start = latest = clock.time()

@@ -137,6 +137,7 @@ def test_name_and_value_find_a_positional_argument_in_every_state(app, box):
     assert found(app, "order=47") == found(app, "password=4711") == []
 
 
+@pytest.mark.slow
 def test_positional_names_follow_the_declaration(app):
     def with_session(function):
         @functools.wraps(function)

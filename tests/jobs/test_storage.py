@@ -73,6 +73,7 @@ def test_backup_contains_jobs(path, tmp_path):
     assert check(path).findings == []
 
 
+@pytest.mark.slow
 def test_verification_after_a_reboot_reads_the_job_tables(path, idle):
     populate(path)
     verifier = Verifier(idle.backend.store)
@@ -81,6 +82,7 @@ def test_verification_after_a_reboot_reads_the_job_tables(path, idle):
     assert {tree.table for tree in verifier._trees} >= set(schema.JOB_TABLES)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("erased", [0, 4096], ids=["intact", "schema lost"])
 def test_salvage_keeps_jobs(path, tmp_path, erased):
     ids = populate(path)
@@ -92,6 +94,7 @@ def test_salvage_keeps_jobs(path, tmp_path, erased):
         assert broker.get_job(ids[1]).result(0) == "value-1"
 
 
+@pytest.mark.slow
 def test_damaged_result_is_reported_and_never_returned(path, tmp_path):
     ids = populate(path)
     path.write_bytes(path.read_bytes().replace(b"value-1", b"value-9"))

@@ -43,6 +43,7 @@ def findings(path):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("stored")
 def test_worker_and_doctor_name_the_calls_that_no_process_knows(path, caplog):
     old = "queue 'old' has 2 calls of job 'old'"

@@ -67,6 +67,7 @@ def test_json_value_need_not_match_an_import_for_type_checking(broker):
     assert echo.enqueue({"a": 1}).result(TIMEOUT_S) == {"a": 1}
 
 
+@pytest.mark.slow
 def test_type_of_the_running_script_is_not_imported_again(tmp_path):
     (tmp_path / "helper.py").write_text(
         "from __future__ import annotations\n"
@@ -133,6 +134,7 @@ class TestUnusableAnnotation:
         handle = broker.get_job(broker.queue(job.queue).put(body).id)
         assert handle.result(TIMEOUT_S) == "[0.0001, {'a': 2000.0}]"
 
+    @pytest.mark.slow
     @given(RESULTS)
     def test_bytes_and_text_of_a_result_keep_their_types(self, function, name, value):
         for codec in (result_codec(function), result_codec(function, is_job=True)):

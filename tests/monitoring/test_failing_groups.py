@@ -44,6 +44,7 @@ def test_rule(failures, unsettled, dead, expected):
     assert is_failing(failures, unsettled, dead) is expected
 
 
+@pytest.mark.slow
 def test_only_the_group_without_successes_is_failing(broker):
     queue = broker.queue("orders")
     for name in ("mail", "billing"):

@@ -105,6 +105,7 @@ def test_unsent_limit_may_be_exceeded_by_one_write(listen_writing):
     other.close()
 
 
+@pytest.mark.slow
 def test_deliveries_pause_while_the_client_is_backpressured(broker, listen):
     body = b"b" * 8_000_000  # larger than any socket buffer
     for each in (body, b"next"):

@@ -89,6 +89,7 @@ class Reader:
         return size
 
 
+@pytest.mark.slow
 def test_small_requests_are_read_in_bounded_batches(listen, broker, monkeypatch):
     frames_per_read: list[int] = []
     received = LinesSession.received

@@ -36,6 +36,7 @@ def end_grace_period(broker: Broker) -> None:
     broker._listeners.end_grace_period()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["stop", "broker"])
 def test_explicit_grace_period_applies_to_clients(tmp_path, monkeypatch, source):
     monkeypatch.setattr(listeners, "GRACE_S", HOUR)
@@ -47,6 +48,7 @@ def test_explicit_grace_period_applies_to_clients(tmp_path, monkeypatch, source)
     client.close()
 
 
+@pytest.mark.slow
 def test_default_grace_period_is_the_listeners_own(tmp_path, monkeypatch):
     monkeypatch.setattr(listeners, "GRACE_S", 0.05)
     broker = Broker(tmp_path / "q.db")
@@ -59,6 +61,7 @@ def test_default_grace_period_is_the_listeners_own(tmp_path, monkeypatch):
     client.close()
 
 
+@pytest.mark.slow
 def test_ending_the_grace_period_aborts_remaining_clients(tmp_path):
     broker = Broker(tmp_path / "q.db")
     broker.start()

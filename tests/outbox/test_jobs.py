@@ -141,6 +141,7 @@ def test_run_now_relays_a_pending_call(brokers, database):
         second.run_now()
 
 
+@pytest.mark.slow
 @only_sqlite
 def test_id_of_a_relayed_call_works_in_searches_actions_commands_and_pages(
     brokers, database, path
@@ -174,6 +175,7 @@ def test_actions_on_a_selection_include_pending_calls(brokers, database):
     assert [broker.jobs.status(id).state for id in (first, second)] == ["queued", "cancelled"]
 
 
+@pytest.mark.slow
 @only_sqlite
 def test_dashboard_cancels_by_the_id_of_a_handle_and_explains_a_pending_one(brokers, database):
     broker = brokers()

@@ -191,6 +191,7 @@ def test_relay_holds_no_lock_while_it_waits_for_the_host(brokers, database, monk
     assert set(calls) == {"outbox_put", "outbox_release"}
 
 
+@pytest.mark.slow
 def test_full_queue_keeps_its_rows_and_does_not_block_others(brokers, database, caplog):
     broker = brokers()
     small, other = broker.queue("a-small", max_length=2), broker.queue("other")
@@ -254,6 +255,7 @@ def test_backlog_of_many_batches_keeps_its_order(brokers, database, monkeypatch,
     assert received == expected
 
 
+@pytest.mark.slow
 def test_batches_of_large_messages_are_bounded(brokers, database, monkeypatch):
     broker, sizes, put = brokers(), [], Admin.outbox_put
     expected = [bytes([n]) * (1 << 20 if n % 2 else 10) for n in range(20)]

@@ -171,6 +171,7 @@ def puts_during(source, target, lock):
             return before, producer.confirmed
 
 
+@pytest.mark.slow
 def test_puts_continue_during_backup_and_earlier_ones_are_included(source, tmp_path):
     target = tmp_path / "copy.db"
     before, after = puts_during(source, target, source.lock)
@@ -277,6 +278,7 @@ def test_unusable_target_is_rejected_and_unchanged(source, tmp_path, what):
     assert {path: path.stat().st_mtime_ns for path in tmp_path.iterdir()} == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_open", [False, True])
 def test_an_empty_wal_prevents_overwriting_only_while_the_target_is_open(
     source, tmp_path, is_open

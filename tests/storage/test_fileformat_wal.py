@@ -70,6 +70,7 @@ def test_parser_continues_after_a_damaged_frame(tmp_path, frame, offset):
     assert seen_by_sqlite(tmp_path, wal) == cut
 
 
+@pytest.mark.slow
 def test_all_frames_are_found_with_a_damaged_wal_header():
     wal = short(20)
     count = len(log_of(wal).frames)

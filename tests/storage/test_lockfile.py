@@ -56,6 +56,7 @@ def test_store_in_use_describes_the_owner(db_files, lock):
     assert "hint: " in reported["text"]
 
 
+@pytest.mark.slow
 def test_refused_contender_does_not_change_the_lock_file(db_files, lock):
     lock.acquire()
     before = db_files.lock_path.read_bytes()
@@ -147,6 +148,7 @@ def test_unreferenced_lock_stays_held(db_files):
     lockfile._owned.identities[(db_files.device, db_files.inode)].release()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_ofd_locks")
 def test_closing_the_lock_file_drops_a_classic_lock(db_files, lock):
     lock.acquire()
@@ -410,6 +412,7 @@ def test_owner_of_ignores_an_invalid_record(db_files):
     assert (found.alive, found.pid, found.clean, found.same_boot) == (False, None, False, None)
 
 
+@pytest.mark.slow
 def test_exclude_owners_does_not_change_the_lock_file(db_files, lock):
     lock.acquire()
     lock.release(clean=False)
@@ -582,6 +585,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.slow
 @needs("fork")
 def test_a_forked_child_neither_owns_nor_frees_the_store(db_files):
     with program(OWNER + _CHILD_USES, db_files.path) as owner:

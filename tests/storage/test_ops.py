@@ -54,6 +54,7 @@ def test_put_results_round_trip(results: dict[int, ops.PutResult]) -> None:
     assert ops.decode_put_results(ops.encode_put_results(results.items())) == results
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=40))
 def test_damaged_put_results_do_not_raise(data: bytes) -> None:
     for first, second in ops.decode_put_results(data).values():

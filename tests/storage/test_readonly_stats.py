@@ -146,6 +146,7 @@ def test_delayed_and_retried_messages_are_counted_until_they_are_due(tmp_path):
     assert counts == [2, 1, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("retain", [None, 10**9])
 def test_only_messages_skipped_by_all_groups_are_stranded(tmp_path, retain):
     path = tmp_path / "q.db"

@@ -28,6 +28,7 @@ def salvage_without(tmp_path, pages, size=4096, how="zeros"):
     return salvaged
 
 
+@pytest.mark.slow
 def test_intact_file_is_copied_completely(tmp_path):
     salvaged = Salvage(tmp_path, sample())
     salvaged.examine(set())
@@ -51,6 +52,7 @@ def test_without_the_first_page_nothing_is_lost(tmp_path, size, how):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [512, 4096])
 def test_without_root_and_interior_pages_of_the_messages_nothing_is_lost(tmp_path, size):
     walk = sample(size).pages.walk(page_of(sample(size), "msg"))
@@ -84,6 +86,7 @@ def test_acked_messages_stay_deleted_with_freelist_or_pointer_map_damage(tmp_pat
     same_tables(salvage_without(tmp_path / "map", [2], how="noise"), TABLES)
 
 
+@pytest.mark.slow
 def test_queue_names_are_recovered_from_the_index(tmp_path):
     salvaged = salvage_without(tmp_path, [page_of(sample(), "queue")])
     assert [row[:2] for row in salvaged.rows["queue"]] == [
@@ -95,6 +98,7 @@ def test_queue_names_are_recovered_from_the_index(tmp_path):
     assert sum("settings of queue" in note for note in salvaged.result.notes) == 3
 
 
+@pytest.mark.slow
 def test_lost_queue_gets_a_generated_name(tmp_path):
     salvaged = salvage_without(
         tmp_path, [page_of(sample(), "queue"), page_of(sample(), "sqlite_autoindex_queue_1")]
@@ -104,12 +108,14 @@ def test_lost_queue_gets_a_generated_name(tmp_path):
     same_tables(salvaged, TABLES)
 
 
+@pytest.mark.slow
 def test_groups_recovered_from_the_index_receive_all_messages(tmp_path):
     salvaged = salvage_without(tmp_path, [page_of(sample(), "consumer_group")])
     same_tables(salvaged, TABLES)
     assert sum("position" in note for note in salvaged.result.notes) == 3
 
 
+@pytest.mark.slow
 def test_groups_are_recovered_from_deliveries(tmp_path):
     salvaged = salvage_without(
         tmp_path,
@@ -136,6 +142,7 @@ def test_lost_store_key_is_replaced_and_seqs_are_not_reused(tmp_path):
     assert meta["epoch"] > 3
 
 
+@pytest.mark.slow
 def test_the_last_ids_of_groups_and_dead_letters_are_kept(tmp_path):
     def last_ids(path):
         with closing(sqlite3.connect(path)) as connection:
@@ -208,6 +215,7 @@ def test_truncated_body_is_kept(tmp_path):
     assert "truncated" in letter[6]
 
 
+@pytest.mark.slow
 def test_damaged_seq_does_not_overwrite_another_message(tmp_path):
     base = sample()
     seq, taken = small(base, 2)
@@ -317,6 +325,7 @@ def test_foreign_database_is_rejected(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["old.db"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "addition", ["CREATE TABLE newer (id INTEGER PRIMARY KEY)", "ALTER TABLE job ADD COLUMN newer"]
 )

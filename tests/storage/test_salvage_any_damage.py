@@ -94,6 +94,7 @@ def test_harness_detects_resurrected_messages(monkeypatch):
         salvage_damaged(4096, [(page_of(sample(), "session"), "zeros")], 1)
 
 
+@pytest.mark.slow
 def test_wal_contents_are_salvaged(tmp_path):
     salvaged = Salvage(tmp_path, sample(log=True))
     salvaged.examine(set())
@@ -149,6 +150,7 @@ def test_only_damaged_wal_frames_are_lost(places, header, seed):
         Salvage(Path(folder), base, wal=wal).examine(hit, back=True)
 
 
+@pytest.mark.slow
 def test_harness_detects_dropping_frames_after_a_damaged_one(tmp_path, monkeypatch):
     monkeypatch.setattr(WalFile, "committed", WalFile.usable_frames)
     monkeypatch.setattr(WalFile, "strays", property(lambda self: []))
@@ -158,6 +160,7 @@ def test_harness_detects_dropping_frames_after_a_damaged_one(tmp_path, monkeypat
         Salvage(tmp_path, base, wal=wal).examine({frames_of(base)[3].page}, back=True)
 
 
+@pytest.mark.slow
 def test_page_size_is_taken_from_the_wal_if_the_database_is_unreadable(tmp_path):
     base = sample(log=True)
     salvaged = Salvage(tmp_path, base, damage(base.data, 4096, 1, "zeros", random.Random(1)))

@@ -78,6 +78,7 @@ def execute(path, statement):
         return db.execute(statement).fetchall()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_header", [True, False])
 def test_salvaged_job_continues_with_its_journal(job_id, path, clock, has_header):
     execute(path, "INSERT INTO job_cancellation VALUES (1,1)")
@@ -124,6 +125,7 @@ def concurrent_application(path, clock):
     return broker, race
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_header", [True, False])
 def test_salvaged_job_keeps_its_order_of_outcomes(path, clock, has_header):
     broker, race = concurrent_application(path, clock)

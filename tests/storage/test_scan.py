@@ -141,6 +141,7 @@ def test_adjacent_ranges_cover_several_queues(connection):
     assert [row["seq"] for row in got] == list(range(1, head + 1))
 
 
+@pytest.mark.slow
 def test_hex_fallback_gives_the_same_result(connection, monkeypatch):
     monkeypatch.setattr(scan, "_joins_blobs_cache", [False])
     got = everything(connection, ScanRequest("messages", (1,), 0, 99, ("body",), 2))

@@ -264,6 +264,7 @@ class Live(File):
             return query(connection)
 
 
+@pytest.mark.slow
 def test_batch_size_is_bounded_within_one_priority(tmp_path):
     with closing(many(tmp_path / "shop.db", 20_000)):
         file = Live(tmp_path / "shop.db")
@@ -278,6 +279,7 @@ def test_batch_size_is_bounded_within_one_priority(tmp_path):
         assert file.reads <= 45 + len(verifier._trees)
 
 
+@pytest.mark.slow
 def test_slow_step_shrinks_the_batch(tmp_path):
     class Slow(VirtualClock):
         """A clock that advances 20 ms per call."""
@@ -297,6 +299,7 @@ def test_slow_step_shrinks_the_batch(tmp_path):
         assert verifier.damaged_messages == []
 
 
+@pytest.mark.slow
 def test_concurrent_changes_are_not_damage(tmp_path):
     rng = random.Random(11)
     with closing(many(tmp_path / "shop.db", 3_000)) as connection:

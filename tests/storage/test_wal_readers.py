@@ -40,6 +40,7 @@ def reader(path: Path) -> Iterator[int]:
         child.communicate()
 
 
+@pytest.mark.slow
 def test_blocking_reader_is_reported_and_the_wal_recovers(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -51,6 +51,7 @@ def outcomes(attempts):
     return [attempt.outcome for attempt in attempts]
 
 
+@pytest.mark.slow
 def test_each_sandbox_is_empty_and_the_real_database_is_unchanged(path):
     broker = Broker(path)
     orders = broker.queue("orders")

@@ -138,6 +138,7 @@ def test_host_of_the_previous_release(client, database, released_env, tmp_path):
         assert "1 dead letter redriven" in response.text
 
 
+@pytest.mark.slow
 def test_recreated_database_discards_the_indexes(client, path):
     assert "ValueError" in client.page("/dead")
     path.unlink()

@@ -135,6 +135,7 @@ def fail_all(*handles):
             handle.result(60)
 
 
+@pytest.mark.slow
 def test_timeouts_of_different_jobs_are_purged_separately(broker, client):
     release = threading.Event()
     options = {"queue": "jobs", "timeout": 0.02, "retry": RetryPolicy(1), "concurrency": 4}

@@ -82,6 +82,7 @@ def test_running_host_gets_only_the_missing_declarations(application, location, 
         assert broker.holder.current is None
 
 
+@pytest.mark.slow
 def test_later_declaration_is_served_and_an_unknown_queue_is_not(application):
     broker, client = application()
     assert client.get("/queue", name="later").status_code == 404
@@ -89,6 +90,7 @@ def test_later_declaration_is_served_and_an_unknown_queue_is_not(application):
     assert client.get("/queue", name="later").status_code == 200
 
 
+@pytest.mark.slow
 def test_paused_schedule_stays_paused_and_a_removed_one_stays_removed(application):
     broker, client = application()
     client.post("/schedule/pause", name="report")
@@ -98,6 +100,7 @@ def test_paused_schedule_stays_paused_and_a_removed_one_stays_removed(applicatio
     assert broker.jobs.schedules() == []
 
 
+@pytest.mark.slow
 def test_action_declares_the_queue_even_if_the_host_was_slow_to_answer(application, monkeypatch):
     take = Monitor._take
     monkeypatch.setattr(Monitor, "_take", lambda self: replace(take(self), unresponsive=True))

@@ -13,6 +13,7 @@ from tests import processes
 from tests.web.harness import TOKEN, Client, dead_letter, text_of
 
 
+@pytest.mark.slow
 @pytest.mark.broker(virtual_time=True)
 def test_jobs_are_sorted_and_link_to_their_charts(broker, client, clock):
     for name, arguments in (("slow", [1]), ("<fast>", [0, 100, 100])):
@@ -31,6 +32,7 @@ def test_jobs_are_sorted_and_link_to_their_charts(broker, client, clock):
         assert client.get(url, period="month").status_code == 400
 
 
+@pytest.mark.slow
 def test_charts_show_what_happened_before_the_dashboard_started(path):
     with Broker(path, durability="normal") as broker:
         dead_letter(broker.queue("orders"), "x")
@@ -65,6 +67,7 @@ def test_host_of_the_previous_release(path, release_envs):
             processes.kill(host)
 
 
+@pytest.mark.slow
 def test_job_that_always_times_out_is_listed_as_the_slowest(broker, client):
     release = threading.Event()
     hangs = broker.job(name="hangs", timeout=0.05, retry=RetryPolicy(1))(lambda: release.wait(60))

@@ -85,6 +85,7 @@ def test_chart_coordinates():
     assert result.lines[0].points == "0,100.0 250,12.5 1000,75.0"
 
 
+@pytest.mark.slow
 def test_consumer_is_active_between_its_messages(broker, dashboard, client, orders, clock):
     def status_after(seconds):
         clock.advance(seconds)

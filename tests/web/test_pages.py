@@ -30,6 +30,7 @@ def test_overview_lists_problems_first_and_filters(broker, client):
     assert client.all_rows("/search?q=Q1") == names[10:20]
 
 
+@pytest.mark.slow
 def test_message_tabs_and_paging(broker, client):
     queue = broker.queue("orders", retain="1h")
     ids = [receipt.id for receipt in queue.put_many(range(90))]

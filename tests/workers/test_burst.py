@@ -47,6 +47,7 @@ def app(tmp_path, monkeypatch):
     broker.stop()
 
 
+@pytest.mark.slow
 def test_burst_finishes_the_other_queues_and_raises_the_error_of_the_pool(app, caplog):
     app.queue("images").put(1)
     with pytest.raises(QueueError, match=r"cannot start: .*OSError: no GPU") as caught:

@@ -58,6 +58,7 @@ def test_lost_client_costs_an_attempt_only_for_its_permits(env, consumer, monkey
     assert attempts == {n: 1 + (n in uncertain) for n in range(uncertain[0], TOTAL)}
 
 
+@pytest.mark.slow
 def test_no_handler_starts_without_a_permit(env, monkeypatch):
     """Any number of reports can be lost in a crash, so the host must know of a start before."""
     rng, problems, handled = random.Random(1), [], Counter()

@@ -180,6 +180,7 @@ def test_a_task_that_ignores_its_cancellation_loses_its_slot(env, monkeypatch):
     env.until(lambda: manager.stuck == 0)
 
 
+@pytest.mark.slow
 def test_blocked_loop_is_reported_with_its_stack_and_keeps_its_leases(env, monkeypatch):
     monkeypatch.setattr(task_pool, "BLOCKED_S", 0.3)
     env.engine.queue("orders", QueuePolicy(lease_ms=100))

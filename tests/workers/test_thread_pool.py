@@ -345,6 +345,7 @@ def test_thread_replacement_is_limited(env, monkeypatch):
     release.set()
 
 
+@pytest.mark.slow
 def test_an_ack_that_cannot_be_stored_at_once_is_tried_again(env, monkeypatch):
     store = env.engine.store
     commit = store.commit

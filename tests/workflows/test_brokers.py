@@ -189,6 +189,7 @@ def test_next_host_cancels_the_remaining_children(path, monkeypatch):
         wait_until(lambda: len(broker.jobs.list(state="cancelled")) == 2)
 
 
+@pytest.mark.slow
 def test_damaged_result_is_detected(path):
     names = ["all"]
     broker, handle = suspended_parent(path, names)

@@ -75,6 +75,7 @@ def listed(run, *filters):
     return run.json("jobs", "list", *filters)["jobs"]
 
 
+@pytest.mark.slow
 def test_commands_show_the_wait_the_parent_and_the_children(run, backfill):
     parent, _ = backfill(1, 0, -1, 2), backfill(7)
     shown = run.ok("jobs", "show", parent.id)
@@ -108,6 +109,7 @@ def test_parent_filter_of_the_api(broker, backfill):
             broker.jobs.list(parent=value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("few", [2, 2000])
 def test_parent_filter_combines_with_other_filters(run, broker, backfill, monkeypatch, few):
     monkeypatch.setattr(job_scan, "_FEW", few)
@@ -160,6 +162,7 @@ def test_show_summarizes_the_failure_of_a_child_in_one_line(run, broker):
     assert "File" not in line
 
 
+@pytest.mark.slow
 def test_signal_command_refuses_bad_input(run, approval):
     handle = approval()
     for value in ("yes", "", "1 2", "NaN", '"\udcff"', "[" * 100_000):
@@ -187,6 +190,7 @@ def test_signal_is_stored_while_the_application_is_stopped(run, broker, approval
     assert run.json("jobs", "show", job_id)["state"] == "queued"
 
 
+@pytest.mark.slow
 def test_signals_and_wait_names_are_redacted(run, client, approval):
     handle = approval("check card-4111")
     handle.signal("password", "hunter2")
@@ -210,6 +214,7 @@ def test_signals_and_wait_names_are_redacted(run, client, approval):
     assert 'name="name" value=""' in client.page("/job/signal", id=handle.id)
 
 
+@pytest.mark.slow
 def test_signals_stay_text(run, client, approval):
     name = '"><script>alert(1)</script>'
     handle = approval(name)
@@ -222,6 +227,7 @@ def test_signals_stay_text(run, client, approval):
     assert "\x1b" not in run.ok("jobs", "show", handle.id)
 
 
+@pytest.mark.slow
 def test_pages_link_the_parent_and_the_children(run, client, backfill):
     parent, _ = backfill(*range(-1, 29)), backfill(7)
     assert "Gather days · 29 of 30 ended · times out in" in text_of(

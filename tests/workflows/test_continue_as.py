@@ -46,6 +46,7 @@ def test_job_keeps_its_id_its_parent_and_its_unread_signals(app, box):
     assert (parent.result(0), seen) == ([[2, 9]], [(child.id, n) for n in range(3)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("retain", [None, "1h"])
 def test_storage_is_constant(app, box, retain):
     child = app.job(lambda: 1, name="child", result_ttl="1s")

@@ -126,6 +126,7 @@ def test_older_client_reads_first_as_a_gather(start, path):  # noqa: F811
         assert old(f"broker.jobs.status({handle.id!r}).waiting_for.kind") == "gather"
 
 
+@pytest.mark.slow
 def test_command_lists_and_reopens_failures(run, alerted):
     handle = alerted()
     notes = run("jobs", "redrive", handle.id).stderr

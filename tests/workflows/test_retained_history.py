@@ -148,6 +148,7 @@ def test_continued_job_keeps_its_history(path):
     assert steps == [["fetch 0"], ["fetch 1"], ["fetch 1"]]
 
 
+@pytest.mark.slow
 def test_dashboard_lists_every_retained_attempt(job):
     client, queue = Client(embedq.web.app(job.broker, token=TOKEN)), job.broker.queue("renew")
 

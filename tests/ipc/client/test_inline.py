@@ -61,6 +61,7 @@ def inject(monkeypatch, method, action):
     monkeypatch.setattr(DealerSocket, method, wrapper)
 
 
+@pytest.mark.slow
 @socket_only
 def test_uncontended_requests_bypass_the_connection_thread(client, monkeypatch):
     engine, dispatched, dispatch = client.engine, [], Connection._dispatch
@@ -84,6 +85,7 @@ def test_response_for_another_thread_is_forwarded(client, pool):
         assert claim.result(20)[0].message.body == b"%d" % number
 
 
+@pytest.mark.slow
 def test_concurrent_callers_receive_their_own_responses(client, pool):
     bodies = [b"%d" % number for number in range(200)]
     seqs = pool.map(lambda body: client.engine.put(client.queue, body), bodies, timeout=60)

@@ -150,6 +150,7 @@ def test_only_subscribed_events_are_forwarded(rpc_host: Host) -> None:
     assert not [each for each in other.inbox if isinstance(each, protocol.Event)]
 
 
+@pytest.mark.slow
 def test_call_during_interpreter_shutdown_is_left_for_the_next_host(
     rpc_host: Host, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -156,6 +156,7 @@ def test_only_auto_renewed_leases_survive_their_deadline(host: Host) -> None:
     assert peer.settle_and_claim(done(kept, host.group_id)).stale == []
 
 
+@pytest.mark.slow
 def test_lease_check_stops_when_no_leases_are_held(host: Host) -> None:
     peer, sessions = host.peer(), host.server._sessions
     peer.put(host.queue_id, b"x")
@@ -197,6 +198,7 @@ def test_resent_put_is_stored_once(host: Host) -> None:
     assert host.queue.stored == 2
 
 
+@pytest.mark.slow
 def test_session_resumes_on_a_new_connection(host: Host) -> None:
     numbers = itertools.count(1)
     peer = host.peer(numbers=numbers)
@@ -416,6 +418,7 @@ def test_stats_count_open_connections(host: Host) -> None:
     wait_until(lambda: host.server.stats.connections == 0)
 
 
+@pytest.mark.slow
 def test_put_resent_to_the_next_host_is_stored_once(host: Host) -> None:
     numbers = itertools.count(1)
     peer = host.peer(numbers=numbers)

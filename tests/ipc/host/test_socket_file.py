@@ -65,6 +65,7 @@ def open_to_all(host: Host, tmp_path: Path) -> Host:
     return host
 
 
+@pytest.mark.slow
 @needs("Unix sockets")
 @socket_only
 def test_other_user_is_refused_despite_open_permissions(open_to_all: Host) -> None:

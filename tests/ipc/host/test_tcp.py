@@ -216,6 +216,7 @@ def test_handshake_failure_is_diagnosed_when_send_detects_the_disconnect(
         assert "host.public" in dealer.diagnosis
 
 
+@pytest.mark.slow
 def test_non_zeromq_peer_does_not_affect_clients(tcp_host: TcpHost) -> None:
     port = int(tcp_host.endpoint.rpartition(":")[2])
     with socket.create_connection(("127.0.0.1", port)) as other:

@@ -81,6 +81,7 @@ def test_answer_bytes_applies_within_a_group(orders, broker):
     assert sizes == [2, 2, 1]
 
 
+@pytest.mark.slow
 def test_disconnect_between_parts_keeps_the_unsent_messages(orders, address, no_successors):
     orders.put("first", ordering_key="g")
     orders.put("x" * 8_000_000, ordering_key="g")
@@ -96,6 +97,7 @@ def test_disconnect_between_parts_keeps_the_unsent_messages(orders, address, no_
         assert (delivery.body, delivery.attempt) == ("last", 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sends_more", [False, True])
 def test_shutdown_between_parts_terminates_the_list(orders, broker, sends_more, no_successors):
     listener = broker.listen(URL, transport=MMQP)
@@ -145,6 +147,7 @@ def test_reset_is_disabled_during_a_final_poll_response(orders, address, monkeyp
         assert resets[-1] is sends_more
 
 
+@pytest.mark.slow
 def test_pipelined_poll_waits_for_the_previous_response_to_drain(orders, address):
     # Each response exceeds `unsent_most_bytes`.
     orders.put_many(["x" * 6_000_000] * 3)

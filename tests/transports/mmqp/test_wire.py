@@ -62,6 +62,7 @@ def test_body_round_trip_at_all_sizes(zeros):
     check_round_trip(Send("q", bytes(zeros)))
 
 
+@pytest.mark.slow
 @given(st.lists(REQUESTS, max_size=5))
 def test_pipelined_requests_are_decoded_in_order(requests):
     data = b"".join(map(encode_request, requests))

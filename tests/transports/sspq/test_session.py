@@ -63,6 +63,7 @@ def test_pipelined_confirm_and_receive(orders, connect):
     wait_until(lambda: orders.stats().stored == 0)
 
 
+@pytest.mark.slow
 def test_requests_are_served_in_arrival_order(connect):
     first, second, sender = connect(), connect(), connect()
     second.ask()

@@ -107,6 +107,7 @@ def test_messages_with_the_same_id_are_acknowledged_one_by_one(orders, connect):
     wait_until(lambda: orders.stats().stored == 0)
 
 
+@pytest.mark.slow
 def test_message_is_released_when_its_last_holder_disconnects(orders, connect):
     first, second, third = (connect(name, acknowledge=True) for name in "cde")
     first.join("orders")

@@ -129,6 +129,7 @@ def test_latest_pull_replaces_the_previous_consumer(pending):
     assert index_sizes(pending) == [0, 0, 0]
 
 
+@pytest.mark.slow
 def test_at_most_10000_requests_are_tracked(pending):
     for number in range(20_000):
         id = b"%d" % number

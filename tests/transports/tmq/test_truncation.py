@@ -55,6 +55,7 @@ def test_only_complete_pushes_are_stored(orders, listen, order):
     assert orders.stats().put == expected
 
 
+@pytest.mark.slow
 def test_truncated_ack_has_no_effect(orders, connect, listen):
     listener = listen(acknowledge=True)
     orders.put(b"x")

@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import closing
 from typing import Any
 
+import pytest
+
 from embedq import Broker
 from embedq.errors import StoreBusy
 from embedq.net import TokenFile
@@ -52,6 +54,7 @@ def test_memory_type_is_restored(path):
     assert found["body"]["type"] == "memory"
 
 
+@pytest.mark.slow
 def test_removed_queue_stays_removed_until_recreated(path):
     pub = {"cmd": "pub", "mq": "q", "body": "x"}
     restarted(path, create(channel="c", filter="a"), pub, {"cmd": "remove", "mq": "q"})
@@ -74,6 +77,7 @@ def test_queue_removed_with_subscribers_stays_removed(path):
     assert found["status"] == 404
 
 
+@pytest.mark.slow
 def test_recreated_channel_has_default_settings(path):
     restarted(path, create(channel="c", channelMask=2, filter="a"))
     restarted(path, {"cmd": "remove", "mq": "q", "channel": "c"})
@@ -130,6 +134,7 @@ def test_forbidden_removal_changes_nothing(broker, tmp_path, open_clients):
     assert client.next()["body"]["mask"] == 2
 
 
+@pytest.mark.slow
 def test_clients_wait_until_the_metadata_is_loaded(tmp_path, monkeypatch):
     path = tmp_path / "q.db"
     restarted(path, create(mqMask=4), {"cmd": "remove", "mq": "q"})
