@@ -19,7 +19,7 @@ from embedq.ipc.routes import IN_PROCESS
 from embedq.limits import Limits
 from embedq.storage.disk import descriptors
 from embedq.support.fork import finish_before_fork
-from embedq.support.lazy_modules import load_lazy_modules
+from embedq.support.lazy_modules import DelayedLoader, load_lazy_modules
 
 # The engine and the server are imported on demand: clients need neither, and the server loads
 # asyncio and ZeroMQ.
@@ -189,6 +189,7 @@ class Host:
         #: Identifies this process as the supervisor of its worker processes.
         self.token = os.urandom(16)
         self._startup: threading.Thread | None = None
+        self._loader = DelayedLoader()
 
     def serve(self) -> None:
         """Start the server in the background, because loading ZeroMQ takes about 50 ms."""
@@ -223,8 +224,9 @@ class Host:
 
                 self._server = Server(self.backend, self._path)
             if self._server is not None:
-                self._server.start(self._list_busy_workers)
+                self._server.start(self._list_busy_workers, self.token)
                 self._is_served = True
+                self._loader.start()
         except EmbedqError as error:
             # The socket is unusable, but this process can still use its own queues.
             self.backend.events.emit("not_served", path=self.path, detail=error.message)
@@ -312,6 +314,7 @@ class Host:
         if self._delay is not None:
             self._delay.set()
         self.wait_until_served()
+        self._loader.stop()
         client_leases: frozenset[Lease] = frozenset()
         try:
             if self._server is not None:

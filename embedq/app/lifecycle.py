@@ -19,7 +19,7 @@ from embedq.policy import Duration
 from embedq.storage import reentry
 from embedq.storage.disk.descriptors import restore_limit
 from embedq.support.fork import detect_fork
-from embedq.support.lazy_modules import load_lazy_modules
+from embedq.support.lazy_modules import load_runtime_modules
 from embedq.support.locks import LazyRLock
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ class Lifecycle:
 
         self._check_stopped()  # A drain may be waiting for the caller.
         reserve_standard_descriptors()
-        load_lazy_modules()
+        load_runtime_modules()
         manager, is_mine, started = None, False, False
         try:
             with self._lock():

@@ -29,6 +29,7 @@ from embedq.platform.processes import has_parent_exited
 from embedq.platform.signals import HANGUP, leave_interrupts_to_parent
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.support.database_url import hide_password
+from embedq.support.lazy_modules import load_runtime_modules
 
 #: Exit codes.
 CANNOT_START: Final = 70
@@ -98,6 +99,7 @@ class Sidecar:
         self._wakeups = wakeups
         if config.complete_url is not None:
             hide_password(config.complete_url)
+        load_runtime_modules()
         redact = Patterns(config.redact) if config.redact else None
         engine, self._server = open_server(
             config.path,

@@ -1,6 +1,6 @@
 """Modules that a short-lived process imports only if it uses them.
 
-A process that keeps running calls `load_lazy_modules`, so that it does not depend on free file
+A process that keeps running calls `load_runtime_modules`, so that it does not depend on free file
 descriptors, or on installed files that an upgrade may have replaced, at some later time.
 """
 
@@ -15,6 +15,7 @@ from embedq.platform.processes import register_at_fork
 from embedq.support.fork import detect_fork
 from embedq.support.imports import imported_module, is_importing
 from embedq.support.locks import new_rlock
+from embedq.support.runtime_modules import HOST_MODULES, JOB_MODULES
 from embedq.support.wakeup import Wakeup
 
 #: Held during an import. A child would deadlock on a module that was half imported at its fork.
@@ -25,6 +26,7 @@ _LOCK_TIMEOUT_S: Final = 30.0
 LOAD_DELAY_S: Final = 1.0
 _pending: dict["_LazyModule", None] = {}
 _is_eager = False
+_has_runtime_modules = False
 
 
 class _LazyModule:
@@ -107,8 +109,25 @@ def load_lazy_modules() -> None:
         placeholder.__load__()
 
 
+def load_runtime_modules(*, can_host: bool = True) -> None:
+    """Import the lazy modules, and those that the functions of a running broker import.
+
+    Args:
+        can_host: False in a worker process, which never becomes the host.
+    """
+    global _has_runtime_modules  # noqa: PLW0603
+    load_lazy_modules()
+    for name in JOB_MODULES + HOST_MODULES if can_host else JOB_MODULES:
+        if imported_module(name) is None:
+            # The platform may lack the module, or the interpreter may be exiting. The first use
+            # of the module, if there is one, reports that.
+            with suppress(ImportError, RuntimeError, UsageError):
+                _import(name)
+    _has_runtime_modules = True
+
+
 class DelayedLoader:
-    """Calls `load_lazy_modules` in the background, unless it is stopped first."""
+    """Calls `load_runtime_modules` in the background, unless it is stopped first."""
 
     def __init__(self) -> None:
         self._stop = Wakeup()
@@ -116,7 +135,7 @@ class DelayedLoader:
 
     def start(self) -> None:
         """Start the delay, unless the modules are already loaded."""
-        if _pending or not _is_eager:
+        if _pending or not (_is_eager and _has_runtime_modules):
             self._thread.start()
 
     def stop(self) -> None:
@@ -128,5 +147,5 @@ class DelayedLoader:
     def _run(self) -> None:
         while not self._stop.wait(LOAD_DELAY_S):
             with suppress(OSError, ImportError):  # No descriptor is free, so try again later.
-                load_lazy_modules()
+                load_runtime_modules()
                 return
