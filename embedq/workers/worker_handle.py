@@ -74,8 +74,8 @@ class State(Enum):
 class WorkerHandle:
     """One worker process, from `start` to `reap`. Used only by the supervisor thread.
 
-    `report_kill` receives the exit report as soon as the worker is killed. The host waits only
-    briefly for a report after an exit, and counts a crash if there is none.
+    `report_kill` receives the exit report as soon as the worker is killed, so that the host
+    redelivers its messages even if the process is slow to exit.
     """
 
     def __init__(

@@ -32,10 +32,12 @@ from embedq.storage.ops import CloseSession, StopAwaiting
 from embedq.storage.rows import CrashReport, DeliveryRow
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
+    from collections.abc import Callable, Coroutine
 _log = logging.getLogger("embedq.ipc")
-#: Seconds to wait for a supervisor's exit report.
+#: Seconds to wait for an exit report before each check that the supervisor is still present.
 _REPORT_TIMEOUT_S: Final = 0.3
+#: The longest wait for the report of a supervisor that is present but blocked.
+_BLOCKED_SUPERVISOR_S: Final = 10.0
 #: Limit on stored reports, which can arrive for sessions that do not exist.
 _MAX_REPORTS: Final = 256
 #: Limit on the message IDs in a `worker_died` event.
@@ -140,10 +142,14 @@ def _retry_delay(lease: Lease, report: WorkerExit) -> float:
 
 
 class SessionCleanup:
-    """Settles the leases of sessions that have ended."""
+    """Settles the leases of sessions that have ended.
 
-    def __init__(self, engine: Engine, folder: Path) -> None:
+    `is_present` returns whether the supervisor with a given token can still send an exit report.
+    """
+
+    def __init__(self, engine: Engine, folder: Path, is_present: Callable[[bytes], bool]) -> None:
         self._engine = engine
+        self._is_present = is_present
         self._folder = folder
         self.progress_dirs = [folder, *runtime_dir.progress_dirs(engine.path)]
         self._loop = asyncio.get_running_loop()
@@ -186,14 +192,30 @@ class SessionCleanup:
                 del self._reports[next(iter(self._reports))]
         return report
 
+    async def _wait_for_report(self, session: Session) -> WorkerExit | None:
+        """Return a worker's exit report, or None if its supervisor is gone or blocked.
+
+        Only the report distinguishes a kill from a crash, so the leases are renewed meanwhile.
+        """
+        if session.supervisor is None:
+            return None
+        deadline = self._loop.time() + _BLOCKED_SUPERVISOR_S
+        session.awaits_exit_report = True
+        try:
+            while True:
+                report = self._report_future(session.token)
+                await asyncio.wait([report], timeout=_REPORT_TIMEOUT_S)
+                if report.done():
+                    return report.result()
+                if not self._is_present(session.supervisor) or self._loop.time() >= deadline:
+                    return None
+        finally:
+            session.awaits_exit_report = False
+
     async def after_exit(self, session: Session) -> None:
         """Settle the leases of a client process that exited, and emit `worker_died`."""
         recovered = self._recovered_summary(session)
-        report: WorkerExit | None = None
-        if session.supervisor is not None:
-            with suppress(TimeoutError):
-                future = asyncio.shield(self._report_future(session.token))
-                report = await asyncio.wait_for(future, _REPORT_TIMEOUT_S)
+        report = await self._wait_for_report(session)
         self._reports.pop(session.token, None)
         crash = CrashReport(pid=session.pid or None)
         if report is not None:

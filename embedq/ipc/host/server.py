@@ -180,18 +180,20 @@ class Server:
         self.max_unsent_bytes = MAX_UNSENT_BYTES
         self.messages = self.frames = 0
         self._busy_workers: protocol.BusyWorkers = frozenset
+        self._token = b""
         self._blocked: dict[Session, bytes] = {}
         self._flushing: dict[Session, None] = {}
         self._flush_scheduled = False
         self._retrying = self._is_handover = False
 
-    def start(self, busy_workers: protocol.BusyWorkers = frozenset) -> None:
+    def start(self, busy_workers: protocol.BusyWorkers = frozenset, token: bytes = b"") -> None:
         """Start the server thread and publish the socket in the lock file.
 
         `busy_workers` lists those of this process, if it has no session that could report them.
+        `token` is the one by which those workers name this process as their supervisor.
         Raises InsecurePermissions or StoreFailed if the server cannot start.
         """
-        self._busy_workers = busy_workers
+        self._busy_workers, self._token = busy_workers, token
         runtime_dir.create_runtime_dir(self._folder)
         self._pid = os.getpid()
         self._thread = threading.Thread(target=self._run, name="embedq-ipc", daemon=True)
@@ -328,6 +330,7 @@ class Server:
             grace_s=self._grace_s,
             on_empty=self._on_empty,
             busy_workers=self._busy_workers,
+            own_token=self._token,
         )
         by_token = self._sessions.by_token
         self._engine.process_registry.client_sessions = lambda: list(by_token.values())

@@ -69,14 +69,16 @@ class SessionManager:
         grace_s: float = RECONNECT_GRACE_S,
         on_empty: OnEmpty = lambda _: None,
         busy_workers: BusyWorkers = frozenset,
+        own_token: bytes = b"",
     ) -> None:
         self._engine = engine
         self._own_busy_workers = busy_workers
+        self._own_token = own_token
         self._admits_clients = getattr(engine.store, "admits_clients", None)
         self._lookup_delay_s: float = getattr(engine.store, "lookup_delay_s", 0.0)
         self._send = send
         self._flush = flush
-        self.cleanup = SessionCleanup(engine, folder)
+        self.cleanup = SessionCleanup(engine, folder, self._is_supervisor_present)
         self._recovered = RecoveredSessions(engine, self.cleanup)
         self._grace_s = grace_s
         self._loop = asyncio.get_running_loop()
@@ -316,6 +318,10 @@ class SessionManager:
         return session.token in self._own_busy_workers() or any(
             session.token in each.busy_workers for each in self.by_token.values()
         )
+
+    def _is_supervisor_present(self, token: bytes) -> bool:
+        """Return whether a supervisor is this process or a client whose session has not ended."""
+        return token == self._own_token or token in self.by_token
 
     def _watch(self, session: Session, fd: int) -> None:
         """Watch for the exit of the client's process."""

@@ -205,12 +205,18 @@ def test_requested_exit_of_an_idle_worker_is_not_reported_as_a_death(
     wait_until(lambda: not idle.table.exists())
 
 
-def test_missing_supervisor_report_times_out(host: Host, hold: Hold) -> None:
+@pytest.mark.parametrize("supervisor", ["gone", "blocked"])
+def test_missing_supervisor_report_times_out(
+    host: Host, hold: Hold, monkeypatch: pytest.MonkeyPatch, supervisor: str
+) -> None:
+    is_gone = supervisor == "gone"
+    monkeypatch.setattr("embedq.ipc.host.recovery._BLOCKED_SUPERVISOR_S", 3_600 if is_gone else 0)
     disable_grace_timeout(host)
     put(host, 1)
-    holder = hold(1, 1, os.urandom(16))
+    peer = host.peer()
+    holder = hold(1, 1, os.urandom(16) if is_gone else peer.token)
     holder.end()
-    (lease,) = host.peer().settle_and_claim(group=host.group_id, most=1, wait_ms=20_000).leases
+    (lease,) = peer.settle_and_claim(group=host.group_id, most=1, wait_ms=20_000).leases
     assert lease.attempt == 2
 
 
