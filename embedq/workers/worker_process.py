@@ -42,7 +42,7 @@ from embedq.platform.signals import CANCEL, KILL, leave_interrupts_to_parent, se
 from embedq.propagation import context_without
 from embedq.support.command_output import flush_printed_lines, keep_loggers_enabled
 from embedq.support.database_url import hide_password
-from embedq.support.lazy_modules import load_lazy_modules
+from embedq.support.lazy_modules import load_runtime_modules
 from embedq.workers import django_databases
 from embedq.workers.claims import Claimer
 from embedq.workers.console_log import ConsoleHandler, ConsoleOptions, name_jobs_in_last_resort
@@ -169,7 +169,7 @@ class Worker:
             has_traceback = code != EXIT_UNGUARDED and not isinstance(error, EmbedqError)
             summary = "".join(traceback.format_exception_only(error)) if has_traceback else text
             fields = {"final": code == EXIT_UNGUARDED, "summary": summary}
-            self._sender.send(Notification("refused", text, fields))
+            self._sender.send_now(Notification("refused", text, fields))
             sys.exit(code)
         else:
             self._serve()
@@ -182,10 +182,10 @@ class Worker:
         if config.complete_url is not None:
             hide_password(config.complete_url)
         spec, consumers = _load_application(config)
-        load_lazy_modules()  # not during a handler, whose timeout would include the time
+        load_runtime_modules(can_host=False)  # A handler's timeout must not include this time.
         self._hooks = consumers.hooks
         for label, reason in load_hooks(self._hooks, config.hooks).items():
-            self._sender.send(Notification("hook", label, fields={"reason": reason}))
+            self._sender.send_now(Notification("hook", label, fields={"reason": reason}))
         consumers.set_path(config.path, config.key_file)  # A factory may have changed it.
         if config.console is not None:
             ConsoleHandler.install(config.console, consumers.redact_line)
@@ -263,7 +263,7 @@ class Worker:
     def _serve(self) -> None:
         metrics = MetricsReporter(self._backend)
         metrics.add(self._executor.runner.metrics)
-        self._sender.send(Notification("ready"))
+        self._sender.send_now(Notification("ready"))
         try:
             context_without(self._hooks.variables).run(self._executor.serve)
         finally:

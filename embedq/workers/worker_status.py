@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import queue
 from collections.abc import Callable, Mapping, MutableSequence
+from contextlib import suppress
 from enum import IntEnum
 from typing import Any, Final, NamedTuple, cast
 
@@ -190,7 +191,10 @@ class PipeReader:
 
 
 class NotificationSender:
-    """Sends notifications from a background thread, so that a full pipe never blocks a handler."""
+    """Sends notifications from a background thread, so that a full pipe never blocks a handler.
+
+    A crash loses the queued notifications. Use `send_now` for those that the pool must receive.
+    """
 
     def __init__(self, pipe: PipeEnd) -> None:
         self._pipe = pipe
@@ -207,6 +211,11 @@ class NotificationSender:
         else:
             self._pending.put(notification)
 
+    def send_now(self, notification: Notification) -> None:
+        """Write a notification before returning, unless the application has exited."""
+        with suppress(OSError):
+            self._write(notification)
+
     def send_log(self, entry: LogEntry) -> None:
         """Send a log entry now, so that neither a backlog nor a later crash loses it."""
         data = msgspec.msgpack.encode(Notification("log", fields=msgspec.structs.asdict(entry)))
@@ -219,17 +228,18 @@ class NotificationSender:
         self._thread.join(timeout)
 
     def _send_all(self) -> None:
-        while (notification := self._pending.get()) is not None:
-            try:
-                data = msgspec.msgpack.encode(notification, enc_hook=str)
-            except (TypeError, ValueError) as error:
-                _log.warning("cannot encode worker notification %r: %s", notification.kind, error)
-                continue
-            try:
-                with self._pipe_lock:
-                    send_frame(self._pipe, data)
-            except OSError:
-                return  # The application has exited.
+        with suppress(OSError):  # The application has exited.
+            while (notification := self._pending.get()) is not None:
+                self._write(notification)
+
+    def _write(self, notification: Notification) -> None:
+        try:
+            data = msgspec.msgpack.encode(notification, enc_hook=str)
+        except (TypeError, ValueError) as error:
+            _log.warning("cannot encode worker notification %r: %s", notification.kind, error)
+            return
+        with self._pipe_lock:
+            send_frame(self._pipe, data)
 
 
 class WorkerEvents(RemoteEvents):
