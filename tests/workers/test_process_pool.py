@@ -7,8 +7,10 @@ import multiprocessing
 import os
 import signal
 import sys
+import threading
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -207,6 +209,47 @@ def test_timeout_stops_any_handler(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert not app.events("suspect")
 
 
+ENDED_BY_SIGKILL = """
+broker = Broker(FOLDER / "app.db", role="{role}")
+jobs = broker.queue("jobs", max_attempts=1, lease="0.3s")
+
+@jobs.consumer(pool="process", timeout={timeout})
+def work(n: int) -> None:
+    {statement}
+"""
+
+
+@pytest.mark.parametrize(
+    ("role", "timeout", "statement", "expected"),
+    [
+        ("host", 0.05, "sum(range(10**13))", "Timeout"),
+        ("client", None, "os.kill(os.getpid(), signal.SIGKILL)", "SIGKILL"),
+    ],
+    ids=["timeout in the host", "crash in a client"],
+)
+def test_late_exit_report_is_stored_with_the_attempt(
+    tmp_path, monkeypatch, *, role, timeout, statement, expected
+):
+    def report_late(worker, *arguments, report=WorkerHandle._exit_report):
+        """Block the supervisor beyond the lease, and the host's wait for an absent supervisor."""
+        monkeypatch.setattr(WorkerHandle, "_exit_report", report)
+        settled.wait(1.0)
+        return report(worker, *arguments)
+
+    settled = threading.Event()
+    monkeypatch.setattr(WorkerHandle, "_exit_report", report_late)
+    source = ENDED_BY_SIGKILL.format(role=role, timeout=timeout, statement=statement)
+    with (
+        Broker(tmp_path / "app.db") if role == "client" else nullcontext(),
+        App(tmp_path, source) as app,
+    ):
+        app.put("jobs", 1)
+        app.wait("jobs")
+        settled.set()
+        (dead_letter,) = app.dead_letters("jobs")
+    assert [attempt.error.type for attempt in dead_letter.attempts] == [expected]
+
+
 FAILING = """
 jobs = broker.queue("jobs", max_attempts=1)
 
@@ -334,6 +377,29 @@ def test_startup_failure_is_reported_and_retried(tmp_path: Path, what: str, expe
         assert refusals[0]["consumer"] == "work"
         assert app.pools[0]._slots[0].failures >= 2, "the restart backoff did not grow"
         assert not app.events("crashed_delivery")
+
+
+#: Queued notifications are never sent, as if the worker always died before its sender thread ran.
+STALLED_SENDER = """
+from embedq.workers.worker_status import NotificationSender
+NotificationSender.send = lambda *_: None
+"""
+
+
+def test_crash_in_the_first_handler_is_not_a_startup_failure(tmp_path: Path) -> None:
+    source = CRASHING.replace("concurrency=2", "concurrency=1")
+    with App(tmp_path, source, STALLED_SENDER) as app:
+        app.put("jobs", 13)
+        until(lambda: app.pools[0].runner.metrics.restarts)
+    assert app.records()[0][:2] == ["start", "13"]
+    assert app.events("worker_refused") == []
+
+
+def test_startup_error_is_sent_before_the_worker_exits(tmp_path: Path) -> None:
+    source = BROKEN.format(what='raise ValueError("the table is missing")')
+    with App(tmp_path, source, STALLED_SENDER) as app:
+        until(lambda: app.events("worker_refused"))
+    assert "ValueError: the table is missing" in app.events("worker_refused")[0]["error"]
 
 
 @pytest.fixture
