@@ -33,6 +33,19 @@ def kill(process: subprocess.Popen[Any]) -> None:
     process.kill()
 
 
+def suspend(process: subprocess.Popen[Any]) -> None:
+    """Send SIGSTOP to a process that leads a session, and wait until all its threads have stopped.
+
+    In the process group of the tests, it might not stay suspended: the kernel sends SIGHUP and
+    SIGCONT to a group that has a stopped member and becomes orphaned, as under `nohup`.
+    """
+    assert os.getsid(process.pid) == process.pid, (
+        f"process {process.pid} does not lead a session; start it with start_new_session=True"
+    )
+    process.send_signal(signal.SIGSTOP)
+    assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1])
+
+
 @contextmanager
 def kill_after(
     process: subprocess.Popen[Any], seconds: float = TIMEOUT_S, output: Sequence[object] = ()

@@ -25,7 +25,7 @@ from tests.access.backlog import SETTINGS, Backlog, busy_host
 from tests.access.interfaces import QUEUE, Api, Commands, Metrics, Pages
 from tests.ipc.tcp import free_port
 from tests.platforms import needs
-from tests.processes import PYTHONPATH, TIMEOUT_S, kill, line_of
+from tests.processes import PYTHONPATH, TIMEOUT_S, kill, line_of, suspend
 from tests.web.harness import TOKEN
 
 STATES = ("succeeded", "running", "queued")
@@ -178,6 +178,7 @@ def test_frozen_host(location, stack, monkeypatch, name):
     host = stack.enter_context(
         subprocess.Popen(
             [sys.executable, "-m", "tests.access.backlog", str(location)],
+            start_new_session=True,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             env={**os.environ, "PYTHONPATH": PYTHONPATH},
@@ -191,9 +192,8 @@ def test_frozen_host(location, stack, monkeypatch, name):
     set_timeouts(monkeypatch, 0.02)
     if name == "commands":  # as for a paused container, whose state is not visible
         monkeypatch.setattr(observer, "is_suspended", lambda _: False)
-    host.send_signal(signal.SIGSTOP)
+    suspend(host)
     stack.callback(host.send_signal, signal.SIGCONT)
-    os.waitpid(host.pid, os.WUNTRACED)
     expected = stored(location, backlog)
     for question in questions_of(name):
         if question[0] != "running_on_workers":  # which the store does not know

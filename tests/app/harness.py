@@ -49,7 +49,7 @@ def all_messages(queue):
         after = messages[-1].seq
 
 
-def spawn(stack, code, *args):
+def spawn(stack, code, *args, **options):
     """Run Python code in a subprocess that is killed when the ExitStack closes."""
     process = subprocess.Popen(
         [sys.executable, "-c", code, *map(str, args)],
@@ -57,6 +57,7 @@ def spawn(stack, code, *args):
         stdout=subprocess.PIPE,
         text=True,
         cwd=ROOT,
+        **options,
     )
     stack.callback(Hosts.end, process)
     return process

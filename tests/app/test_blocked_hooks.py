@@ -1,7 +1,6 @@
 """Start and stop hooks that block, and that stop the broker."""
 
 import asyncio
-import os
 import signal
 import sys
 import threading
@@ -14,7 +13,7 @@ from embedq.app import lifecycle
 from tests.app.harness import spawn
 from tests.platforms import needs
 from tests.polling import TIMEOUT_S, wait_until
-from tests.processes import line_of
+from tests.processes import line_of, suspend
 
 PROGRAM = """
 import asyncio, signal, sys, threading, time
@@ -184,9 +183,9 @@ def test_stop_ends_a_start_that_waits_for_a_frozen_host(path, monkeypatch):
             errors.append(sys.exc_info()[0].__module__)
 
     with ExitStack() as stack:
-        host = spawn(stack, source, path)
+        host = spawn(stack, source, path, start_new_session=True)
         line_of(host)
-        broker.on_worker_start(lambda: (freeze(host), hook_ran.set()))
+        broker.on_worker_start(lambda: (suspend(host), hook_ran.set()))
         starter = threading.Thread(target=start)
         starter.start()
         wait_until(
@@ -195,8 +194,3 @@ def test_stop_ends_a_start_that_waits_for_a_frozen_host(path, monkeypatch):
         broker.stop()
         starter.join(TIMEOUT_S)
     assert (starter.is_alive(), broker.running, errors) == (False, False, ["embedq.errors"])
-
-
-def freeze(process):
-    process.send_signal(signal.SIGSTOP)
-    os.waitpid(process.pid, os.WUNTRACED)

@@ -27,7 +27,7 @@ from tests.app.harness import spawn
 from tests.app.postgres_cluster import end_host_session, epoch_of, execute, on_another_machine
 from tests.ipc.tcp import free_port
 from tests.polling import wait_until
-from tests.processes import TIMEOUT_S, line_of, run
+from tests.processes import TIMEOUT_S, line_of, run, suspend
 
 #: The sessions that listen, which are those with an advisory lock of one key.
 LISTENERS = "SELECT pid FROM pg_locks WHERE locktype='advisory' AND objsubid=1 AND granted"
@@ -272,11 +272,11 @@ with embedq.Broker(sys.argv[1]) as broker:
 def test_process_that_starts_while_the_host_is_frozen_waits(
     postgres_url, stack, role, monkeypatch
 ):
-    frozen = spawn(stack, FROZEN_HOST, postgres_url)
+    frozen = spawn(stack, FROZEN_HOST, postgres_url, start_new_session=True)
     assert line_of(frozen) == "serving\n"
     if role == "client":
         stack.enter_context(Broker(on_another_machine(postgres_url)))
-    frozen.send_signal(signal.SIGSTOP)
+    suspend(frozen)
     monkeypatch.setattr(database_socket, "_ESTABLISH_S", 0.1)
     open_ = RemoteEngine.open
 

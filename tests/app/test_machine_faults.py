@@ -88,12 +88,11 @@ def test_suspended_host_is_named(path, monkeypatch):
     monkeypatch.setattr("embedq.ipc.client.dealer.HEARTBEAT_MS", 200)
     monkeypatch.setattr("embedq.ipc.client.dealer.HEARTBEAT_TIMEOUT_MS", 1000)
     with ExitStack() as stack:
-        host = spawn(stack, HOST, path)
+        host = spawn(stack, HOST, path, start_new_session=True)
         processes.line_of(host)
         orders = stack.enter_context(Broker(path)).queue("orders")
-        host.send_signal(signal.SIGSTOP)
+        processes.suspend(host)
         stack.callback(host.send_signal, signal.SIGCONT)
-        os.waitid(os.P_PID, host.pid, os.WSTOPPED)
         advice = f"kill -CONT {host.pid}"
         with pytest.raises(StoreInUse, match=advice):
             Broker(path).start()

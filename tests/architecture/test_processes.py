@@ -10,7 +10,8 @@ import threading
 import pytest
 
 from embedq.platform.processes import has_exited
-from tests.processes import line_of, lines_until, run
+from tests.platforms import needs
+from tests.processes import line_of, lines_until, run, suspend
 
 #: Starts a child, prints its pid and hangs.
 HANGING = """
@@ -82,3 +83,13 @@ def test_run_reports_failure_like_subprocess_run():
     assert (done.returncode, done.stdout, done.stderr) == (1, "", "why\n")
     with pytest.raises(subprocess.CalledProcessError):
         run(command, input="why\n", capture_output=True, text=True, check=True)
+
+
+@needs("SIGSTOP")
+def test_suspend_rejects_a_process_in_the_session_of_the_tests():
+    with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as process:
+        try:
+            with pytest.raises(AssertionError, match="start_new_session=True"):
+                suspend(process)
+        finally:
+            process.kill()

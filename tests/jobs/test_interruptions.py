@@ -94,7 +94,7 @@ def test_killed_host_interrupts_only_its_own_jobs(tmp_path, start):
     }
 
     # The client is suspended, so that no process takes over.
-    client.send_signal(signal.SIGSTOP)
+    processes.suspend(client)
     processes.kill(host)
     host.wait()
     expected = dict.fromkeys([*POOLS, "last"], "retrying")

@@ -19,7 +19,7 @@ from embedq import Broker
 from embedq.ipc.database_link import MAX_SILENT_CHECKS
 from embedq.ipc.host import database_router
 from tests.platforms import needs
-from tests.processes import PYTHONPATH, kill, line_of
+from tests.processes import PYTHONPATH, kill, line_of, suspend
 from tests.reliability.harness.engine_kills import ROOT
 from tests.reliability.harness.suspended_host import HANDLERS, LEASE_S, PULLED
 
@@ -33,11 +33,16 @@ def suspend_and_resume(path: Path, *more: str) -> dict[str, Any]:
     command = [sys.executable, "-m", "tests.reliability.harness.suspended_host", str(path), *more]
     environment = {**os.environ, "PYTHONPATH": PYTHONPATH}
     with subprocess.Popen(
-        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment, cwd=ROOT
+        command,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        env=environment,
+        cwd=ROOT,
+        start_new_session=True,
     ) as host:
         try:
             assert line_of(host) == b"ready\n"
-            stop(host)
+            suspend(host)
             threading.Event().wait(3 * LEASE_S)
             host.send_signal(signal.SIGCONT)
             out, _ = host.communicate(b"go\n", timeout=60)
@@ -117,6 +122,7 @@ with Broker(sys.argv[1], role="client") as broker:
 def program(source: str, path: Path) -> Iterator[subprocess.Popen[str]]:
     process = subprocess.Popen(
         [sys.executable, "-c", source, str(path)],
+        start_new_session=True,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -137,19 +143,13 @@ def go_on(process: subprocess.Popen[str]) -> str:
     return line_of(process)
 
 
-def stop(process: subprocess.Popen[Any]) -> None:
-    """Suspend a process and wait until it has stopped."""
-    process.send_signal(signal.SIGSTOP)
-    assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1])
-
-
 def test_suspended_client_gets_stale_lease(route, host_path, client_path, monkeypatch) -> None:
     with Broker(host_path, role="host") as broker:
         orders = broker.queue("orders", str, lease="300ms")
         orders.put("x")
         with program(CLIENT, client_path) as client:
             assert line_of(client) == f"start x 1 {route}\n"
-            stop(client)
+            suspend(client)
             monkeypatch.setattr(database_router, "MAX_SILENT_CHECKS", 1)
             with orders.get(timeout=60) as again:
                 assert (again.body, again.attempt) == ("x", 2)
@@ -184,7 +184,7 @@ def test_failover_happens_for_a_killed_host_but_not_a_suspended_one(
                 orders.stats()  # ensures that the host has processed the renewal request
                 putter = threading.Thread(target=orders.put, args=("during",))
                 if fate == "stopped":
-                    stop(host)
+                    suspend(host)
                 else:
                     host.kill()
                 putter.start()

@@ -1,6 +1,5 @@
 """`embedq web` with a stopped, running, killed, failed or older application."""
 
-import os
 import signal
 import socket
 import subprocess
@@ -26,7 +25,7 @@ from embedq.web.security import AccessPolicy
 from embedq.web.source import FileSource
 from tests.platforms import needs
 from tests.polling import wait_until
-from tests.processes import line_of
+from tests.processes import line_of, suspend
 from tests.web.harness import TOKEN, Client, crawl, dead_letter, text_of
 
 HOST = """
@@ -187,11 +186,10 @@ def test_failed_thread_of_a_client_fails_its_health_check(path):
 @needs("SIGSTOP")
 def test_unresponsive_host_falls_back_to_the_file(client, database, monkeypatch):
     monkeypatch.setattr("embedq.access.observer.TIMEOUT_S", 0.1)
-    with python("-c", HOST, database) as host:
+    with python("-c", HOST, database, start_new_session=True) as host:
         assert line_of(host) == "ready\n"
         wait_until(lambda: find_host(database))
-        host.send_signal(signal.SIGSTOP)
-        os.waitpid(host.pid, os.WUNTRACED)
+        suspend(host)
         page = client.page("/dead")
         assert ("not responding" in page, "card declined" in page) == (True, True)
         assert client.get("/healthz").status_code == 503

@@ -14,7 +14,7 @@ from embedq.ipc.host.session_manager import AWAITED_GRACE_S, RECONNECT_GRACE_S
 from tests.app.postgres_cluster import on_another_machine
 from tests.platforms import needs
 from tests.polling import wait_until
-from tests.processes import TIMEOUT_S, line_of
+from tests.processes import TIMEOUT_S, line_of, suspend
 from tests.routes import every_store_and_route
 
 pytestmark = [pytest.mark.slow, needs("SIGSTOP")]
@@ -59,7 +59,15 @@ class Application:
         env, pipe = {**os.environ, "LOCATION": str(location), "ROLE": role}, subprocess.PIPE
         command = [sys.executable, "shop.py"]
         self.process = stack.enter_context(
-            subprocess.Popen(command, cwd=folder, env=env, stdin=pipe, stdout=pipe, text=True)
+            subprocess.Popen(
+                command,
+                cwd=folder,
+                env=env,
+                stdin=pipe,
+                stdout=pipe,
+                text=True,
+                start_new_session=True,
+            )
         )
         stack.callback(self.process.kill)
         stack.callback(self.finish)
@@ -106,7 +114,7 @@ def test_job_runs_once_across_changes_of_host(stack, tmp_path, location, storage
 def test_job_runs_once_after_its_host_was_suspended(stack, tmp_path, path, monkeypatch):
     monkeypatch.setenv("HEARTBEAT_MS", "200")
     application = Application(stack, tmp_path, path, "host")
-    application.process.send_signal(signal.SIGSTOP)
+    suspend(application.process)
     assert application.runs_once_for(1.8)  # until the worker's heartbeats have timed out
     application.process.send_signal(signal.SIGCONT)
     assert application.runs_once_for(RECONNECT_GRACE_S + 2 * LEASE_S)

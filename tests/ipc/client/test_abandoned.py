@@ -20,7 +20,7 @@ from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.runtime_dir import find_host
 from tests.platforms import needs
 from tests.polling import wait_until
-from tests.processes import line_of
+from tests.processes import line_of, suspend
 from tests.routes import socket_only
 
 
@@ -174,7 +174,7 @@ def test_consumers_continue_after_the_host_was_suspended(tmp_path):
     path = str(tmp_path / "q.db")
     command = [sys.executable, "-c", HOST, path]
     with subprocess.Popen(
-        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, start_new_session=True
     ) as host:
         try:
             line_of(host)
@@ -194,7 +194,7 @@ def test_consumers_continue_after_the_host_was_suspended(tmp_path):
                 for queue in queues:
                     queue.put("before")
                     queue.join(20)
-                os.kill(host.pid, signal.SIGSTOP)
+                suspend(host)
                 try:
                     wait_until(lambda: len(failed) == 2, 60)
                 finally:

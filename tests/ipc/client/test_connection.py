@@ -28,7 +28,7 @@ from tests.attribute_race import with_attribute_race
 from tests.ipc.scripted import TIMEOUT_S, ScriptedHost, ScriptedHosts, hello
 from tests.platforms import needs
 from tests.polling import wait_until
-from tests.processes import line_of
+from tests.processes import line_of, suspend
 
 
 def put(connection: Connection, body: bytes = b"x", *, repeat: bool = True) -> PendingRequest:
@@ -388,6 +388,7 @@ def test_request_completes_after_a_suspended_host_resumes(tmp_path, monkeypatch)
     monkeypatch.setattr("embedq.ipc.client.dealer.HEARTBEAT_TIMEOUT_MS", 1_000)
     process = subprocess.Popen(
         [sys.executable, "-c", STOPPED, str(tmp_path)],
+        start_new_session=True,
         stdout=subprocess.PIPE,
         text=True,
         cwd=Path(__file__).parents[3],
@@ -401,7 +402,7 @@ def test_request_completes_after_a_suspended_host_resumes(tmp_path, monkeypatch)
     try:
         assert line_of(process) == "bound\n"
         connection.start(TIMEOUT_S)
-        os.kill(process.pid, signal.SIGSTOP)
+        suspend(process)
         pending = put(connection)
         wait_until(lambda: connection.welcome is None)
         os.kill(process.pid, signal.SIGCONT)

@@ -26,7 +26,7 @@ from tests.ipc.conftest import Host
 from tests.ipc.peer import done
 from tests.platforms import needs
 from tests.polling import wait_until
-from tests.processes import line_of
+from tests.processes import line_of, suspend
 from tests.routes import socket_only
 
 pytestmark = [pytest.mark.slow, socket_only]
@@ -46,6 +46,7 @@ class Holder:
         self.process = subprocess.Popen(
             [sys.executable, "-m", "tests.ipc.holder", *arguments],
             cwd=ROOT,
+            start_new_session=True,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -254,7 +255,7 @@ def test_suspended_client_loses_its_leases(frequent_heartbeats, host, hold):
     host.engine.events.on("client_lost", events.append)
     first, second = put(host, 2)
     holder = hold(2, 1)
-    os.kill(holder.process.pid, signal.SIGSTOP)
+    suspend(holder.process)
     peer = host.peer()
     leases: list[protocol.WireLease] = []
     while len(leases) < 2:
