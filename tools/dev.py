@@ -203,10 +203,8 @@ def run_command(name: str, arguments: Sequence[str]) -> int:
     if command.program[0] != "-m" and not (ROOT / command.program[0]).exists():
         log(f"{command.program[0]} does not exist in this work tree")
         return 1
-    if name == "test":
-        arguments = [new for old in arguments for new in TIERS.get(old, (old,))]
     if name in {"test", "last-release"}:
-        arguments = pytest_arguments(arguments)
+        arguments = pytest_arguments([new for old in arguments for new in TIERS.get(old, (old,))])
     os.chdir(ROOT)
     exec_program([str(environment.python), *command.program, *arguments], environment.variables())
 

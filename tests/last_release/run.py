@@ -1,0 +1,48 @@
+"""Run the last release's documentation examples and public tests on the current code.
+
+`python3 tools/dev.py last-release` runs this module. Its arguments go to pytest.
+"""
+
+import gc
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from tests import released
+from tests.last_release.documented import Documented
+from tests.last_release.pruning import prune
+
+HERE = Path(__file__).parent
+#: The folders of the product, which the tests must import from the current checkout instead.
+SOURCE = ("embedq", "pyspark_embedq", "pytest_embedq", "transports/embedq_transports")
+#: The folders of tests whose subject is the repository or an earlier release.
+IGNORED = ("architecture", "compat", "last_release", "tools")
+
+
+def prepare(folder):
+    """Unpack the last release into `folder`, without its source and its other tests."""
+    released.extract(folder, released.VERSIONS[0], ".")
+    prune(folder, Documented(folder))
+    for name in SOURCE:
+        shutil.rmtree(folder / name)
+    shutil.copy(HERE / "selection.py", folder / "last_release_selection.py")
+    shutil.copy(HERE / "differences.toml", folder)
+
+
+def command(*arguments):
+    """Return the command that runs the tests, in the prepared folder."""
+    ignored = [f"--ignore=tests/{name}" for name in IGNORED]
+    return [sys.executable, "-m", "pytest", "-p", "last_release_selection", *ignored, *arguments]
+
+
+def main(arguments):
+    gc.disable()  # Collections would double the time for parsing the tests.
+    with tempfile.TemporaryDirectory(prefix="embedq-last-release-") as folder:
+        prepare(Path(folder))
+        return subprocess.call(command(*arguments), cwd=folder)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

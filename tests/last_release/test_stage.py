@@ -1,0 +1,39 @@
+"""The stage that runs the last release's tests detects a break, and accepts only listed ones."""
+
+import re
+import shutil
+
+import pytest
+
+from tests import processes
+from tests.checkout import ROOT
+from tests.last_release import run
+
+FILE = "tests/domain/test_policy.py"
+TEST = f"{FILE}::test_retry_policy_defaults"
+
+
+@pytest.mark.slow
+def test_planted_change_of_a_public_default_is_detected(tmp_path):
+    def outcome(differences, *paths):
+        (tmp_path / "differences.toml").write_text(differences)
+        command = run.command(*paths)
+        done = processes.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=240)
+        return done.returncode, done.stdout + done.stderr
+
+    run.prepare(tmp_path)
+    accepted = f'"{TEST}" = "Jobs were retried too often."'
+    code, output = outcome(accepted, FILE)
+    assert (code, "[XPASS(strict)]" in output, "1 failed" in output) == (1, True, True), output
+
+    # The tests' own folder precedes the installed package.
+    policy = shutil.copytree(ROOT / "embedq", tmp_path / "embedq") / "policy.py"
+    source, count = re.subn(r"(max_attempts: int \| None = )5", r"\g<1>4", policy.read_text())
+    policy.write_text(source)
+    assert count == 1
+    code, output = outcome("", FILE)
+    assert (code, f"FAILED {TEST}" in output) == (1, True), output
+    code, output = outcome(accepted, TEST)
+    assert (code, "1 xfailed" in output) == (0, True), output
+    code, output = outcome(f'"{TEST}" = ""', TEST)
+    assert (code, "gives no reason" in output) == (pytest.ExitCode.USAGE_ERROR, True), output
