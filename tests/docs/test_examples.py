@@ -7,8 +7,6 @@ import pytest
 from tests.docs import transcript
 from tests.docs.markdown import ROOT
 
-pytestmark = pytest.mark.slow
-
 FOLDER = ROOT / "examples"
 FILES = sorted(FOLDER.glob("*.py"))
 
@@ -26,6 +24,7 @@ EXAMPLES = [path for path in FILES if belongs_to(path) is None]
 WITHOUT_SPARK = [path for path in EXAMPLES if not path.stem.startswith("spark_")]
 
 
+# Not marked slow, so that CI runs every example.
 @pytest.mark.parametrize("path", WITHOUT_SPARK, ids=lambda path: path.stem)
 def test_example_prints_its_expected_output(path: Path, tmp_path: Path) -> None:
     transcript.make_sample(tmp_path / "sample")

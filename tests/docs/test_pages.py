@@ -1,4 +1,7 @@
-"""The documentation's code runs and its links resolve."""
+"""The documentation's code runs and its links resolve.
+
+These tests are not marked slow, so that CI checks every page.
+"""
 
 import os
 import re
@@ -11,8 +14,6 @@ import dev
 from tests import processes
 from tests.docs.markdown import ROOT, TUTORIAL, Block, anchors, blocks, links, pages
 from tests.processes import PYTHONPATH
-
-pytestmark = pytest.mark.slow
 
 PAGES = pages()
 IDS = [path.relative_to(ROOT).as_posix() for path in PAGES]
