@@ -19,6 +19,7 @@ from embedq.storage.read import open_deliveries
 from tests.ipc.test_features import host as released_host
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
+from tests.released import VERSIONS
 
 
 @pytest.fixture
@@ -128,7 +129,7 @@ def test_long_history_counts_as_possibly_leased(host, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", ["0.1.0", "0.2.0", "0.3.0", "0.4.0"])
+@pytest.mark.parametrize("release", VERSIONS)
 def test_released_host_answers_pings_and_leaves_the_stored_states(
     path, release_envs, monkeypatch, release
 ):

@@ -39,7 +39,27 @@ OF_0_4_0 = OF_0_3_0 | {
     ),
     "requested_cleanup": (CANCELLED, ["book", "release", "released"]),
 }
-WORKFLOWS = {"0.3.0": OF_0_3_0, "0.4.0": OF_0_4_0}
+OF_0_5_0 = OF_0_4_0 | {
+    "first_signal": ([["early", "early"], ["go", "went"]], []),
+    "first_child": ([0, "child"], ["child"]),
+    "ordered_outcomes": (["early", "late"], ["got early", "got late"]),
+    "abandoned_wait": (["early", "went"], []),
+    "read_attempt": (2, ["card", "card"]),
+}
+#: By the first release that can run them, newest first.
+_WORKFLOWS = {(0, 5, 0): OF_0_5_0, (0, 4, 0): OF_0_4_0, (0, 3, 0): OF_0_3_0}
+#: The signals that a workflow receives before it is left suspended, in this order.
+EARLY_SIGNALS = {
+    "first_signal": ["early"],
+    "ordered_outcomes": ["early", "late"],
+    "abandoned_wait": ["early", "late"],
+}
+
+
+def workflows_of(release):
+    """Return the workflows that a release can run."""
+    version = tuple(map(int, release.split(".")))
+    return next(workflows for first, workflows in _WORKFLOWS.items() if first <= version)
 
 
 class DeclinedError(Exception):
@@ -57,7 +77,12 @@ class Application:
         self.effects = list(effects)
         self.child = broker.job(self.run_child, name="child", queue="q", retry=ONCE)
         self.jobs = {
-            name: broker.job(getattr(self, name), name=name, queue="q", retry=ONCE)
+            name: broker.job(
+                getattr(self, name),
+                name=name,
+                queue="q",
+                retry=RetryPolicy(max_attempts=2, base=0) if name == "read_attempt" else ONCE,
+            )
             for name in names
         }
 
@@ -209,6 +234,41 @@ class Application:
         await await_for("go")
         await asyncio.gather(self.aeffect("released a"), self.aeffect("released b"))
 
+    def first_signal(self):
+        decided = embedq.first("decided", signals=["go", "early"])
+        return [decided, embedq.first("open", signals=["go", "never"])]
+
+    def first_child(self):
+        calls = [self.child.call(embedq.current_job().id)]
+        winner = embedq.first("race", signals=["never"], calls=calls)
+        wait_for("go")
+        return winner
+
+    async def ordered_outcomes(self):
+        """The signals arrive in the reverse order of their waits, which a replay must repeat."""
+        results = []
+
+        async def branch(name):
+            results.append(await await_for(name))
+            await self.aeffect(f"got {name}")
+
+        await asyncio.gather(branch("late"), branch("early"))
+        await await_for("go")
+        return results
+
+    async def abandoned_wait(self):
+        tasks = [asyncio.ensure_future(await_for(name)) for name in ("late", "early")]
+        (winner,), (loser,) = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        loser.cancel()
+        return [winner.result(), await await_for("go")]
+
+    def read_attempt(self):
+        """The attempts start again after the wait, but a replay sees the earlier number."""
+        attempt = embedq.current_job().attempt
+        step("card", self.decline_once)
+        wait_for("go")
+        return attempt
+
     pending_cleanup = requested_cleanup = compensating
     pending_cleanup_of_branches = compensating_branches
 
@@ -217,6 +277,10 @@ class Application:
         handles = {name: job.enqueue() for name, job in self.jobs.items()}
         handles["one_of_two_signals"].signal("early", "early")
         self.await_suspension(handles)
+        for name in handles.keys() & EARLY_SIGNALS:
+            for signal in EARLY_SIGNALS[name]:
+                handles[name].signal(signal, signal)
+                self.await_suspension({name: handles[name]})
         for name in handles.keys() & {"compensating", "compensating_branches"}:
             handles[name].cancel(cleanup=True)
         self.await_suspension(handles)
@@ -253,7 +317,7 @@ def main(path, role, action, earlier="[null, []]"):
     ids, effects = json.loads(earlier)
     broker = embedq.Broker(path, role=role, durability="normal")
     delay = 3600 if action == "suspend" else 0.01
-    application = Application(broker, WORKFLOWS[embedq.__version__], delay, effects)
+    application = Application(broker, workflows_of(embedq.__version__), delay, effects)
     with broker:
         ids = ids or application.suspend()
         results = application.finish(ids) if action == "finish" else None

@@ -4,6 +4,7 @@ The arguments are the path and the features to use. It prints its message ids as
 """
 
 import json
+import logging
 import os
 import signal
 import sys
@@ -73,6 +74,59 @@ def use_workflows():
     ids["suspended"] = handle.id
 
 
+def use_logs():
+    @broker.job(name="logged", job_logs="info", retry=embedq.RetryPolicy(max_attempts=2, base=0))
+    def logged() -> None:
+        attempt = embedq.current_job().attempt
+        logging.getLogger("shop").info("attempt %d", attempt)
+        if attempt == 1:
+            raise ValueError("first attempt")
+
+    handle = logged.enqueue()
+    handle.result(60)
+    ids["logged"] = handle.id
+
+
+def use_failure_handlers():
+    """Leave a call of the handler waiting, and a job that has yet to fail."""
+    broker.queue("mark_unpaid").pause()
+
+    @broker.job(name="charge")
+    def charge(order: int) -> None:
+        raise embedq.Reject("declined")
+
+    @charge.on_failure
+    @broker.job(name="mark_unpaid")
+    def mark_unpaid(job: embedq.JobStatus) -> None: ...
+
+    ids["unpaid"] = charge.enqueue(1).id
+    ids["unpaid later"] = charge.using(delay="1d").enqueue(2).id
+    while not broker.jobs.list(name="mark_unpaid"):
+        time.sleep(0.01)
+
+
+def use_debounce():
+    reindex = broker.job(lambda revision: revision, name="reindex")
+    debounced = reindex.using(unique_key="readme", debounce="1d", max_delay="2d")
+    ids["debounced"] = debounced.enqueue(1).id
+    debounced.enqueue(2)
+
+
+def use_first():
+    """Leave a job with one `first` that has a winner, and one that is open."""
+
+    @broker.job(name="review")
+    def review() -> list[object]:
+        draft = embedq.first("draft", signals=["approve", "reject"])
+        return [draft, embedq.first("final", signals=["approve", "withdraw"])]
+
+    handle = review.enqueue()
+    handle.signal("reject", "legal")
+    while getattr(handle.status().waiting_for, "name", None) != "final":
+        time.sleep(0.01)
+    ids["review"] = handle.id
+
+
 def use_deletion():
     """Delete the newest queue, which leaves a placeholder."""
     temporary = broker.queue("temporary")
@@ -89,6 +143,14 @@ with broker:
         use_jobs()
     if "workflows" in features:
         use_workflows()
+    if "logs" in features:
+        use_logs()
+    if "failure handlers" in features:
+        use_failure_handlers()
+    if "debounce" in features:
+        use_debounce()
+    if "first" in features:
+        use_first()
     if "deletion" in features:
         use_deletion()
     os.write(1, json.dumps(ids).encode())

@@ -7,27 +7,37 @@ import sqlite3
 import subprocess
 import sys
 from contextlib import closing
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
-from embedq import Broker, Empty, JobCancelled, gather, step, wait_for
+from embedq import Broker, Empty, JobCancelled, JobStatus, first, gather, step, wait_for
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
+from tests.released import VERSIONS, format_of, since
 
 APPLICATION = Path(__file__).with_name("old_application.py")
+#: The features of the application, by the first release that has them.
+FEATURES = {
+    "0.2.0": ("limits", "jobs", "deletion"),
+    "0.3.0": ("workflows",),
+    "0.5.0": ("logs", "failure handlers", "debounce", "first"),
+}
+
+
+def _kind(version, *more):
+    added = (names for release, names in FEATURES.items() if version in since(release))
+    return version, format_of(version), (*chain.from_iterable(added), *more)
+
+
 #: By name: the version that writes the file, its format, and the features that it uses.
 KINDS = {
-    "format 1": ("format 1", 1, ()),
-    "0.1.0": ("0.1.0", 2, ()),
+    **{f"{version} killed": _kind(version, "kill") for version in since("0.2.0")},
+    **{version: _kind(version) for version in VERSIONS},
     "0.2.0 without job tables": ("0.2.0", 2, ("limits", "deletion")),
-    "0.2.0": ("0.2.0", 2, ("limits", "jobs", "deletion")),
-    "0.2.0 killed": ("0.2.0", 2, ("limits", "jobs", "deletion", "kill")),
-    "0.3.0": ("0.3.0", 3, ("limits", "jobs", "workflows", "deletion")),
-    "0.3.0 killed": ("0.3.0", 3, ("limits", "jobs", "workflows", "deletion", "kill")),
-    "0.4.0": ("0.4.0", 4, ("limits", "jobs", "workflows", "deletion")),
-    "0.4.0 killed": ("0.4.0", 4, ("limits", "jobs", "workflows", "deletion", "kill")),
+    "format 1": ("format 1", 1, ()),
 }
 #: The keys of `meta` that each host changes.
 _PER_HOST = ("epoch", "clean", "seq_reserved", "death:", "intact_in_boot")
@@ -64,6 +74,14 @@ class OldFile(NamedTuple):
                 _assert_jobs(broker, self.ids)
             if "workflows" in self.features:
                 _assert_workflows(broker, self.ids)
+            if "logs" in self.features:
+                _assert_logs(broker, self.ids)
+            if "failure handlers" in self.features:
+                _assert_failure_handlers(broker, self.ids)
+            if "debounce" in self.features:
+                _assert_debounce(broker, self.ids)
+            if "first" in self.features:
+                _assert_first(broker, self.ids)
 
 
 def write(folder, kind, environments, url=None):
@@ -116,7 +134,8 @@ def _assert_limits(broker):
 
 
 def _assert_jobs(broker, ids):
-    states = {job.id: job.state for job in broker.jobs.list() if job.queue != "workflows"}
+    others = {"workflows", "logged", "charge", "mark_unpaid", "reindex", "review"}
+    states = {job.id: job.state for job in broker.jobs.list() if job.queue not in others}
     expected = {ids[state]: state for state in ("succeeded", "failed", "delayed", "cancelled")}
     assert states == expected | {ids["scheduled"]: "succeeded"}
     assert [broker.get_job(ids[name]).result(0) for name in ("succeeded", "scheduled")] == [42, 14]
@@ -160,3 +179,46 @@ def _assert_workflows(broker, ids):
     wait_until(lambda: getattr(handle.status().waiting_for, "name", None) == "last")
     handle.signal("last", 4)
     assert handle.result(TIMEOUT_S) == [1, 2, 3, 4]  # the stored results and signal
+
+
+def _assert_logs(broker, ids):
+    records = broker.get_job(ids["logged"]).logs()
+    assert [(each.attempt, each.level, each.message) for each in records] == [
+        (1, "INFO", "attempt 1"),
+        (2, "INFO", "attempt 2"),
+    ]
+
+
+def _assert_failure_handlers(broker, ids):
+    # This process does not declare the handler, so only the stored declaration can enqueue it.
+    broker.jobs.run_now([ids["unpaid later"]])
+    broker.queue("charge").get(TIMEOUT_S).reject("declined")
+
+    @broker.job(name="mark_unpaid")
+    def mark_unpaid(job: JobStatus) -> list[object]:
+        return [job.id, job.args, job.reason]
+
+    broker.queue("mark_unpaid").resume()
+    calls, reason = broker.jobs.list(name="mark_unpaid"), "rejected: declined"
+    assert sorted(broker.get_job(each.id).result(TIMEOUT_S) for each in calls) == sorted(
+        [[ids["unpaid"], [1], reason], [ids["unpaid later"], [2], reason]]
+    )
+
+
+def _assert_debounce(broker, ids):
+    assert broker.get_job(ids["debounced"]).status().args == [2]
+    reindex = broker.job(lambda revision: revision, name="reindex")
+    handle = reindex.using(unique_key="readme", debounce=0).enqueue(3)
+    assert (handle.id, handle.result(TIMEOUT_S)) == (ids["debounced"], 3)
+
+
+def _assert_first(broker, ids):
+    @broker.job(name="review")
+    def review() -> list[object]:
+        draft = first("draft", signals=["approve", "reject"])
+        return [draft, first("final", signals=["approve", "withdraw"])]
+
+    handle = broker.get_job(ids["review"])
+    wait_until(lambda: getattr(handle.status().waiting_for, "name", None) == "final")
+    handle.signal("approve", "board")
+    assert handle.result(TIMEOUT_S) == [["reject", "legal"], ["approve", "board"]]

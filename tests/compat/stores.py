@@ -2,15 +2,30 @@
 
 import pytest
 
-from tests.released import since
+from embedq.storage import schema
+from tests.released import VERSIONS, format_of, since
 
 POSTGRES_RELEASES = since("0.4.0")
+#: The releases whose databases the current code migrates, and which cannot host them afterwards.
+WITH_OLDER_FORMAT = [each for each in VERSIONS if format_of(each) < schema.VERSION]
+
+
+def stores_of(versions):
+    """Return a pair for each of the releases and each store that it supports."""
+    return [
+        pytest.param(each, store, marks=[pytest.mark.system] if store == "postgres" else [])
+        for each in versions
+        for store in (("sqlite", "postgres") if each in POSTGRES_RELEASES else ("sqlite",))
+    ]
 
 
 def stores_since(version):
     """Return a pair for each release from `version` on and each store that it supports."""
-    postgres = [each for each in since(version) if each in POSTGRES_RELEASES]
-    return [
-        *((each, "sqlite") for each in since(version)),
-        *(pytest.param(each, "postgres", marks=pytest.mark.system) for each in postgres),
-    ]
+    return stores_of(since(version))
+
+
+def with_current_format():
+    """Return the releases that can host a database of the current code, as parameters."""
+    skip = pytest.mark.skip(reason="only on a version whose format has been released")
+    versions = [each for each in VERSIONS if each not in WITH_OLDER_FORMAT]
+    return versions or [pytest.param(VERSIONS[0], marks=skip)]

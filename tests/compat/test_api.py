@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.released import COMMITS
+from tests.released import VERSIONS
 
 
 def describe(folder, env=None):
@@ -35,7 +35,7 @@ def current(tmp_path_factory):
 
 
 @pytest.mark.spark
-@pytest.mark.parametrize("version", COMMITS)
+@pytest.mark.parametrize("version", VERSIONS)
 def test_released_api_is_intact(tmp_path, release_envs, current, version):
     released = describe(tmp_path, release_envs[version])
     assert released["file"] != current["file"]

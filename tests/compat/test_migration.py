@@ -16,6 +16,8 @@ from embedq.storage.read.readonly import ReadOnlyStore
 from embedq.storage.salvage import salvage
 from embedq.storage.sqlite import open_store
 from tests.compat.old_files import KINDS, dump
+from tests.compat.stores import WITH_OLDER_FORMAT
+from tests.released import FORMATS, since
 from tests.reliability.harness import power_loss
 from tests.reliability.harness.engine_kills import fork_server, memory_folder
 from tests.reliability.harness.fork_server import Job
@@ -29,8 +31,11 @@ LONG = bool(os.environ.get("EMBEDQ_TEST_LONG"))
 MAX_CALLS = 400
 
 each_kind = pytest.mark.parametrize("kind", KINDS)
-each_format = pytest.mark.parametrize(
-    "kind", KINDS if LONG else ["format 1", "0.2.0 killed", "0.4.0 killed"]
+each_older_format = pytest.mark.parametrize(
+    "kind",
+    [kind for kind, (_, number, _) in KINDS.items() if number < schema.VERSION]
+    if LONG
+    else [f"{WITH_OLDER_FORMAT[0]} killed", "format 1", "0.2.0 killed"],
 )
 
 
@@ -47,6 +52,14 @@ def path(tmp_path):
 
 def migrate(path):
     open_store(path).close(clean=True)
+
+
+def test_file_of_every_format_opens(old_file, path):
+    """The formats share one case, because CI runs only the first two cases of a slow test."""
+    for number, kind in {1: "format 1", **FORMATS}.items():
+        old = old_file(kind)
+        assert dump(old.copy_to(path))["format"] == number
+        old.assert_whole(path)
 
 
 @each_kind
@@ -72,7 +85,10 @@ def test_released_format_is_unchanged(old, path):
     """A change to the schema needs a new format, so that earlier releases refuse the file."""
     before = dump(old.copy_to(path))
     with schema.empty_database(old.format, jobs="jobs" in old.features) as expected:
-        assert {name for _, name, _ in before[""]} == set(schema.definitions(expected))
+        definitions = schema.definitions(expected)
+    assert {name for _, name, _ in before[""]} == set(definitions)
+    if old.format > 2:  # format 2 has optional tables
+        assert {name: sql or "" for _, name, sql in before[""]} == definitions
     migrate(path)
     after = dump(path)
     assert after["format"] > before["format"] or after[""] == before[""]
@@ -95,7 +111,7 @@ def test_check_salvage_and_backup(old, path, migrated):
         old.assert_whole(copy)
 
 
-@pytest.mark.parametrize("kind", ["0.2.0 without job tables", "0.2.0", "0.3.0", "0.4.0"])
+@pytest.mark.parametrize("kind", [*since("0.2.0"), "0.2.0 without job tables"])
 @pytest.mark.parametrize("migrated", [False, True], ids=["unmigrated", "migrated"])
 def test_salvage_without_the_schema(old, path, migrated):
     old.copy_to(path)
@@ -126,7 +142,7 @@ class Outcomes:
 
 
 @needs_strace
-@each_format
+@each_older_format
 def test_kill_at_any_write(old, path):
     outcomes = Outcomes(old, path)
     with fork_server(*at_call("pwrite64", "signal=KILL", MAX_CALLS)) as program:
@@ -156,7 +172,7 @@ def check_power_losses(old, path, trace, **options):
 
 
 @needs_strace
-@each_format
+@each_older_format
 @pytest.mark.parametrize("durability", ["full", "normal"])
 def test_power_loss(old, path, tmp_path, durability):
     formats = check_power_losses(old, path, tmp_path / "trace", durability=durability)
@@ -170,7 +186,7 @@ def test_migration_without_a_transaction_is_detected(old_file, path, tmp_path):
         check_power_losses(old_file("0.2.0"), path, tmp_path / "trace", planted="no-transaction")
 
 
-@each_format
+@each_older_format
 def test_full_disk(old, path, tmp_path):
     outcomes = Outcomes(old, path)
     with tmpfs(tmp_path / "disk", "8m") as disk:
@@ -191,7 +207,7 @@ def test_full_disk(old, path, tmp_path):
     assert outcomes.formats >= {old.format, schema.VERSION}
 
 
-@pytest.mark.parametrize("kind", ["format 1", "0.1.0", "0.2.0", "0.3.0", "0.4.0"])
+@pytest.mark.parametrize("kind", [*WITH_OLDER_FORMAT, "format 1"])
 def test_earlier_version_refuses_a_migrated_file(old, path):
     migrate(old.copy_to(path))
     before = path.read_bytes()
@@ -205,7 +221,7 @@ def test_earlier_version_refuses_a_migrated_file(old, path):
     old.assert_whole(path)
 
 
-@pytest.mark.parametrize("kind", ["0.4.0"])
+@pytest.mark.parametrize("kind", [each for each in since("0.4.0") if each in WITH_OLDER_FORMAT])
 def test_earlier_version_refuses_to_salvage_a_migrated_file(old, path):
     """It takes the version for damaged unless the file has an unknown table or index."""
     migrate(old.copy_to(path))

@@ -22,11 +22,12 @@ from embedq.web.source import FileSource
 from tests.app.postgres_cluster import execute
 from tests.cli.conftest import Command
 from tests.compat import journal_programs
-from tests.compat.journal_programs import ONCE, WORKFLOWS, Application
+from tests.compat.journal_programs import ONCE, Application, workflows_of
 from tests.compat.old_files import dump
 from tests.compat.stores import stores_since
 from tests.ipc.test_released import start  # noqa: F401
 from tests.processes import TIMEOUT_S
+from tests.released import before, format_of, since
 from tests.web.harness import TOKEN, Client
 
 pytestmark = pytest.mark.slow
@@ -69,7 +70,7 @@ def suspended(release, store, location, run_release, suspended_file):
 
 
 def assert_outcomes(release, ids, results, effects):
-    workflows = WORKFLOWS[release]
+    workflows = workflows_of(release)
     assert results == {name: result for name, (result, _) in workflows.items()}
     expected = [f"{ids[name]}: {each}" for name, (_, calls) in workflows.items() for each in calls]
     if release == "0.3.0":  # it does not store a step if another task suspends the job
@@ -82,7 +83,7 @@ def assert_outcomes(release, ids, results, effects):
 def assert_finish(release, location, suspended):
     """Run the workflows to their end, after the deadlines of the stored sleeps and backoffs."""
     broker = Broker(location, clock=VirtualClock(time.time() + 7200), durability="normal")
-    application = Application(broker, WORKFLOWS[release], 0, suspended["effects"])
+    application = Application(broker, workflows_of(release), 0, suspended["effects"])
     with broker:
         results = application.finish(suspended["ids"])
     assert_outcomes(release, suspended["ids"], results, application.effects)
@@ -95,15 +96,16 @@ def test_suspended_workflows_finish(release, location, suspended, caplog):
 
 
 @pytest.mark.parametrize("has_header", [True, False])
-def test_salvaged_workflows_finish(suspended_file, path, has_header):
-    suspended, salvaged = suspended_file("0.4.0", path), path.with_name("salvaged.db")
+@pytest.mark.parametrize("release", since("0.4.0"))
+def test_salvaged_workflows_finish(suspended_file, path, release, has_header):
+    suspended, salvaged = suspended_file(release, path), path.with_name("salvaged.db")
     if not has_header:
         with path.open("r+b") as file:
             file.write(bytes(4096))
     report = salvage(path, salvaged)
     assert (report.whole, report.dropped) == (has_header, {})
     assert check(salvaged).findings == []
-    assert_finish("0.4.0", salvaged, suspended)
+    assert_finish(release, salvaged, suspended)
 
 
 def read_everything(location, ids):
@@ -135,21 +137,21 @@ def read_everything(location, ids):
     return {name: {field: job[field] for field in fields} for name, job in jobs.items()}
 
 
-@pytest.mark.parametrize(("release", "store"), STORES[1:])
-def test_store_of_format_4_is_read_and_copied_unchanged(store, location, suspended, tmp_path):
+@pytest.mark.parametrize(("release", "store"), stores_since("0.4.0"))
+def test_store_is_read_and_copied_unchanged(release, store, location, suspended, tmp_path):
     def state():
         if store == "sqlite":
             return dump(location)["format"], dump(location)
         return execute(location, "SELECT format,* FROM host")[0]
 
-    before, copy = state(), tmp_path / "copy.db"
+    original, copy = state(), tmp_path / "copy.db"
     shown = read_everything(location, suspended["ids"])
     assert shown["stored_error"]["waiting_for"]["name"] == "go"
     assert shown["backoff"]["waiting_for"]["kind"] == "retry"
     Command(copy).ok("copy", str(location), str(copy))
-    assert (state(), before[0]) == (before, 4)
+    assert (state(), original[0]) == (original, format_of(release))
     assert read_everything(copy, suspended["ids"]) == shown
-    assert_finish("0.4.0", copy, suspended)
+    assert_finish(release, copy, suspended)
 
 
 @pytest.mark.parametrize(("release", "store"), STORES)
@@ -175,7 +177,7 @@ def test_released_worker_finishes_the_workflows_of_a_current_worker(
     release, location, run_release
 ):
     broker = Broker(location, durability="normal")
-    application = Application(broker, WORKFLOWS[release], 0.01)
+    application = Application(broker, workflows_of(release), 0.01)
     with broker:
         ids = application.suspend()
     with Broker(location, role="host", durability="normal") as host:
@@ -187,16 +189,13 @@ def test_released_worker_finishes_the_workflows_of_a_current_worker(
 
 @pytest.mark.parametrize(
     ("start", "release", "store"),
-    [
-        *((release, release, "sqlite") for release in WORKFLOWS),
-        pytest.param("0.4.0", "0.4.0", "postgres", marks=pytest.mark.system),
-    ],
+    [pytest.param(each.values[0], *each.values, marks=each.marks) for each in STORES],
     indirect=["start"],
 )
 def test_current_worker_runs_workflows_with_a_released_host(start, release, location):  # noqa: F811
     start("old", "host", str(location))
     broker = Broker(location, role="client")
-    application = Application(broker, WORKFLOWS[release], 0.01)
+    application = Application(broker, workflows_of(release), 0.01)
     child = application.child.call("race")
 
     @broker.job(name="race", retry=ONCE)
@@ -208,9 +207,10 @@ def test_current_worker_runs_workflows_with_a_released_host(start, release, loca
         await afirst("winner", signals=["stop"], calls=[child])
 
     with broker:
-        for job in (race, async_race):
-            with pytest.raises(JobFailed, match="UnsupportedOption"):
-                job.enqueue().result(TIMEOUT_S)
+        if release in before("0.5.0"):  # the workflows of later releases use `first`
+            for job in (race, async_race):
+                with pytest.raises(JobFailed, match="UnsupportedOption"):
+                    job.enqueue().result(TIMEOUT_S)
         assert broker.jobs.list(name="child") == []
         results = application.finish(ids := application.suspend())
     assert_outcomes(release, ids, results, application.effects)

@@ -5,12 +5,89 @@ from functools import partial
 
 import pytest
 
+from tests.app.postgres_cluster import execute, on_another_machine
 from tests.compat import old_files
-from tests.compat.stores import POSTGRES_RELEASES as RELEASES
+from tests.compat.stores import (
+    POSTGRES_RELEASES as RELEASES,
+    WITH_OLDER_FORMAT,
+    with_current_format,
+)
 from tests.ipc import test_released as on_a_file
 from tests.ipc.test_released import start  # noqa: F401
 from tests.processes import run
+from tests.released import FORMATS, since
 from tests.storage.test_postgres_migration import host, layout
+
+#: What `layout` omits: the functions, constraints and storage parameters.
+DEFINITIONS = """
+WITH own AS (SELECT oid FROM pg_namespace WHERE nspname=current_schema())
+SELECT proname,replace(pg_get_functiondef(oid),current_schema()||'.','') FROM pg_proc
+WHERE pronamespace IN (TABLE own)
+UNION ALL SELECT conname,pg_get_constraintdef(oid) FROM pg_constraint
+WHERE connamespace IN (TABLE own)
+UNION ALL SELECT relname,concat_ws(' ',relreplident,reloptions) FROM pg_class
+WHERE relnamespace IN (TABLE own) ORDER BY 1,2
+"""
+#: By name: a test with a host and a client, and the releases that can run it.
+SCENARIOS = {
+    "debounce, logs and failure handlers": (
+        on_a_file.test_debounce_logs_and_failure_handlers_work_with_a_host_of_the_other_version,
+        since("0.5.0"),
+    ),
+    "messages": (on_a_file.test_client_works_with_a_host_of_the_other_version, RELEASES),
+    "killed client": (
+        on_a_file.test_host_redelivers_after_a_client_of_the_other_version_is_killed,
+        RELEASES,
+    ),
+    "jobs": (
+        on_a_file.test_jobs_limits_and_schedules_work_with_a_host_of_the_other_version,
+        RELEASES,
+    ),
+    "workflow": (on_a_file.test_workflow_runs_with_a_host_of_the_other_version, RELEASES),
+}
+FAILOVERS = {
+    "takeover": (
+        on_a_file.test_release_with_the_current_format_takes_over,
+        with_current_format(),
+    ),
+    "job state": (on_a_file.test_job_state_survives_a_failover_that_migrates_the_file, RELEASES),
+    "refused takeover": (
+        on_a_file.test_refused_takeover_keeps_leases_and_messages,
+        WITH_OLDER_FORMAT,
+    ),
+}
+
+
+def each_scenario(scenarios, releases):
+    """Parametrize a test with each release, and the scenarios that it can run."""
+    cases = [
+        pytest.param(release, scenario, id=f"{release}-{name}")
+        for release in releases
+        for name, (scenario, supported) in scenarios.items()
+        if release in supported
+    ]
+    return pytest.mark.parametrize(("start", "scenario"), cases, indirect=["start"])
+
+
+def schema_of(url):
+    return layout(url), execute(url, DEFINITIONS)
+
+
+def test_store_of_every_format_opens(postgres, release_envs, tmp_path):
+    """The formats share one case, because CI runs only the first two cases of a slow test."""
+    for number, release in FORMATS.items():
+        if release in RELEASES:
+            old = old_files.write(tmp_path, release, release_envs, url := postgres.new_schema())
+            assert ("format", str(number)) in layout(url)
+            old.assert_whole(url)
+
+
+@pytest.mark.parametrize("start", with_current_format(), indirect=True)
+def test_released_format_is_unchanged(start, postgres, postgres_url):  # noqa: F811
+    """A change to the schema needs a new format, so that earlier releases refuse the store."""
+    start("old", "host", postgres_url)
+    host(new := postgres.new_schema())
+    assert schema_of(new) == schema_of(postgres_url)
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -21,13 +98,18 @@ def test_store_migrates_whole(postgres, postgres_url, release_envs, tmp_path, re
     host(new := postgres.new_schema())
     assert layout(postgres_url) == layout(new)
 
-    command = [sys.executable, old_files.APPLICATION, postgres_url]
-    done = run(command, cwd=tmp_path, env=old.env, capture_output=True, check=False)
-    assert b"SchemaTooNew" in done.stderr
+    if release in WITH_OLDER_FORMAT:
+        command = [sys.executable, old_files.APPLICATION, postgres_url]
+        done = run(command, cwd=tmp_path, env=old.env, capture_output=True, check=False)
+        assert b"SchemaTooNew" in done.stderr
 
 
-@pytest.mark.parametrize("start", RELEASES, indirect=True)
-def test_leases_survive_a_failover_that_migrates_the_store(start, postgres_url):  # noqa: F811
+@pytest.mark.parametrize(
+    ("start", "migrates"),
+    [(release, release in WITH_OLDER_FORMAT) for release in RELEASES],
+    indirect=["start"],
+)
+def test_leases_survive_a_failover_that_migrates_the_store(start, migrates, postgres_url):  # noqa: F811
     old_host = start("old", "host", postgres_url)
     clients = [start("old", "client", postgres_url), start("new", "auto", postgres_url)]
     before = layout(postgres_url)
@@ -38,34 +120,33 @@ def test_leases_survive_a_failover_that_migrates_the_store(start, postgres_url):
     for client in clients:
         client("d.ack(), jobs.put('after')")
     assert clients[0]("broker.stats().epoch, jobs.stats().stored") == [2, 2]
-    assert layout(postgres_url) != before
+    assert (layout(postgres_url) != before) == migrates
     assert start("old", "auto", postgres_url)("jobs.get(20).body") == "after"
 
 
 @on_a_file.BOTH_WAYS
-@pytest.mark.parametrize("start", RELEASES, indirect=True)
-@pytest.mark.parametrize(
-    "scenario",
-    [
-        on_a_file.test_client_works_with_a_host_of_the_other_version,
-        on_a_file.test_host_redelivers_after_a_client_of_the_other_version_is_killed,
-        on_a_file.test_jobs_limits_and_schedules_work_with_a_host_of_the_other_version,
-        on_a_file.test_workflow_runs_with_a_host_of_the_other_version,
-    ],
-    ids=["messages", "killed client", "jobs", "workflow"],
-)
+@each_scenario(SCENARIOS, RELEASES)
 def test_host_and_client_of_different_versions(start, postgres_url, scenario, first, second):  # noqa: F811
     scenario(partial(start, path=postgres_url), first, second)
 
 
-@pytest.mark.parametrize("start", RELEASES, indirect=True)
-@pytest.mark.parametrize(
-    "scenario",
-    [
-        on_a_file.test_job_state_survives_a_failover_that_migrates_the_file,
-        on_a_file.test_refused_takeover_keeps_leases_and_messages,
-    ],
-    ids=["job state", "refused takeover"],
-)
+@on_a_file.BOTH_WAYS
+@each_scenario(SCENARIOS, since("0.5.0"))
+def test_client_reaches_a_host_of_the_other_version_through_postgres(
+    start,  # noqa: F811
+    postgres_url,
+    scenario,
+    first,
+    second,
+):
+    def start_without_a_port(version, role):
+        process = start(version, role, on_another_machine(postgres_url), EMBEDQ_ENDPOINT="off")
+        assert role == "host" or process("broker.backend.route") == "database"
+        return process
+
+    scenario(start_without_a_port, first, second)
+
+
+@each_scenario(FAILOVERS, RELEASES)
 def test_failover_between_versions(start, postgres_url, scenario):  # noqa: F811
     scenario(partial(start, path=postgres_url))

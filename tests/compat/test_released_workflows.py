@@ -23,11 +23,11 @@ from embedq.web.security import AccessPolicy
 from embedq.web.source import FileSource
 from tests.cli.conftest import Command
 from tests.compat import workflow_programs
-from tests.compat.old_files import KINDS, dump
+from tests.compat.old_files import dump
 from tests.compat.stores import POSTGRES_RELEASES
 from tests.compat.workflow_programs import FAILED, SUSPENDED, Application
 from tests.processes import TIMEOUT_S
-from tests.released import since
+from tests.released import format_of, since
 from tests.web.harness import TOKEN, Client, text_of
 
 pytestmark = pytest.mark.slow
@@ -200,4 +200,4 @@ def test_commands_and_dashboard_read_an_unmigrated_file(released_file, release, 
         client.page("/message", id=ids["retained"])
         assert "go" in text_of(client.page("/job", id=ids["for_a_signal"])).split()
     assert dump(path) == dump(path.with_name("backup.db")) == before
-    assert before["format"] == KINDS[release][1]
+    assert before["format"] == format_of(release)

@@ -105,7 +105,7 @@ def put(port: int, path: str) -> bytes:
         return bytes(response.read())
 
 
-@pytest.mark.parametrize("name", ["fastapi", "wsgi", *released.COMMITS])
+@pytest.mark.parametrize("name", ["fastapi", "wsgi", *released.VERSIONS])
 @pytest.mark.slow
 def test_example_applications_handle_messages(tmp_path: Path, name: str) -> None:
     if name == "fastapi":

@@ -18,6 +18,7 @@ from embedq.ipc.client.connection import result_of
 from tests.ipc.tcp import free_port, make_keys
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S, line_of
+from tests.released import VERSIONS
 
 # It exits when its input ends. A line of input names the error with which its store stops.
 HOST = """
@@ -105,12 +106,13 @@ def deferred_or_reported(broker):
     ("kind", "role", "error", "release"),
     [
         ("thread", "client", StoreFailed, None),
+        ("thread", "auto", StoreFailed, VERSIONS[0]),
         ("async", "client", StoreCorrupt, None),
         ("batch", "auto", StoreFailed, None),
         ("process", "client", StoreFailed, None),
         ("thread", "tcp", StoreCorrupt, None),
-        ("thread", "client", StoreFailed, "0.1.0"),
         ("async", "auto", StoreFailed, "0.2.0"),
+        ("thread", "client", StoreFailed, "0.1.0"),
     ],
 )
 def test_consumer_continues_with_the_next_host(

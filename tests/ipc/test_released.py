@@ -14,9 +14,10 @@ from embedq.broker.host import open_engine
 from embedq.errors import LimitExceeded
 from embedq.limits import MIB, Limits
 from embedq.storage.schema import VERSION
+from tests.compat.stores import WITH_OLDER_FORMAT, with_current_format
 from tests.polling import wait_until
 from tests.processes import PYTHONPATH, line_of
-from tests.released import COMMITS, since
+from tests.released import VERSIONS, since
 
 pytestmark = pytest.mark.slow
 
@@ -41,14 +42,14 @@ class Process(subprocess.Popen):
         return json.loads(line_of(self))
 
 
-@pytest.fixture(params=COMMITS)
+@pytest.fixture(params=VERSIONS)
 def start(tmp_path, release_envs, request):
     released_env = release_envs[request.param]
     environments = {"old": released_env, "new": {**os.environ, "PYTHONPATH": PYTHONPATH}}
     with ExitStack() as stack:
 
-        def start_process(version, role, path="q.db"):
-            env, pipe = environments[version], subprocess.PIPE
+        def start_process(version, role, path="q.db", **variables):
+            env, pipe = environments[version] | variables, subprocess.PIPE
             command = [sys.executable, "-c", PROGRAM, path, role]
             process = Process(command, cwd=tmp_path, env=env, stdin=pipe, stdout=pipe, text=True)
             stack.enter_context(process)
@@ -75,8 +76,15 @@ def test_client_works_with_a_host_of_the_other_version(start, first, second):
     assert client("jobs.purge()") == 2
 
 
-@pytest.mark.parametrize("start", since("0.4.0"), indirect=True)
-def test_only_the_limit_of_a_released_host_applies_to_a_request(start, tmp_path):
+@pytest.mark.parametrize(
+    ("start", "error"),
+    [
+        *((release, "but the host accepts") for release in since("0.5.0")),
+        ("0.4.0", "but the host closed"),  # it does not state its limit
+    ],
+    indirect=["start"],
+)
+def test_only_the_limit_of_a_released_host_applies_to_a_request(start, error, tmp_path):
     def put(path, size, limits):
         with Broker(tmp_path / path, role="client", limits=limits) as client:
             try:
@@ -87,7 +95,7 @@ def test_only_the_limit_of_a_released_host_applies_to_a_request(start, tmp_path)
     host, low = start("old", "host"), {"body_bytes": 8 * MIB, "batch_bytes": MIB}
     host(f"(other := embedq.Broker('low.db', limits=embedq.Limits(**{low}))).stats().epoch")
     put("q.db", 6 * MIB, Limits(**low))
-    with pytest.raises(LimitExceeded, match=r"has 6,291,\d+ bytes, but the host closed"):
+    with pytest.raises(LimitExceeded, match=rf"has 6,291,\d+ bytes, {error}"):
         put("low.db", 6 * MIB, Limits())
     assert host("[each.queue('scans').stats().stored for each in (broker, other)]") == [2, 1]
 
@@ -199,6 +207,40 @@ def test_workflow_runs_with_a_host_of_the_other_version(start, first, second):
     assert client("h.result(60)") == host("h.result(60)") == [2, 4, 5]
 
 
+#: Declares jobs with the features of 0.5.0.
+CHARGE = """
+import logging
+
+@broker.job(name="charge", job_logs="info")
+def charge(order: int) -> None:
+    logging.getLogger("shop").info("charging order %d", order)
+    raise embedq.Reject(embedq.first("answer", signals=["accept", "decline"])[0])
+
+@charge.on_failure
+@broker.job(name="mark_unpaid")
+def mark_unpaid(job: embedq.JobStatus) -> list[object]:
+    return [job.id, job.args]
+"""
+
+
+@BOTH_WAYS
+@pytest.mark.parametrize("start", since("0.5.0"), indirect=True)
+def test_debounce_logs_and_failure_handlers_work_with_a_host_of_the_other_version(
+    start, first, second
+):
+    host, client = start(first, "host"), start(second, "client")
+    client(f"exec({CHARGE!r}), broker.start()")
+    id_ = client("(h := charge.using(unique_key='k', debounce='1h').enqueue(1)).id")
+    assert client("charge.using(unique_key='k', debounce=0).enqueue(2).id") == id_
+    host(f"(h := broker.get_job({id_!r})).id")
+    wait_until(lambda: host("getattr(h.status().waiting_for, 'name', None)") == "answer")
+    host("h.signal('decline')")
+    (handler,) = wait_until(lambda: host("[j.id for j in broker.jobs.list(name='mark_unpaid')]"))
+    for process in (host, client):
+        assert process(f"broker.get_job({handler!r}).result(60)") == [id_, [2]]
+        assert process("[each.message for each in h.logs()]") == ["charging order 2"]
+
+
 def await_refused_takeover(process, host, number=signal.SIGKILL):
     """Kill the host, and wait until the released process has tried to replace it."""
     process("broker.on('not_hosted', events.put)")
@@ -206,6 +248,24 @@ def await_refused_takeover(process, host, number=signal.SIGKILL):
     assert f"schema version {VERSION}" in process("events.get(timeout=60).fields['detail']")
 
 
+@pytest.mark.parametrize("start", with_current_format(), indirect=True)
+def test_release_with_the_current_format_takes_over(start):
+    host, old, new = start("new", "host"), start("old", "auto"), start("new", "client")
+    new(f"exec({WORKFLOW!r}), broker.start()")
+    new("(h := parent.enqueue()).id")
+    wait_until(lambda: new("getattr(h.status().waiting_for, 'name', None)") == "last")
+    host("jobs.put_many(['a', 'b'])")
+    for client in (old, new):
+        client("(d := jobs.get(20)).body")
+    host.kill()
+    for client in (old, new):
+        client("d.ack(), jobs.put('after')")
+    assert new("broker.stats().epoch, jobs.stats().stored") == [2, 2]
+    new("h.signal('last', 5)")
+    assert new("h.result(60)") == [2, 4, 5]
+
+
+@pytest.mark.parametrize("start", WITH_OLDER_FORMAT, indirect=True)
 def test_refused_takeover_keeps_leases_and_messages(start):
     host, old = start("new", "host"), start("old", "auto")
     host("jobs.put_many(['held', 'waiting'])")
@@ -219,7 +279,7 @@ def test_refused_takeover_keeps_leases_and_messages(start):
 
 @pytest.mark.parametrize(
     ("start", "keeps_boot_id"),
-    [(release, release in since("0.3.0")) for release in COMMITS],
+    [(release, release in since("0.3.0")) for release in WITH_OLDER_FORMAT],
     indirect=["start"],
 )
 def test_refused_takeover_hides_neither_the_crash_nor_a_reboot(start, keeps_boot_id, tmp_path):
@@ -236,14 +296,18 @@ def test_refused_takeover_hides_neither_the_crash_nor_a_reboot(start, keeps_boot
         assert engine.store.previous.pid == (host.pid if keeps_boot_id else None)
 
 
-@pytest.mark.parametrize("start", since("0.4.0"), indirect=True)
 @BOTH_WAYS
-def test_result_above_the_limit_of_a_released_client(start, first, second):
+@pytest.mark.parametrize(
+    ("start", "has_limit"),
+    [(release, release not in since("0.5.0")) for release in since("0.4.0")],
+    indirect=["start"],
+)
+def test_result_above_the_limit_of_a_released_client(start, has_limit, first, second):
     host, client = start(first, "host"), start(second, "client")
     host("[broker.queue('scans', bytes).put(bytes(15_000_000)) for _ in range(5)]")
     client("(pool := __import__('concurrent.futures').futures.ThreadPoolExecutor())")
     client("(call := pool.submit(broker.queue('scans', bytes).peek))")
-    if second == "new":
+    if second == "new" or not has_limit:
         assert client("len(call.result())") == 5
     else:
         assert "has 75,000," in client("call.exception()")

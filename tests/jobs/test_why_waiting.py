@@ -29,6 +29,7 @@ from tests.cli.conftest import Command
 from tests.jobs import deploy
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
+from tests.released import since
 from tests.web.harness import TOKEN, Client
 
 CAUSES = {
@@ -387,7 +388,7 @@ def released(path, env):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])
+@pytest.mark.parametrize("version", ["0.3.0", "0.2.0"])
 def test_released_host(path, release_envs, version):
     with released(path, release_envs[version]) as host, Broker(path, role="client") as broker:
         wait_until(lambda: broker.jobs.list(state="running"))
@@ -400,7 +401,7 @@ def test_released_host(path, release_envs, version):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", ["0.3.0", "0.4.0", "current"])
+@pytest.mark.parametrize("version", ["current", *since("0.3.0")])
 def test_worker_is_listed_with_its_job_until_it_dies(path, release_envs, monkeypatch, version):
     monkeypatch.setattr("embedq.broker.monitoring.processes.REPORT_TTL_S", 3600)
     with Broker(path) as broker:

@@ -98,7 +98,7 @@ def test_client_reopens_a_step(location, alerted):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("start", ["0.3.0", "0.4.0"], indirect=True)
+@pytest.mark.parametrize("start", ["0.4.0", "0.3.0"], indirect=True)
 def test_older_host_redrives_but_refuses_to_reopen(start, path):  # noqa: F811
     start("old", "host")
     with Broker(path) as other:
@@ -118,7 +118,7 @@ def test_older_host_redrives_but_refuses_to_reopen(start, path):  # noqa: F811
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("start", ["0.3.0", "0.4.0"], indirect=True)
+@pytest.mark.parametrize("start", ["0.4.0", "0.3.0"], indirect=True)
 def test_older_client_reads_first_as_a_gather(start, path):  # noqa: F811
     with Broker(path) as host:
         job = host.job(lambda: embedq.first("race", signals=["stop"]), name="job")
