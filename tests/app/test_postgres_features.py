@@ -113,7 +113,10 @@ def end_host(url):
     parsed, epoch = parse_url(url), find_host(url).epoch
     with psycopg.connect(parsed.address, **parsed.secrets) as db:
         db.execute(f"SELECT pg_terminate_backend(backend::int) FROM {parsed.schema}.host")
-    wait_until(lambda: (host := find_host(url)) and host.epoch > epoch and host.socket)
+    wait_until(
+        lambda: (host := find_host(url)) and host.epoch > epoch and host.socket,
+        interval=0.05,  # each lookup opens a connection
+    )
 
 
 @every_route

@@ -13,6 +13,7 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack, suppress
+from functools import partial
 from itertools import combinations, pairwise, product
 from typing import NamedTuple
 
@@ -55,6 +56,7 @@ VALUES = (
 )
 #: A covering array: every pair of values is in some row. The columns are the fields of `Row`.
 TABLE = """
+    -        def    shared  timeout  rate         -       steps  waits  failover
     process  async  shared  -        rate         finish  steps  -      -
     process  def    shared  timeout  -            -       -      waits  -
     -        async  own     -        -            -       steps  waits  -
@@ -64,7 +66,6 @@ TABLE = """
     -        def    own     -        -            -       steps  -      cancel
     process  async  own     timeout  -            start   -      -      failover
     -        async  own     -        concurrency  finish  steps  waits  failover
-    -        def    shared  timeout  rate         -       steps  waits  failover
     process  async  shared  -        concurrency  -       -      -      redrive
     process  def    own     timeout  rate         start   steps  waits  redrive
     -        def    shared  -        -            finish  steps  waits  redrive
@@ -224,6 +225,11 @@ def succeeded(handles):
     return [status for each in handles if (status := each.status()).state == "succeeded"]
 
 
+def have_succeeded(handles):
+    """Check the last job first, so that a poll usually needs only one request."""
+    return all(each.status().state == "succeeded" for each in reversed(handles))
+
+
 def redrive(main, wait):
     """Redrive the main call. Return whether a waiting call with its key prevented that."""
     dead = app.broker.queue("work").dead
@@ -257,7 +263,7 @@ def observe(wait, take_over):
     if row.limit == "rate":
         wait(lambda: len(journal("burst")) >= RATE)
     else:
-        wait(lambda: len(succeeded(burst)) == BURST)
+        wait(lambda: have_succeeded(burst))
     wait(lambda: not jobs.list(state="running"))
 
     main = app.using("main").enqueue("main", "main")
@@ -270,7 +276,7 @@ def observe(wait, take_over):
     later = put_calls(1, "work", "main", "follower")  # needs the main call's slot
     later += put_calls(BURST, "other") if row.queue == "shared" else []
     jobs.resume_schedule("s")
-    wait(lambda: len(succeeded(later)) == len(later) and len(journal("tick")) > 1)
+    wait(lambda: len(journal("tick")) > 1 and have_succeeded(later))
     jobs.remove_schedule("s")
 
     status, steps = main.status(), journal("step ran", "step returned")
@@ -370,7 +376,7 @@ def test_real_broker(job_location, route, row, monkeypatch):
             assert host.wait(TIMEOUT_S) == -signal.SIGKILL
             broker.start()
 
-        assert observe(wait_until, take_over) == expected(row)
+        assert observe(partial(wait_until, interval=0.02), take_over) == expected(row)
         if route == "database":
             assert broker.backend.route == route
 

@@ -9,6 +9,7 @@ import threading
 import time
 from collections import defaultdict
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -27,6 +28,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.reliability]
 APP = Path(__file__).with_name("kill_app.py")
 RATE, PER_KEY, TICK_MS = 5, 2, 100
 ROUNDS = 30 if os.environ.get("EMBEDQ_TEST_LONG") else 3
+#: Each check is a request, which competes with the jobs for the host.
+poll = partial(wait_until, interval=0.05)
 
 
 class Cluster:
@@ -84,7 +87,7 @@ def run(folder, location, rounds, *arguments):
 
     with closing(Cluster(folder, arguments)) as cluster, closing(client):
         client.open(processes.TIMEOUT_S)
-        wait_until(ticks)
+        poll(ticks)
         for number in range(rounds):
             enqueue("square", [{"n": n, "crash": (number, n) == (0, 50)} for n in range(100)])
             enqueue("keyed", [{}] * 12)
@@ -95,14 +98,14 @@ def run(folder, location, rounds, *arguments):
             time.sleep(random.uniform(0, 0.2))
             cluster.kill(client.host_pid, host=number % 3 != 1)
         debounce(rounds, 0)
-        wait_until(lambda: client.admin.job_get(seqs["reindex"][-1]).state == "succeeded")
+        poll(lambda: client.admin.job_get(seqs["reindex"][-1]).state == "succeeded")
         for name in ("square", "keyed", "pipeline", "declined", "handler"):
-            wait_until(lambda name=name: client.admin.queue_stats(name).length == 0)
+            poll(lambda name=name: client.admin.queue_stats(name).length == 0)
         # Calls that a kill interrupted are retried one at a time, so they cannot exceed a limit.
         enqueue("keyed", [{"overlap": "--faults" in arguments}] * 12)
-        wait_until(lambda: client.admin.queue_stats("keyed").length == 0)
+        poll(lambda: client.admin.queue_stats("keyed").length == 0)
         count = len(ticks())
-        wait_until(lambda: len(ticks()) > count)
+        poll(lambda: len(ticks()) > count)
         seqs["handler"] = [x.seq for x in client.admin.job_list(None, "handler", None, None, 999)]
         logs = {client.ids.encode(seq): client.admin.job_logs(seq) for seq in seqs["square"]}
         records = {name: [*map(client.admin.job_get, each)] for name, each in seqs.items()}

@@ -46,7 +46,7 @@ def history(query):
         rows = query(DELIVERIES)
         return all(row[2] for row in rows) and [tuple(row[1:]) for row in rows]
 
-    return wait_until(read)
+    return wait_until(read, interval=0.05)  # on PostgreSQL, each query opens a connection
 
 
 def assert_times_match(calls, rows):
@@ -73,8 +73,8 @@ def test_history_has_the_times_of_the_handler_after_a_kill(tmp_path, pool, role)
     assert_times_match(calls, rows)
 
 
-@pytest.mark.parametrize("pool", ["thread", "task", "process"])
 @pytest.mark.parametrize("route", ["tcp", "database"])
+@pytest.mark.parametrize("pool", ["thread", "task", "process"])
 def test_kill_on_another_machine_costs_only_the_adjacent_messages_an_attempt(
     tmp_path, postgres_url, monkeypatch, pool, route
 ):
