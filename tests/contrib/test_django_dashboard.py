@@ -87,7 +87,7 @@ def serve_project(folder, server):
     assert run([sys.executable, "-c", USERS], cwd=site).returncode == 0
     with Broker(folder / "q.db", durability="normal") as broker:
         broker.wait_until_served()
-        with run_server(site, SERVERS[server]) as (_, port):
+        with run_server(site, SERVERS[server], PYTHONDONTWRITEBYTECODE="") as (_, port):
             yield broker, f"http://127.0.0.1:{port}"
 
 

@@ -9,6 +9,7 @@ import sqlite3
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from tempfile import TemporaryDirectory
 
 import httpx
@@ -27,6 +28,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.reliability]
 PASSWORD = "staff-password"
 JOBS = ["tasks.fulfil", "tasks.print_label", "tasks.render_invoice", "tasks.send_confirmation"]
 OUTAGE = "ConnectionError: the mail server is unavailable"
+#: The code of the shop does not change, so its processes can cache their bytecode.
+BYTECODE_CACHE = {"PYTHONDONTWRITEBYTECODE": ""}
+#: For a check that lists jobs or processes, or opens a database.
+poll = partial(wait_until, interval=0.1)
 
 
 class Shop:
@@ -42,7 +47,7 @@ class Shop:
 
     def python(self, *arguments):
         command = [sys.executable, "-m", *arguments]
-        env = environment(self.folder) | self.variables
+        env = environment(self.folder) | BYTECODE_CACHE | self.variables
         done = run(command, capture_output=True, cwd=self.folder, env=env, text=True)
         assert done.returncode == 0, done.stderr
         return done.stdout
@@ -54,14 +59,17 @@ class Shop:
     def serving(self):
         """Run gunicorn, and kill all of its processes with SIGKILL at the end of the block."""
         command = ["gunicorn", "--bind", "127.0.0.1:PORT"]
-        with run_server(self.folder, command, **self.variables) as (master, port):
+        with run_server(self.folder, command, **BYTECODE_CACHE, **self.variables) as (
+            master,
+            port,
+        ):
             self.url = f"http://127.0.0.1:{port}"
             self.broker = Broker(self.variables["EMBEDQ_PATH"], role="client")  # connects on use
             try:
                 yield master
             finally:
                 self.broker.stop()
-        wait_until(lambda: not session_pids(master.pid))
+        poll(lambda: not session_pids(master.pid))
 
     def host(self):
         owner = owner_of(self.data / "queue.db")
@@ -106,7 +114,7 @@ class Shop:
             states = [job.state for job in self.jobs() if job.state != "succeeded"]
             return {state: states.count(state) for state in states} == expected
 
-        wait_until(reached)
+        poll(reached)
 
     def jobs(self, **filters):
         return self.broker.jobs.list(limit=1000, **filters)
@@ -146,7 +154,7 @@ def test_shop_moves_to_two_machines(install, postgres, monkeypatch):
     first.python("flask", "init-db")
     with first.serving():
         first.order("Grinder")
-        (waiting,) = wait_until(lambda: first.jobs(state="suspended"))
+        (waiting,) = poll(lambda: first.jobs(state="suspended"))
     first.python("embedq", "copy", "var/queue.db", url)
 
     with ExitStack() as stack, ExitStack() as first_machine:
@@ -163,7 +171,7 @@ def test_shop_moves_to_two_machines(install, postgres, monkeypatch):
             jobs = second.jobs(name="tasks.fulfil", state="succeeded")
             return sorted(job.kwargs["order"] for job in jobs)
 
-        wait_until(lambda: shipped() == [1, 2, 3, 4])
+        poll(lambda: shipped() == [1, 2, 3, 4])
         assert second.broker.get_job(waiting.id).result(TIMEOUT_S) == "shipped"
 
 
@@ -175,13 +183,13 @@ def test_orders_survive_a_reload_and_kills_and_an_operator_finds_their_jobs(shop
 
         old_workers = wait_until(lambda: both_workers(shop))
         shop.signal_while_ordering(master.pid, signal.SIGHUP)
-        wait_until(lambda: old_workers.isdisjoint(session_pids(master.pid)))
+        poll(lambda: old_workers.isdisjoint(session_pids(master.pid)))
 
         killed = wait_until(shop.host)
         shop.signal_while_ordering(killed, signal.SIGKILL)
         wait_until(lambda: shop.host() not in (None, killed))
         shop.order()
-        wait_until(lambda: shop.query("SELECT 1 FROM orders WHERE status = 'shipped'"))
+        poll(lambda: shop.query("SELECT 1 FROM orders WHERE status = 'shipped'"))
         shop.order()
 
     with shop.serving(), new_page(f"{shop.url}/queues/") as page:
