@@ -37,9 +37,9 @@ QUESTIONS = [
     *[("state", offset) for offset in (-1, 0, 1)],
 ]
 INTERFACES = {
+    "commands": Commands,
     "open broker": Api,
     "stopped broker": Api,
-    "commands": Commands,
     "embedq web": Pages,
     "mounted dashboard": Pages,
     "dashboard of a client": Pages,
@@ -126,8 +126,10 @@ def truth(backlog, held="running"):
 
 
 def stored(location, backlog):
-    store = open_reader(str(location))
-    return Expected(backlog.ids, [store.job_get(store.ids.decode(i)).state for i in backlog.ids])
+    def states(store):
+        return [store.job_get(store.ids.decode(each)).state for each in backlog.ids]
+
+    return Expected(backlog.ids, open_reader(str(location)).read_together(states))
 
 
 def questions_of(name):
@@ -190,6 +192,7 @@ def test_frozen_host(location, stack, monkeypatch, name):
     if isinstance(interface, Pages):
         interface.client.page("/schedules")  # the connection exists before the host is frozen
     set_timeouts(monkeypatch, 0.02)
+    monkeypatch.setattr("embedq.ipc.client.probe._PING_INTERVAL_S", 0.02)
     if name == "commands":  # as for a paused container, whose state is not visible
         monkeypatch.setattr(observer, "is_suspended", lambda _: False)
     suspend(host)
