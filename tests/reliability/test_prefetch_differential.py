@@ -21,11 +21,21 @@ SCRIPT = Path(__file__).parent / "harness" / "scripted_consumer.py"
 POOLS, KINDS, ROLES = ("thread", "task", "process"), ("consumer", "job"), ("host", "client")
 #: These actions end the process, which is then started again.
 EXITS = ("stop", "pause", "kill")
+#: Each pool and kind has one case with a local role and one with the remote role.
 CASES = [
-    (pool, kind, ROLES[(p + k) % 2], 0)
-    for (p, pool), (k, kind) in itertools.product(enumerate(POOLS), enumerate(KINDS))
+    ("task", "job", "host", 0),
+    ("thread", "consumer", "remote", 0),
+    ("thread", "consumer", "host", 0),
+    ("thread", "job", "client", 0),
+    ("thread", "job", "remote", 0),
+    ("task", "consumer", "client", 0),
+    ("task", "consumer", "remote", 0),
+    ("task", "job", "remote", 0),
+    ("process", "consumer", "host", 0),
+    ("process", "consumer", "remote", 0),
+    ("process", "job", "client", 0),
+    ("process", "job", "remote", 0),
 ]
-CASES += [(pool, kind, "remote", 0) for pool in POOLS for kind in KINDS]
 CASES += [("thread", "consumer", "host", 1), ("process", "job", "client", 1)]
 if os.environ.get("EMBEDQ_TEST_LONG"):
     CASES = list(itertools.product(POOLS, KINDS, (*ROLES, "remote"), range(5)))

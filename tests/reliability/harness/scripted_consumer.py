@@ -31,14 +31,22 @@ def id_of(number):
     return json.loads(Path("ids.json").read_text())[number]
 
 
-def put(number, **options):
-    if not IS_JOB:
-        return queue.put(number, **options)
+def job_for(number, **options):
     # A remote client prefetches no job with a unique key, so only the checked ones have one there.
     nearby = {PROGRAM["actions"].get(str(number + offset)) for offset in (-1, 0, 1)}
     if PROGRAM["role"] != "remote" or "unique" in nearby:
         options["unique_key"] = str(number)
-    return job.using(**options).enqueue(number)
+    return job.using(**options)
+
+
+def put(number, **options):
+    return job_for(number, **options).enqueue(number) if IS_JOB else queue.put(number, **options)
+
+
+def put_many(numbers):
+    if IS_JOB:
+        return broker.jobs.enqueue_many(job_for(number).call(number) for number in numbers)
+    return queue.put_many(numbers)
 
 
 class Actions:
@@ -156,7 +164,8 @@ else:
 
 if __name__ == "__main__":
     if not Path("ids.json").exists():
-        Path("ids.json").write_text(json.dumps([put(n).id for n in range(PROGRAM["total"])]))
+        ids = [each.id for each in put_many(range(PROGRAM["total"]))]
+        Path("ids.json").write_text(json.dumps(ids))
     queue.resume()
     broker.holder.node.wait_until_served()
     log("trace", "start")
