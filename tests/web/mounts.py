@@ -1,5 +1,6 @@
 """Checks that apply to every way of mounting the dashboard."""
 
+from collections import deque
 from html.parser import HTMLParser
 from urllib.parse import urlencode, urljoin, urlsplit
 
@@ -37,11 +38,11 @@ def follow_everything(http, prefix):
     Each kind of URL is requested a few times at most. Returns the paths that were requested.
     """
     start = str(http.base_url.join(f"{prefix}/"))
-    pending, seen, counts, paths = [("GET", start, {})], set(), {}, set()
-    while pending:
-        # Actions remove data, so all pages come first. Signing out comes last.
-        pending.sort(key=lambda each: (each[1].endswith("/logout"), each[0] == "POST"))
-        method, url, fields = pending.pop(0)
+    # Actions remove data, so all pages come first. Signing out comes last.
+    pages, actions, logouts = deque([("GET", start, {})]), deque(), deque()
+    seen, counts, paths = set(), {}, set()
+    while pending := pages or actions or logouts:
+        method, url, fields = pending.popleft()
         parts = urlsplit(url)
         kind = (
             method,
@@ -70,7 +71,9 @@ def follow_everything(http, prefix):
         for next_method, target, next_fields in found:
             absolute = urljoin(url, target).partition("#")[0]
             assert absolute.startswith(start), f"{url} refers to {target}, outside {prefix}/"
-            pending.append((next_method, absolute, next_fields))
+            group = actions if next_method == "POST" else pages
+            group = logouts if absolute.endswith("/logout") else group
+            group.append((next_method, absolute, next_fields))
     assert paths >= set(PAGES), f"no link leads to {set(PAGES) - paths}"
     assert paths >= {"/queue/pause", "/dead/redrive", "/schedule/run"}, set(ACTIONS) - paths
     return paths
