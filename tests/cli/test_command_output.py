@@ -76,15 +76,15 @@ COMMANDS = {
 @pytest.mark.parametrize(
     ("command", "configuration", "when", "pool"),
     [
-        ("run", "dictConfig", "import", "thread"),
         ("run", "console", "import", "process"),
+        ("manage", "dictConfig", "never", "thread"),
+        ("run", "dictConfig", "import", "thread"),
         ("run", "console", "job", "thread"),
         ("run", "fileConfig", "job", "async"),
         ("run", "dictConfig", "import", "sidecar"),
         ("log-level", "dictConfig", "job", "thread"),
         ("log-level", "fileConfig", "job", "process"),
         ("dev", "fileConfig", "job", "thread"),
-        ("manage", "dictConfig", "never", "thread"),
         ("runconsumers", "dictConfig", "never", "process"),
         ("runconsumers", "console", "job", "thread"),
     ],

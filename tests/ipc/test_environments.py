@@ -49,10 +49,10 @@ needs_descriptors = pytest.mark.skipif(
 @pytest.mark.parametrize(
     ("setup", "between"),
     [
+        pytest.param(GEVENT + DESCRIPTORS, "", id="gevent, descriptors", marks=needs_descriptors),
         pytest.param(GEVENT, "", id="gevent"),
         pytest.param(PRELOAD + GEVENT, "", id="gevent patched after import"),
         pytest.param(DESCRIPTORS, "", id="descriptors", marks=needs_descriptors),
-        pytest.param(GEVENT + DESCRIPTORS, "", id="gevent, descriptors", marks=needs_descriptors),
         pytest.param("import zmq", "zmq.Context.instance().term()", id="global context"),
     ],
 )

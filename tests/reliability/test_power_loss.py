@@ -34,10 +34,10 @@ pytestmark = pytest.mark.reliability
 #: Workloads to record. `small` causes frequent checkpoints and WAL restarts.
 PROGRAMS: dict[str, dict[str, object]] = {
     "script": {"kind": "script"},
+    "contended": {"kind": "mix", "threads": 4, "steps": 150, "small": True, "contended": True},
     "small": {"kind": "mix", "threads": 3, "steps": 150, "small": True},
     "alone": {"kind": "mix", "threads": 1, "steps": 150, "small": True},
     "large": {"kind": "mix", "threads": 4, "steps": 150},
-    "contended": {"kind": "mix", "threads": 4, "steps": 150, "small": True, "contended": True},
     "busy": {"kind": "mix", "threads": 8, "steps": 200, "small": True},
 }
 #: Images per workload.

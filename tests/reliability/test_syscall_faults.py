@@ -25,8 +25,8 @@ def folder(tmp_path):
         yield folder
 
 
-@pytest.mark.parametrize(("call", "error"), FAULTS)
 @pytest.mark.parametrize("half", [0, 1])
+@pytest.mark.parametrize(("call", "error"), FAULTS)
 def test_operation_is_atomic_when_a_system_call_fails(folder, call, error, half):
     with cases(folder, call, error) as every:
         every.stride = STRIDE
