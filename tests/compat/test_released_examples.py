@@ -22,28 +22,37 @@ def is_correct(expected, printed):
 
 
 @pytest.fixture(scope="module")
-def outputs():
-    """The output of each step, by the files that determine it. Releases share most of them."""
-    return {}
+def folders(tmp_path_factory):
+    """The examples of each release, newest first."""
+    return {
+        version: released.examples(tmp_path_factory.mktemp("examples"), version)
+        for version in released.VERSIONS
+    }
 
 
-@pytest.mark.parametrize("version", released.COMMITS)
 @pytest.mark.parametrize("name", NAMES)
-def test_example(name, version, tmp_path, outputs):
-    folder = released.examples(tmp_path, version)
-    assert {path.stem for path in folder.glob("*.txt") if "spark" not in path.stem} == set(NAMES)
-    steps = transcript.steps(folder / f"{name}.txt")
-    files = tuple(path.read_bytes() for path in sorted(folder.glob(f"{name}*.*")))
-    if files not in outputs:
-        transcript.make_sample(tmp_path / "sample")
-        outputs[files] = [transcript.run(step.command, folder, tmp_path) for step in steps]
-    for step, printed in zip(steps, outputs[files], strict=True):
-        assert is_correct(step.output, printed), printed
+def test_example(name, folders, tmp_path):
+    """Releases share most examples, so each distinct set of files runs once."""
+    seen = set()
+    for version, folder in folders.items():
+        found = {path.stem for path in folder.glob("*.txt") if "spark" not in path.stem}
+        assert found == set(NAMES), version
+        files = tuple(path.read_bytes() for path in sorted(folder.glob(f"{name}*.*")))
+        if files in seen:
+            continue
+        seen.add(files)
+        (directory := tmp_path / version).mkdir()
+        steps = transcript.steps(folder / f"{name}.txt")
+        if any("sample" in step.command for step in steps):
+            transcript.make_sample(directory / "sample")
+        for step in steps:
+            printed = transcript.run(step.command, folder, directory)
+            assert is_correct(step.output, printed), f"{version}:\n{printed}"
 
 
-@pytest.mark.parametrize("version", released.COMMITS)
-def test_only_a_resumed_quickstart_may_report_a_crash(version, tmp_path):
-    _, resumed, fresh = transcript.steps(released.examples(tmp_path, version) / "quickstart.txt")
+@pytest.mark.parametrize("version", released.VERSIONS)
+def test_only_a_resumed_quickstart_may_report_a_crash(version, folders):
+    _, resumed, fresh = transcript.steps(folders[version] / "quickstart.txt")
     for step in (resumed, fresh):
         first = re.sub("SyntaxError: Missing.*", "HostDied: killed", step.output)
         last = re.sub("SyntaxError: unknown.*", "HostDied: killed", step.output)

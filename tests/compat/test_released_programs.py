@@ -10,6 +10,8 @@ import pytest
 from tests.compat import job_programs
 from tests.compat.stores import stores_since
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def results(request, tmp_path_factory, release_envs):
@@ -28,7 +30,7 @@ def results(request, tmp_path_factory, release_envs):
 
 
 @pytest.mark.parametrize(("version", "store"), stores_since("0.2.0"))
-@pytest.mark.parametrize("name", job_programs.PROGRAMS)
-def test_program_gives_the_released_result(results, name, version, store):
-    assert "result" in results(version, store)[name]
-    assert results(None, store)[name] == results(version, store)[name]
+def test_programs_give_the_released_results(results, version, store):
+    expected = results(version, store)
+    assert [name for name in job_programs.PROGRAMS if "result" not in expected[name]] == []
+    assert results(None, store) == expected
