@@ -356,9 +356,9 @@ def render_api() -> str:
         "Python API",
         "embedq/",
         "The documented names are the public ones: the modules, classes, functions, members and "
-        "arguments that this reference or a guide describes. Import a name from `embedq` unless "
-        "its page shows another module. Any other name or import path, including those on the "
-        "pages about internals, can change in any release.",
+        "arguments that this reference or a guide describes, and the [transport API]"
+        "(../internals/transports.md) in `embedq.net`. Import a name from `embedq` unless its "
+        "page shows another module. Any other name or import path can change in any release.",
         'A `Duration` is a number of seconds, a `timedelta`, or text such as `"30s"` or '
         '`"1h 30m"`. `T` is the type of a body or value, and `P` and `R` are the parameters and '
         "the result of a function. "

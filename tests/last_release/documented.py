@@ -6,6 +6,8 @@ import subprocess
 
 PACKAGES = ("embedq", "embedq_transports", "pyspark_embedq", "pytest_embedq")
 DOTTED_NAME = re.compile(rf"(?<![\w./-])(?:{'|'.join(PACKAGES)})(?:\.\w+)+")
+#: The packages whose exported names are all public.
+EXPORTING_PACKAGES = ("embedq.net", "embedq")
 REFERENCE = ("api.md", "engine.md")
 CODE = re.compile(r"```.*?```|`[^`]+`", re.DOTALL)
 
@@ -21,14 +23,15 @@ class Documented:
         self._dotted = set(DOTTED_NAME.findall(code))
         self._modules = {"embedq", *self._dotted}
         self._modules |= {name.rpartition(".")[0] for name in self._dotted}
-        package = ast.parse((root / "embedq" / "__init__.py").read_bytes())
-        #: The module that defines each name of `embedq`.
-        self._origins = {
-            alias.name: node.module
-            for node in ast.walk(package)
+        #: The package that exports each name, by its defining module and the name.
+        self._exports = {
+            (node.module, alias.name): package
+            for package in EXPORTING_PACKAGES
+            for node in ast.walk(_parse(root.joinpath(*package.split("."), "__init__.py")))
             if isinstance(node, ast.ImportFrom)
             for alias in node.names
         }
+        self._exports |= {(package, name): package for (_, name), package in self._exports.items()}
         reference = "\n".join(
             (root / "docs" / "reference" / name).read_text("utf-8") for name in REFERENCE
         )
@@ -36,7 +39,7 @@ class Documented:
         members = {
             member
             for path in (root / "embedq").rglob("*.py")
-            for node in ast.parse(path.read_bytes()).body
+            for node in _parse(path).body
             if isinstance(node, ast.ClassDef) and node.name in classes
             for member in _members(node)
         }
@@ -53,11 +56,15 @@ class Documented:
 
     def module_for(self, module, name):
         """Return the documented module from which to import a name of `module`, or None."""
-        if module == "embedq":
-            return module if name in self._origins or self.has_module(f"embedq.{name}") else None
-        if self.has_module(module) and name in self._words:
+        if module in EXPORTING_PACKAGES and self.has_module(f"{module}.{name}"):
             return module
-        return "embedq" if self._origins.get(name) == module else None
+        if module not in EXPORTING_PACKAGES and self.has_module(module) and name in self._words:
+            return module
+        return self._exports.get((module, name))
+
+
+def _parse(path):
+    return ast.parse(path.read_bytes())
 
 
 def _members(definition):

@@ -16,6 +16,7 @@ HARNESS_NAMES = {
     "embedq.app.broker._brokers",
     "embedq.cli.database",
     "embedq.cli.program.program",
+    "embedq.message.Draft",
     "embedq.platform.process_tree.kill_trees",
     "embedq.platform.processes.process_table",
     "embedq.platform.processes.python_command",
@@ -79,7 +80,7 @@ class Module:
                     self._undocumented.add(_bound_name(alias))
                 yield unit
             return
-        methods = _separate_methods(node)
+        methods = _separate_methods(node, is_conftest=self.name.endswith(".conftest"))
         parts = [each for each in ast.iter_child_nodes(node) if each not in methods]
         whole = self._unit(node, [node, *(each for part in parts for each in ast.walk(part))])
         whole.defines |= {(self.name, name) for name in _bound_names(node)}
@@ -204,8 +205,11 @@ def _annotation_of(node):
     return ast.walk(annotation) if annotation else ()
 
 
-def _separate_methods(node):
-    """Return the methods of a class that only their callers need."""
+def _separate_methods(node, is_conftest):
+    """Return the methods of a class that can be removed without it.
+
+    These are its tests, and the methods of a fixture's class. embedq may call any other method.
+    """
     if not isinstance(node, ast.ClassDef):
         return []
     return [
@@ -213,7 +217,7 @@ def _separate_methods(node):
         for each in node.body
         if isinstance(each, FUNCTIONS)
         and not each.name.startswith("__")
-        and (each.name.startswith("test") or not (node.bases or _requests_fixtures(each)))
+        and (each.name.startswith("test") or (is_conftest and not node.bases))
     ]
 
 

@@ -15,18 +15,19 @@ from tests.last_release.documented import Documented
 from tests.last_release.pruning import prune
 
 HERE = Path(__file__).parent
-#: The folders of the product, which the tests must import from the current checkout instead.
+#: The folders of the product, which become links to those of the current checkout.
 SOURCE = ("embedq", "pyspark_embedq", "pytest_embedq", "transports/embedq_transports")
 #: The folders of tests whose subject is the repository or an earlier release.
 IGNORED = ("architecture", "compat", "last_release", "tools")
 
 
 def prepare(folder):
-    """Unpack the last release into `folder`, without its source and its other tests."""
+    """Unpack the last release into `folder`, with the current source and its public tests."""
     released.extract(folder, released.VERSIONS[0], ".")
     prune(folder, Documented(folder))
     for name in SOURCE:
         shutil.rmtree(folder / name)
+        (folder / name).symlink_to(released.ROOT / name)
     shutil.copy(HERE / "selection.py", folder / "last_release_selection.py")
     shutil.copy(HERE / "differences.toml", folder)
 

@@ -14,6 +14,7 @@ FILES = {
     "docs/reference/engine.md": "",
     "docs/internals/storage.md": "`from embedq.storage import Store`",
     "embedq/__init__.py": "from embedq.app import Broker\nfrom embedq.errors import Empty",
+    "embedq/net/__init__.py": "",
     "embedq/app.py": """
 class Broker:
     def __init__(self): self.backend = None
@@ -36,15 +37,21 @@ def broker():
     store = "app.db"
     return Broker(store)
 """,
+    "tests/area/conftest.py": """
+from embedq.storage import Store
+
+class Command:
+    def run(self): ...
+    def damage(self): Store()
+""",
     "tests/area/harness.py": """
 from embedq.storage import Store
 
 def public(): ...
 def internal(): return Store()
 
-class Driver:
-    def send(self): ...
-    def damage(self): internal()
+class Transport:
+    def open(self): internal()
 """,
 }
 HEADER = """
@@ -53,7 +60,7 @@ from embedq.errors import Empty, Hidden
 from embedq.storage import Store
 from embedq.testing import Sandbox
 from tests.area import harness
-from tests.area.harness import Driver, internal, public
+from tests.area.harness import Transport, internal, public
 
 """
 
@@ -74,7 +81,7 @@ def pruned(tmp_path):
     "test",
     [
         "def test_it(broker): broker.queue('q'), broker.stop(), Sandbox(), Empty",
-        "def test_it(): public(), harness.public(), Driver().send()",
+        "def test_it(command): public(), harness.public(), command.run()",
         "def test_it(broker: Store): ...",
         "def test_it(): run('from embedq.testing import Sandbox')",
         "class TestIt:\n    def test_other(self): Store()\n    def test_it(self): ...",
@@ -100,7 +107,8 @@ def test_public_test_remains_on_its_line(pruned, test):
         "@pytest.mark.usefixtures('store')\ndef test_it(): ...",
         "def test_it(): internal()",
         "def test_it(): harness.internal()",
-        "def test_it(): Driver().damage()",
+        "def test_it(command): command.damage()",
+        "def test_it(): Transport()",
         "def test_it(monkeypatch): monkeypatch.setattr('embedq.app.LIMIT', 1)",
         "def test_it(): run('-m', 'tests.area.harness')",
         "STORES = [Store]\n@pytest.mark.parametrize('kind', STORES)\ndef test_it(kind): ...",

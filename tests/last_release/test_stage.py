@@ -26,7 +26,7 @@ def test_planted_change_of_a_public_default_is_detected(tmp_path):
     code, output = outcome(accepted, FILE)
     assert (code, "[XPASS(strict)]" in output, "1 failed" in output) == (1, True, True), output
 
-    # The tests' own folder precedes the installed package.
+    (tmp_path / "embedq").unlink()
     policy = shutil.copytree(ROOT / "embedq", tmp_path / "embedq") / "policy.py"
     source, count = re.subn(r"(max_attempts: int \| None = )5", r"\g<1>4", policy.read_text())
     policy.write_text(source)
