@@ -71,7 +71,10 @@ class Project(NamedTuple):
         """Read a pyproject.toml and a constraints file in the same folder."""
         data: dict[str, Any] = tomllib.loads(path.read_text(encoding="utf-8"))
         parts = [data.get(table) for table in ("build-system", "project", "dependency-groups")]
-        parts.append(data.get("tool", {}).get("hatch"))
+        hatch = data.get("tool", {}).get("hatch", {})
+        parts.append(hatch)
+        if "version" in hatch:  # The installed metadata has a copy of the version.
+            parts.append((path.parent / hatch["version"]["path"]).read_text(encoding="utf-8"))
         parts.append(path.with_name(constraints).read_text(encoding="utf-8"))
         text = json.dumps(parts, sort_keys=True)
         return cls(

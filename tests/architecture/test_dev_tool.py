@@ -134,6 +134,14 @@ def test_changed_constraints_trigger_an_install(project, tmp_path):
     assert Project.read(tmp_path / "pyproject.toml").digest != project.digest
 
 
+def test_new_version_triggers_an_install(tmp_path):
+    text = PROJECT + '[tool.hatch.version]\npath = "version.py"\n'
+    (tmp_path / "version.py").write_text('__version__ = "1.0"\n')
+    before = project_from(tmp_path, text).digest
+    (tmp_path / "version.py").write_text('__version__ = "1.1"\n')
+    assert project_from(tmp_path, text).digest != before
+
+
 def pinned_versions(name, system=None):
     lines = (dev.ROOT / name).read_text().splitlines()
     pins = [Requirement(line) for line in lines if not line.startswith("#")]
