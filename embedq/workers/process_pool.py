@@ -447,9 +447,8 @@ class ProcessPool:
         was_stopped = code <= 0 and self._requested_stage != _RUN
         if not (worker.was_ready or worker.startup_error or was_stopped):
             final = code == EXIT_UNGUARDED
-            cause = f"exit code {code}" if code >= 0 else f"killed by signal {-code}"
-            text = f"{cause} before it was ready; check its standard error"
-            self._report_failed_start(slot, UNGUARDED_TEXT if final else text, final=final)
+            text = UNGUARDED_TEXT if final else _describe_failed_start(code)
+            self._report_failed_start(slot, text, final=final)
 
     def _vacate(self, worker: WorkerHandle, slot: _Slot, *, failed: bool) -> None:
         """Remove a worker from its slot, so that another one can start."""
@@ -552,3 +551,16 @@ def _stop_at_exit(reference: weakref.ref[ProcessPool]) -> None:
     pool = reference()
     if pool is not None and not pool.ended:
         pool.stop_at_exit()
+
+
+def _describe_failed_start(code: int) -> str:
+    """Describe the exit of a worker that sent neither "ready" nor an error."""
+    package = Path(__file__).parents[1]
+    # The parent may be a zip file. Unlike `Path`, these functions never raise PermissionError.
+    if not (os.path.isdir(package) or os.path.isfile(package.parent)):  # noqa: PTH112, PTH113
+        return (
+            "a new worker needs embedq's installed files; restart the application from the "
+            f"current installation, because {package} has been deleted or cannot be read"
+        )
+    cause = f"exit code {code}" if code >= 0 else f"killed by signal {-code}"
+    return f"{cause} before it was ready; check its standard error"

@@ -7,6 +7,7 @@ its privileges, or if no file descriptor is free.
 import ast
 import os
 import shutil
+import site
 import sys
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -14,7 +15,7 @@ from pathlib import Path
 import pytest
 
 import embedq
-from tests.processes import run
+from tests.processes import STARTUP, run
 
 pytestmark = pytest.mark.slow
 
@@ -109,6 +110,36 @@ def test_client_and_its_host_import_nothing_for_jobs_or_failover(tmp_path, locat
 
 def test_host_and_its_workers_import_nothing_for_jobs(tmp_path):
     assert late_imports(tmp_path, "q.db", "host") == []
+
+
+POOL = """
+import os, queue, shutil, embedq
+broker = embedq.Broker("q.db")
+
+@broker.job(pool="process", concurrency=1)
+def crash():
+    shutil.rmtree("release")
+    os._exit(1)
+
+if __name__ == "__main__":
+    notices = queue.SimpleQueue()
+    broker.on("worker_refused", notices.put)
+    with broker:
+        crash.enqueue()
+        print(notices.get(timeout=50).fields["error"])
+"""
+
+
+def test_pool_names_the_deleted_installation_that_its_new_worker_needs(tmp_path):
+    shutil.copytree(PACKAGE, tmp_path / "release" / "embedq")
+    (tmp_path / "app.py").write_text(POOL)
+    # Without `site`, the installed package cannot replace the deleted one.
+    paths = [str(tmp_path / "release"), str(STARTUP), *site.getsitepackages()]
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
+    command = [sys.executable, "-S", "app.py"]
+    ended = run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert ended.returncode == 0, ended.stderr
+    assert f"{tmp_path / 'release' / 'embedq'} has been deleted" in ended.stdout
 
 
 def test_broker_starts_without_an_optional_standard_module(tmp_path):
