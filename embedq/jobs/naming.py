@@ -23,7 +23,7 @@ def default_name(function: Callable[..., object]) -> str:
     """Return "module.function". The module of a script is named after its file."""
     name = _function_name(function)
     if name == "<lambda>":
-        hint = 'use def, or pass name=, as in broker.job(function, name="add")'
+        hint = 'use def, or wrap the lambda in a named job: broker.job(function, name="add")'
         raise InvalidOption("the job function has no name", hint=hint, argument="name")
     return f"{_module(function)}.{name}"
 

@@ -125,7 +125,12 @@ def _check_type(kind: object, queue: str) -> None:
 
 def _check_pool(pool: object, *, is_async: bool) -> None:
     if pool not in (None, "thread", "process"):
-        raise _invalid("pool", pool, '"thread" or "process"', "omit pool= to use threads")
+        raise _invalid(
+            "pool",
+            pool,
+            '"thread" or "process"',
+            'use pool="process" for worker processes, or omit pool=',
+        )
     if pool == "thread" and is_async:
         raise _invalid("pool", pool, '"process" or omitted for an async def', "remove pool=")
 

@@ -83,7 +83,8 @@ def check_result(name: str, value: object) -> None:
     if inspect.iscoroutine(value):
         value.close()
         raise UsageError(
-            f"step {name!r} returned a coroutine", hint="use `await embedq.astep(...)`"
+            f"step {name!r} returned a coroutine",
+            hint="define the job with `async def`, and use `await embedq.astep(...)`",
         )
 
 
