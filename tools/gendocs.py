@@ -320,11 +320,14 @@ def _markdown(member: object) -> str:
     return re.sub(pattern, section, inspect.getdoc(member) or "")
 
 
-def _api_entry(target: Callable[..., object]) -> Iterable[str]:
+def _api_entry(path: str) -> Iterable[str]:
+    target = pkgutil.resolve_name(path)
     name, text = target.__name__, _markdown(target)
     if target.__module__ == "embedq.web":
         name = f"web.{name}"
     yield f"## {name}"
+    if (module := path.partition(":")[0]) != "embedq":
+        yield f"Import it from `{module}`."
     # Classes that users do not construct have no Args section.
     if "Args:" in text or not inspect.isclass(target):
         yield _code(signature_of(target.__name__, target))
@@ -358,12 +361,13 @@ def render_api() -> str:
         "The documented names are the public ones: the modules, classes, functions, members and "
         "arguments that this reference or a guide describes, and the [transport API]"
         "(../internals/transports.md) in `embedq.net`. Import a name from `embedq` unless its "
-        "page shows another module. Any other name or import path can change in any release.",
+        "description shows another module. Any other name or import path can change in any "
+        "release.",
         'A `Duration` is a number of seconds, a `timedelta`, or text such as `"30s"` or '
         '`"1h 30m"`. `T` is the type of a body or value, and `P` and `R` are the parameters and '
         "the result of a function. "
         "See also [errors](errors.md), [limits](limits.md) and the [engine API](engine.md).",
-        *(part for name in API for part in _api_entry(pkgutil.resolve_name(name))),
+        *(part for name in API for part in _api_entry(name)),
     )
 
 
