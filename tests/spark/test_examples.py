@@ -19,11 +19,23 @@ from tests.docs.markdown import ROOT
 from tests.spark import attached
 
 FOLDER = ROOT / "examples"
+#: The oldest release from which each example runs. The first two use the most features.
+OLDEST = {
+    "spark_pipeline": "0.1.0",
+    "spark_report": "0.5.0",
+    "spark_backfill": "0.3.0",
+    "spark_nightly": "0.2.0",
+    "spark_job": "0.1.0",
+}
+CURRENT = dict.fromkeys([*OLDEST, *sorted(path.stem for path in FOLDER.glob("spark_*.txt"))])
 EXAMPLES = [
-    *(("current", path.stem) for path in sorted(FOLDER.glob("spark_*.txt"))),
-    *((version, name) for version in released.COMMITS for name in ("spark_job", "spark_pipeline")),
-    *((version, "spark_nightly") for version in released.since("0.2.0")),
-    *((version, "spark_backfill") for version in released.since("0.3.0")),
+    *(("current", name) for name in CURRENT),
+    *(
+        (version, name)
+        for version in released.VERSIONS
+        for name, oldest in OLDEST.items()
+        if version in released.since(oldest)
+    ),
 ]
 
 

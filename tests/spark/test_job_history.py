@@ -19,7 +19,7 @@ from embedq.broker.jobs.schedules import TICK_HEADER
 from tests.ipc.test_features import host
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
-from tests.released import COMMITS, since
+from tests.released import VERSIONS, since
 from tests.spark import direct
 from tests.spark.test_report import read
 from tests.workflows.test_retained_history import HISTORY, Subscription
@@ -133,7 +133,7 @@ def test_interrupted_step_lasts_until_the_end_of_its_attempt(path, clock):
     assert rows == [{"steps": [{"name": "wait", "outcome": "interrupted", "duration_s": 7}]}]
 
 
-@pytest.mark.parametrize("release", COMMITS)
+@pytest.mark.parametrize("release", VERSIONS)
 def test_released_host_and_its_file_can_be_read_with_job_columns(path, release_envs, release):
     options, columns = {"subscribe": "q", "include": "history"}, " ".join(JOB_COLUMNS)
     with host(path, release_envs[release]), Broker(path, role="client") as client:

@@ -8,11 +8,13 @@ from unittest.mock import ANY
 import pytest
 
 from embedq import Broker
-from tests.compat.stores import POSTGRES_RELEASES
+from tests.compat.stores import stores_since
 from tests.released import since
 from tests.spark import attached
 from tests.spark.archives import committed
 
+#: The release that added each key to the offsets in a checkpoint.
+OFFSET_KEYS = {"db": "0.2.0", "epoch": "0.5.0"}
 RELEASED = """
 import sys
 from embedq import Broker
@@ -37,8 +39,7 @@ print(*task.map(lambda name: __import__(name).__file__).collect())
 @pytest.mark.parametrize(
     ("release", "store", "runs_report"),
     [
-        *((release, "sqlite", True) for release in since("0.1.0")),
-        *(pytest.param(x, "postgres", True, marks=pytest.mark.system) for x in POSTGRES_RELEASES),
+        *(pytest.param(*each.values, True, marks=each.marks) for each in stores_since("0.1.0")),
         ("0.2.0", "sqlite", False),  # for runs that have no time for a report
     ],
 )
@@ -70,7 +71,8 @@ def test_released_archive_resumes_and_replays(
     assert release_envs[release]["PYTHONPATH"].startswith(f"{imported_by_workers.parents[1]}:")
     folder = tmp_path / "archive"
     offset = (folder / "_checkpoint/messages/offsets/0").read_text().splitlines()[-1]
-    assert json.loads(offset) == {"v": 1, "seq": 2, **({"db": ANY} if release > "0.1.0" else {})}
+    added = {key: ANY for key, first in OFFSET_KEYS.items() if release in since(first)}
+    assert json.loads(offset) == {"v": 1, "seq": 2, **added}
     with Broker(location) as broker:
         orders, copies = broker.queue("orders", bytes), broker.queue("copies")
         orders.put(b"3")
@@ -94,7 +96,8 @@ def test_released_archive_resumes_and_replays(
     assert len(mixed) == 3
     if runs_report:
         assert report(spark, folder, tmp_path / "report").deliveries == 3
-    assert compact(spark, folder) == (3, 2, 4)
+    # A single batch is rewritten only if its manifest has no period, as before 0.5.0.
+    assert compact(spark, folder) == ((2, 1, 2) if release in since("0.5.0") else (3, 2, 4))
     shutil.rmtree(folder / "_checkpoint")
     with Broker(location) as broker:
         assert archive(spark, broker.queue("orders", bytes), folder).rows == 0

@@ -33,7 +33,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.parametrize("release", released.COMMITS)
+@pytest.mark.parametrize("release", released.VERSIONS)
 def test_released_stream_continues_and_follows_the_hint(spark, release_envs, release, tmp_path):
     def run(body):
         run_query(program["writer"](spark, broker, body, str(tmp_path / "checkpoint")).start)
