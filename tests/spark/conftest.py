@@ -65,6 +65,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.slow)
 
 
+@pytest.hookimpl(trylast=True)
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """Vary `api` fastest, so that the first two cases of a function cover both readers."""
+    explicit = [mark.args[0] for mark in metafunc.definition.iter_markers("parametrize")]
+    if "api" in metafunc.fixturenames and "api" not in explicit:
+        metafunc.parametrize("api", [(4, 2), (4, 0)], ids=["api-4.2", "api-4.0"], indirect=True)
+
+
 @pytest.fixture(scope="session")
 def spark_settings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     """Settings for every test session, including those in subprocesses."""
@@ -156,7 +164,7 @@ def spark(spark_settings: dict[str, str], spark_env: dict[str, str]) -> Iterator
     running.stop()
 
 
-@pytest.fixture(params=[(4, 0), (4, 2)], ids=["api-4.0", "api-4.2"])
+@pytest.fixture
 def api(request, monkeypatch):
     """Select the streaming reader for a Spark version."""
     from embedq.spark.dependencies import spark_version

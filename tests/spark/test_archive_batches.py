@@ -160,8 +160,8 @@ def test_remedy_does_not_commit_a_file_that_the_manifest_omits(new_archive):
     assert seqs(folder) == [0, 1, 2, 3, 4, 5, 7, 8, 9]
 
 
-@pytest.mark.parametrize("deleted", [None, 3, 4])
-@pytest.mark.parametrize("is_merged", [False, True])
+@pytest.mark.parametrize("is_merged", [True, False])
+@pytest.mark.parametrize("deleted", [3, None, 4])
 def test_remedies_keep_the_files_of_batches_without_manifests(new_archive, is_merged, deleted):
     folder = new_archive()
     messages = folder / "messages"

@@ -118,7 +118,7 @@ def test_empty_period_is_reported(folder, caplog):
     assert "the period is empty" in caplog.text
 
 
-@pytest.mark.parametrize("library", ["pandas", "duckdb", "spark"])
+@pytest.mark.parametrize("library", ["spark", "pandas", "duckdb"])
 def test_recipe_reads_each_committed_row_once(spark, folder, monkeypatch, library):
     pytest.importorskip(library.replace("spark", "pyspark"))
     section = GUIDE.read_text("utf-8").partition("## Reading an archive with other tools")[2]

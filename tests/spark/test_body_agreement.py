@@ -208,6 +208,7 @@ Lowered = Annotated[Literal["paid"], pydantic.BeforeValidator(str.lower)]
     ("library", "annotation", "good", "bad"),
     [
         ("dataclass", Literal["open", "paid"], "'paid'", "'PAID'"),
+        ("pydantic", Short, "array(1)", "array(1, 2)"),
         ("dataclass", list[UUID], "array(uuid())", "array('n/a')"),
         ("dataclass", dict[Level, int], "map('5', 1)", "map(2, 1)"),
         ("dataclass", dict[bytes, time], "map(X'ff', '12:00:00')", "map(X'ff', '12:00')"),
@@ -215,7 +216,6 @@ Lowered = Annotated[Literal["paid"], pydantic.BeforeValidator(str.lower)]
         ("dataclass", datetime, "timestamp_millis(1700000000000)", "timestamp(1700000000000)"),
         ("dataclass", date, "date'9999-12-31'", "date'9999-12-31' + 1"),
         ("msgspec", Positive, "1", "0"),
-        ("pydantic", Short, "array(1)", "array(1, 2)"),
         ("pydantic", pydantic.AwareDatetime, "now()", "localtimestamp()"),
         ("pydantic", Lowered, "'PAID'", "NULL"),
     ],
@@ -242,10 +242,10 @@ NOVEMBER = datetime(2023, 11, 14, 22, 13, 20, tzinfo=UTC)
     ("schema", "good", "expected", "bad"),
     [
         (record("pydantic", {"x": (datetime,)}), 1700000000000, NOVEMBER, "soon"),
+        ("x decimal(9,2)", "1,000.50", Decimal("1000.50"), "1,50"),
         (record("pydantic", {"x": (Positive,)}), 1, 1, 0),
         (record("dataclass", {"x": (set[int],)}), [1, 1], [1], [1, "1"]),
         ("x timestamp", 1700000000, NOVEMBER, 1700000000000),
-        ("x decimal(9,2)", "1,000.50", Decimal("1000.50"), "1,50"),
         ("x map<binary,int>", {"a": 1}, [(b"a", 1)], {"a": "b"}),
         ("x map<int,string>", {"1": [2]}, [(1, "[2]")], {"1": "a", "01": "b"}),
     ],
@@ -302,7 +302,7 @@ def test_unusual_fields(spark, broker, body):
 
 @pytest.mark.spark
 @pytest.mark.parametrize(
-    "bad", [b"{}{}", b"{} x", b"{}}", b'{"a":"\xfc"}', b"", b"[" * 10**5], ids=range(6)
+    "bad", [b"{}{}", b'{"a":"\xfc"}', b"{} x", b"{}}", b"", b"[" * 10**5], ids=range(6)
 )
 @pytest.mark.parametrize("good", [b"{}", b'{"a":{"b":NaN}} '])
 def test_trailing_text_and_invalid_utf8_are_detected(good, bad):

@@ -193,9 +193,9 @@ def test_unsupported_field_type_is_named(spark, broker, annotation):
     ("argument", "value"),
     [
         ("schema", None),
+        ("malformed", "sku"),
         ("schema", str),
         ("metadata", ["x"]),
-        ("malformed", "sku"),
         ("include", "history"),
         ("queue", "q"),
     ],

@@ -32,6 +32,7 @@ def suggests(action):
     ("wrong", "hint", "fix"),
     [
         ({"path": None, "endpoint": None}, "`path`", {"path": "q"}),
+        ({"startingOffsets": {"seq": 10**9}}, "failOnDataLoss=false", {"failOnDataLoss": False}),
         ({"path": None, "endpoint": None}, "set `endpoint`", {"endpoint": "q"}),
         ({"path": "missing.db"}, "omit it", {"path": None}),
         ({"group": "lake", "endpoint": None}, "also set `endpoint`", {"endpoint": "q"}),
@@ -43,7 +44,6 @@ def suggests(action):
         ),
         ({"minPartition": 2}, "minPartitions", {"minPartition": None, "minPartitions": 2}),
         ({"include": "all"}, "`include`", {"include": "messages"}),
-        ({"startingOffsets": {"seq": 10**9}}, "failOnDataLoss=false", {"failOnDataLoss": False}),
     ],
 )
 def test_read_options(broker, path, wrong, hint, fix):
@@ -116,7 +116,7 @@ def publish(broker, batch, *bodies, **options):
 
 
 @pytest.mark.parametrize("options", [{}, {"group": "lake"}], ids=["retain", "group"])
-@pytest.mark.parametrize("fault", ["database", "format", "lost-batch", "sink-id"])
+@pytest.mark.parametrize("fault", ["lost-batch", "database", "format", "sink-id"])
 def test_new_checkpoint_skips_no_rows(api, broker, fault, options):
     queue = broker.queue("orders", retain="1d")
     query = Query(**queue.spark_options(**options))

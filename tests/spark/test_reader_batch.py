@@ -94,10 +94,10 @@ def test_schema_selects_columns_and_min_partitions_applies(spark, path):
 @pytest.mark.parametrize(
     ("options", "seqs"),
     [
-        ({"startingOffsets": '{"seq": 22}'}, [43, 64, 85]),
         ({"startingOffsets": '{"seq": 22}', "endingOffsets": '{"v": 1, "seq": 64}'}, [43, 64]),
-        ({"startingOffsets": "latest"}, []),
         ({"startingTimestamp": 0, "endingTimestamp": 4_000_000_000_000}, [1, 22, 43, 64, 85]),
+        ({"startingOffsets": '{"seq": 22}'}, [43, 64, 85]),
+        ({"startingOffsets": "latest"}, []),
         ({"startingTimestamp": 4_000_000_000_000}, []),
         ({"endingTimestamp": 5}, []),
     ],

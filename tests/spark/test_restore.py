@@ -274,8 +274,8 @@ def test_offset_older_than_the_recorded_epochs_continues(api, tmp_path, monkeypa
     assert new + database.add(1) == query.read()
 
 
-@pytest.mark.parametrize("gap", [10**6, 10**8, 10**12])
-@pytest.mark.parametrize("wanted", [1, 5])
+@pytest.mark.parametrize("gap", [10**12, 10**6, 10**8])
+@pytest.mark.parametrize("wanted", [5, 1])
 def test_tasks_follow_the_rows_on_both_sides_of_a_gap(postgres_url, gap, wanted):
     seqs = []
     for _ in range(3):
@@ -308,10 +308,10 @@ def query_id(monkeypatch):
 
 
 @pytest.mark.usefixtures("query_id")
-@pytest.mark.parametrize(
-    ("saved", "options"), [(0, {"failOnDataLoss": True}), (2, {}), (2, {"sinkId": "etl"})]
-)
 @with_promotion
+@pytest.mark.parametrize(
+    ("saved", "options"), [(2, {}), (0, {"failOnDataLoss": True}), (2, {"sinkId": "etl"})]
+)
 def test_sink_refuses_a_batch_after_lost_ones_until_they_are_repeated(database, saved, options):
     batches = [[b"0"], [], [b"2"], [], [b"4"]]
     with database.open() as broker:
@@ -352,7 +352,7 @@ def test_empty_batch_fails_if_commits_are_lost_after_its_check(broker, monkeypat
 
 
 @pytest.mark.broker(file=True)
-@pytest.mark.parametrize("value", [None, True, False, "yes"])
+@pytest.mark.parametrize("value", [True, None, False, "yes"])
 def test_batch_write_can_skip_numbers_and_ignores_fail_on_data_loss(broker, value):
     for batch in (3, 4, 6):
         given = broker.queue("out").spark_options(

@@ -46,7 +46,7 @@ def environment(monkeypatch):
     return monkeypatch
 
 
-@pytest.mark.parametrize("url", [CLUSTER, "yarn", "local[3]"])
+@pytest.mark.parametrize("url", [CLUSTER, "local[3]", "yarn"])
 @pytest.mark.parametrize("source", ["argument", "setting"])
 def test_local_defaults_apply_only_to_a_local_master(environment, source, url):
     requested = settings.requested_settings(
@@ -68,6 +68,7 @@ def test_master_is_local_unless_the_program_names_another(environment):
     ("master", "conf", "expected"),
     [
         ("local[2]", {}, False),
+        ("yarn", {}, True),
         ("spark://localhost:7077", {}, False),
         ("spark://127.0.0.1:7077", {}, False),
         ("spark://[::1]:7077", {}, False),
@@ -76,7 +77,6 @@ def test_master_is_local_unless_the_program_names_another(environment):
         ("yarn", {"spark.driver.bindAddress": "0.0.0.0"}, True),
         ("yarn", {"spark.driver.host": "a"}, True),
         ("spark://localhost.example:7077", {}, True),
-        ("yarn", {}, True),
     ],
 )
 def test_local_jvm_is_replaced_only_if_its_address_is_unusable(master, conf, expected):

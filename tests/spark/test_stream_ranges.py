@@ -62,11 +62,11 @@ class Checkpoint:
     ("start", "group", "skipped"),
     [
         ({"startingOffsets": "latest"}, None, None),
+        ({"startingOffsets": "committed"}, "lake", 0),
         ({"startingOffsets": "latest"}, "lake", None),
         ({"startingTimestamp": 2**50}, "lake", None),
         ({"startingTimestamp": 1}, None, 0),
         ({"startingOffsets": "earliest"}, None, 0),
-        ({"startingOffsets": "committed"}, "lake", 0),
         ({}, "lake", 1),  # an explicit offset
     ],
 )
