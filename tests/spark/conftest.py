@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.spark import fork_server
+from tests.spark import class_archive, fork_server
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -27,10 +27,11 @@ HERE = Path(__file__).parent
 
 #: Options for a short-lived JVM, which spends most of its time loading and compiling classes.
 #: The first one reduces the code cache to 48 MB, which the shared session fills, so the second
-#: restores the default size.
+#: restores the default size. Spark's symbols would overload a symbol table of the default size.
 QUICK_JAVA = (
     "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m -XX:+UseSerialGC "
-    "-XX:MetaspaceSize=256m -XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote"
+    "-XX:MetaspaceSize=256m -XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote "
+    "-XX:+IgnoreUnrecognizedVMOptions -XX:+UnlockExperimentalVMOptions -XX:SymbolTableSize=1048576"
 )
 #: Spark's libraries for Hive and cluster managers, and the dependencies of those and of MLlib.
 UNUSED_JARS = re.compile(
@@ -38,6 +39,8 @@ UNUSED_JARS = re.compile(
     "arpack|blas|breeze|cats|curator|datanucleus|derby|hive|javolution|jdo|jline|kubernetes|"
     "lapack|libfb303|libthrift|netty-tcnative|scala-compiler|spire|vertx|volcano|zookeeper"
 )
+#: With fewer tests that start a JVM, creating the class archive costs more time than it saves.
+MIN_ARCHIVE_USERS = 4
 #: Settings for the shared session only, so that the other JVMs test Spark's defaults.
 SHARED_SETTINGS = {
     # Otherwise each streaming query has its own class loader, and compiles its code again.
@@ -74,12 +77,14 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 @pytest.fixture(scope="session")
-def spark_settings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+def common_settings(
+    tmp_path_factory: pytest.TempPathFactory, spark_env: dict[str, str]
+) -> dict[str, str]:
     """Settings for every test session, including those in subprocesses."""
     scratch = tmp_path_factory.mktemp("spark")
     return {
         "spark.driver.memory": "1g",
-        "spark.driver.extraJavaOptions": QUICK_JAVA,
+        "spark.driver.extraClassPath": class_archive.class_path(spark_env["SPARK_HOME"]),
         "spark.local.dir": str(scratch / "local"),
         "spark.sql.warehouse.dir": str(scratch / "warehouse"),
         "spark.sql.shuffle.partitions": "2",
@@ -88,6 +93,33 @@ def spark_settings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
         "spark.connect.grpc.binding.port": "0",
         # Compiling generated code takes longer than interpreting queries this small.
         "spark.sql.codegen.wholeStage": "false",
+    }
+
+
+@pytest.fixture(scope="session")
+def class_list(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The file in which the shared JVM, once it has started, lists its classes."""
+    return tmp_path_factory.mktemp("classes") / "loaded.txt"
+
+
+@pytest.fixture(scope="session")
+def spark_settings(
+    request: pytest.FixtureRequest,
+    common_settings: dict[str, str],
+    spark_env: dict[str, str],
+    class_list: Path,
+) -> dict[str, str]:
+    """Settings for a session that has its own JVM."""
+    options, jars = QUICK_JAVA, common_settings["spark.driver.extraClassPath"]
+    users = sum("spark_settings" in item.fixturenames for item in request.session.items)
+    if class_list.exists() and users >= MIN_ARCHIVE_USERS:
+        java = [f"{spark_env['JAVA_HOME']}/bin/java", *QUICK_JAVA.split(), "-cp", jars]
+        options += f" {class_archive.create(class_list, java)}"
+    return {
+        **common_settings,
+        "spark.driver.extraJavaOptions": options,
+        "spark.executor.extraJavaOptions": options,
+        "spark.executor.extraClassPath": jars,
     }
 
 
@@ -150,13 +182,17 @@ def spark_env(tmp_path_factory: pytest.TempPathFactory, spark_python: str) -> di
 
 
 @pytest.fixture(scope="session")
-def spark(spark_settings: dict[str, str], spark_env: dict[str, str]) -> Iterator[SparkSession]:
+def spark(
+    common_settings: dict[str, str], spark_env: dict[str, str], class_list: Path
+) -> Iterator[SparkSession]:
     """The shared session. Tests must not stop it or leave settings, views or queries."""
     from embedq.spark import session
 
     before = dict(os.environ)
     os.environ.update(spark_env)
-    running = session("embedq-tests", master="local[2,2]", **spark_settings, **SHARED_SETTINGS)
+    java = {"spark.driver.extraJavaOptions": f"{QUICK_JAVA} -XX:DumpLoadedClassList={class_list}"}
+    settings = common_settings | SHARED_SETTINGS | java
+    running = session("embedq-tests", master="local[2,2]", **settings)
     # Only the JVM needs these variables.
     os.environ.clear()
     os.environ.update(before)

@@ -15,7 +15,6 @@ import pytest
 
 from tests import processes
 from tests.spark import speculation_driver
-from tests.spark.conftest import QUICK_JAVA
 from tests.spark.standalone import cluster
 
 ROOT = Path(__file__).parents[2]
@@ -36,7 +35,6 @@ if LONG:
             "spark.driver.host": HOSTS[0],
             "spark.driver.bindAddress": HOSTS[0],
             "spark.executor.memory": "512m",
-            "spark.executor.extraJavaOptions": QUICK_JAVA,
         }
         with cluster(tmp_path, environment, HOSTS) as master:
             program = [
