@@ -272,6 +272,7 @@ def test_cost_does_not_depend_on_the_waiting_jobs(idle):
 
         def run(query, steps=steps):
             def counted(db):
+                query(db)  # A new connection also loads the schema and prepares the statement.
                 db.set_progress_handler(lambda: steps.append(1), 10)
                 try:
                     return query(db)
