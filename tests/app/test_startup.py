@@ -1,5 +1,6 @@
 """A short script or command does not load what only servers and consumers need."""
 
+import gc
 import subprocess
 import sys
 
@@ -23,7 +24,8 @@ embedq.storage.backup embedq.storage.postgres embedq.storage.verify psycopg
 embedq.workers.manager embedq.workers.options embedq.workers.runner embedq.workers.spec
 """.split()
 SCRIPT = """
-import sys
+import gc, sys
+gc.disable = gc.freeze = None  # The collector belongs to the application.
 before = set(sys.modules)
 from embedq import Broker
 from embedq.app import host
@@ -32,6 +34,7 @@ broker = Broker("q.db")
 broker.queue("q").put("hello")
 {more}
 broker.stop()
+assert gc.isenabled()
 print(*set(sys.modules) - before)
 """
 
@@ -185,6 +188,16 @@ def test_script_imports_no_unused_module(tmp_path):
 @pytest.mark.parametrize("more", ["broker.wait_until_served()", "broker.start()"])
 def test_server_starts_without_delay_when_it_is_needed(tmp_path, more):
     assert imported(tmp_path, f"{more}; broker.holder.node._startup.join()") >= {"asyncio", "zmq"}
+
+
+def test_opening_another_broker_does_not_visit_the_objects_of_the_application(path, monkeypatch):
+    with Broker(path):
+        pass
+    calls = []
+    for name in ("collect", "freeze", "get_freeze_count"):
+        monkeypatch.setattr(gc, name, lambda name=name: calls.append(name))
+    with Broker(path):
+        assert calls == []
 
 
 def test_producer_that_keeps_running_serves_clients(tmp_path):
