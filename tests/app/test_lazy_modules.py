@@ -92,7 +92,6 @@ def test_use_that_interrupts_the_import_gets_no_incomplete_module(app, name):
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="only on POSIX")
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_fork_waits_for_an_import_in_another_thread(app, monkeypatch):
     importing, forking = threading.Event(), threading.Event()
     app.hook = lambda: (importing.set(), forking.wait(TIMEOUT_S))

@@ -137,7 +137,6 @@ def test_missing_table_is_empty_and_unlocked(tmp_path: Path) -> None:
     assert not is_alive(tmp_path / "none.marks")
 
 
-@pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
 def test_table_is_removed_while_the_host_has_it_open(tmp_path: Path) -> None:
     table = ProgressTable.create(tmp_path, bytes(16))
     with os.fdopen(open_descriptor(table.path, os.O_RDONLY), "rb"):

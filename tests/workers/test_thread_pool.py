@@ -366,7 +366,6 @@ def test_an_ack_that_cannot_be_stored_at_once_is_tried_again(env, monkeypatch):
 
 
 @needs("fork")
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_handler_that_returns_in_parent_and_child_is_acked_once(env):
     def handle(order):
         child = os.fork()
