@@ -17,8 +17,8 @@ from tests.last_release.pruning import prune
 HERE = Path(__file__).parent
 #: The folders of the product, which become links to those of the current checkout.
 SOURCE = ("embedq", "pyspark_embedq", "pytest_embedq", "transports/embedq_transports")
-#: The folders of tests whose subject is the repository or an earlier release.
-IGNORED = ("architecture", "compat", "last_release", "tools")
+#: The tests whose subject is the repository, the text of docstrings, or an earlier release.
+IGNORED = ("architecture", "compat", "domain/test_gendocs.py", "last_release", "tools")
 
 
 def prepare(folder):
