@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from types import CoroutineType
 from typing import Any, Final
 
 from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import AckWithResult
+from embedq.broker.features import Feature
 from embedq.decisions import DeliveryOutcome, Reject, Retry
 from embedq.errors import InvalidPayload, StaleLease, UnknownJob, short_repr
+from embedq.jobs.attempt import call_store, write_fenced
 from embedq.jobs.context import CURRENT_JOB, JobContext, Redactor
 from embedq.jobs.encoding.codec import Call, parse_call
 from embedq.jobs.job import AnyJob
 from embedq.jobs.naming import is_same_function
 from embedq.jobs.workflows import run_end
+from embedq.storage.read.journal import Cause, StoredJournal
 from embedq.workers.outcomes import PermanentFailure
 
 #: The delay before an unknown job is tried again, which gives a deploy time to finish.
@@ -29,7 +33,12 @@ def run_job(
     spark: object = None,
 ) -> object:
     """Run the call in `body` on this thread."""
-    job, function, args, kwargs = _decode(jobs, body)
+    job, function, call = _find_job(jobs, body)
+    try:
+        args, kwargs = job.codec.decode(call)
+    except (Exception, SystemExit) as error:
+        _reject_arguments(delivery, error)
+        raise
     if job.takes_spark:
         job.bind_spark(spark, args, kwargs)
     backend = delivery.backend
@@ -64,9 +73,14 @@ async def arun_job(
     """Async variant of `run_job`."""
     import asyncio  # noqa: PLC0415  # lazy import
 
-    job, function, args, kwargs = _decode(jobs, body)
+    job, function, call = _find_job(jobs, body)
     if not job.is_async:
         return await asyncio.to_thread(run_job, jobs, redactor, body, delivery)
+    try:
+        args, kwargs = job.codec.decode(call)
+    except (Exception, SystemExit) as error:
+        await asyncio.to_thread(_reject_arguments, delivery, error)
+        raise
     backend = delivery.backend
     started_ms, started = backend.now_ms(), backend.monotonic()
     context, value = JobContext(delivery, job, redactor), None
@@ -104,9 +118,7 @@ async def _as_main_task(context: JobContext, call: Awaitable[object]) -> object:
     return value
 
 
-def _decode(
-    jobs: Mapping[str, AnyJob], body: bytes
-) -> tuple[AnyJob, Callable[..., Any], list[Any], dict[str, Any]]:
+def _find_job(jobs: Mapping[str, AnyJob], body: bytes) -> tuple[AnyJob, Callable[..., Any], Call]:
     try:
         call = parse_call(body)
     except (ValueError, RecursionError) as error:
@@ -120,15 +132,31 @@ def _decode(
             f"this worker has no job named {short_repr(call.job, 255)}",
             hint="deploy and import the module that declares it, then redrive any dead letters",
         )
-    try:
-        args, kwargs = job.codec.decode(call)
-    except (TypeError, InvalidPayload) as error:
-        raise PermanentFailure("the arguments do not match the job's signature") from error
     function = job.function
     if call.instance and job.instances:
         # A producer may have repeated its declarations, as an application factory does.
         function = job.instances[(call.instance - 1) % len(job.instances)]
-    return job, function, args, kwargs
+    return job, function, call
+
+
+def _reject_arguments(delivery: Delivery[bytes], error: BaseException) -> None:
+    """Raise PermanentFailure, unless an error in decoding the arguments only fails the attempt."""
+    backend = delivery.backend
+    is_invalid = not (isinstance(error, DeliveryOutcome) or delivery.cancelled)
+    if is_invalid and backend.supports(Feature.JOURNAL):
+        load = partial(backend.admin.job_journal, with_order=backend.supports(Feature.TURNS))
+        stored = call_store(delivery, load, delivery.seq)
+        if stored.state.continuations or stored != StoredJournal(stored.now, stored.state):
+            # No wait or step has failed the job, so a redrive must reopen none.
+            write_fenced(delivery, backend.admin.job_save_cause, Cause(delivery.attempt))
+            raise PermanentFailure(
+                "the arguments could not be decoded when the job was resumed; each run validates "
+                "them again, so make the parameters and their validators accept the stored "
+                "values, and move checks of the time, files or other changing state into a step; "
+                "then redrive the job, which keeps its finished steps"
+            ) from error
+    if isinstance(error, TypeError | InvalidPayload):
+        raise PermanentFailure("the arguments do not match the job's signature") from error
 
 
 def _resolve_alias(jobs: Mapping[str, AnyJob], alias: AnyJob, call: Call) -> AnyJob | None:
