@@ -188,7 +188,7 @@ def test_repeated_and_overlapping_chunks_are_stored_once(idle):
 # Replay
 
 
-def test_replayed_code_stores_no_line_again(app, sandbox):
+def test_resumption_stores_no_line_again_and_a_retry_stores_all(app, sandbox):
     failures = [OSError(), Crash()]
     child = app.job(lambda: log.info("child"), name="child")
 
@@ -223,10 +223,104 @@ def test_replayed_code_stores_no_line_again(app, sandbox):
     sandbox.advance("1m")
     handle.signal("go")
     handle.result()
+    retry = ["start", "before sleep", "after sleep", "caught", "after gather", "retried part"]
     assert messages(handle) == [
         *["start", "outer step", "inner step", "before sleep", "after sleep", "failing step"],
-        *["caught", "after gather", "retried part", "retried part", "retried part"],
+        *["caught", "after gather", "retried part", *retry, *retry],
     ]
+
+
+def declare_script(app, script, *, is_async):  # noqa: C901
+    """Declare a job that logs its run's number and each word of `script`, and then acts on it.
+
+    "fail", "crash" and "reject" end the first run that reaches them, and "backoff" is a step that
+    fails once. Any other word is a step.
+    """
+    runs, reached = [], set()
+    errors = {"fail": OSError, "backoff": OSError, "crash": Crash, "reject": Reject}
+    policy = RetryPolicy(max_attempts=2, base=1)
+
+    def act(word, name):
+        if word in errors and name not in reached:
+            reached.add(name)
+            raise errors[word]
+
+    def words():
+        runs.append(len(runs) + 1)
+        for position, word in enumerate(script.split()):
+            log.info("%d:%s", runs[-1], word)
+            yield word, f"{word} {position}"
+
+    def job():
+        for word, name in words():
+            if word == "sleep":
+                embedq.sleep(name, 1)
+            else:
+                step.using(retry=policy if word == "backoff" else None)(name, act, word, name)
+
+    async def ajob():
+        for word, name in words():
+            if word == "sleep":
+                await embedq.asleep(name, 1)
+            else:
+                astep = embedq.astep.using(retry=policy if word == "backoff" else None)
+                await astep(name, act, word, name)
+
+    return app.job(ajob if is_async else job, retry=RetryPolicy(max_attempts=5, base=1))
+
+
+@pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [
+        (
+            "a fail backoff b fail",
+            "1:a 1:fail 2:a 2:fail 2:backoff 3:b 3:fail 4:a 4:fail 4:backoff 4:b 4:fail",
+        ),
+        ("a fail", "1:a 1:fail 2:a 2:fail"),
+        ("a crash", "1:a 1:crash 2:a 2:crash"),
+        ("a fail sleep b", "1:a 1:fail 2:a 2:fail 2:sleep 3:b"),
+        ("a backoff b", "1:a 1:backoff 2:b"),
+        ("sleep reject sleep b", "1:sleep 2:reject 3:sleep 3:reject 3:sleep 4:b"),
+        ("reject fail sleep b", "1:reject 2:reject 2:fail 3:reject 3:fail 3:sleep 4:b"),
+        ("a reject backoff b", "1:a 1:reject 2:a 2:reject 2:backoff 3:b"),
+        (
+            "reject sleep reject",
+            "1:reject 2:reject 2:sleep 3:reject 4:reject 4:sleep 4:reject",
+        ),
+        (
+            "fail backoff sleep crash",
+            "1:fail 2:fail 2:backoff 3:sleep 4:crash 5:fail 5:backoff 5:sleep 5:crash",
+        ),
+    ],
+)
+def test_each_attempt_stores_its_own_lines_once(app, sandbox, script, expected, is_async):
+    handle = declare_script(app, script, is_async=is_async).enqueue()
+    sandbox.advance("1m")
+    for _ in range(script.count("reject")):
+        app.jobs.redrive([handle.id])
+        sandbox.advance("1m")
+    assert handle.status().state == "succeeded"
+    assert " ".join(messages(handle)) == expected
+
+
+def test_retry_of_concurrent_tasks_stores_the_lines_of_each_task(app):
+    failures = [OSError()]
+
+    async def branch(name):
+        log.info("%s starts", name)
+        await embedq.astep(name, str)
+
+    @app.job
+    async def workflow():
+        await asyncio.gather(*map(branch, "ab"))
+        if failures:
+            raise failures.pop()
+
+    handle = workflow.enqueue()
+    handle.result()
+    stored = [(each.attempt, each.message) for each in handle.logs()]
+    assert stored == [(1, "a starts"), (1, "b starts"), (2, "a starts"), (2, "b starts")]
 
 
 @pytest.mark.parametrize("signals", ["a b c", "ab c", "c ba", "abc"])
@@ -300,6 +394,27 @@ def test_log_updates_while_the_job_runs_and_a_slow_replay_adds_nothing(location,
         proceed.release()
         handle.result(TIMEOUT_S)
         assert (messages(handle), checks) == (["start", "resumed"], [True, True])
+
+
+def test_retry_shows_its_lines_before_it_reaches_a_stored_step(path, fast_sender):
+    proceed, attempts = threading.Event(), []
+    with Broker(path, job_logs="info", durability="normal") as broker:
+
+        @broker.job(retry=RetryPolicy(max_attempts=2, base=0))
+        def job():
+            attempts.append(len(attempts) + 1)
+            log.info("attempt %d", attempts[-1])
+            if attempts == [1, 2]:
+                proceed.wait(TIMEOUT_S)
+            step("stored", str)
+            if attempts == [1]:
+                raise OSError
+
+        handle = job.enqueue()
+        wait_until(lambda: messages(handle) == ["attempt 1", "attempt 2"])
+        assert handle.status().state == "running"
+        proceed.set()
+        handle.result(TIMEOUT_S)
 
 
 def test_logging_does_not_wait_for_the_database(path, fast_sender, monkeypatch):

@@ -1,7 +1,8 @@
 """`RunLog`: the records of one run of a job that the host has not confirmed yet.
 
-A run of a workflow first replays code whose records an earlier run has stored. Records from
-outside its steps are therefore *held* until the journal shows whether they belong to that replay.
+A run that follows a suspension first replays code whose records an earlier run has stored. Records
+from outside steps are therefore *held* until the journal shows whether they belong to such a
+replay. A retry or a redrive stores all its records.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from embedq.broker.delivery import Delivery
 from embedq.broker.redaction import safe_redactor
+from embedq.jobs.attempt import call_store, write_fenced
 from embedq.jobs.context import CURRENT_JOB, JobContext, Redactor
 from embedq.jobs.workflows.concurrency import enclosing_steps
 from embedq.storage.read.job_logs import (
@@ -23,6 +25,7 @@ from embedq.storage.read.job_logs import (
     skip_records,
     trimmed,
 )
+from embedq.storage.read.journal import WorkflowState
 from embedq.support.locks import new_rlock
 
 if TYPE_CHECKING:
@@ -33,6 +36,8 @@ RECORD_BYTES: Final = 16 << 10
 _NAME_CHARS: Final = 200
 _LINE_OVERHEAD: Final = 40
 _FORMATTER: Final = logging.Formatter()
+#: The key in `WorkflowState.attempts` for the latest suspension since a redrive changed the seq.
+_SUSPENSION: Final = "\x1e{seq}"
 
 
 class RunLog:
@@ -125,7 +130,7 @@ class RunLog:
         waits = self._waits
         if not self._may_replay or waits is None or (journal := waits.loaded) is None:
             return
-        if not journal.replay.has_entries:
+        if not (journal.replay.has_entries and is_resumption(self.delivery, journal.state)):
             self._end_replay(keep=True)
         elif not journal.replay.is_active(waits.used):
             self._end_replay(keep=False)
@@ -142,8 +147,8 @@ class RunLog:
         waits = self._waits
         return bool(self._held) and (waits is None or waits.loaded is None)
 
-    def note_empty_journal(self) -> None:
-        """Store the held lines, because the job has nothing to replay."""
+    def release_held(self) -> None:
+        """Store the held lines, because they repeat none of this attempt."""
         with self._lock:
             self._end_replay(keep=True)
 
@@ -172,6 +177,26 @@ class RunLog:
         with self._lock:
             self._lines = skip_records(self._lines, chunk.end - self._first)
             self._first = chunk.end
+
+
+def is_resumption(delivery: Delivery[Any], state: WorkflowState) -> bool:
+    """Return whether a run with a journal follows a suspension instead of a failure."""
+    attempt = _resumed_attempt(delivery, state)
+    return attempt is not None and delivery.attempt in {1, attempt}
+
+
+def _resumed_attempt(delivery: Delivery[Any], state: WorkflowState) -> int | None:
+    # Without a redrive, only a resumption has both a journal and the attempt number 1.
+    return state.attempts.get(_SUSPENSION.format(seq=delivery.seq), None if state.origin else 1)
+
+
+def save_suspension(delivery: Delivery[Any], state: WorkflowState, *, has_backoff: bool) -> None:
+    """Store the attempt in which a job is resumed. Only a backoff keeps the current number."""
+    attempt, admin = delivery.attempt if has_backoff else 1, delivery.backend.admin
+    if attempt != _resumed_attempt(delivery, state):
+        attempts = call_store(delivery, admin.job_journal, delivery.seq).state.attempts
+        attempts = attempts | {_SUSPENSION.format(seq=delivery.seq): attempt}
+        write_fenced(delivery, admin.job_save_observations, [], attempts)
 
 
 def _text(record: logging.LogRecord) -> str:

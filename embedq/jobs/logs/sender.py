@@ -87,5 +87,6 @@ class LogSender:
 
 def _check_journal(log: run_log.RunLog) -> None:
     stored = log.delivery.backend.admin.job_journal(log.delivery.seq)
-    if not (stored.steps or stored.sleeps or stored.waits or stored.errors or stored.interrupted):
-        log.note_empty_journal()
+    entries = stored.steps or stored.sleeps or stored.waits or stored.errors or stored.interrupted
+    if not (entries and run_log.is_resumption(log.delivery, stored.state)):
+        log.release_held()

@@ -13,6 +13,7 @@ from embedq.broker.jobs.suspension import Opening
 from embedq.decisions import Reject
 from embedq.errors import EmbedqError, QueueNotFound, StaleLease, UsageError
 from embedq.jobs.attempt import call_store, check_timeout, write_fenced
+from embedq.jobs.logs.run_log import save_suspension
 from embedq.jobs.workflows.concurrency import error_identity
 from embedq.jobs.workflows.journal import Journal
 from embedq.jobs.workflows.waits import JobSuspended, Waits
@@ -138,6 +139,9 @@ def _suspend(waits: Waits, first: Opening) -> None:
     # A backoff does not start the attempts again, so the job's retries still see new ones.
     is_wait = any(each.request.kind != "backoff" for each in (first, *others))
     journal.save_observations(with_attempts=is_wait)
+    if journal.has_turns:
+        has_backoff = any(each.request.kind == "backoff" for each in (first, *others))
+        save_suspension(delivery, journal.state, has_backoff=has_backoff)
     if journal.has_turns and (journal.is_concurrent or others):
         open_waits(waits, [first, *others], sorted(waits.abandoned), suspends=True)
         return
