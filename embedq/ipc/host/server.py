@@ -229,9 +229,9 @@ class Server:
         """Close the inherited sockets, so that clients notice when the parent exits."""
         path = str(self._socket_path)
         sessions = getattr(self, "_sessions", None)
-        fds = [] if sessions is None else sessions.connections.fds()
+        tables = [] if sessions is None else sessions.connections.values()
         port = None if self._tcp is None else self._tcp.port
-        for fd in [*self._listening_fds, *fds]:
+        for fd in chain(self._listening_fds, *(table.fds() for table in tables)):
             if is_bound_to(fd, path, port):
                 os.close(fd)
 
@@ -284,7 +284,7 @@ class Server:
         unauthenticated = 0 if self._tcp is None else self._tcp.authenticator.refused
         return ServerStats(
             sessions=len(sessions.by_token),
-            connections=len(sessions.connections),
+            connections=sum(map(len, sessions.connections.values())),
             messages=self.messages,
             frames=self.frames,
             refused=sessions.refused + unauthenticated,
@@ -414,7 +414,7 @@ class Server:
             self._read_monitor(router)
 
     def _read_monitor(self, router: _Router) -> None:
-        connections = self._sessions.connections
+        connections = self._sessions.connections[router.prefix]
         for kind, fd in router.monitor_events():
             disconnected = None
             if kind == "listening":

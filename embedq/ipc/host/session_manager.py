@@ -82,7 +82,11 @@ class SessionManager:
         self._recovered = RecoveredSessions(engine, self.cleanup)
         self._grace_s = grace_s
         self._loop = asyncio.get_running_loop()
-        self.connections: ConnectionTable[bytes] = ConnectionTable(connected_before)
+        #: One table for each route, by prefix. A descriptor can be reused on another route, and
+        #: the events of different monitors are read in any order.
+        self.connections: dict[bytes, ConnectionTable[bytes]] = {
+            prefix: ConnectionTable(connected_before) for prefix in BY_PREFIX
+        }
         self.by_address: dict[bytes, Session] = {}
         self.by_token: dict[bytes, Session] = {}
         #: The early requests of clients whose session is being opened, by address.
@@ -113,7 +117,7 @@ class SessionManager:
         self, address: bytes, fd: int, hello: protocol.Hello, on_open: Callable[[Session], object]
     ) -> None:
         """Open or resume a session. `on_open` is called once a new session has been accepted."""
-        is_open, displaced = self.connections.claim(fd, address)
+        is_open, displaced = self.connections[address[:1]].claim(fd, address)
         if displaced is not None:
             self.on_connection_closed(displaced)
         version = next((v for v in protocol.VERSIONS if v in hello.versions), None)
@@ -187,8 +191,8 @@ class SessionManager:
         """Attach a session to a connection and send Welcome."""
         if session.address is not None:
             self.by_address.pop(session.address, None)
-            self.connections.release(session.address)
-            self.connections.claim(fd, address)
+            self.connections[session.address[:1]].release(session.address)
+            self.connections[address[:1]].claim(fd, address)
         self._stop_timer(session)
         session.begin_connection()
         session.update(hello)
@@ -429,7 +433,7 @@ class SessionManager:
     def _remove(self, session: Session) -> None:
         if session.address is not None:
             self.by_address.pop(session.address, None)
-            self.connections.release(session.address)
+            self.connections[session.address[:1]].release(session.address)
         if self.by_token.get(session.token) is session:
             del self.by_token[session.token]
         self._recovered.forget(session)

@@ -20,7 +20,7 @@ from embedq.errors import StoreBusy, StoreFailed
 from embedq.events import Notice
 from embedq.ipc import keys, protocol
 from embedq.ipc.client.dealer import DealerSocket
-from embedq.ipc.host.router import TcpConfig
+from embedq.ipc.host.router import MonitorEvent, RouterSocket, TcpConfig
 from embedq.ipc.host.session_manager import SessionManager
 from tests.ipc.conftest import Host
 from tests.ipc.peer import Peer, done
@@ -261,7 +261,7 @@ import os, sys
 from pathlib import Path
 from embedq.broker.host import open_engine
 from embedq.ipc import keys
-from embedq.ipc.host.router import TcpConfig
+from embedq.ipc.host.router import MonitorEvent, RouterSocket, TcpConfig
 from embedq.ipc.host.server import Server
 path, endpoint, folder = sys.argv[1:]
 engine = open_engine(path)
@@ -341,6 +341,54 @@ def test_claim_of_a_closed_connection_costs_no_attempt(
     wait_until(lambda: not tcp_host.server.stats.connections)
     tcp_host.engine.put(tcp_host.queue, b"x")
     assert [lease.attempt for lease in tcp_host.engine.wait_claim(group, 1, 10)] == [1]
+
+
+@pytest.mark.parametrize("has_session", [False, True])
+@pytest.mark.parametrize(("first", "second"), [("peer", "remote"), ("remote", "peer")])
+def test_late_disconnect_event_does_not_affect_a_client_of_the_other_socket(
+    unstarted_tcp: TcpHost,
+    monkeypatch: pytest.MonkeyPatch,
+    first: str,
+    second: str,
+    *,
+    has_session: bool,
+) -> None:
+    host, reused_fd = unstarted_tcp, 100_000
+    monitor_events, on_hello = RouterSocket.monitor_events, SessionManager.on_hello
+    delayed: dict[RouterSocket, MonitorEvent] = {}
+    accepted: list[RouterSocket] = []
+    released, delivered = threading.Event(), threading.Event()
+
+    def events(router: RouterSocket) -> Iterator[MonitorEvent]:
+        """Give each connection the same descriptor, and delay the first disconnect."""
+        if released.is_set() and router in delayed:
+            yield delayed.pop(router)
+            delivered.set()
+        for event in monitor_events(router):
+            if event.kind == "accepted":
+                accepted.append(router)
+                yield event._replace(fd=reused_fd)
+            elif event.kind == "closed" and not released.is_set():
+                delayed[router] = event._replace(fd=reused_fd)
+
+    monkeypatch.setattr(RouterSocket, "monitor_events", events)
+    monkeypatch.setattr(
+        SessionManager, "on_hello", lambda self, to, _, *more: on_hello(self, to, reused_fd, *more)
+    )
+    host.serve()
+    with getattr(host, first)() as previous:
+        previous.bye()
+    wait_until(lambda: delayed)
+    peer = getattr(host, second)(hello=has_session)
+    wait_until(lambda: len(accepted) == 2)
+    released.set()
+    host.server._loop.call_soon_threadsafe(host.server._read_monitors)
+    wait_until(delivered.is_set)
+    assert host.server.stats.connections == 1
+    if not has_session:
+        peer.hello()
+    peer.put(host.queue_id, b"x")
+    assert host.server._sessions.by_token[peer.token].is_connected
 
 
 def test_failed_start_logs_no_traceback(unstarted_tcp, monkeypatch, caplog):
