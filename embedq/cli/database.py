@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 
 _REDACT_FUNCTION: Final = "EMBEDQ_REDACT_FUNCTION"
 
-#: How long to wait for another command to release the database. Restarts for each new holder.
+#: How long to wait for a host to accept a connection, or for another command to release the
+#: database. Restarts for each new holder.
 WAIT_S: Final = 3.0
 #: The key of the command's view in the `meta` of its context.
 _VIEW: Final = "embedq.view"

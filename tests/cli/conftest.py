@@ -13,7 +13,7 @@ from embedq.cli import database
 from embedq.cli.program import program
 from embedq.message import ErrorInfo
 from embedq.storage.sqlite import SqliteStore
-from tests.processes import PYTHONPATH
+from tests.processes import PYTHONPATH, TIMEOUT_S
 
 
 @dataclass
@@ -67,8 +67,14 @@ def embedq(tmp_path, monkeypatch):
     for name in [name for name in os.environ if name.startswith("EMBEDQ_")]:
         monkeypatch.delenv(name)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(database, "WAIT_S", 0.3)  # shorten the wait for a locked database
+    monkeypatch.setattr(database, "WAIT_S", TIMEOUT_S)
     return Command(tmp_path / "q.db")
+
+
+@pytest.fixture
+def short_wait(embedq, monkeypatch):
+    """Shorten the wait for a locked database. The test must not connect to a host."""
+    monkeypatch.setattr(database, "WAIT_S", 0.3)
 
 
 @pytest.fixture

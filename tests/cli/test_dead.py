@@ -108,6 +108,7 @@ def test_selection_must_be_ids_or_filters_or_all(cli, verb, which):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("short_wait")
 def test_list_and_show_work_while_the_database_is_locked(cli):
     with open_engine(cli.db):
         assert len(ids(cli, "q")) == 3

@@ -6,7 +6,6 @@ from embedq import Broker
 from embedq.ipc import keys
 from tests.cli.harness import mode_of
 from tests.ipc.tcp import free_port
-from tests.processes import TIMEOUT_S
 
 
 def test_three_commands_set_up_two_machines(embedq, tmp_path):
@@ -29,7 +28,6 @@ def test_commands_work_with_a_remote_host(embedq, tmp_path, monkeypatch):
     assert key_pair.secret
     endpoint = f"tcp://127.0.0.1:{free_port()}"
     monkeypatch.setenv("EMBEDQ_KEYS", "keys")
-    monkeypatch.setattr("embedq.cli.database.WAIT_S", TIMEOUT_S)  # also limits the handshake
     with Broker(tmp_path / "q.db", endpoint=endpoint) as broker:
         broker.wait_until_served()
         embedq.ok("put", "orders", "one", "--db", endpoint)
@@ -70,7 +68,6 @@ def test_a_public_key_can_be_given_as_its_file(embedq, tmp_path):
 def test_config_names_the_endpoint_and_the_folder_of_keys(embedq, monkeypatch):
     monkeypatch.setenv("EMBEDQ_ENDPOINT", "tcp://127.0.0.1:5555")
     monkeypatch.setenv("EMBEDQ_KEYS", "keys")
-    monkeypatch.setattr("embedq.cli.database.WAIT_S", TIMEOUT_S)  # also limits the handshake
     found = json.loads(embedq("config", "--json").output)["settings"]
     assert found["endpoint"] == {"value": "tcp://127.0.0.1:5555", "source": "EMBEDQ_ENDPOINT"}
     assert found["keys"]["value"] == "keys"

@@ -18,7 +18,6 @@ from click.testing import CliRunner
 
 from embedq.access.status_reader import open_reader
 from embedq.broker.host import open_engine
-from embedq.cli import database
 from embedq.cli.exits import Exit
 from embedq.cli.passwords import mask_passwords
 from embedq.cli.program import program
@@ -103,7 +102,6 @@ TESTED_ELSEWHERE = {"copy", "pipeline", "dev", "run", "worker", "serve"}
 def run(embedq, caplog, monkeypatch):
     """Run a command line, and check that neither its output nor the log has a password."""
     caplog.set_level(logging.DEBUG, "embedq")
-    monkeypatch.setattr(database, "WAIT_S", 30)
     monkeypatch.setattr(server, "serve", lambda app, *_: click.echo(Client(app).page("/")))
 
     def invoke(*arguments):
@@ -299,6 +297,7 @@ def test_the_suggested_commands_work_in_a_shell(postgres, embedq):
     assert shlex.split(redrive_command("1", url).strip("`"))[-1] == url
 
 
+@pytest.mark.usefixtures("short_wait")
 def test_a_host_that_accepts_no_connections(postgres_url, embedq):
     store = Command(postgres_url)
     with open_engine(postgres_url, maintenance=False):

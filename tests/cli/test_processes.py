@@ -169,6 +169,7 @@ def test_lines_are_put_on_arrival_and_the_database_is_released_when_idle(env, tm
         assert process.wait(TIMEOUT_S) == 0
 
 
+@pytest.mark.usefixtures("short_wait")
 def test_commands_with_a_serverless_host_before_and_after_it_is_killed(embedq, env):
     with started(env, sys.executable, "-c", HOST, str(embedq.db)) as host:
         assert line_of(host) == b"ready\n"

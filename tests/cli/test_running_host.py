@@ -17,13 +17,12 @@ from embedq.app.host import Host
 from embedq.storage.disk.lockfile import owner_of
 from tests.app.harness import ROOT, wait_until
 from tests.cli.harness import EMBEDQ
-from tests.processes import TIMEOUT_S, line_of
+from tests.processes import line_of
 
 
 @pytest.fixture
-def app(embedq, monkeypatch) -> Iterator[Broker]:
+def app(embedq) -> Iterator[Broker]:
     """A host in this process."""
-    monkeypatch.setattr("embedq.cli.database.WAIT_S", TIMEOUT_S)  # also limits the handshake
     with Broker(embedq.db) as broker:
         broker.wait_until_served()
         yield broker
