@@ -694,7 +694,10 @@ class Admin:
 
     @requires(Feature.STEP_HISTORY)
     def job_start_step(self, queue: str, seq: int, token: int, name: str) -> bool:
-        """Record the start of a step, or return False if the queue keeps no history."""
+        """Record the start of a step, and return whether the queue keeps a history.
+
+        Without one, a run reports only its first step, and the first one after each failure.
+        """
         return job_tasks.start_step(self._engine, queue, seq, token, name)
 
     @requires(Feature.STEP_HISTORY)

@@ -163,6 +163,17 @@ def alerting_job(app, work):
     return app.job(job, name="job"), alert
 
 
+def rejecting_job(app, work):
+    """Return a job that ends with an exception of its own, and no step, if `work` fails."""
+
+    def job():
+        with suppress(JobFailed, TimeoutError):
+            return work()
+        raise Reject("the work has failed")
+
+    return app.job(job, name="job")
+
+
 def caught_before_a_wait(service):
     try:
         return step("work", service)
@@ -260,15 +271,14 @@ def test_name_must_exist_in_one_of_the_jobs(app, box):
 @pytest.mark.parametrize("together", [False, True])
 def test_redriven_child_reopens_its_wait(app, box, kind, together):
     child = flaky_job(app)
-    job, alert = alerting_job(app, lambda: WORK[kind](child, None))
-    handle = failed(box, job.enqueue())
+    handle = failed(box, rejecting_job(app, lambda: WORK[kind](child, None)).enqueue())
     ids = [handle.id, app.jobs.list(parent=handle.id)[0].id]
     if not together:
         app.jobs.redrive([ids.pop()])
         box.advance("2d")  # the child's result expires
         assert handle.status().state == "failed"
     assert app.jobs.redrive(ids) == ids
-    assert (handle.result(), alert.calls) == (2, 1)
+    assert handle.result() == 2
 
 
 def test_redriven_loser_does_not_reopen_first(app, box):
@@ -278,9 +288,9 @@ def test_redriven_loser_does_not_reopen_first(app, box):
 
     def work():
         winners.append(first("race", calls=[late.call(), quick.call()])[0])
-        raise ConnectionError
+        raise TimeoutError
 
-    handle = failed(box, alerting_job(app, work)[0].enqueue())
+    handle = failed(box, rejecting_job(app, work).enqueue())
     box.advance("1h")
     app.jobs.redrive([app.jobs.list(name="late")[0].id])
     box.run_until_idle()
@@ -290,7 +300,7 @@ def test_redriven_loser_does_not_reopen_first(app, box):
 def test_child_that_another_parent_repeats_does_not_reopen_a_wait(app, box):
     call = flaky_job(app).using(unique_key="shared", delay="1m").call
     other = app.job(lambda: gather("work", [call()]), name="other").enqueue()
-    handle = failed(box, alerting_job(app, lambda: gather("work", [call()]))[0].enqueue())
+    handle = failed(box, rejecting_job(app, lambda: gather("work", [call()])).enqueue())
     assert redrive(app, box, failed(box, other)).result == [2]
     assert redrive(app, box, handle).state == "failed"
 
@@ -301,20 +311,22 @@ def test_late_signal_reopens_its_wait(app, box, kind):
         "wait_for": lambda: wait_for("ok", timeout="1h"),
         "first": lambda: first("race", signals=["no", "ok"], timeout="1h")[1],
     }
-    job, alert = alerting_job(app, waits[kind])
-    handle = failed(box, job.enqueue())
+    handle = failed(box, rejecting_job(app, waits[kind]).enqueue())
     assert handle.signal("ok", 5)
-    assert (redrive(app, box, handle).result, alert.calls) == (5, 1)
+    assert redrive(app, box, handle).result == 5
 
 
 @pytest.mark.parametrize("is_late", [False, True])
 def test_signal_reopens_at_most_the_last_round_of_a_loop(app, box, is_late):
-    @app.job
+    report = Service(failures=2)
+
+    @app.job(retry=RetryPolicy(2, base="1h", jitter="none"))
     def job():
         for index in range(3):
             with suppress(TimeoutError):
                 return index, first(f"round-{index}", signals=["stop"], timeout="1h")[0]
-        return step.using(retry=RetryPolicy(2, base="1h", jitter="none"))("report", Service(2))
+        report()
+        return None
 
     handle = job.enqueue()
     box.advance("5h" if is_late else "210m")

@@ -13,7 +13,8 @@ from embedq.broker.state import GroupState, QueueState
 from embedq.errors import StaleLease
 from embedq.storage.ops import Op, SaveCancellation, StartStep
 from embedq.storage.ops.journal import FinishCleanup, RequestCleanup
-from embedq.storage.read import jobs as job_queries
+from embedq.storage.ops.workflows import MarkHandled
+from embedq.storage.read import jobs as job_queries, reopening
 from embedq.storage.read.jobs import (
     FINAL_STATES,
     JOB_GROUP,
@@ -76,11 +77,15 @@ def stale_attempt(engine: Core, seq: int) -> StaleLease:
 def start_step(engine: Core, queue: str, seq: int, token: int, name: str) -> bool:
     """Implement `Admin.job_start_step`."""
     state = get_queue(engine, queue)
-    if state.policy.retain_ms is None:
-        return False
-    op = StartStep(get_group(state, JOB_GROUP).id, seq, name, engine.now_ms())
-    commit_fenced(engine, queue, seq, token, op)
-    return True
+    has_history = state.policy.retain_ms is not None
+    ops: list[Op] = []
+    if engine.reader.read(reopening.has_unhandled, seq):
+        ops.append(MarkHandled(seq))
+    if has_history:
+        ops.append(StartStep(get_group(state, JOB_GROUP).id, seq, name, engine.now_ms()))
+    if ops:
+        commit_fenced(engine, queue, seq, token, *ops)
+    return has_history
 
 
 class FencedTask(StoreOnlyTask):

@@ -212,6 +212,8 @@ def signal(backend: Backend, job_id: str, name: str, text: bytes) -> None:
     state = existing(backend.admin.job_get(seq), job_id).state
     problem = "its wait has already ended, or it has another value or a step with this name"
     hint = "a job accepts one value for each name of a wait_for(), until the wait times out"
+    if state == "failed":
+        hint += f"; to repeat a wait that has timed out, redrive with --reopen {quote(name)} first"
     if state in {"succeeded", "cancelled"}:
         problem, hint = f"its state is {state}", "only an unfinished or failed job accepts signals"
     message = f"job {job_id} did not accept the signal {short_repr(name)}: {problem}"

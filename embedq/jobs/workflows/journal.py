@@ -345,7 +345,9 @@ class Journal:
             kept += [key for key in self._attempts.copy() if key.startswith(_DECODED)]
             self._attempts = {key: self._attempts[key] for key in kept if key in self._attempts}
             self.save_observations(with_attempts=True)
-        cause = Cause(self._delivery.attempt, waits, steps, [(e.name, e.number) for e in retried])
+        repeated = [(each.name, each.number) for each in retried]
+        is_raised = bool(self._among(failures, error, context=False))
+        cause = Cause(self._delivery.attempt, waits, steps, repeated, is_raised)
         write_fenced(self._delivery, self._delivery.backend.admin.job_save_cause, cause)
         return max((self.reopened.get(each.name, 0) + 1 for each in retried), default=0)
 

@@ -268,6 +268,8 @@ class Waits:
         if wait is None:
             raise self.cancelled()
         self._signals.update(filter(None, [wait.signal]))
+        if wait.has_failed:
+            self.has_history = None  # the host must learn of the next step, which handles it
         return wait
 
     def pass_wait(self, name: str) -> None:
@@ -322,6 +324,7 @@ class Waits:
     def permanent(self, error: E) -> E:
         """Record that every attempt would raise `error`, and return it."""
         self._permanent.append(error)
+        self.has_history = None  # see `receive`
         return error
 
     def is_permanent(self, error: BaseException) -> bool:

@@ -8,7 +8,7 @@ from typing import Final
 from embedq.storage.database import Connection
 from embedq.storage.dialect import lookup
 from embedq.storage.ops.workflows import NO_OUTCOME
-from embedq.storage.read import journal, reopening
+from embedq.storage.read import jobs as job_queries, journal, reopening
 from embedq.storage.rows import DeadRow
 
 _REPEAT: Final = (
@@ -21,7 +21,7 @@ _DELETE: Final = "DELETE FROM job_wait WHERE id=?"
 def redrive_parents(db: Connection, old: int, new: int, *, by_operator: bool) -> None:
     """Update the parents of the dead letter `old`, which is now the message `new`.
 
-    A redrive `by_operator` also reopens the wait of a parent that has failed.
+    A redrive `by_operator` also reopens the wait of a failed parent that has not continued since.
     """
     reopened: set[int] = set()
     for wait, parent, state, position in db.execute(
@@ -33,7 +33,8 @@ def redrive_parents(db: Connection, old: int, new: int, *, by_operator: bool) ->
             state in {"open", "repeat"} or wait in reopened or reopening.reopens(db, parent, wait)
         ):
             # A parent that has continued past the failure must see it again when it is resumed.
-            if not (by_operator and reopening.can_reopen(db, parent, wait)):
+            is_failed = job_queries.failed_group(db, parent) is not None
+            if not (by_operator and is_failed and reopening.can_reopen(db, parent, wait)):
                 continue
             db.execute(_REPEAT, (wait,))
             reopened.add(wait)

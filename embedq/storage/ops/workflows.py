@@ -37,10 +37,24 @@ _ADD_CHILDREN = replace(
 _SAVE_SIGNAL = replace("job_signal", "seq,name", "seq,name,sent,crc,result", omitted="id")
 
 
+class MarkHandled(Op, msgspec.Struct):
+    """Record that a job continues after the failures that it has received."""
+
+    seq: int
+
+    def execute(self, tx: Transaction) -> None:
+        for update in (
+            f"job_wait SET end_order=:handled WHERE {reopening.UNHANDLED_WAITS}",
+            f"job_step_error SET due=:handled WHERE {reopening.UNHANDLED_ERRORS}",
+        ):
+            tx.execute(f"UPDATE {update}", {"seq": self.seq, "handled": reopening.HANDLED})
+
+
 class OpenWait(Op, msgspec.Struct):
-    """Store a wait of the job `seq`, or reopen one that must be repeated. Result: `id`.
+    """Store a wait of the job `seq`, or reopen one that must be repeated.
 
     An existing deadline is kept. `queues` contain the job and its children. `signals` is JSON.
+    Result: `id`; `is_new`, which is False if the wait was already open or has ended.
     """
 
     seq: int
@@ -56,6 +70,7 @@ class OpenWait(Op, msgspec.Struct):
     turn: int | None = None
     is_interrupted: bool = False
     id: int = 0
+    is_new: bool = False
 
     def execute(self, tx: Transaction) -> None:
         tx.workflows.queues.update(self.queues)
@@ -69,7 +84,7 @@ class OpenWait(Op, msgspec.Struct):
                 "AND NOT EXISTS (SELECT 1 FROM job_wait WHERE seq=:seq AND name=:name)",
                 {"seq": self.seq, "name": self.name},
             )
-        tx.execute(
+        stored = tx.execute(
             "INSERT INTO job_wait"
             "(seq,name,kind,state,started,deadline,total,digest,position,signals,turn,steps) "
             "VALUES (:seq,:name,:kind,'open',:now,:deadline,:total,:digest,:position,:signals,"
@@ -79,6 +94,7 @@ class OpenWait(Op, msgspec.Struct):
             "WHERE job_wait.state IN ('repeat','cancelled')",
             msgspec.structs.asdict(self),
         )
+        self.is_new = stored.rowcount > 0
         query = "SELECT id,turn,abandoned FROM job_wait WHERE seq=? AND name=?"
         self.id, turn, is_abandoned = tx.execute(query, (self.seq, self.name)).fetchone()
         if is_abandoned or turn != self.turn:
@@ -103,6 +119,8 @@ class CheckWaits(Op, msgspec.Struct):
 
     def execute(self, tx: Transaction) -> None:
         db, tracker, seq = tx.connection, tx.workflows, self.opened[0].seq
+        if any(each.is_new and each.kind in {"gather", "signal"} for each in self.opened):
+            MarkHandled(seq).execute(tx)
         tracker.flush()
         is_cancelled = journal.get_state(db, seq).cleanup == "requested"
         signalled: list[tuple[tuple[int, str], WaitRecord]] = []

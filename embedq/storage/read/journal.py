@@ -67,6 +67,8 @@ class Cause(msgspec.Struct, frozen=True):
     waits: list[str] = []
     steps: list[tuple[str, int]] = []
     retried: list[tuple[str, int]] = []
+    #: False if the job has raised an exception of its own, and not from these errors.
+    is_raised: bool = True
 
 
 class WorkflowState(msgspec.Struct, frozen=True):

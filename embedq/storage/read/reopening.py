@@ -1,4 +1,8 @@
-"""Decide which entries of a failed job's journal a redrive reopens."""
+"""Decide which entries of a failed job's journal a redrive reopens.
+
+A failure is *handled* once the job has received it and started a step or a wait other than a
+sleep. The host marks it with `HANDLED`, in a column that a received failure no longer needs.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +14,18 @@ import msgspec
 from embedq.lifecycle import Outcome
 from embedq.message import AttemptRecord
 from embedq.storage.database import Connection
-from embedq.storage.dialect import SORTED_ID, among
+from embedq.storage.dialect import SORTED_ID, among, exists
 from embedq.storage.read import jobs as job_queries, journal, queries, workflows
 from embedq.storage.read.workflows import WaitRecord, WaitState
 from embedq.storage.rows import DeadRow
+
+HANDLED: Final = -1
+#: The failures that a job has received and not handled. A wait with turn 0 was not received.
+UNHANDLED_WAITS: Final = (
+    "seq=:seq AND (state='timeout' OR (state='done' AND succeeded<total)) "
+    f"AND coalesce(turn,1)<>0 AND coalesce(end_order,0)<>{HANDLED}"
+)
+UNHANDLED_ERRORS: Final = f"seq=:seq AND state='final' AND coalesce(turn,1)<>0 AND due<>{HANDLED}"
 
 #: The state of a wait that raises each error.
 _STATE_BY_ERROR: Final[dict[str, WaitState]] = {
@@ -40,6 +52,15 @@ class Reopenable(msgspec.Struct, frozen=True):
 
     automatic: list[str] = []
     on_request: list[str] = []
+
+
+def has_unhandled(db: Connection, seq: int) -> bool:
+    """Return whether the start of a step would handle a failure."""
+    query = (
+        f"SELECT 1 FROM job_wait WHERE {UNHANDLED_WAITS} "
+        f"UNION ALL SELECT 1 FROM job_step_error WHERE {UNHANDLED_ERRORS} LIMIT 1"
+    )
+    return db.execute(query, {"seq": seq}).fetchone() is not None
 
 
 def plan(db: Connection, seq: int, letter: DeadRow) -> Reopened:
@@ -81,18 +102,18 @@ def reopens(db: Connection, seq: int, wait: int) -> bool:
 
 
 def can_reopen(db: Connection, seq: int, wait: int) -> bool:
-    """Return whether a job is a dead letter in which an operator can reopen `wait`."""
-    is_failed = job_queries.failed_group(db, seq) is not None
-    return is_failed and any(each.id == wait for each in failures(db, seq).waits)
+    """Return whether a redriven child or a late signal reopens `wait` if its job has failed."""
+    waits = failures(db, seq).waits
+    return any(each.id == wait and not _has_continued(db, seq, each) for each in waits)
 
 
 def accepts_correction(db: Connection, seq: int, wait: WaitRecord) -> bool:
     """Return whether a failed job accepts a late or corrected signal for `wait`."""
     last, cause = workflows.last_wait(db, seq), journal.get_state(db, seq).cause
-    if last is not None and last.id == wait.id and not workflows.has_step_after(db, wait.id):
+    if last is not None and last.id == wait.id and not _has_step_after(db, wait):
         return wait.state != "interrupted"
     is_cause = cause is not None and wait.name in cause.waits
-    return is_cause or _is_last_failure(db, seq, wait) or reopens(db, seq, wait.id)
+    return is_cause or can_reopen(db, seq, wait.id) or reopens(db, seq, wait.id)
 
 
 def _dead_letter(db: Connection, seq: int) -> DeadRow | None:
@@ -106,6 +127,11 @@ def _causes(db: Connection, seq: int, letter: DeadRow) -> Reopened:
     if attempt is not None and cause is not None and cause.attempt == attempt.attempt:
         waits = [wait for name in cause.waits if (wait := workflows.get_wait(db, seq, name))]
         steps = cause.steps
+        if not cause.is_raised:  # an earlier run may have got further than the last one
+            query = f"SELECT name,number FROM job_step_error WHERE seq=? AND due={HANDLED}"
+            handled = db.execute(query, (seq,)).fetchall()
+            steps = [step for step in steps if step not in handled]
+            waits = [wait for wait in waits if not _is_handled(db, wait)]
     else:
         waits, steps = _unrecorded_cause(db, seq, letter), []
     return Reopened(waits + _signalled_late(db, seq, letter), steps)
@@ -121,17 +147,31 @@ def _signalled_late(db: Connection, seq: int, letter: DeadRow) -> list[WaitRecor
         ):  # it accepts no signal after its timeout unless the job has failed
             return wait.kind == "signal" and wait.name in sent
         is_sent = any(name in sent and sent[name] >= letter.died for name in wait.signals)
-        return is_sent and _is_last_failure(db, seq, wait)
+        return is_sent and can_reopen(db, seq, wait.id)
 
     waits = workflows.failed_waits(db, seq) if sent else []
     return [wait for wait in waits if wait.state == "timeout" and is_signalled(wait)]
 
 
-def _is_last_failure(db: Connection, seq: int, wait: WaitRecord) -> bool:
-    """Return whether a wait can be reopened, and the job has begun no other one since its end."""
-    query = "SELECT 1 FROM job_wait WHERE seq=? AND +id>? AND started>=? AND kind<>'backoff'"
-    is_passed = db.execute(f"{query} LIMIT 1", (seq, wait.id, wait.finished)).fetchone()
-    return not is_passed and any(each.id == wait.id for each in failures(db, seq).waits)
+def _is_handled(db: Connection, wait: WaitRecord) -> bool:
+    query = f"SELECT 1 FROM job_wait WHERE id=? AND end_order={HANDLED}"
+    return wait.has_failed and db.execute(query, (wait.id,)).fetchone() is not None
+
+
+def _has_step_after(db: Connection, wait: WaitRecord) -> bool:
+    return _is_handled(db, wait) or workflows.has_step_after(db, wait.id)
+
+
+def _has_continued(db: Connection, seq: int, wait: WaitRecord) -> bool:
+    """Return whether a job has started a step or any wait since the failure of `wait`.
+
+    Hosts before 0.6.0 have marked no failure as handled, so this also compares the stored times.
+    """
+    values = {"seq": seq, "id": wait.id, "ended": wait.finished}
+    waits = "job_wait WHERE seq=:seq AND +id>:id AND started>=:ended AND kind<>'backoff'"
+    steps = "job_step WHERE seq=:seq AND finished-coalesce(duration,0)>=:ended"
+    has_wait, has_step = db.execute(f"SELECT {exists(waits)},{exists(steps)}", values).fetchone()
+    return bool(_is_handled(db, wait) or has_wait or (has_step and _has_step_after(db, wait)))
 
 
 def _unrecorded_cause(db: Connection, seq: int, letter: DeadRow) -> list[WaitRecord]:
@@ -143,7 +183,7 @@ def _unrecorded_cause(db: Connection, seq: int, letter: DeadRow) -> list[WaitRec
     has_crashed = attempt is not None and attempt.outcome in {Outcome.CRASHED, Outcome.TIMED_OUT}
     if last.state != "timeout" and last.has_failed:
         is_unseen = last.finished is None or last.finished > letter.died
-        if is_unseen or (not has_crashed and not workflows.has_step_after(db, last.id)):
+        if is_unseen or (not has_crashed and not _has_step_after(db, last)):
             return [last]
     # The error of a wait rejects the job, whereas a TimeoutError of the application is retried.
     error = attempt.error.type if attempt is not None and attempt.error else ""

@@ -28,6 +28,8 @@ class Outcome:
     name: str
     value: object = None
     error: BaseException | None = None
+    #: Whether the job has since started a step, a gather or a `wait_for`, in any attempt.
+    is_handled: bool = False
 
 
 @dataclass
@@ -50,18 +52,22 @@ class Journal:
         self.outcomes = [each for each in self.outcomes if each not in outcomes]
 
     def last_wait(self):
-        """Return the latest wait, or None if a step has finished since."""
+        """Return the latest wait, unless a step has finished since or has handled its timeout."""
         for each in reversed(self.outcomes):
             if not each.name.startswith("step"):
-                return each
+                return None if each.error and each.is_handled else each
             if each.error is None:
                 break
         return None
 
-    def last_timeout(self):
-        """Return the latest wait if it has failed, even if steps have followed it."""
+    def unhandled_wait(self):
+        """Return the latest wait, or None if a step has started since."""
         waits = [each for each in self.outcomes if not each.name.startswith("step")]
-        return waits[-1] if waits and waits[-1].error else None
+        return waits[-1] if waits and not waits[-1].is_handled else None
+
+    def mark_handled(self):
+        for each in self.outcomes:
+            each.is_handled = each.kind != "step"
 
 
 class Attempt:
@@ -136,6 +142,7 @@ class Attempt:
     async def call_step(self, name, function, policy):
         kind = "step" if policy is None else "retried step"
         while True:
+            self.journal.mark_handled()
             try:
                 return Outcome(kind, name, function())
             except Exception as error:  # noqa: BLE001
@@ -164,6 +171,8 @@ class Attempt:
         outcome = self.earlier_outcome(name)
         self.store_errors()
         if outcome is None:
+            if name.startswith(("gather", "signal")):
+                self.journal.mark_handled()
             outcome = self.job.take_cancellation(name) or await perform()
             self.journal.outcomes.append(outcome)
             self.job.reset_attempts()
@@ -259,7 +268,7 @@ class Attempt:
             outcomes = [each for each in outcomes if each not in self.before_cancellation]
             return [each for each in outcomes if each.kind != "cancellation"]
         latest = self.latest
-        if latest is None or latest.kind in {"signal", "cancellation"}:
+        if latest is None or latest.is_handled or latest.kind in {"signal", "cancellation"}:
             return []
         if latest.kind == "gather" and any(isinstance(x, Exception) for x in latest.value or ()):
             return [latest]

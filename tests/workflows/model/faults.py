@@ -83,7 +83,7 @@ FAULTS = {
     "a redrive reopens nothing": Fault(3, Journal, "causes", lambda *_: []),
     "a redrive reopens every timeout": Fault(24, Journal, "causes", also_reopen("signal")),
     "a redrive reopens every gather": Fault(
-        9, Journal, "causes", also_reopen("gather", "returned")
+        12, Journal, "causes", also_reopen("gather", "returned")
     ),
     "a redrive changes the id": Fault(1, job_queries, "first_seq", lambda _, db, seq: seq),
     "the error of a wait is retried": Fault(2, run_end, "fail", retry_every_error),

@@ -163,8 +163,6 @@ class Job:
         if self.signals.get(name) == value:
             return True
         correctable = [*self.causes, self.journal.last_wait()]
-        if self.cleanup != "raised":
-            correctable.append(self.journal.last_timeout())
         if self.status.state == "failed" and all(each in correctable for each in outcomes):
             self.journal.discard([each for each in outcomes if each.error])
             for each in outcomes:
@@ -218,7 +216,8 @@ class Job:
         """Have the next redrive repeat a gather, because an operator redrives its failed child."""
         if self.status.state == child.status.state == "failed" and self.cleanup != "raised":
             names = [name for name, children in self.journal.children.items() if child in children]
-            self.journal.discard([x for name in names for x in self.journal.named(name)])
+            if (wait := self.journal.unhandled_wait()) is not None and wait.name in names:
+                self.journal.discard([wait])
 
 
 @dataclass
