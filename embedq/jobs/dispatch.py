@@ -17,6 +17,7 @@ from embedq.jobs.context import CURRENT_JOB, JobContext, Redactor
 from embedq.jobs.encoding.codec import Call, parse_call
 from embedq.jobs.job import AnyJob
 from embedq.jobs.naming import is_same_function
+from embedq.jobs.step_errors.substitutions import RUNS_MAX
 from embedq.jobs.workflows import run_end
 from embedq.storage.read.journal import Cause, StoredJournal
 from embedq.workers.outcomes import PermanentFailure
@@ -31,6 +32,8 @@ def run_job(
     body: bytes,
     delivery: Delivery[bytes],
     spark: object = None,
+    *,
+    run: int = 1,
 ) -> object:
     """Run the call in `body` on this thread."""
     job, function, call = _find_job(jobs, body)
@@ -55,6 +58,7 @@ def run_job(
         if (waits := context.used_waits) is None:
             raise
         waits.has_exited = True
+        waits.check_substitutions()
         if not run_end.is_ending(waits, error):
             if isinstance(error, Exception):
                 run_end.fail(waits, error)
@@ -62,13 +66,20 @@ def run_job(
     finally:
         CURRENT_JOB.reset(token)
     if (waits := context.used_waits) is not None and run_end.ends_delivery(waits):
+        if waits.substitutions.error is not None and run < RUNS_MAX:
+            return run_job(jobs, redactor, body, delivery, spark, run=run + 1)
         run_end.end_delivery(waits)
         return None
     return _disposition(job, delivery, value, started_ms, backend.monotonic() - started)
 
 
 async def arun_job(
-    jobs: Mapping[str, AnyJob], redactor: Redactor, body: bytes, delivery: Delivery[bytes]
+    jobs: Mapping[str, AnyJob],
+    redactor: Redactor,
+    body: bytes,
+    delivery: Delivery[bytes],
+    *,
+    run: int = 1,
 ) -> object:
     """Async variant of `run_job`."""
     import asyncio  # noqa: PLC0415  # lazy import
@@ -91,11 +102,14 @@ async def arun_job(
         if (waits := context.used_waits) is None:
             raise
         waits.has_exited = True
+        waits.check_substitutions()
         if not run_end.is_ending(waits, error):
             if isinstance(error, Exception):
                 await asyncio.to_thread(run_end.fail, waits, error)
             raise
     if (waits := context.used_waits) is not None and run_end.ends_delivery(waits):
+        if waits.substitutions.error is not None and run < RUNS_MAX:
+            return await arun_job(jobs, redactor, body, delivery, run=run + 1)
         await asyncio.to_thread(run_end.end_delivery, waits)
         return None
     return _disposition(job, delivery, value, started_ms, backend.monotonic() - started)

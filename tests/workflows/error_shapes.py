@@ -39,8 +39,8 @@ def refuse(reason):
 READER = Reader(refuse)
 
 
-def again(error):
-    return decode_error(encode_error(error), READER)
+def again(error, reader=READER):
+    return decode_error(encode_error(error), reader)
 
 
 class Access(enum.Flag):

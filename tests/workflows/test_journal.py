@@ -287,6 +287,7 @@ def test_error_that_the_job_no_longer_catches_is_reopened_only_if_nothing_depend
 
 def test_renamed_error_class_is_reported_and_repaired_by_an_alias(app, box, monkeypatch):
     classes = [type("OldError", (Exception,), {"__module__": __name__})]
+    monkeypatch.setitem(globals(), "OldError", classes[0])
     card = Service(1, lambda text: classes[0](text))  # noqa: PLW0108
 
     @app.job
@@ -299,6 +300,7 @@ def test_renamed_error_class_is_reported_and_repaired_by_an_alias(app, box, monk
     handle = job.enqueue()
     box.run_until_idle()
     classes[0].__qualname__ = "NewError"
+    monkeypatch.delitem(globals(), "OldError")
     with pytest.raises(JobFailed, match=r"step 'card' cannot be replayed.*OldError"):
         handle.result()
     monkeypatch.setitem(globals(), "OldError", classes[0])

@@ -1,4 +1,4 @@
-"""A replayed error equals the original in all that the job reads, or the replay is refused."""
+"""A replayed error equals the original, unless it is refused or has a reported placeholder."""
 
 import contextlib
 import json
@@ -7,6 +7,8 @@ import random
 import pytest
 
 from embedq import Broker, JobFailed, RetryPolicy, asleep, astep, sleep, step
+from embedq.jobs.step_errors.omitted import Reader
+from embedq.jobs.step_errors.substitutions import Substitutions
 from embedq.testing import Sandbox
 from tests.workflows.error_shapes import (
     KINDS,
@@ -17,9 +19,13 @@ from tests.workflows.error_shapes import (
     again,
     paths,
     read,
+    refuse,
 )
 
 WHOLE = KINDS[:2]
+FORMATTING = {"str", "repr", "format"}
+#: Logging needs the first ones, and Python does not pass the last two to a placeholder.
+NOT_REFUSED = {*FORMATTING, "class", "isinstance", "json", "search"}
 
 
 def fail(error):
@@ -49,16 +55,22 @@ def test_every_read_is_equal_or_refused(kind, seeds):
     equal = refused = 0
     for seed in range(seeds):
         error = Shapes(seed, kind).error()
-        replayed = again(again(error)) if seed % 3 == 0 else again(error)
+        reader = Reader(refuse, substitutions=Substitutions())
+        replayed = again(again(error) if seed % 3 == 0 else error, reader)
+        warnings = reader.substitutions.warnings
+        at_start = warnings.copy()
         for path, operation in sample(error, seed, 100):
+            warnings &= at_start
             try:
                 is_equal = read(replayed, path, operation) == read(error, path, operation)
             except Refused:
                 assert kind not in WHOLE, (seed, path, operation)
+                assert operation not in FORMATTING or len(path) > 1, (seed, path, operation)
                 refused += 1
             else:
-                assert is_equal, (seed, path, operation)
-                equal += 1
+                is_reported = kind not in WHOLE and operation in NOT_REFUSED and warnings
+                assert is_equal or is_reported, (seed, path, operation)
+                equal += is_equal
     assert equal > refused
     assert refused or kind in WHOLE
 
@@ -71,7 +83,11 @@ def test_resumed_job_reads_the_same_or_becomes_a_dead_letter(sandbox_storage, pa
     @app.job
     def job(seed: int):
         reads = [
-            each for each in sample(Shapes(seed, kind).error(), seed, 12) if without_note(each[0])
+            (path, operation)
+            for path, operation in sample(
+                Shapes(seed, kind).error(), seed, 12 if kind in WHOLE else 24
+            )
+            if without_note(path) and (kind in WHOLE or operation not in NOT_REFUSED)
         ]
         call = step.using(retry=RetryPolicy(max_attempts=1)) if seed % 2 else step
         try:

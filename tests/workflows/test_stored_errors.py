@@ -7,7 +7,6 @@ import importlib
 import io
 import json
 import logging
-import re
 import sqlite3
 import subprocess
 import sys
@@ -228,7 +227,7 @@ def test_missing_class_is_refused_when_the_job_needs_it(name):
     rebuilt = renamed(error)
     assert rebuilt.args == ("outer",)
     with pytest.raises(Refused, match="not defined"):
-        isinstance(rebuilt.__cause__, LookupError)
+        len(rebuilt.__cause__.args)
 
 
 @pytest.mark.parametrize("data", [b"", b"[]", b"{}", b'{"class":[],"text":""}', b'{"class":1}'])
@@ -250,11 +249,11 @@ def test_context_notes_and_identity_of_related_errors():
 
 
 def test_error_that_contains_itself():
-    error = ValueError("invalid")
+    error = OSError("invalid")
     error.error_list = [error]
     rebuilt = again(error)
     assert rebuilt.error_list[0] is rebuilt
-    error.callback = len  # this attribute needs a substitute class
+    error.filename = len  # this attribute needs a substitute class
     with pytest.raises(Refused, match="contains itself"):
         again(error).error_list.pop()
 
@@ -310,26 +309,24 @@ def test_oversized_parts_are_refused_and_the_others_are_kept():
         assert (rebuilt.returncode, rebuilt.stdout, rebuilt.args[0]) == (2, "out", 2)
         assert {type(error): str(error)}[type(rebuilt)] == str(rebuilt)
         assert rebuilt.__class__ is type(error)
-        with pytest.raises(Refused, match=r"error\.stderr, which exceeds the limit"):
-            re.search("x", rebuilt.stderr)
+        with pytest.raises(Refused, match=r"error\.stderr\.find, which exceeds the limit"):
+            rebuilt.stderr.find("x")
         with pytest.raises(Refused, match="exceeds the limit"):
-            re.search("x", rebuilt.args[1])
+            len(rebuilt.args[1])
 
 
-def test_incomplete_error_can_be_logged_only_after_the_job_has_exited():
+@pytest.mark.parametrize("has_exited", [False, True])
+def test_incomplete_error_can_be_logged(has_exited):
     error = ValueError("start" + "x" * 2 * MIB)
-    error.__notes__, error.__cause__, exited = [error.args[0]], KeyError(), []
+    error.__notes__, error.__cause__ = [error.args[0]], KeyError()
     data = encode_error(error).replace(b"KeyError", b"Renamed")
-    rebuilt = decode_error(data, Reader(refuse, lambda: bool(exited)))
+    rebuilt = decode_error(data, Reader(refuse, lambda: has_exited))
     rebuilt.add_note("replayed")
     info = (ValueError, rebuilt, None)
     record = logging.LogRecord("app", 40, "", 0, "%s %r", (rebuilt, rebuilt), info)
-    with pytest.raises(Refused):
-        logging.Formatter().format(record)
-    exited.append(True)
     text = logging.Formatter().format(record)
     assert text.startswith("startxxx")
-    assert "ValueError(<not stored>)" in text
+    assert "xxx<not stored>', <not stored>)" in text
 
 
 @pytest.mark.slow
@@ -397,7 +394,7 @@ if __name__ == "__main__":  # release 0.4.0
 
 
 @pytest.mark.slow
-def test_released_version_exchanges_errors_and_its_cut_parts_are_refused(release_envs, tmp_path):
+def test_released_version_exchanges_errors(release_envs, tmp_path):
     exec(EXCHANGE, shared := {"__name__": "exchange"})
     originals = shared["errors"]()
     output = subprocess.run(
@@ -413,10 +410,8 @@ def test_released_version_exchanges_errors_and_its_cut_parts_are_refused(release
         decode_error(x, READER) for x in output.splitlines()
     ]
     shared["check"](*found)
-    reads = (lambda: process.stderr, lambda: values.args[0], lambda: http_error.read())  # noqa: PLW0108
-    for read in (*reads, lambda: http_error.headers.get("Set-Cookie")):
-        with pytest.raises(Refused):
-            read()
+    assert (process.stderr, values.args[0]) == ("x" * 4096, list(range(100)))
+    assert http_error.headers.get("Set-Cookie") is None
     http_error.close()
     originals[3].close()
 
@@ -428,5 +423,5 @@ def test_part_that_a_released_host_has_redacted_is_refused():
     assert str(rebuilt) == "('[hidden]', 7)"
     assert "[hidden]" in repr(rebuilt)
     with pytest.raises(Refused, match="redacted"):
-        rebuilt.args[0]
+        len(rebuilt.args[0])
     assert again(ValueError("[hidden]")).args == ("[hidden]",)

@@ -38,6 +38,7 @@ from embedq.jobs.step_errors.stored_objects import (
     attributes_of,
     builtin_base,
     confidential_names,
+    declared_class,
     http_properties,
     inherits,
     is_http_message,
@@ -57,7 +58,7 @@ _WORK_BYTES: Final = 6 * LIMIT_BYTES
 _COPY_BYTES: Final = 4096
 _SHORT_CHARS: Final = 200
 #: The size of the keys and punctuation in the JSON of each exception.
-_ERROR_KEYS_BYTES: Final = 80
+_ERROR_KEYS_BYTES: Final = 96
 _DEPTH: Final = 50
 #: How long the rest of a response body may take to arrive, in a thread and in an event loop.
 BODY_TIMEOUT_S, LOOP_BODY_TIMEOUT_S = 5.0, 1.0
@@ -73,6 +74,7 @@ CONVERTED: Final[dict[str, type]] = {
 }
 _SCALARS: Final = (NoneType, bool, int, float, str)
 _IDENTITIES: Final = (object, FunctionType, BuiltinFunctionType, MethodType, ModuleType)
+_INTERNAL: Final = ("__", "_embedq_")
 _Json = dict[str, Any]
 
 
@@ -183,9 +185,10 @@ class Encoder:
         arguments = scope._replace(is_argument=True)
         omitted: dict[str, str] = {}
         self._add_text(error, stored, omitted)
+        stored["generated"] = self._generated_classes(type(error), scope)
         # A value that is also an argument is encoded only once, and then needs its `repr`.
         args = BaseException.args.__get__(error)  # type: ignore[attr-defined]
-        attributes = self._error_attributes(error, omitted)
+        attributes = self._error_attributes(error)
         shared = {k: v for k, v in attributes.items() if any(v is each for each in args)}
         fields = self._fields(shared, arguments, omitted)
         if isinstance(error, AttributeError) and (owner := attributes.get("obj")) is not None:
@@ -231,14 +234,23 @@ class Encoder:
         if stored["text"] != text and "__str__" not in omitted:
             stored["exact_text"] = self._field(text, _Scope())
 
+    def _generated_classes(self, cls: type, scope: _Scope) -> _Json:
+        """Return the members of each class in the MRO that an import does not define."""
+        classes: _Json = {}
+        for base in reversed(cls.__mro__):
+            module, name = class_name(base)
+            if declared_class(imported_module(module), name) is None:
+                members = {k: v for k, v in vars(base).items() if not k.startswith(_INTERNAL)}
+                others = {k: UNSUPPORTED for k, v in members.items() if type(v) not in _SCALARS}
+                constants = self._fields(members, scope, others)
+                classes[name] = {"attributes": constants, "omitted": others}
+        return classes
+
     @staticmethod
-    def _error_attributes(error: BaseException, omitted: dict[str, str]) -> _Json:
+    def _error_attributes(error: BaseException) -> _Json:
         attributes = attributes_of(error)
         for name in vars(type(error)).get(SUBSTITUTE, ()):  # the error has been replayed
-            try:
-                attributes[name] = getattr(error, name)
-            except NotStoredError as failure:
-                attributes[name], omitted[name] = None, _reason(failure)
+            attributes[name] = getattr(error, name)
         if inherits(type(error), "urllib.HTTPError"):  # it caches the methods of its file
             methods = {k for k, v in attributes.items() if type(v) is FunctionType}
             return {k: v for k, v in attributes.items() if k not in {"_closer", *methods}}

@@ -1,20 +1,23 @@
-"""Placeholders for the missing parts of a stored error. Reading one refuses the replay."""
+"""Placeholders for the missing parts of a stored error. They can be formatted, but not used."""
 
 from __future__ import annotations
 
 import io
-import json
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn
+
+from embedq.jobs.step_errors.substitutions import Substitutions
 
 #: Marks the classes that `substitute_class` creates, and lists the attributes that they replace.
 SUBSTITUTE: Final = "_embedq_substitute"
 #: The names of mapping keys whose values are not stored.
 CREDENTIAL: Final = re.compile("authorization|cookie|key|token|secret|password", re.IGNORECASE)
+_REMEDY: Final = (
+    "read the value inside the step, and raise an exception that contains only what the job needs"
+)
 _OPERATORS: Final = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"
 _SPECIAL_METHODS: Final = (
     *(side + name for name in _OPERATORS.split() for side in ("", "r")),
@@ -47,6 +50,12 @@ class Reader(NamedTuple):
     refuse: Callable[[str], NoReturn]
     #: Returns whether the job's function has exited. Its error is then only reported.
     has_exited: Callable[[], bool] = bool
+    step: str = ""
+    substitutions: Substitutions = Substitutions()
+
+    def warn(self, problem: str) -> None:
+        """Record that the error differs from the one in the earlier run."""
+        self.substitutions.warnings.add((self.step, problem))
 
 
 class Refusal(NamedTuple):
@@ -60,26 +69,27 @@ class Refusal(NamedTuple):
         """Refuse a read. `suffix` names the attribute or item that the job needs."""
         if _is_inspecting.get():
             raise NotStoredError(self.reason)
-        if self.is_reporting:
+        if self.reader.has_exited():  # a read can no longer change what the job does
             raise AttributeError(f"{self.path}{suffix} {self.reason}")
-        self.reader.refuse(
-            f"the job reads {self.path}{suffix}, which {self.reason}; read the value inside the "
-            "step, and raise an exception that contains only what the job needs"
+        self.reader.refuse(f"the job reads {self.path}{suffix}, which {self.reason}; {_REMEDY}")
+
+    def warn(self) -> None:
+        """Record that the job can see a placeholder without a refusal."""
+        self.reader.warn(
+            f"a placeholder replaces {self.path}, which {self.reason}; if a branch or a result "
+            f"depends on it, {_REMEDY}"
         )
 
-    @property
-    def is_reporting(self) -> bool:
-        """Whether a read can no longer change what the job does."""
-        return not _is_inspecting.get() and self.reader.has_exited()
-
-
-def _omitted_text(refuse: Refusal, start: str = "") -> str:
-    """Return the text that a failure shows for a missing part, or refuse if the job reads it."""
-    return f"{start}<not stored>" if refuse.is_reporting else refuse("")
+    def text(self) -> str:
+        """Return the text that is shown for the part."""
+        if _is_inspecting.get():
+            raise NotStoredError(self.reason)
+        self.warn()
+        return "<not stored>"
 
 
 class Omitted:
-    """A value that was not stored. Every operation on it refuses the replay."""
+    """A value that was not stored. Every operation except formatting refuses the replay."""
 
     __slots__ = ("_embedq_refuse",)
 
@@ -87,17 +97,18 @@ class Omitted:
         self._embedq_refuse = refuse
 
     @property  # type: ignore[misc]
-    def __class__(self) -> type:  # `isinstance` reads it
-        return type(self) if self._embedq_refuse.is_reporting else self._embedq_refuse("")
+    def __class__(self) -> type:  # `isinstance` reads it, as `logging` does for every argument
+        self._embedq_refuse.text()
+        return type(self)
 
     def __getattr__(self, name: str) -> Any:  # noqa: ANN401
         self._embedq_refuse(f".{name}")
 
     def __repr__(self) -> str:
-        return _omitted_text(self._embedq_refuse)
+        return self._embedq_refuse.text()
 
     def __format__(self, spec: str) -> str:
-        return self._embedq_refuse("") if spec else str(self)
+        return self._embedq_refuse.text() if spec else str(self)
 
 
 def _refuse_operation(self: Omitted, *_: object, **__: object) -> NoReturn:
@@ -109,18 +120,10 @@ for _name in _SPECIAL_METHODS:
 
 
 def checked(value: object) -> Any:  # noqa: ANN401
-    """Return a value, unless it was omitted.
-
-    Functions such as `re.search` reject a placeholder with TypeError, which the job could catch.
-    """
-    if type(value) is Omitted and not value._embedq_refuse.is_reporting:  # noqa: SLF001
+    """Return a value, unless it was omitted."""
+    if type(value) is Omitted:
         _refuse_operation(value)
     return value
-
-
-def text_method(text: Omitted, start: str) -> Callable[[object], str]:
-    """Return `__str__` for an error whose message was omitted. A failure shows its `start`."""
-    return lambda _: _omitted_text(text._embedq_refuse, start)  # noqa: SLF001
 
 
 class StoredObject(Omitted):
@@ -136,9 +139,6 @@ class StoredObject(Omitted):
     ) -> None:
         super().__init__(refuse)
         self._embedq_stored, self._embedq_class, self._embedq_fields = stored, cls, fields
-        if cls is None and type(body := fields.get("content")) is bytes:  # an HTTP response
-            fields.setdefault("text", body.decode(fields.get("encoding") or "utf-8", "replace"))
-            fields.setdefault("json", partial(json.loads, body))
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
@@ -184,9 +184,7 @@ class StoredMapping(StoredObject):
             found = [v for k, v in self._embedq_items if str(k).lower() == key.lower()]
         else:
             found = [v for k, v in self._embedq_items if k == key]
-        # Version 0.4.0 dropped credentials without recording their names.
-        is_dropped = "headers" in self._embedq_stored and CREDENTIAL.search(str(key))
-        if is_dropped or len(found) > 1:  # libraries differ in how they combine repeated keys
+        if len(found) > 1:  # libraries differ in how they combine repeated keys
             self._embedq_refuse(f"[{key!r}]")
         return found
 
@@ -231,12 +229,12 @@ class OmittedError(Exception):
         self._embedq_refuse = refuse
 
     def __getattribute__(self, name: str) -> Any:  # noqa: ANN401
-        if not (refuse := super().__getattribute__("_embedq_refuse")).is_reporting:
-            refuse(f".{name}")
+        if not name.startswith("_"):  # a traceback reads only the special attributes
+            self._embedq_refuse(f".{name}")
         return super().__getattribute__(name)
 
     def __repr__(self) -> str:
-        return _omitted_text(self._embedq_refuse)
+        return self._embedq_refuse.text()
 
     __str__ = __repr__
 
@@ -257,36 +255,6 @@ class OmittedStream(io.BufferedIOBase):
         return object.__getattribute__(self, name) if name[0] == "_" else self.read()
 
 
-class Arguments(tuple[object, ...]):
-    """The `args` of an error, of which some were omitted."""
-
-    __slots__ = ()
-
-    @property  # type: ignore[misc]
-    def __class__(self) -> type:
-        return tuple
-
-    def __getitem__(self, index: Any) -> Any:  # noqa: ANN401
-        found = super().__getitem__(index)
-        return tuple(map(checked, found)) if isinstance(index, slice) else checked(found)
-
-    def __iter__(self) -> Iterator[object]:
-        return map(checked, super().__iter__())
-
-
-class _Attribute:
-    """An attribute of the only instance of a substitute class."""
-
-    def __init__(self, value: object) -> None:
-        self._value = value
-
-    def __get__(self, instance: object, owner: type | None = None) -> object:
-        return self if instance is None else checked(self._value)
-
-    def __set__(self, instance: object, value: object) -> None:
-        self._value = value
-
-
 def substitute_class(
     bases: tuple[type, ...], attributes: dict[str, object], namespace: dict[str, object]
 ) -> Any:  # noqa: ANN401
@@ -300,11 +268,11 @@ def substitute_class(
         "__module__": base.__module__,
         "__qualname__": base.__qualname__,
         "__class__": property(lambda _: base),
-        SUBSTITUTE: [name for name in attributes if name != "args"],
+        SUBSTITUTE: list(attributes),
         **namespace,
     }
     metaclass = type("Substitute", (type(base),), comparison)
     cls = metaclass(str(members["__qualname__"]).rpartition(".")[2], bases, members)
     for name, value in attributes.items():
-        setattr(cls, name, _Attribute(value))
+        setattr(cls, name, value)
     return cls

@@ -1,6 +1,7 @@
 """Store an exception as JSON, and build an equivalent one in a later run of the job.
 
-The replayed error equals the original in everything that the job reads, or the replay is refused.
+The replayed error equals the original in everything that the job uses, or the replay is refused.
+Formatting is never refused. An error that release 0.4.0 has stored is read as in that release.
 
 No stored text is executed, and no `__init__` of the application is called. A class is looked up
 among those that are loaded, and its module is imported only if the application has imported the
@@ -24,11 +25,10 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from embedq.broker.redaction import HIDDEN
-from embedq.jobs.step_errors.error_encoder import CONVERTED, UNSUPPORTED, Encoder
+from embedq.jobs.step_errors.error_encoder import CONVERTED, TOO_LARGE, UNSUPPORTED, Encoder
 from embedq.jobs.step_errors.omitted import (
     CREDENTIAL,
     SUBSTITUTE,
-    Arguments,
     NotStoredError,
     Omitted,
     OmittedError,
@@ -39,22 +39,24 @@ from embedq.jobs.step_errors.omitted import (
     StoredObject,
     inspecting,
     substitute_class,
-    text_method,
 )
+from embedq.jobs.step_errors.released_values import ReleasedHeaders, ReleasedObject
 from embedq.jobs.step_errors.stored_objects import (
     CONVERTERS,
+    declared_class,
     inherits,
     is_record,
     is_slot,
     new_record,
     set_attributes,
     short_name,
+    with_body_members,
 )
+from embedq.jobs.step_errors.substitutions import UNDEFINED
+from embedq.support.imports import imported_module
 
 T = TypeVar("T")
 
-#: Version 0.4.0 cut texts and containers at these lengths, without recording that it had.
-_RELEASED_CHARS, _RELEASED_ITEMS = 4096, 100
 _LOCAL_CLASSES: Final = 100
 #: `Py_TPFLAGS_BASETYPE`
 _ALLOWS_SUBCLASSES: Final = 1 << 10
@@ -68,7 +70,6 @@ _PARSERS: Final[dict[str, Callable[[str], object]]] = {
 _CONTAINERS: Final[dict[str, Callable[[Any], object]]] = {
     cls.__name__: cls for cls in (list, tuple, set, frozenset, dict)
 }
-_CUT: Final = "was cut or redacted by version 0.4.0"
 _Json = dict[str, Any]
 
 
@@ -128,7 +129,8 @@ class _Decoder:
         is_redacted: bool,
     ) -> None:
         self._root, self._reader, self._is_unimported = root, reader, is_unimported
-        self._is_redacted, self._is_released = is_redacted, "markers" not in root
+        self._is_released = "markers" not in root
+        self._is_redacted = is_redacted and not self._is_released
         #: The values that have a number. None means that one is being built.
         self._built: dict[int, Any] = {}
         #: The numbers that were requested again, and those of errors that need a substitute class.
@@ -163,17 +165,21 @@ class _Decoder:
 
     # Values
 
-    def _omitted(self, path: str, reason: str) -> Omitted:
-        return Omitted(Refusal(self._reader, path, reason))
+    def _omitted(self, path: str, reason: str, *, is_data: bool = False) -> Omitted:
+        refusal = Refusal(self._reader, path, reason)
+        if is_data or reason == TOO_LARGE:  # `is` and functions in C do not call a placeholder
+            refusal.warn()
+        return Omitted(refusal)
 
     def _part(self, stored: object, path: str) -> Any:  # noqa: ANN401
         """Return a value that is restored either whole or not at all."""
         try:
             return self._value(stored, path)
         except NotStoredError as failure:
-            return self._omitted(path, str(failure))
+            reason = str(failure)
         except Exception:  # noqa: BLE001  # the application's classes can raise anything
-            return self._omitted(path, "cannot be rebuilt from the stored data")
+            reason = "cannot be rebuilt from the stored data"
+        return None if self._is_released else self._omitted(path, reason, is_data=True)
 
     def _fields(self, fields: _Json, stored: _Json, path: str) -> _Json:
         omitted = dict.fromkeys(stored.get("names", ()), UNSUPPORTED) | stored.get("omitted", {})
@@ -181,19 +187,16 @@ class _Decoder:
             name: self._omitted(f"{path}.{name}", reason) for name, reason in omitted.items()
         }
 
-    def _check_whole(self, content: object) -> None:
-        if isinstance(content, str):
-            is_cut = self._is_released and len(content) >= _RELEASED_CHARS
-            if is_cut or (self._is_redacted and HIDDEN in content):
-                raise NotStoredError(_CUT)
-        elif isinstance(content, list) and self._is_released and len(content) == _RELEASED_ITEMS:
-            raise NotStoredError(_CUT)
+    def _check_redaction(self, stored: object) -> None:
+        if self._is_redacted and isinstance(stored, str) and HIDDEN in stored:
+            raise NotStoredError("was redacted by a host of version 0.4.0")
 
     def _value(self, stored: Any, path: str) -> Any:  # noqa: ANN401
         if isinstance(stored, list):
-            return [self._value(each, path) for each in stored]
+            decode = self._part if self._is_released else self._value
+            return [decode(each, path) for each in stored]
         if not isinstance(stored, dict):
-            self._check_whole(stored)
+            self._check_redaction(stored)
             return stored
         if "ref" in stored:
             stored = self._definition(stored["ref"])
@@ -231,18 +234,17 @@ class _Decoder:
 
     def _plain(self, stored: _Json, path: str) -> object:
         ((kind, content),) = stored.items()
-        self._check_whole(content)
         if kind in _CONTAINERS:
             return _CONTAINERS[kind](self._value(content, path))
         if kind in CONVERTED:
-            return msgspec.convert(content, CONVERTED[kind])
+            return msgspec.convert(self._value(content, path), CONVERTED[kind])
         if kind == "omitted":
             return self._omitted(path, content)
         if kind == "headers":
-            return self._mapping(stored, content, None, path)
+            return ReleasedHeaders(self._value(content, path))
         if kind == "object":
-            return self._object(stored, self._fields(content, {}, path), None, path)
-        return _PARSERS[kind](content)
+            return ReleasedObject(**with_body_members(self._fields(content, {}, path)))
+        return _PARSERS[kind](self._value(content, path))
 
     def _typed(self, stored: _Json, path: str) -> object:  # noqa: C901, PLR0911
         kind, plain = stored.get("kind", "enum"), stored["enum"]
@@ -264,6 +266,8 @@ class _Decoder:
             return self._object(stored, self._fields(plain["object"], stored, path), cls, path)
         if cls is None and isinstance(plain, dict) and "headers" in plain:
             return self._mapping(stored, plain["headers"], None, path)
+        if cls is None and self._is_released:
+            return self._value(plain, path)
         if cls is None:
             raise _MissingClassError(*stored["class"][0])
         if kind == "class":
@@ -277,6 +281,7 @@ class _Decoder:
     # Objects
 
     def _object(self, stored: _Json, fields: _Json, cls: type | None, path: str) -> object:
+        fields = with_body_members(fields) if cls is None else fields
         return StoredObject(Refusal(self._reader, path, "was not stored"), stored, cls, fields)
 
     def _mapping(self, stored: _Json, pairs: list[Any], cls: type | None, path: str) -> object:
@@ -303,9 +308,6 @@ class _Decoder:
             fields["fp"] = (
                 io.BufferedReader(io.BytesIO(body)) if is_stored else OmittedStream(body)
             )
-        omitted: _Json = {name: each for name, each in fields.items() if type(each) is Omitted}
-        if omitted:
-            cls = substitute_class((cls,), omitted, {})
         record = new_record(cls, content, fields)
         if set_attributes(record, fields):
             raise NotStoredError(UNSUPPORTED)
@@ -314,7 +316,12 @@ class _Decoder:
     # Errors
 
     def _error(self, stored: _Json, path: str) -> BaseException:
-        classes, namespace = self._error_classes(stored["class"], path)
+        classes, namespace = self._error_classes(stored, path)
+        if self._is_released and len(stored["class"]) > 1:
+            try:
+                return self._build_error(classes, namespace, stored, path, None)
+            except Exception:  # noqa: BLE001  # that release stored too little for this class
+                return self._error(stored | {"class": stored["class"][1:]}, path)
         number, built = stored.get("id"), len(self._built)
         is_simple = "members" not in stored and "pydantic" not in stored
         if number is None or not is_simple or number in self._substituted:
@@ -341,15 +348,17 @@ class _Decoder:
         text = self._message(stored, f"str({path})")
         listed = enumerate(stored["group_args" if "group_args" in stored else "args"])
         args = tuple(self._part(each, f"{path}.args[{index}]") for index, each in listed)
-        overrides: _Json = {name: each for name, each in fields.items() if type(each) is Omitted}
         # C code may assume the type of a slot, so a placeholder is never put into one.
-        slots = {name for name in overrides if is_slot(classes[0], name)}
-        attributes = {name: each for name, each in fields.items() if name not in slots}
+        omitted = [name for name, each in fields.items() if type(each) is Omitted]
+        overrides = {name: fields[name] for name in omitted if is_slot(classes[0], name)}
+        attributes = {name: each for name, each in fields.items() if name not in overrides}
         create: Callable[[Any], Any] = _new_error
-        methods = _methods(text, stored["text"], overrides)
+        start = stored["text"] if type(text) is Omitted else ""
+        methods: _Json = {"__str__": lambda _: f"{start}{text}"}
+        if "__notes__" in omitted:  # adding a note would read the others
+            namespace["add_note"] = lambda *_: None
         if issubclass(classes[0], BaseExceptionGroup):
             # `except*` reads the class of every member, so none can be omitted.
-            self._check_whole(stored["members"])
             listed = enumerate(stored["members"])
             members = [self._value(each, f"{path}.exceptions[{index}]") for index, each in listed]
             message = self._value(stored["args"][0], path)
@@ -361,15 +370,13 @@ class _Decoder:
                 details = [fields.get("title", ""), []]
             create = partial(_new_validation_error, classes[0], details, stored["text"])
             methods["__repr__"] = methods["__str__"]
-            # The message lacks its links then, and pydantic 2.9 does not allow a substitute.
-            if self._is_released and not classes[0].__flags__ & _ALLOWS_SUBCLASSES:
-                text = str(create(classes[0]))
-        if any(type(each) is Omitted for each in args):
-            overrides["args"] = Arguments(args)
-            if self._is_released or self._is_redacted:
-                methods["__repr__"] = lambda each: f"{type(each).__name__}({stored['text']!r})"
         found: Any = create(classes[0]) if error is None else error
         overrides |= _initialize(found, args, attributes)
+        if not classes[0].__flags__ & _ALLOWS_SUBCLASSES:  # as in pydantic 2.9
+            text = str(found) if self._is_released else text
+        elif _repr_reads_placeholder(found):
+            rest = Refusal(self._reader, f"repr({path})", "needs a part that was not stored").text
+            namespace["__repr__"] = lambda e: f"{type(e).__name__}({str(e)!r}, {rest()})"
         if overrides or namespace or len(classes) > 1 or not _has_text(found, text):
             found = create(_substitute(classes, overrides, namespace | methods))
             _initialize(found, args, attributes)
@@ -381,34 +388,56 @@ class _Decoder:
     def _message(self, stored: _Json, path: str) -> object:
         if reason := stored.get("omitted", {}).get("__str__"):
             return self._omitted(path, reason)
-        # A message that version 0.4.0 has cut or redacted is replayed as it was there, because
-        # the jobs that it has suspended must be able to log it.
         return self._part(stored["exact_text"], path) if "exact_text" in stored else stored["text"]
 
-    def _error_classes(self, names: list[list[str]], path: str) -> tuple[list[Any], _Json]:
-        """Return the classes with an error's name, or its bases and a substitute's members."""
-        if classes := self._classes(BaseException, names[0]):
-            return classes, {}
-        module, name = names[0]
-        if not self._is_unimported(module):
-            raise _MissingClassError(module, name)
-        # No `except` clause of the job can name a class of that package.
-        bases: list[Any] = []
-        for each in names[1:]:
-            for cls in self._classes(BaseException, each)[:1]:
-                bases += [] if any(issubclass(base, cls) for base in bases) else [cls]
-        refuse = Refusal(self._reader, path, f"needs the module {module} to be imported")
+    def _watched_classes(self, module: str, name: str) -> list[Any]:
+        """Return the error classes with a name, and have the run check for further ones."""
+        known = self._classes(BaseException, [module, name])
+        # Concurrent runs of a job create its local classes all the time.
+        if not known or not ("<locals>" in name or declared_class(imported_module(module), name)):
 
-        def missing_attribute(error: object, attribute: str) -> object:
-            if attribute.startswith("__"):
-                return object.__getattribute__(error, attribute)
-            return refuse(f".{attribute}")
+            def is_created() -> bool:
+                return not set(known).issuperset(_classes(BaseException, module, name))
+
+            watched = self._reader.substitutions.watched
+            watched.setdefault(f"{module}.{name}", (self._reader.step, is_created))
+        return known
+
+    def _error_classes(self, stored: _Json, path: str) -> tuple[list[Any], _Json]:
+        """Return the classes with an error's name, or its bases and a substitute's members."""
+        module, name = stored["class"][0]
+        if classes := self._watched_classes(module, name):
+            return classes, {}
+        generated = stored.get("generated", {})  # releases before 0.6.0 did not record them
+        members: _Json = {"__module__": module, "__qualname__": name}
+        if not (has_unknown_members := self._is_unimported(module)):
+            if "generated" in stored and name not in generated:
+                raise _MissingClassError(module, name)
+            members[UNDEFINED] = True
+            self._reader.warn(
+                f"the class {module}.{name} is not defined yet, so a subclass of its bases "
+                "replaces it; if it was renamed, keep that name as an alias of the class"
+            )
+        bases: list[Any] = []
+        for each in stored["class"]:
+            if found := self._watched_classes(*each):
+                bases += [] if any(issubclass(base, found[0]) for base in bases) else found[:1]
+            elif own := generated.get(each[1]):
+                members = self._fields(own["attributes"], own, path) | members
+            else:
+                has_unknown_members = True
+        if has_unknown_members and not self._is_released:
+            refuse = Refusal(self._reader, path, f"needs the class {module}.{name} to be defined")
+            members["__getattr__"] = lambda error, key: _missing_attribute(error, key, refuse)
 
         def current_class(error: object) -> type:  # the job can import it in its `except` block
             return next(iter(_classes(BaseException, module, name)), type(error))
 
-        members = {"__getattr__": missing_attribute, "__class__": property(current_class)}
-        return bases, {"__module__": module, "__qualname__": name, **members}
+        return bases, members | {"__class__": property(current_class)}
+
+
+def _missing_attribute(error: object, name: str, refuse: Refusal) -> object:
+    return object.__getattribute__(error, name) if name.startswith("__") else refuse(f".{name}")
 
 
 def _new_error(cls: Any) -> Any:  # noqa: ANN401
@@ -453,14 +482,12 @@ def _has_text(error: BaseException, text: object) -> bool:
     return False
 
 
-def _methods(text: Any, start: str, overrides: _Json) -> _Json:  # noqa: ANN401
-    """Return the methods of a substitute class. `start` is displayed if `text` was omitted."""
-    methods: _Json = {"__str__": lambda _: text}
-    if type(text) is Omitted:
-        methods["__str__"] = text_method(text, start)
-    if "__notes__" in overrides:  # adding a note would read the others
-        methods["add_note"] = lambda *_: None
-    return methods
+def _repr_reads_placeholder(error: BaseException) -> bool:
+    try:
+        repr(error)
+    except Exception as failure:  # noqa: BLE001  # the application's classes can raise anything
+        return isinstance(failure, NotStoredError)
+    return False
 
 
 def _substitute(classes: list[Any], overrides: _Json, namespace: _Json) -> Any:  # noqa: ANN401
@@ -476,6 +503,8 @@ def _attach_file(error: Any, file: Any) -> None:  # noqa: ANN401
     """Make an HTTPError of urllib read and close `file`."""
     from urllib.response import addbase  # noqa: PLC0415  # slow to import
 
+    if type(file) is ReleasedObject:
+        vars(file).update(closed=False, close=lambda: None)
     stream: Any = OmittedStream(file) if issubclass(type(file), Omitted) else file
     addbase.__init__(error, stream)
 
@@ -486,10 +515,8 @@ def _classes(root: type[T], module: str, name: str) -> list[type[T]]:
         with suppress(Exception):  # a package can import its modules on first use
             if not module.endswith("__main__"):
                 importlib.import_module(module)
-    found: object = sys.modules.get(module)
-    for part in name.split("."):
-        found = getattr(found, "__dict__", {}).get(part)
-    if isinstance(found, type) and issubclass(found, root):
+    found = declared_class(sys.modules.get(module), name)
+    if found is not None and issubclass(found, root):
         return [found]
     classes: dict[type[T], None] = {}
     remaining = [root]

@@ -6,12 +6,14 @@ Only classes that hold data are rebuilt. An instance of any other class could ow
 from __future__ import annotations
 
 import io
+import json
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import is_dataclass
 from datetime import datetime, time, timezone
-from types import GetSetDescriptorType, MemberDescriptorType, SimpleNamespace
+from functools import partial
+from types import GetSetDescriptorType, MemberDescriptorType, ModuleType, SimpleNamespace
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -43,6 +45,14 @@ def short_name(cls: type) -> str:
 def inherits(cls: type, *names: str) -> bool:
     """Return whether a class has a base with one of the short names. This imports nothing."""
     return any(short_name(each) in names for each in cls.__mro__)
+
+
+def declared_class(module: object, name: str) -> type | None:
+    """Return the class with a qualified name in a module, without calling any of its code."""
+    found = module
+    for part in name.split("."):
+        found = vars(found).get(part) if isinstance(found, ModuleType | type) else None
+    return found if isinstance(found, type) else None
 
 
 def _time_data(value: datetime | time) -> object:
@@ -204,7 +214,16 @@ def confidential_names(cls: type, attributes: dict[str, Any]) -> set[str]:
     is_request = inherits(cls, *_REQUESTS) or (
         {"method", "headers"} <= attributes.keys() and not is_record(cls)
     )
-    return attributes.keys() - {"method", "url"} if is_request else set()
+    present = {name for name, each in attributes.items() if each is not None}
+    return present - {"method", "url"} if is_request else set()
+
+
+def with_body_members(fields: dict[str, Any]) -> dict[str, Any]:
+    """Add `text` and `json` to the fields of an HTTP response whose class is unknown."""
+    if type(body := fields.get("content")) is not bytes:
+        return fields
+    text = body.decode(fields.get("encoding") or "utf-8", "replace")
+    return {"text": text, "json": partial(json.loads, body)} | fields
 
 
 def http_properties(value: Any, attributes: dict[str, Any]) -> Iterator[tuple[str, object]]:  # noqa: ANN401

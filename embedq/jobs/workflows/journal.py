@@ -16,6 +16,7 @@ from embedq.decisions import Retry
 from embedq.jobs.attempt import call_store, write_fenced
 from embedq.jobs.step_errors.omitted import OmittedError
 from embedq.jobs.step_errors.stored_errors import encode_error
+from embedq.jobs.step_errors.substitutions import UNDEFINED
 from embedq.jobs.workflows.concurrency import RunningStep, error_identity
 from embedq.jobs.workflows.replay import Replay
 from embedq.jobs.workflows.turns import Turns
@@ -310,7 +311,8 @@ class Journal:
         `used` has the names of the steps and waits that this run has reached.
         """
         has_acted = self.state.cleanup or not used.issuperset((*self.results, *self.waits))
-        return bool(has_acted) and self._was_handled(failure)
+        may_be_renamed = hasattr(type(failure.error), UNDEFINED)
+        return bool(has_acted) and (may_be_renamed or self._was_handled(failure))
 
     def _was_handled(self, failure: Failure) -> bool:
         """Return whether an earlier run got past an error to a wait, which this one has not."""

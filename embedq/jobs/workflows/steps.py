@@ -218,8 +218,10 @@ class StepCall:
         if stored.is_omitted:
             delivery, read = self._delivery, self._delivery.backend.admin.job_step_error
             data = call_store(delivery, read, delivery.seq, stored.name, stored.number)
+        waits, name = self._waits, self._name
+        reader = Reader(self._refuse_error, lambda: waits.has_exited, name, waits.substitutions)
         try:
-            return decode_error(data, Reader(self._refuse_error, lambda: self._waits.has_exited))
+            return decode_error(data, reader)
         except (ValueError, LookupError, TypeError):
             self._waits.refuse(
                 InvalidPayload(

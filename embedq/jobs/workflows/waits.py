@@ -14,6 +14,7 @@ from embedq.broker.jobs.suspension import Children, Opening, WaitRequest
 from embedq.clock import SystemClock, VirtualClock
 from embedq.errors import JobCancelled, UsageError
 from embedq.jobs.attempt import check_running, write_fenced
+from embedq.jobs.step_errors.substitutions import Substitutions
 from embedq.jobs.workflows.concurrency import (
     RunningStep,
     can_finish,
@@ -93,6 +94,7 @@ class Waits:
         #: Whether the job's function has raised an exception, which embedq now reports.
         self.has_exited = False
         self.has_failed = False
+        self.substitutions = Substitutions()
         #: Whether the queue records the runs of steps. It is unknown until the first one.
         self.has_history: bool | None = None
         self._is_async = is_async
@@ -132,9 +134,19 @@ class Waits:
         return engine is not None and isinstance(engine.clock, VirtualClock)
 
     def check_active(self) -> None:
-        """Raise `JobSuspended` again if the job has caught it."""
+        """Raise `JobSuspended` if the job has caught it, or may be in another branch."""
+        if self.substitutions.watched:
+            if (error := self.substitutions.check_classes()) is not None:
+                self.refuse(error)
+            if not self.journal.replay.is_active(self.used):  # new steps can create any class
+                self.substitutions.watched.clear()
         if self.ending is not None:
             raise JobSuspended
+
+    def check_substitutions(self) -> None:
+        """Check the replayed errors when the job's function has exited."""
+        self.ending = self.substitutions.check_classes() or self.ending
+        self.substitutions.log_warnings(self.delivery)
 
     def end_run(self, ending: Opening | Continuation) -> NoReturn:
         """Raise `JobSuspended`, and remember why."""
