@@ -238,14 +238,14 @@ def _builtin_scalar(obj: Any) -> object:  # noqa: ANN401
     return None
 
 
-def _encode_verified(obj: Any) -> object:  # noqa: ANN401
+def _encode_verified(obj: Any, forms: tuple[Any, ...] = (None, *DUMP_OPTIONS)) -> object:  # noqa: ANN401
     """Like `_encode_custom`, but raise RoundTripError unless a model decodes to an equal one."""
     cls: Any = type(obj)
     if not hasattr(cls, "model_dump_json"):
         return _encode_custom(obj)
     failures = []
     # The other forms are for models whose serializers or validators contradict their schema.
-    for options in (None, *DUMP_OPTIONS):
+    for options in forms:
         body = dump_model(obj) if options is None else obj.model_dump_json(**options).encode()
         check_secrets(obj, body)
         error = next(_changes(obj, _cached_decoder(cls), JSON, body), None)
@@ -258,6 +258,12 @@ def _encode_verified(obj: Any) -> object:  # noqa: ANN401
 
 _ENCODER: Final = msgspec.json.Encoder(enc_hook=_encode_custom)
 _VERIFYING_ENCODER: Final = msgspec.json.Encoder(enc_hook=_encode_verified)
+
+
+def earlier_json(obj: object) -> bytes | None:
+    """Return the JSON of a typed value in releases 0.3.0 and 0.4.0, or None if it is the same."""
+    earlier = msgspec.json.encode(obj, enc_hook=partial(_encode_verified, forms=DUMP_OPTIONS))
+    return None if earlier == _VERIFYING_ENCODER.encode(obj) else earlier
 
 
 def _unencodable_path(obj: object, error: Exception, encoder: msgspec.json.Encoder) -> str:

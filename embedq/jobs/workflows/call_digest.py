@@ -10,7 +10,7 @@ from __future__ import annotations
 import inspect
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 from zlib import crc32
@@ -18,6 +18,7 @@ from zlib import crc32
 import msgspec
 
 from embedq.jobs.encoding.codec import Call, parse_call
+from embedq.payload import earlier_json
 
 _split_items: Final = re.compile(rb"[][{},]").split
 #: A digest with more parameters has a single checksum.
@@ -90,9 +91,30 @@ def _sorted_json(data: bytes) -> bytes:
 
 
 def calls_differ(
-    stored: str, current: str, bodies: Iterable[bytes], jobs: Mapping[str, Any]
+    stored: str, current: str, bodies: Sequence[bytes], jobs: Mapping[str, Any]
 ) -> bool:
     """Return whether the calls `bodies` of `jobs` differ from those with another digest."""
+    if not _digests_differ(stored, current, bodies, jobs):
+        return False
+    earlier = [_earlier_body(body, jobs) for body in bodies]
+    return _digests_differ(stored, digest_calls(earlier), earlier, jobs)
+
+
+def _earlier_body(body: bytes, jobs: Mapping[str, Any]) -> bytes:
+    """Return a call as releases 0.3.0 and 0.4.0 encoded it. Only pydantic models differ."""
+    call = parse_call(body)
+    with suppress(Exception):  # validators and serializers are application code
+        args, kwargs = jobs[call.job].codec.decode(call)
+        for index, value in enumerate(args):
+            call.args[index] = msgspec.Raw(earlier_json(value) or call.args[index])
+        for key, value in kwargs.items():
+            call.kwargs[key] = msgspec.Raw(earlier_json(value) or call.kwargs[key])
+    return msgspec.json.encode(call)
+
+
+def _digests_differ(
+    stored: str, current: str, bodies: Iterable[bytes], jobs: Mapping[str, Any]
+) -> bool:
     try:
         old, new = (msgspec.json.decode(each, type=_Digest) for each in (stored, current))
     except msgspec.DecodeError:
