@@ -87,6 +87,8 @@ class DeadLetterFilter(msgspec.Struct, frozen=True):
     report_skipped: bool = False
     #: The failed waits and steps that a redrive reopens in each job. Requires `Feature.REOPENING`.
     reopen: tuple[str, ...] = ()
+    #: The finished steps that a redrive repeats in each job. Requires `Feature.REPEATED_STEPS`.
+    repeat: tuple[str, ...] = ()
 
     def validate(self) -> None:
         """Raise InvalidOption or InvalidName if a field is invalid."""
@@ -527,7 +529,8 @@ def redrive_dead_letters(
     try:
         for rows in _batches(engine, queue, selection):
             task = RedriveTask(engine, queue, rows)
-            task.op.by_operator, task.op.reopen = True, selection.reopen
+            task.op.by_operator = True
+            task.op.reopen, task.op.repeat = selection.reopen, selection.repeat
             engine.writer.run(task)
             seqs += [seq for seq in task.op.seqs if seq is not None]
             skipped += task.op.skipped

@@ -42,6 +42,7 @@ class Feature(Enum):
     REMOTE_LISTING = "listing queues and messages over TCP"
     REMOTE_PREFETCH = "prefetching in a client without a progress table"
     REOPENING = "reopening named waits and steps in a redrive"
+    REPEATED_STEPS = "repeating a finished step in a redrive"
     RUN_NOW = "running a delayed or retrying job now"
     RUNTIME_SCHEDULES = "schedules that are set at run time"
     SCHEDULE_DECLARATIONS = "tracking which processes declare a schedule"

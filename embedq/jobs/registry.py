@@ -256,11 +256,11 @@ class Jobs:
 
         Args:
             ids: The job ids.
-            reopen: The names of failed waits and steps to repeat, even if the job has handled the
-                failure. The steps that the job ran afterwards are not undone.
+            reopen: The names of finished steps to repeat, and of failed waits and steps even if
+                the job has handled the failure. Later steps are neither undone nor repeated.
 
         Raises:
-            InvalidOption: None of the failed jobs has a failed wait or step with one of the
+            InvalidOption: None of the failed jobs has a step or a failed wait with one of the
                 names. The error lists the valid names, and no job is redriven.
             UnsupportedOption: `reopen` is set, and the host runs an older version of embedq.
         """

@@ -26,6 +26,7 @@ from tests.web.test_browser import open_page
 from tests.workflows.conftest import Service
 
 MARKUP = '"><script>alert(1)</script>'
+ONCE = embedq.RetryPolicy(max_attempts=1)
 
 
 @pytest.fixture
@@ -95,6 +96,59 @@ def test_client_reopens_a_step(location, alerted):
             other.jobs.redrive([handle.id], reopen=["typo"])
         assert asyncio.run(other.jobs.aredrive([handle.id], reopen=["work"])) == [handle.id]
     assert handle.result(TIMEOUT_S) == 2
+
+
+def test_client_and_command_repeat_a_finished_step(location, broker, run):
+    sign = Service()
+    job = broker.job(lambda: 1 / (step("sign", sign) // 3), name="job", retry=ONCE)
+    handle = in_state(job.enqueue(), "failed")
+    with Broker(location) as other:
+        assert other.jobs.redrive([handle.id], reopen=["sign"]) == [handle.id]
+    in_state(handle, "failed")
+    assert run.json("jobs", "redrive", handle.id, "--reopen", "sign")["changed"] == [handle.id]
+    assert (handle.result(TIMEOUT_S), sign.calls) == (1, 3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", ["0.5.0"], indirect=True)
+def test_older_host_reopens_a_failure_but_no_finished_step(start, path):  # noqa: F811
+    start("old", "host")
+    with Broker(path) as other:
+        job = other.job(lambda: step("sign", int) or wait_for("ok", timeout=0), name="job")
+        handle = in_state(job.enqueue(), "failed")
+        with pytest.raises(UnsupportedOption):
+            other.jobs.redrive([handle.id], reopen=["sign"])
+        with pytest.raises(InvalidOption):
+            other.jobs.redrive([handle.id], reopen=["typo"])
+        assert other.jobs.redrive([handle.id], reopen=["ok"]) == [handle.id]
+
+
+OLDER_ORDER = """
+import contextlib
+outage, once = [1, 1, 0], embedq.RetryPolicy(max_attempts=1)
+check = broker.job(lambda: 1 / outage[-1], name="check", retry=once)
+
+@broker.job(name="order", retry=once)
+def order():
+    link = embedq.step("sign", len, outage)
+    with contextlib.suppress(embedq.JobFailed):
+        return embedq.gather("check", [check.call()])
+    embedq.step("mail", lambda: 1 / outage.pop())
+    return link
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", ["0.5.0"], indirect=True)
+def test_older_worker_keeps_a_handled_failure_and_repeats_a_step(start, path):  # noqa: F811
+    with Broker(path, role="host") as host:
+        old = start("old", "client")
+        old(f"exec({OLDER_ORDER!r}), broker.start()")
+        handle = in_state(host.get_job(old("order.enqueue().id")), "failed")
+        (child,) = host.jobs.list(parent=handle.id)
+        assert old(f"broker.jobs.redrive([{child.id!r}])") == [child.id]
+        host.jobs.redrive([handle.id], reopen=["sign"])
+        assert handle.result(TIMEOUT_S) == 2
 
 
 @pytest.mark.slow

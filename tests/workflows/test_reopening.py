@@ -239,14 +239,13 @@ def test_alert_of_a_concurrent_job_is_skipped_after_reopening(app, box, monkeypa
     assert (redrive(app, box, handle, reopen=["work"]).result, alert.calls) == ([2], 1)
 
 
-@pytest.mark.parametrize("name", ["typo", "alert"])
-def test_unknown_name_changes_nothing(app, box, name):
+def test_unknown_name_changes_nothing(app, box):
     job, _ = alerting_job(app, lambda: wait_for("ok", timeout="1h"))
     handles = [failed(box, job.enqueue()) for _ in range(2)]
     before = [each.status() for each in handles]
-    with pytest.raises(InvalidOption, match=f"{name}.*'ok'") as raised:
-        app.jobs.redrive([each.id for each in handles], reopen=["ok", name])
-    assert raised.value.details["valid"] == ["ok"]
+    with pytest.raises(InvalidOption, match=r"typo.*'ok'") as raised:
+        app.jobs.redrive([each.id for each in handles], reopen=["ok", "typo"])
+    assert raised.value.details["valid"] == ["ok", "alert"]
     assert [each.status() for each in handles] == before
 
 

@@ -62,8 +62,8 @@ def run_now(common: GlobalOptions, /, job_ids: tuple[str, ...], **filters: Any) 
     "--reopen",
     metavar="NAME",
     multiple=True,
-    help="Repeat this failed wait or step, even if the job has handled the failure. Later steps, "
-    "such as a refund, are not undone. Repeatable.",
+    help="Repeat this finished step, or this failed wait or step even if the job has handled the "
+    "failure. Later steps, such as a refund, are neither undone nor repeated. Repeatable.",
 )
 @global_options
 @pass_global_options

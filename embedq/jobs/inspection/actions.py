@@ -97,22 +97,24 @@ def redrive(
 
     Args:
         backend: The host.
-        seqs: The jobs. A child precedes its parent, so that it reopens the parent's wait.
+        seqs: The jobs. A child precedes its parent, so that it can reopen the parent's wait.
         by: Who requested the redrive.
-        reopen: The failed waits and steps to reopen. Each must exist in at least one of the jobs.
+        reopen: The steps and failed waits to repeat. Each must exist in at least one of the jobs.
         hide: Redacts the names in `unchanged` and in errors.
         unchanged: Receives the names that could be reopened in each job where nothing was.
     """
     if names := _checked_names(reopen):
         backend.require(Feature.REOPENING)
     jobs = _find(backend, seqs, {"failed"})
+    finished: tuple[str, ...] = ()
     if names and jobs:
-        _check_reopenable(backend, [job.seq for job in jobs.values()], names, hide)
+        finished = _finished_steps(backend, [job.seq for job in jobs.values()], names, hide)
     redriven = []
     for seq in _children_first(jobs):
         job = jobs[seq]
         others = {} if unchanged is None else unreopened(backend, [job.seq], names)
-        letter = DeadLetterFilter((backend.ids.encode(job.seq),), group=JOB_GROUP, reopen=names)
+        ids = (backend.ids.encode(job.seq),)
+        letter = DeadLetterFilter(ids, group=JOB_GROUP, reopen=names, repeat=finished)
         with suppress(UnknownMessage):  # another process has redriven or purged it
             if backend.admin.redrive(job.queue, letter, by):
                 redriven.append(seq)
@@ -130,7 +132,8 @@ def unreopened(
     return {
         seq: found.on_request
         for seq, found in backend.admin.job_reopenable(seqs).items()
-        if found.on_request and not found.automatic and set(reopen).isdisjoint(found.on_request)
+        if found.on_request and not found.automatic
+        if set(reopen).isdisjoint(found.on_request + found.finished)
     }
 
 
@@ -173,23 +176,33 @@ def _checked_names(reopen: object) -> tuple[str, ...]:
     return tuple(dict.fromkeys(check_key(name, "step name") for name in reopen))
 
 
-def _check_reopenable(backend: Backend, seqs: list[int], names: Sequence[str], hide: Hide) -> None:
-    valid = {
-        seq: found.automatic + found.on_request
-        for at in range(0, len(seqs), PAGE_MAX)
-        for seq, found in backend.admin.job_reopenable(seqs[at : at + PAGE_MAX]).items()
-    }
+def _finished_steps(
+    backend: Backend, seqs: list[int], names: Sequence[str], hide: Hide
+) -> tuple[str, ...]:
+    """Return the `names` that repeat finished steps. Raises InvalidOption for an unknown name.
+
+    The name of a failure in one job must not repeat a step, such as a payment, in the others.
+    """
+    failures: set[str] = set()
+    valid: dict[int, list[str]] = {}
+    for at in range(0, len(seqs), PAGE_MAX):
+        for seq, found in backend.admin.job_reopenable(seqs[at : at + PAGE_MAX]).items():
+            failures.update(found.automatic, found.on_request)
+            valid[seq] = found.automatic + found.on_request + found.finished
     if unknown := [name for name in names if not any(name in each for each in valid.values())]:
+        if any(name in unknown for seq in seqs for name in backend.admin.job_steps(seq)):
+            backend.require(Feature.REPEATED_STEPS)
         shown = [*dict.fromkeys(name for seq, each in valid.items() for name in hide(seq, each))]
         subject = "the job has" if len(seqs) == 1 else "the jobs have"
         raise InvalidOption(
-            f"cannot reopen {format_names(unknown)}: {subject} no such failed wait or step; "
+            f"cannot reopen {format_names(unknown)}: {subject} no such step or failed wait; "
             + (f"expected one of {format_names(shown)}" if shown else "nothing can be reopened"),
             hint="no job was redriven; correct the name or omit it; a step that has failed since "
             "the last wait runs again in every redrive",
             argument="reopen",
             valid=shown,
         )
+    return tuple(name for name in names if name not in failures)
 
 
 def signal(backend: Backend, job_id: str, name: str, text: bytes) -> None:

@@ -70,7 +70,15 @@ class Turns:
         return self._last
 
     def reserve(self, key: Key) -> int:
-        """Return the turn of a new outcome. Later ones wait until it is offered or withdrawn."""
+        """Return the turn of a new outcome. Later ones wait until it is offered or withdrawn.
+
+        A step that a redrive repeats keeps its stored turn. If it fails, that turn is a gap.
+        """
+        result = (key[0], 0)
+        if (stored := (self._stored.get(result, 0), result)) in self._replay:
+            if key == result:
+                return stored[0]
+            self._replay.remove(stored)
         self._queue[key] = False
         return self._take()
 

@@ -25,7 +25,7 @@ from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.job_failures import move_failures, record_failure
 from embedq.storage.ops.jobs import record_redrive
 from embedq.storage.ops.messages import DEDUP_FIND, DEDUP_SET, delete_messages, delete_settled
-from embedq.storage.ops.reopening import redrive_journal, redrive_parents
+from embedq.storage.ops.reopening import redrive_journal, redrive_parents, repeat_steps
 from embedq.storage.read import jobs as job_queries, queries
 from embedq.storage.rows import REDRIVEN_FROM, DeadRow, DeliveryRow, Row, Stored
 
@@ -286,6 +286,8 @@ class Redrive(Op, msgspec.Struct):
     by_operator: bool = False
     #: The names of failed waits and steps that each job repeats.
     reopen: tuple[str, ...] = ()
+    #: The names of finished steps that each job repeats.
+    repeat: tuple[str, ...] = ()
 
     def execute(self, tx: Transaction) -> None:
         self.seqs, self.skipped = [], []
@@ -329,6 +331,7 @@ class Redrive(Op, msgspec.Struct):
                 move_failures(tx, letter, seq)
                 redrive_parents(tx.connection, letter.seq, seq, by_operator=self.by_operator)
                 redrive_journal(tx.connection, letter, seq, self.reopen)
+                repeat_steps(tx.connection, seq, self.repeat)
             self.seqs.append(seq)
 
 

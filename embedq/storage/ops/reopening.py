@@ -6,7 +6,7 @@ from collections.abc import Collection
 from typing import Final
 
 from embedq.storage.database import Connection
-from embedq.storage.dialect import lookup
+from embedq.storage.dialect import EMPTY_BLOB, lookup
 from embedq.storage.ops.workflows import NO_OUTCOME
 from embedq.storage.read import jobs as job_queries, journal, reopening
 from embedq.storage.rows import DeadRow
@@ -16,6 +16,17 @@ _REPEAT: Final = (
     "turn=CASE WHEN turn IS NOT NULL THEN 0 END WHERE id=?"
 )
 _DELETE: Final = "DELETE FROM job_wait WHERE id=?"
+_NAMED: Final = "WHERE seq=:seq AND name=:name"
+#: A repeated step keeps its turn in a discarded error with the number of a result, which is 0.
+_KEEP_TURN: Final = f"""
+INSERT INTO job_step_error(seq,name,number,state,attempts,first_failed,due,crc,result,turn)
+SELECT seq,name,0,'discarded',0,0,0,0,{EMPTY_BLOB},turn FROM job_step {_NAMED}
+ON CONFLICT(seq,name,number) DO UPDATE SET turn=excluded.turn
+"""
+_UNCOUNT_STEP: Final = f"""
+UPDATE job_wait SET steps=steps-1 WHERE seq=:seq
+AND steps>(SELECT count(*) FROM job_step WHERE seq=:seq AND +id<(SELECT id FROM job_step {_NAMED}))
+"""
 
 
 def redrive_parents(db: Connection, old: int, new: int, *, by_operator: bool) -> None:
@@ -43,6 +54,17 @@ def redrive_parents(db: Connection, old: int, new: int, *, by_operator: bool) ->
         )
         db.execute("UPDATE job_wait SET failed=failed-1 WHERE id=?", (wait,))
     db.execute("UPDATE job_child SET seq=? WHERE seq=?", (new, old))
+
+
+def repeat_steps(db: Connection, seq: int, names: Collection[str]) -> None:
+    """Delete the results of the finished steps among `names`, so that they run again."""
+    for name in reopening.finished_steps(db, seq) if names else ():
+        if name in names:
+            values = {"seq": seq, "name": name}
+            db.execute(_KEEP_TURN, values)
+            db.execute(_UNCOUNT_STEP, values)
+            db.execute(f"DELETE FROM job_step_error {_NAMED} AND state='retrying'", values)
+            db.execute(f"DELETE FROM job_step {_NAMED}", values)
 
 
 def redrive_journal(db: Connection, letter: DeadRow, seq: int, names: Collection[str]) -> None:

@@ -119,8 +119,7 @@ class CheckWaits(Op, msgspec.Struct):
 
     def execute(self, tx: Transaction) -> None:
         db, tracker, seq = tx.connection, tx.workflows, self.opened[0].seq
-        if any(each.is_new and each.kind in {"gather", "signal"} for each in self.opened):
-            MarkHandled(seq).execute(tx)
+        self._mark_handled(tx)
         tracker.flush()
         is_cancelled = journal.get_state(db, seq).cleanup == "requested"
         signalled: list[tuple[tuple[int, str], WaitRecord]] = []
@@ -145,6 +144,10 @@ class CheckWaits(Op, msgspec.Struct):
             tracker.interrupt(interrupted, seq)
         if is_due:
             tracker.expire()
+
+    def _mark_handled(self, tx: Transaction) -> None:
+        if any(each.is_new and each.kind in {"gather", "signal"} for each in self.opened):
+            MarkHandled(self.opened[0].seq).execute(tx)
 
 
 class Suspend(Op, msgspec.Struct):

@@ -208,7 +208,9 @@ def _order(db: Connection, seq: int) -> StoredOrder:
         "SELECT turn,name,0 FROM job_wait WHERE seq=:seq AND turn IS NOT NULL "
         "AND kind<>'backoff' AND state IN ('done','timeout','interrupted') UNION ALL "
         "SELECT turn,name,number FROM job_step_error WHERE seq=:seq AND turn IS NOT NULL "
-        "AND state NOT IN ('retrying','discarded')",
+        # An error with the number 0 holds the turn of a step that a redrive repeats.
+        "AND (state NOT IN ('retrying','discarded') OR (number=0 AND NOT EXISTS "
+        "(SELECT 1 FROM job_step s WHERE s.seq=:seq AND s.name=job_step_error.name)))",
         {"seq": seq},
     ).fetchall()
     others = db.execute(

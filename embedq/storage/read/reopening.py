@@ -52,6 +52,8 @@ class Reopenable(msgspec.Struct, frozen=True):
 
     automatic: list[str] = []
     on_request: list[str] = []
+    #: The finished steps, which it also repeats only on request.
+    finished: list[str] = []
 
 
 def has_unhandled(db: Connection, seq: int) -> bool:
@@ -70,20 +72,27 @@ def plan(db: Connection, seq: int, letter: DeadRow) -> Reopened:
 
 
 def failures(db: Connection, seq: int) -> Reopened:
-    """Return the failed waits and steps that an operator can reopen.
-
-    A job that has started its cleanup has none, because it must not continue its earlier work.
-    """
-    if journal.get_state(db, seq).cleanup not in {None, "requested"}:
+    """Return the failed waits and steps that an operator can reopen."""
+    if _is_in_cleanup(db, seq):
         return Reopened([], [])
     query = "SELECT name,number FROM job_step_error WHERE seq=? AND state IN ('caught','final')"
     steps = db.execute(f"{query} ORDER BY name,number", (seq,)).fetchall()
     return Reopened(workflows.failed_waits(db, seq), steps)
 
 
+def finished_steps(db: Connection, seq: int) -> list[str]:
+    """Return the names of the finished steps that an operator can repeat."""
+    return [] if _is_in_cleanup(db, seq) else [name for name, _ in job_queries.steps(db, seq)]
+
+
+def _is_in_cleanup(db: Connection, seq: int) -> bool:
+    """Return whether a job has started its cleanup, and so must not continue its earlier work."""
+    return journal.get_state(db, seq).cleanup not in {None, "requested"}
+
+
 def reopenable(db: Connection, seqs: list[int]) -> dict[int, Reopenable]:
-    """Return the names for those of `seqs` that are failed jobs with a wait or a step error."""
-    tables = ("job_wait", "job_step_error")
+    """Return the names for those of `seqs` that are failed jobs with a journal."""
+    tables = ("job_wait", "job_step", "job_step_error")
     query = " UNION ".join(f"SELECT seq FROM {t} WHERE {among('seq', ':seqs')}" for t in tables)
     repeated = f"SELECT name FROM job_wait WHERE seq=? AND state='repeat' ORDER BY {SORTED_ID}"
     found = {}
@@ -91,7 +100,7 @@ def reopenable(db: Connection, seqs: list[int]) -> dict[int, Reopenable]:
         if (letter := _dead_letter(db, seq)) is not None:
             names = _causes(db, seq, letter).names + [n for (n,) in db.execute(repeated, (seq,))]
             others = [name for name in failures(db, seq).names if name not in names]
-            found[seq] = Reopenable([*dict.fromkeys(names)], others)
+            found[seq] = Reopenable([*dict.fromkeys(names)], others, finished_steps(db, seq))
     return found
 
 

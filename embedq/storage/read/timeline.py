@@ -27,7 +27,7 @@ CHILDREN_MAX: Final = 50
 _WAITS: Final = "FROM job_wait WHERE seq=:seq AND name<>'' AND kind<>'backoff'"
 #: A step that has succeeded after its retries has one entry, which counts them.
 _ERRORS: Final = (
-    "FROM job_step_error e WHERE seq=:seq AND NOT (state='retrying' AND EXISTS "
+    "FROM job_step_error e WHERE seq=:seq AND number>0 AND NOT (state='retrying' AND EXISTS "
     "(SELECT 1 FROM job_step s WHERE s.seq=e.seq AND s.name=e.name))"
 )
 _STEPS: Final = """
