@@ -22,6 +22,7 @@ from embedq.jobs.encoding.values import (
 )
 from embedq.jobs.encoding.wrappers import POSITIONAL, CallerView, caller_view
 from embedq.jobs.status import JobStatus
+from embedq.payload import earlier_json
 from embedq.workers.signature import inspect_signature
 
 _PLAIN_MAX: Final = 64
@@ -237,6 +238,17 @@ class CallCodec:
         return Call(
             self._name, positional, named, self.instance, self.imported_as, offset, typed or False
         )
+
+    def earlier_body(self, call: Call) -> bytes:
+        """Return a call as releases 0.3.0 and 0.4.0 encoded it. Only pydantic models differ."""
+        positional, named = [*call.args], {**call.kwargs}
+        with suppress(Exception):  # validators and serializers are application code
+            args, kwargs = self.decode(call)
+            for index, value in enumerate(args):
+                positional[index] = msgspec.Raw(earlier_json(value) or positional[index])
+            for key, value in kwargs.items():
+                named[key] = msgspec.Raw(earlier_json(value) or named[key])
+        return _encode(msgspec.structs.replace(call, args=positional, kwargs=named))
 
     def decode(self, call: Call) -> tuple[list[Any], dict[str, Any]]:
         """Return the arguments of a call. Raises TypeError or InvalidPayload."""

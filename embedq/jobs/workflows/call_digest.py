@@ -18,7 +18,6 @@ from zlib import crc32
 import msgspec
 
 from embedq.jobs.encoding.codec import Call, parse_call
-from embedq.payload import earlier_json
 
 _split_items: Final = re.compile(rb"[][{},]").split
 #: A digest with more parameters has a single checksum.
@@ -96,20 +95,8 @@ def calls_differ(
     """Return whether the calls `bodies` of `jobs` differ from those with another digest."""
     if not _digests_differ(stored, current, bodies, jobs):
         return False
-    earlier = [_earlier_body(body, jobs) for body in bodies]
+    earlier = [jobs[call.job].codec.earlier_body(call) for call in map(parse_call, bodies)]
     return _digests_differ(stored, digest_calls(earlier), earlier, jobs)
-
-
-def _earlier_body(body: bytes, jobs: Mapping[str, Any]) -> bytes:
-    """Return a call as releases 0.3.0 and 0.4.0 encoded it. Only pydantic models differ."""
-    call = parse_call(body)
-    with suppress(Exception):  # validators and serializers are application code
-        args, kwargs = jobs[call.job].codec.decode(call)
-        for index, value in enumerate(args):
-            call.args[index] = msgspec.Raw(earlier_json(value) or call.args[index])
-        for key, value in kwargs.items():
-            call.kwargs[key] = msgspec.Raw(earlier_json(value) or call.kwargs[key])
-    return msgspec.json.encode(call)
 
 
 def _digests_differ(
