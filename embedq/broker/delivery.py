@@ -44,7 +44,8 @@ class CancelToken:
     __slots__ = ("_event", "_interrupted", "reason")
 
     def __init__(self) -> None:
-        #: "timeout", "drain", "lease_lost", "request" (Spark jobs only), or None if not cancelled.
+        #: "timeout", "drain", "lease_lost", "cleanup" (jobs only), "request" (Spark jobs only),
+        #: or None if not cancelled.
         self.reason: str | None = None
         self._event: threading.Event | None = None
         self._interrupted: tuple[object, ...] = ()

@@ -18,6 +18,7 @@ from embedq.broker.jobs.schedules import TICK_HEADER
 from embedq.clock import SystemClock
 from embedq.errors import InvalidOption, StaleLease, short_repr
 from embedq.jobs.attempt import call_store, write_fenced
+from embedq.jobs.cleanup_poll import CleanupPoll
 from embedq.jobs.encoding.values import step_codec
 from embedq.jobs.status import to_datetime
 from embedq.jobs.workflows.steps import MISSING, StepCall, check_result, replay_step
@@ -43,19 +44,22 @@ _LEASE_CHECK_S: Final = 0.1
 class _LeaseCancelToken(CancelToken):
     """A delivery's token that also checks the lease, which no thread does in a worker process."""
 
-    __slots__ = ("_delivery",)
+    __slots__ = ("_awaits_cleanup", "_delivery")
 
-    def __init__(self, delivery: Delivery[Any]) -> None:
+    def __init__(self, delivery: Delivery[Any], awaits_cleanup: Callable[[], bool]) -> None:
         super().__init__()
         self._delivery = delivery
+        self._awaits_cleanup = awaits_cleanup
         self._refresh()
 
     def _refresh(self) -> bool:
         if not self._delivery.lease.is_held:
             self._delivery.cancelled.set("lease_lost")
-        self.reason = self.reason or self._delivery.cancelled.reason
-        if self.reason is None:
-            return False
+        if self.reason in {None, "cleanup"}:  # the compensation must not be told to stop
+            reason = self._delivery.cancelled.reason
+            self.reason = reason or ("cleanup" if self._awaits_cleanup() else None)
+        if self.reason in {None, "cleanup"}:
+            return self.reason is not None
         self._delivery.cancelled.note_interruption()  # the job can pass this on to any thread
         return True
 
@@ -72,9 +76,11 @@ class JobContext:
     """The running attempt of a job. Outside a job, it has no id and stores nothing."""
 
     __slots__ = (
+        "_cleanup_poll",
         "_delivery",
         "_id",
         "_redactor",
+        "_started",
         "_used",
         "job",
         "task",
@@ -91,6 +97,8 @@ class JobContext:
         self._delivery = delivery
         self._redactor = redactor
         self._id: str | None = None
+        self._started = SystemClock.monotonic()
+        self._cleanup_poll: CleanupPoll | None = None
         self._used: set[str] = set()
         # These attributes are not a public API.
         self.job = job
@@ -164,8 +172,20 @@ class JobContext:
 
     @property
     def cancelled(self) -> CancelToken:
-        """Becomes true when the job should stop: on a timeout, a shutdown or a forced cancel."""
-        return CancelToken() if self._delivery is None else _LeaseCancelToken(self._delivery)
+        """Becomes true when the job should stop: on a timeout, a shutdown or a cancellation.
+
+        After a cancellation with cleanup, it is true until a step or wait raises `JobCancelled`.
+        """
+        if self._delivery is None:
+            return CancelToken()
+        self._cleanup_poll = self._cleanup_poll or CleanupPoll(self._delivery, self._started)
+        return _LeaseCancelToken(self._delivery, partial(self._awaits_cleanup, self._cleanup_poll))
+
+    def _awaits_cleanup(self, poll: CleanupPoll) -> bool:
+        if not poll.is_requested() or self.waits.cancellation is not None:
+            return False
+        self.waits.is_told_to_stop = True
+        return True
 
     @property
     def scheduled_at(self) -> datetime | None:
@@ -420,7 +440,8 @@ def step(name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwar
     Raises:
         InvalidPayload: Outside a job, the result cannot be encoded as JSON or exceeds 1 MiB. In a
             job, such a result makes the job a dead letter, whatever it catches.
-        JobCancelled: The job was cancelled with cleanup before this run.
+        JobCancelled: The job was cancelled with cleanup before this run, or has seen
+            that in `current_job().cancelled`.
         StaleLease: This attempt was cancelled or has timed out.
         UsageError: The job has already used this name.
     """

@@ -2,11 +2,13 @@
 
 import asyncio
 import contextlib
+import threading
 
 import pytest
 
 import embedq
 from embedq import (
+    Broker,
     InvalidOption,
     JobCancelled,
     JobFailed,
@@ -19,6 +21,8 @@ from embedq import (
     step,
     wait_for,
 )
+from tests.polling import wait_until
+from tests.processes import TIMEOUT_S
 from tests.workflows.conftest import Service
 
 ONCE = RetryPolicy(max_attempts=1)
@@ -325,3 +329,61 @@ def test_cleanup_of_a_job_that_has_not_started_or_never_waits(app, box):
     assert not finishing.cancel(cleanup=True)
     with pytest.raises(InvalidOption, match="together"):
         finishing.cancel(force=True, cleanup=True)
+
+
+def render(started):
+    """Work until the job is told to stop, and return the reason."""
+    started.set()
+    token = current_job().cancelled
+    token.wait(TIMEOUT_S)
+    return token.reason
+
+
+@pytest.fixture
+def fast_polls(monkeypatch):
+    monkeypatch.setattr("embedq.jobs.cleanup_poll._INTERVAL_S", 0.01)
+
+
+@pytest.mark.usefixtures("fast_polls")
+@pytest.mark.parametrize("role", ["client", "host"])
+def test_running_child_is_told_to_stop_and_its_result_is_discarded(location, role):
+    started, reasons = threading.Event(), []
+    with Broker(location, durability="normal") as host, Broker(location) as client:
+        broker = host if role == "host" else client
+        child = broker.job(lambda: reasons.append(render(started)), name="child")
+        handle = broker.job(lambda: gather("work", [child.call()]), name="parent").enqueue()
+        assert started.wait(TIMEOUT_S)
+        handle.cancel(cleanup=True)
+        wait_until(lambda: reasons and broker.jobs.counts()["cancelled"] == 2)
+    assert reasons == ["cleanup"]
+
+
+@pytest.mark.usefixtures("fast_polls")
+@pytest.mark.parametrize("then", ["step", "wait", "async step"])
+def test_job_that_was_told_to_stop_compensates_without_being_told_again(app, box, then):
+    log = []
+
+    def work():
+        app.get_job(current_job().id).cancel(cleanup=True)
+        log.append(render(threading.Event()))
+
+    def undo():
+        log.append(("undo", current_job().cancelled.wait(0.05)))
+
+    def job():
+        step("render", work)
+        try:
+            step("publish", log.append, "publish") if then == "step" else wait_for("ok")
+        except JobCancelled:
+            step("undo", undo)
+
+    async def async_job():
+        await embedq.astep("render", asyncio.to_thread, work)
+        try:
+            await embedq.astep("publish", log.append, "publish")
+        except JobCancelled:
+            await embedq.astep("undo", undo)
+
+    handle = app.job(async_job if then == "async step" else job, name="job").enqueue()
+    box.run_until_idle()
+    assert (handle.status().state, log) == ("cancelled", ["cleanup", ("undo", False)])

@@ -85,7 +85,7 @@ def _permanent(error: BaseException) -> PermanentFailure:
 def ends_delivery(waits: Waits) -> bool:
     """Return whether the job is suspended, continued or cancelled instead of having a result."""
     waits.check_substitutions()
-    return waits.ending is not None or _has_compensated(waits)
+    return waits.ending is not None or waits.is_told_to_stop or _has_compensated(waits)
 
 
 def _has_compensated(waits: Waits) -> bool:

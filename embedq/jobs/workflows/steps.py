@@ -255,9 +255,10 @@ class StepCall:
     # Cancellation with cleanup
 
     def _starts_cleanup(self) -> bool:
-        """Return whether the step raises a cancellation that was requested before this run."""
+        """Return whether the step raises a cancellation that the run already knows of."""
         waits, journal = self._waits, self._waits.journal
-        is_requested = journal.state.cleanup == "requested" and waits.cancellation is None
+        is_known = journal.state.cleanup == "requested" or waits.is_told_to_stop
+        is_requested = is_known and waits.cancellation is None
         return is_requested and journal.has_turns and not self._running.outer
 
     def _end_backoff(self) -> bool:

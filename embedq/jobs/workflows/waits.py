@@ -91,6 +91,8 @@ class Waits:
         #: The waits that the job has stopped awaiting since the host last heard of them.
         self.abandoned: set[str] = set()
         self.cancellation: JobCancelled | None = None
+        #: Whether `current_job().cancelled` has reported a cleanup, so that work may be partial.
+        self.is_told_to_stop = False
         #: Whether the job's function has raised an exception, which embedq now reports.
         self.has_exited = False
         self.has_failed = False

@@ -1,0 +1,41 @@
+"""Tells a running job that reads `current_job().cancelled` of a cancellation with cleanup."""
+
+from __future__ import annotations
+
+import math
+import threading
+from contextlib import suppress
+from typing import Any, Final
+
+from embedq.broker.delivery import Delivery
+from embedq.clock import SystemClock
+from embedq.errors import EmbedqError
+
+#: The time before a run's first request, and between requests.
+_INTERVAL_S: Final = 0.5
+#: How long the job waits for a response. Its next check receives a later one.
+_RESPONSE_S: Final = 0.05
+
+
+class CleanupPoll:
+    """Asks the host in a thread, so that the job is not blocked while the host is unavailable."""
+
+    def __init__(self, delivery: Delivery[Any], started: float) -> None:
+        self._delivery = delivery
+        self._next_at = started + _INTERVAL_S
+        self._is_requested = False
+
+    def is_requested(self) -> bool:
+        """Return whether the job was cancelled with cleanup, as of the latest response."""
+        if not self._is_requested and SystemClock.monotonic() >= self._next_at:
+            self._next_at = math.inf
+            thread = threading.Thread(target=self._ask, name="embedq-cleanup-poll", daemon=True)
+            thread.start()
+            thread.join(_RESPONSE_S)
+        return self._is_requested
+
+    def _ask(self) -> None:
+        with suppress(EmbedqError):  # the host is unavailable, or older than 0.5.0
+            ended = self._delivery.backend.admin.job_ended_waits(self._delivery.seq, [])
+            self._is_requested = ended.is_cleanup_requested
+        self._next_at = SystemClock.monotonic() + _INTERVAL_S
