@@ -555,8 +555,8 @@ class Admin:
 
     @requires(Feature.RUN_NOW)
     def job_run_now(self, seqs: list[int]) -> list[int]:
-        """Make jobs due now, and return those of `seqs` that were delayed or retrying."""
-        return run_now(self._engine, seqs)
+        """Make jobs due now, and return those of `seqs` that were delayed or in a backoff."""
+        return run_now(self._engine, seqs, with_steps=True)
 
     @requires(Feature.REOPENING)
     def job_reopenable(self, seqs: list[int]) -> dict[int, reopening.Reopenable]:

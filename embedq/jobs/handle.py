@@ -235,13 +235,14 @@ class JobHandle(Serializable, Generic[R]):
         return existing(record, self.id).state == "cancelled"
 
     def run_now(self) -> bool:
-        """End the wait of a delayed or retrying job. The change is durable when this returns.
+        """End the wait of a delayed or retrying job, or the backoffs of a suspended job's steps.
 
-        The job keeps its priority and its count of attempts. It still waits for a worker, for its
-        rate and concurrency limits, and for earlier jobs with the same ordering key.
+        The change is durable when this returns. The job keeps its priority and its count of
+        attempts. It still waits for a worker, for its rate and concurrency limits, and for earlier
+        jobs with the same ordering key.
 
         Returns:
-            Whether the job was delayed or retrying. A job in any other state is not changed.
+            Whether the job was in such a wait. Any other job is not changed.
 
         Raises:
             UnsupportedOption: The host runs an older version of embedq.

@@ -236,7 +236,7 @@ class Jobs:
     # Actions on a selection
 
     def run_now(self, ids: Iterable[str]) -> builtins.list[str]:
-        """Call `JobHandle.run_now` for several jobs. Return the delayed and retrying ones' ids."""
+        """Call `JobHandle.run_now` for several jobs. Return the ids that this call changed."""
         backend = self._broker.backend
         selected, pending = self._select(ids)
         changed = [selected[seq] for seq in actions.run_now(backend, [*selected])]

@@ -1,4 +1,4 @@
-"""Ending the wait of delayed and retrying jobs."""
+"""Ending the wait of delayed and retrying jobs, and the backoff of steps."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import Final
 
-from embedq.broker.core import Core
+from embedq.broker.core import Core, StoreOnlyTask
 from embedq.broker.ready import Entry
 from embedq.broker.state import GroupState, QueueState
 from embedq.storage.ops import MakeDue, Op
+from embedq.storage.ops.workflows import EndBackoffs
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.jobs import JOB_GROUP, JobLocation
 from embedq.storage.writer import Task
@@ -18,8 +19,8 @@ from embedq.storage.writer import Task
 _BATCH_SIZE: Final = 200
 
 
-def run_now(engine: Core, seqs: Sequence[int]) -> list[int]:
-    """Implement `Admin.job_run_now`."""
+def run_now(engine: Core, seqs: Sequence[int], *, with_steps: bool = False) -> list[int]:
+    """Implement `Admin.job_run_now`. `with_steps` also ends the backoffs of steps."""
     changed = []
     for start in range(0, len(seqs), _BATCH_SIZE):
         batch = seqs[start : start + _BATCH_SIZE]
@@ -31,7 +32,12 @@ def run_now(engine: Core, seqs: Sequence[int]) -> list[int]:
                 among = [job.seq for job in leased]
                 stack.enter_context(engine.prefetched.recalled(engine.queues.get(name), among))
             engine.writer.run(task)
-        changed += task.changed
+        due = set(task.changed)
+        if with_steps and any(job.state == "suspended" for job in jobs):
+            op = EndBackoffs(batch, engine.now_ms())
+            engine.writer.run(StoreOnlyTask(op))
+            due.update(op.changed)
+        changed += [seq for seq in dict.fromkeys(batch) if seq in due]
     return changed
 
 

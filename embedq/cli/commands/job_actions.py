@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import click
 
-from embedq.access.records import FINAL_STATES, STATES, JobFilter
+from embedq.access.records import FINAL_STATES, STATES, JobFilter, JobRecord
 from embedq.broker.backend import Backend
 from embedq.cli import database, output
 from embedq.cli.formatting import pluralize
@@ -44,13 +44,15 @@ _ids_argument = click.argument("job_ids", metavar="[ID]...", nargs=-1)
 def run_now(common: GlobalOptions, /, job_ids: tuple[str, ...], **filters: Any) -> None:  # noqa: ANN401
     """End the wait of delayed and retrying jobs, given by id or by filter.
 
-    The jobs still wait for a worker, for their limits and for their ordering keys.
+    This includes suspended jobs that wait for the retry of a step. The jobs still wait for a
+    worker, for their limits and for their ordering keys.
     """
     expected = (
-        "only delayed and retrying jobs can be run now; use `embedq jobs redrive` for failed "
-        "ones, and `embedq jobs show ID` to see why a job is waiting"
+        "only delayed jobs and the retries of jobs and steps can be run now; use `embedq jobs "
+        "redrive` for failed jobs, and `embedq jobs show ID` to see why a job is waiting"
     )
-    selected = _select(common, job_ids, filters, ("delayed", "retrying"), expected)
+    states = ("delayed", "retrying", "suspended")
+    selected = _select(common, job_ids, filters, states, expected, accepts=actions.can_run_now)
     _apply(common, selected, actions.run_now, "due now", expected if job_ids else None)
 
 
@@ -206,6 +208,8 @@ def _select(
     filters: Mapping[str, Any],
     states: Sequence[str],
     expected: str,
+    *,
+    accepts: Callable[[JobRecord], bool] = lambda _: True,
 ) -> Sequence[str]:
     """Return the given ids, or those of the jobs in `states` that match the filters."""
     has_filter = any(value not in {None, False} for value in filters.values())
@@ -228,6 +232,7 @@ def _select(
         for record in JobSearch(
             view.job_scan, view.ids, redactor, job_filter(view, {**filters, "state": state})
         )
+        if accepts(record)
     ]
     if not found:  # a wider search is not suggested, because it could change other jobs
         explain_no_match(common, view, JobFilter(name=selection.name))

@@ -19,7 +19,7 @@ from embedq.errors import InvalidOption, InvalidPayload, JobError, UnknownMessag
 from embedq.jobs.handle import existing, job_seq
 from embedq.names import check_key
 from embedq.platform.shell import quote
-from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, PAGE_MAX, STATES
+from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, PAGE_MAX, STATES, JobRecord
 
 #: Redacts names of waits and steps, given the seq of their job.
 Hide = Callable[[int, list[str]], list[str]]
@@ -57,8 +57,13 @@ def selected_jobs(backend: Backend, job_ids: Iterable[str]) -> dict[int, str]:
     return {job_seq(backend.ids, each, outbox_job): each for each in checked_ids(job_ids)}
 
 
+def can_run_now(job: JobRecord) -> bool:
+    """Return whether a job is delayed or retrying, or is suspended for the retry of a step."""
+    return job.state in {"delayed", "retrying"} or any(wait.is_backoff for wait in job.waits)
+
+
 def run_now(backend: Backend, seqs: Sequence[int]) -> list[int]:
-    """End the wait of delayed and retrying jobs."""
+    """End the wait of delayed and retrying jobs, and the backoff of steps."""
     batches = (list(seqs[at : at + PAGE_MAX]) for at in range(0, len(seqs), PAGE_MAX))
     return [seq for batch in batches for seq in backend.admin.job_run_now(batch)]
 

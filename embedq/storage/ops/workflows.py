@@ -6,6 +6,7 @@ Resuming a job too early is harmless: it runs up to its open wait and is suspend
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from operator import itemgetter
 from zlib import crc32
 
@@ -273,6 +274,27 @@ class SaveSignal(Op, msgspec.Struct):
     def _is_pending(self, wait: WaitRecord) -> bool:
         is_overdue = wait.deadline is not None and wait.deadline <= self.now
         return wait.state in {"open", "repeat"} and not is_overdue
+
+
+class EndBackoffs(Op, msgspec.Struct):
+    """Make the retries of the steps of suspended jobs due. Result: `changed`, those of `seqs`."""
+
+    seqs: Sequence[int]
+    now: int
+    changed: list[int] = []
+
+    def execute(self, tx: Transaction) -> None:
+        db, self.changed = tx.connection, []
+        retries = "UPDATE job_step_error SET due=:now WHERE seq=:seq AND state='retrying'"
+        for seq in self.seqs:
+            job = job_queries.locate(db, seq, self.now)
+            if job is None or job.state != "suspended":
+                continue
+            if backoffs := [w for w in workflow_queries.open_waits(db, job.seq) if w.is_backoff]:
+                self.changed.append(seq)
+                tx.execute(retries, {"now": self.now, "seq": job.seq})
+            for wait in backoffs:
+                tx.workflows.finish(wait.id, job.seq, "done")
 
 
 class ExpireWaits(Op, msgspec.Struct):

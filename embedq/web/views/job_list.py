@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
-from embedq.access.records import FINAL_STATES, PAGE_MAX, STATES, JobFilter
+from embedq.access.records import FINAL_STATES, PAGE_MAX, STATES, JobFilter, JobRecord
 from embedq.broker.backend import Backend
 from embedq.errors import short_repr
 from embedq.jobs.handle import job_seq
@@ -50,17 +50,21 @@ class _Action(NamedTuple):
     text: str
     button: str
     done: str
+    #: Selects among the jobs in `states`.
+    accepts: Callable[[JobRecord], bool] | None = None
 
 
 _redrive = partial(actions.redrive, by="dashboard")
 _ACTIONS: Final = {
     "/jobs/run": _Action(
         actions.run_now,
-        ("delayed", "retrying"),
+        ("delayed", "retrying", "suspended"),
         "Run {} now?",
-        "Each job starts as soon as a worker, its limits and its ordering key allow.",
+        "Each job starts as soon as a worker, its limits and its ordering key allow. A suspended "
+        "job is included only if it waits for the retry of a step.",
         "Run now",
         "jobs-due",
+        actions.can_run_now,
     ),
     "/jobs/redrive": _Action(
         _redrive,
@@ -198,6 +202,8 @@ def confirm(context: Context) -> Response:
     else:
         selected = _decode(context, context.request.query_params.getlist("id"))
         seqs = [seq for seq, state in reader.job_states(selected) if state in action.states]
+        if accepts := action.accepts:
+            seqs = [job.seq for job in map(reader.job_get, seqs) if job and accepts(job)]
         if skipped := len(selected) - len(seqs):
             text += f" This skips {pluralize(skipped, 'selected job')}, as it applies only to "
             text += f"{states} jobs."
@@ -224,7 +230,7 @@ def _matching(context: Context, action: _Action) -> tuple[list[int], bool]:
             in_state = replace(selection, state=state)
             search = JobSearch(scan, context.reader.ids, context.redact, in_state)
             found = search.page(None, PAGE_MAX + 1, 4 * _SEARCH_S)
-            seqs += [record.seq for record in found.records]
+            seqs += [record.seq for record in filter(action.accepts, found.records)]
             is_complete &= found.before is None
     return seqs[:PAGE_MAX], is_complete and len(seqs) <= PAGE_MAX
 

@@ -69,6 +69,7 @@ def job_detail(context: Context) -> Response:
         why=explain(shown, reader, hide=context.redact.job),
         timeline=timeline,
         axis=time_axis(timeline.entries),
+        offers_run=actions.can_run_now(record),
         offers_cleanup=history.cleanup is None
         and bool(history.total or record.state == "running"),
         logs=displayed_records(reader, record, context.redact),
@@ -82,7 +83,7 @@ def job_detail(context: Context) -> Response:
 
 
 def run_now(context: Context) -> Response:
-    """End the wait of a delayed or retrying job."""
+    """End the wait of a delayed or retrying job, or the backoff of its steps."""
     job_id = context.text("id")
     with context.source.writable() as backend:
         is_due = backend.admin.job_run_now([_seq(context, job_id)])
