@@ -245,7 +245,8 @@ def test_unknown_name_changes_nothing(app, box):
     before = [each.status() for each in handles]
     with pytest.raises(InvalidOption, match=r"typo.*'ok'") as raised:
         app.jobs.redrive([each.id for each in handles], reopen=["ok", "typo"])
-    assert raised.value.details["valid"] == ["ok", "alert"]
+    assert raised.value.details["valid"] == ["ok"]
+    assert raised.value.details["finished"] == ["alert"]
     assert [each.status() for each in handles] == before
 
 

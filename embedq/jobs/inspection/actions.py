@@ -188,26 +188,33 @@ def _finished_steps(
 
     The name of a failure in one job must not repeat a step, such as a payment, in the others.
     """
-    failures: set[str] = set()
-    valid: dict[int, list[str]] = {}
+    failed: dict[int, list[str]] = {}
+    finished: dict[int, list[str]] = {}
     for at in range(0, len(seqs), PAGE_MAX):
         for seq, found in backend.admin.job_reopenable(seqs[at : at + PAGE_MAX]).items():
-            failures.update(found.automatic, found.on_request)
-            valid[seq] = found.automatic + found.on_request + found.finished
-    if unknown := [name for name in names if not any(name in each for each in valid.values())]:
-        if any(name in unknown for seq in seqs for name in backend.admin.job_steps(seq)):
-            backend.require(Feature.REPEATED_STEPS)
-        shown = [*dict.fromkeys(name for seq, each in valid.items() for name in hide(seq, each))]
-        subject = "the job has" if len(seqs) == 1 else "the jobs have"
-        raise InvalidOption(
-            f"cannot reopen {format_names(unknown)}: {subject} no such step or failed wait; "
-            + (f"expected one of {format_names(shown)}" if shown else "nothing can be reopened"),
-            hint="no job was redriven; correct the name or omit it; a step that has failed since "
-            "the last wait runs again in every redrive",
-            argument="reopen",
-            valid=shown,
-        )
-    return tuple(name for name in names if name not in failures)
+            failed[seq], finished[seq] = found.automatic + found.on_request, found.finished
+    others = [name for name in names if not any(name in each for each in failed.values())]
+    unknown = [name for name in others if not any(name in each for each in finished.values())]
+    if not unknown:
+        return tuple(others)
+    if any(name in unknown for seq in seqs for name in backend.admin.job_steps(seq)):
+        backend.require(Feature.REPEATED_STEPS)
+    failures, steps = _redacted(failed, hide), _redacted(finished, hide)
+    shown = [*dict.fromkeys(failures + steps)]
+    subject = "the job has" if len(seqs) == 1 else "the jobs have"
+    raise InvalidOption(
+        f"cannot reopen {format_names(unknown)}: {subject} no such step or failed wait; "
+        + (f"expected one of {format_names(shown)}" if shown else "nothing can be reopened"),
+        hint="no job was redriven; correct the name or omit it; a step that has failed since "
+        "the last wait runs again in every redrive",
+        argument="reopen",
+        valid=failures,
+        finished=steps,
+    )
+
+
+def _redacted(names: dict[int, list[str]], hide: Hide) -> list[str]:
+    return [*dict.fromkeys(name for seq, each in names.items() for name in hide(seq, each))]
 
 
 def signal(backend: Backend, job_id: str, name: str, text: bytes) -> None:
