@@ -202,6 +202,7 @@ class Redactor:
                 for at, key in record.winners.items()
             },
             signals=[hide._signal(each) for each in record.signals],  # noqa: SLF001
+            warnings={hide.text(text): value for text, value in record.warnings.items()},
         )
 
     def _wait(self, wait: WaitRecord) -> WaitRecord:

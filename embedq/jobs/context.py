@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
+from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, cast
 
 from embedq.broker.delivery import CancelToken, Delivery
@@ -80,9 +81,10 @@ class JobContext:
         "_delivery",
         "_id",
         "_redactor",
-        "_started",
         "_used",
         "job",
+        "loop_thread",
+        "started",
         "task",
         "used_scheduler",
         "used_waits",
@@ -97,12 +99,13 @@ class JobContext:
         self._delivery = delivery
         self._redactor = redactor
         self._id: str | None = None
-        self._started = SystemClock.monotonic()
         self._cleanup_poll: CleanupPoll | None = None
         self._used: set[str] = set()
         # These attributes are not a public API.
         self.job = job
         self.task: Task[Any] | None = None
+        self.loop_thread: int  # it is set together with `task`
+        self.started = SystemClock.monotonic()
         self.used_scheduler: TaskScheduler | None = None
         self.used_waits: Waits | None = None
 
@@ -117,6 +120,7 @@ class JobContext:
                 self._used,
                 lambda text: self._redactor(delivery.lease.message.body)(text),  # noqa: PLW0108
                 is_async=self.task is not None or getattr(self.job, "is_async", False),
+                is_strict=getattr(self.job, "strict_replay", False),
             )
             self.used_waits = self.used_waits or waits  # type: ignore[redundant-expr]  # threads
         return self.used_waits
@@ -131,12 +135,17 @@ class JobContext:
         """Return the scheduler for the running event loop. It is not a public API."""
         import asyncio  # noqa: PLC0415  # lazy import
 
-        from embedq.jobs.workflows import task_scheduler, unscheduled  # noqa: PLC0415
-
         if self.task is None or self.task.get_loop() is not asyncio.get_running_loop():
-            return unscheduled.Unscheduled(self.waits)
-        if self.used_scheduler is None:
-            self.used_scheduler = task_scheduler.TaskScheduler(self.waits, self.task)
+            from embedq.jobs.workflows.unscheduled import Unscheduled  # noqa: PLC0415
+
+            return Unscheduled(self.waits)
+        return self.used_scheduler or self._new_scheduler(self.task)
+
+    def _new_scheduler(self, task: Task[Any]) -> TaskScheduler:
+        from embedq.jobs.workflows.task_scheduler import TaskScheduler  # noqa: PLC0415
+
+        with (waits := self.waits).lock:  # steps in threads use it too
+            self.used_scheduler = self.used_scheduler or TaskScheduler(waits, task, self)
         return self.used_scheduler
 
     @property
@@ -178,7 +187,7 @@ class JobContext:
         """
         if self._delivery is None:
             return CancelToken()
-        self._cleanup_poll = self._cleanup_poll or CleanupPoll(self._delivery, self._started)
+        self._cleanup_poll = self._cleanup_poll or CleanupPoll(self._delivery, self.started)
         return _LeaseCancelToken(self._delivery, partial(self._awaits_cleanup, self._cleanup_poll))
 
     def _awaits_cleanup(self, poll: CleanupPoll) -> bool:
@@ -253,6 +262,9 @@ def _step(
     kwargs: dict[str, object],
 ) -> Any:  # noqa: ANN401
     _check_function(name, function)
+    if context.task is not None and context.loop_thread != get_ident():
+        scheduler = context.used_scheduler or context._new_scheduler(context.task)  # noqa: SLF001
+        return scheduler.threads.step(name, function, policy).run(args, kwargs)
     if context._delivery is not None:  # noqa: SLF001
         return StepCall(context.waits, name, function, policy).run(args, kwargs)
     with _outside_a_job(context, name):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
+from threading import get_ident
 from types import CoroutineType
 from typing import Any, Final
 
@@ -24,6 +25,12 @@ from embedq.workers.outcomes import PermanentFailure
 
 #: The delay before an unknown job is tried again, which gives a deploy time to finish.
 UNKNOWN_JOB_DELAY_S: Final = 60.0
+_RESUMED_ARGUMENTS: Final = (
+    "the arguments could not be decoded when the job was resumed; each run validates them again, "
+    "so make the parameters and their validators accept the stored values, and move checks of the "
+    "time, files or other changing state into a step; then redrive the job, which keeps its "
+    "finished steps"
+)
 
 
 def run_job(
@@ -118,7 +125,7 @@ async def arun_job(
 async def _as_main_task(context: JobContext, call: Awaitable[object]) -> object:
     import asyncio  # noqa: PLC0415  # lazy import
 
-    context.task = asyncio.current_task()
+    context.task, context.loop_thread = asyncio.current_task(), get_ident()
     try:
         value = await call
     except GeneratorExit:  # the event loop has closed
@@ -155,7 +162,7 @@ def _find_job(jobs: Mapping[str, AnyJob], body: bytes) -> tuple[AnyJob, Callable
 
 def _reject_arguments(delivery: Delivery[bytes], error: BaseException) -> None:
     """Raise PermanentFailure, unless an error in decoding the arguments only fails the attempt."""
-    backend = delivery.backend
+    backend, is_permanent = delivery.backend, isinstance(error, TypeError | InvalidPayload)
     is_invalid = not (isinstance(error, DeliveryOutcome) or delivery.cancelled)
     if is_invalid and backend.supports(Feature.JOURNAL):
         load = partial(backend.admin.job_journal, with_order=backend.supports(Feature.TURNS))
@@ -163,13 +170,10 @@ def _reject_arguments(delivery: Delivery[bytes], error: BaseException) -> None:
         if stored.state.continuations or stored != StoredJournal(stored.now, stored.state):
             # No wait or step has failed the job, so a redrive must reopen none.
             write_fenced(delivery, backend.admin.job_save_cause, Cause(delivery.attempt))
-            raise PermanentFailure(
-                "the arguments could not be decoded when the job was resumed; each run validates "
-                "them again, so make the parameters and their validators accept the stored "
-                "values, and move checks of the time, files or other changing state into a step; "
-                "then redrive the job, which keeps its finished steps"
-            ) from error
-    if isinstance(error, TypeError | InvalidPayload):
+            if is_permanent or delivery.attempt == delivery.lease.max_attempts:
+                raise PermanentFailure(_RESUMED_ARGUMENTS) from error
+            error.add_note(_RESUMED_ARGUMENTS)  # a validator can fail temporarily
+    if is_permanent:
         raise PermanentFailure("the arguments do not match the job's signature") from error
 
 

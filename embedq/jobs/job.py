@@ -73,6 +73,7 @@ class JobOptions(QueueWideOptions, total=False):
     result_ttl: Duration
     retain: Duration | None
     store_result: bool
+    strict_replay: bool
     job_logs: str | None
     rate: str | None
     rate_per_key: str | None
@@ -129,6 +130,7 @@ class Job(Generic[P, C, R]):
         self.retry = options.get("retry")
         self.timeout = parse_timeout(options.get("timeout"))
         self.store_result = options.get("store_result", True)
+        self.strict_replay = options.get("strict_replay", False)
         level = options.get("job_logs")
         #: None means that the broker's setting applies.
         self.job_logs = None if level is None else parse_log_level(level, "job_logs")

@@ -48,14 +48,14 @@ def failed_types(handle):
 @pytest.mark.parametrize(
     ("error", "reported"),
     [
-        (KeyError("sold"), "KeyError"),
-        (ValueError("sold"), "InvalidPayload"),
-        (TypeError("sold"), "InvalidPayload"),
-        (TimeoutError("sold"), "TimeoutError"),
-        (SystemExit("sold"), "SystemExit"),
+        (KeyError("sold"), ["KeyError"] * 3),
+        (ValueError("sold"), ["InvalidPayload"]),
+        (TypeError("sold"), ["InvalidPayload"]),
+        (TimeoutError("sold"), ["TimeoutError"] * 3),
+        (SystemExit("sold"), ["SystemExit"] * 3),
     ],
 )
-def test_job_fails_at_once_and_a_redrive_keeps_its_journal(app, sandbox, error, reported):
+def test_job_fails_with_the_cause_and_a_redrive_keeps_its_journal(app, sandbox, error, reported):
     effects = []
 
     @app.job(retry=THREE_TIMES)
@@ -70,7 +70,7 @@ def test_job_fails_at_once_and_a_redrive_keeps_its_journal(app, sandbox, error, 
     refusal.append(error)
     sandbox.advance("1d")
     status = handle.status()
-    assert (status.state, failed_types(handle)) == ("failed", [reported])
+    assert (status.state, failed_types(handle)) == ("failed", reported)
     assert RESUMED in status.reason
     assert "sold" in status.error.message
     refusal.clear()
@@ -112,7 +112,7 @@ def test_each_kind_of_later_run_reports_the_resumption(app, sandbox, cause):
         app.jobs.redrive([handle.id])
     sandbox.advance("1h")
     assert RESUMED in handle.status().reason
-    assert failed_types(handle).count("KeyError") == 1
+    assert failed_types(handle)[-1] == "KeyError"
 
 
 def test_redrive_does_not_repeat_a_failed_child_that_the_job_handles(app, sandbox):
@@ -186,15 +186,16 @@ def test_job_without_a_journal_is_not_reported_as_resumed(app, sandbox, error, a
     assert "resumed" not in status.reason
 
 
-def test_validator_can_ask_for_a_retry(app, sandbox):
+@pytest.mark.parametrize("error", [ConnectionError(), Retry("1h")], ids=["error", "Retry"])
+def test_temporary_error_of_a_validator_is_retried(app, sandbox, error):
     @app.job(retry=THREE_TIMES)
     def book(ticket: Ticket):
         embedq.sleep("pause", 1)
 
     handle = book.enqueue(Ticket(7))
     sandbox.run_until_idle()
-    refusal.append(Retry("1h"))
-    sandbox.advance("1m")
+    refusal.append(error)
+    sandbox.advance(2)
     assert handle.status().state == "retrying"
     refusal.clear()
     handle.result()
@@ -231,7 +232,8 @@ async def apublish(document: Document) -> str:
 
 
 def declare(broker, pool, function):
-    return broker.job(function, name="publish", pool=pool, concurrency=1, retry=THREE_TIMES)
+    retry = RetryPolicy(max_attempts=2, base=0)
+    return broker.job(function, name="publish", pool=pool, concurrency=1, retry=retry)
 
 
 @pytest.mark.slow
@@ -250,7 +252,7 @@ def test_each_pool_reports_the_resumption(job_folder, pool, function, role):
         wait_until(lambda: handle.status().state == "suspended")
         draft.unlink()
         handle.signal("title", "Prices")
-        wait_until(lambda: handle.status().failures)
+        wait_until(lambda: handle.status().finished)
         status = handle.status()
         assert (status.state, status.error.type) == ("failed", "FileNotFoundError")
         assert RESUMED in status.reason

@@ -153,7 +153,8 @@ def test_job_that_catches_its_cancellation_still_ends_as_cancelled(app, box, the
 
 @pytest.mark.parametrize("is_backoff_first", [False, True])
 @pytest.mark.parametrize("other", ["backoff", "signal"])
-def test_backoff_raises_together_with_other_waits(app, box, other, is_backoff_first):
+def test_backoff_raises_together_with_other_waits(app, box, monkeypatch, other, is_backoff_first):
+    monkeypatch.setattr("embedq.jobs.workflows.concurrency.CONCURRENT_STEPS_S", 0.05)
     services, caught = {"hotel": Service(1), "flight": Service(1)}, []
 
     async def book(name, minutes):

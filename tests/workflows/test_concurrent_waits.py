@@ -538,6 +538,7 @@ def test_no_outcome_is_delivered_while_a_cancelled_step_unwinds(app, box):
 @pytest.mark.parametrize("suspends", [False, True])
 def test_task_that_only_its_group_can_stop_is_cancelled(app, box, monkeypatch, suspends):
     monkeypatch.setattr(turns, "UNREACHED_S", 0.05)
+    monkeypatch.setattr(task_scheduler, "_SANDBOX_S", 0.01)
     tasks = []
 
     async def consume():
@@ -563,7 +564,8 @@ def test_task_that_only_its_group_can_stop_is_cancelled(app, box, monkeypatch, s
     handle.cancel(cleanup=True)
     box.advance(100)
     assert handle.status().state == "cancelled"
-    assert all(task.cancelled() and task.cancel.__self__ is task for task in tasks)
+    assert all(task.done() and task.cancel.__self__ is task for task in tasks)
+    assert [task.cancelled() for task in tasks] == [False] + [True] * (1 + suspends)
 
 
 @pytest.mark.parametrize("combine", ["gather", "group"])

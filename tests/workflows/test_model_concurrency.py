@@ -3,9 +3,14 @@
 EMBEDQ_TEST_LONG=1 runs 20 times as many seeds.
 """
 
+import subprocess
+import sys
+from dataclasses import replace
+
 import pytest
 
-from tests import storages
+from tests import released, storages
+from tests.processes import TIMEOUT_S
 from tests.workflows.model.concurrency.execution import check_in_sandbox, check_on_pool
 from tests.workflows.model.concurrency.faults import FAULTS
 from tests.workflows.model.concurrency.generator import generate
@@ -36,6 +41,37 @@ def test_programs_in_the_sandbox(tmp_path, seed):
 def test_programs_on_a_pool(job_location, storage, tmp_path, pool, batch):
     start = BATCH * (2 * (batch * len(POOLS) + POOLS.index(pool)) + storage.is_postgres)
     check_on_pool(pool, list(map(generate, range(start, start + BATCH))), tmp_path)
+
+
+SUSPEND = """
+import sys
+import embedq
+sys.path.append({root!r})
+from tests.workflows.model.concurrency.execution import suspend
+print(embedq.__version__, suspend({release!r}, {seeds!r}, {directory!r}))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("job_folder")
+@pytest.mark.parametrize("batch", range(SCALE))
+@pytest.mark.parametrize("release", released.since("0.4.0"))
+def test_programs_that_a_release_has_suspended(tmp_path, release, batch):
+    seeds, folder = range(2 * BATCH * batch, 2 * BATCH * (batch + 1)), tmp_path / "release"
+    source = SUSPEND.format(
+        root=str(released.ROOT), release=release, seeds=seeds, directory=str(tmp_path)
+    )
+    version, suspended = subprocess.check_output(
+        [sys.executable, "-c", source],
+        env=released.environment(folder, release),
+        cwd=folder,
+        text=True,
+        timeout=2 * TIMEOUT_S,
+    ).split()
+    assert (version, int(suspended) >= len(seeds) / 4) == (release, True)
+    # Release 0.4.0 stores no order, so only the effects of its programs must be the same.
+    programs = [replace(generate(n, release), is_ordered=release != "0.4.0") for n in seeds]
+    check_on_pool("async", programs, tmp_path)
 
 
 @pytest.mark.parametrize("name", FAULTS)

@@ -1,5 +1,6 @@
 """The timeline and the named arguments of a job, in `embedq jobs show` and on its page."""
 
+import asyncio
 import re
 from contextlib import suppress
 
@@ -104,6 +105,24 @@ def test_long_timeline_is_bounded_and_keeps_earlier_failures(broker, path, monke
     outcomes = [each["outcome"] for each in shown["entries"][0]["children"]]
     assert outcomes == ["succeeded"] * 4 + ["failed"]
     assert "15 more" in page_of(broker, handle)
+
+
+def test_warnings_are_shown_as_text_without_secrets(broker, path):
+    @broker.job(name="flow")
+    async def flow(password: str) -> None:
+        approval = asyncio.wait_for(embedq.await_for("approved"), 3600)
+        await asyncio.create_task(approval, name=f"<b>{password}</b>")
+
+    handle = flow.enqueue("hunter2-secret")
+    wait_until(lambda: handle.status().state == "suspended")
+    shown, page = Command(path).json("jobs", "show", handle.id), page_of(broker, handle)
+    (warning,) = shown["warnings"]
+    assert warning.startswith("the asyncio timeout of task '<b>")
+    assert shown["timeline"]["warnings"] == [warning]
+    assert warning in shown["why_waiting"]
+    assert warning in Command(path).ok("jobs", "show", handle.id)
+    assert page.count(warning) == 2
+    assert "hunter2" not in f"{shown}{page}"
 
 
 def test_each_attempt_names_its_worker(broker, path):

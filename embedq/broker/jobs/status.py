@@ -125,6 +125,8 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
             Lists omit them.
         waits: The `name`, `kind`, `started_at`, `deadline`, `children`, `signals` and `error` of
             each open wait of a suspended job, oldest first. Lists have the latest 20.
+        warnings: Why a workflow may differ from a run without suspensions, each with its remedy.
+            Lists omit them.
     """
 
     id: str
@@ -153,6 +155,7 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     children: ChildCounts | None = None
     signals: list[SignalStatus] = []
     waits: list[WaitStatus] = []
+    warnings: list[str] = []
 
     @property
     def finished(self) -> bool:
@@ -215,6 +218,7 @@ def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
         expired=record.expired,
         waiting_for=waits[-1] if waits else None,
         waits=waits,
+        warnings=list(record.warnings),
         parent_id=None if record.parent is None else ids.encode(record.parent),
         children=None if record.children is None else ChildCounts(*record.children),
         signals=[_signal_status(each) for each in record.signals],

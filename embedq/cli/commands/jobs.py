@@ -210,6 +210,7 @@ def show(common: GlobalOptions, job_id: str) -> None:
         ("state", status.state),
         ("why", why or ABSENT),
         ("cancellation", timeline.cancellation or ABSENT),
+        *[("warning", each) for each in timeline.warnings],
         *[("waiting for", _wait(each)) for each in status.waits],
         ("parent", status.parent_id or ABSENT),
         ("children", ABSENT if status.children is None else _children(status.children)),

@@ -189,7 +189,8 @@ def _worker_problem(record: JobRecord, processes: list[ProcessInfo], found: Bloc
 
 def _clause(blocker: Blocker, record: JobRecord) -> Parts:
     if blocker.kind in {"wait", "step_retry"}:
-        return _waits_clause(record.waits)
+        current: list[Parts] = [[text] for text, is_latest in record.warnings.items() if is_latest]
+        return _join([_waits_clause(record.waits), *current], "; ")
     until, holder = Time(blocker.until or 0), OtherJob(*blocker.holder or (0, ""))
     limit = _rate(blocker.limit) if isinstance(blocker.limit, Rate) else blocker.limit
     clauses: dict[str, Parts] = {

@@ -64,13 +64,14 @@ class Timeline(Serializable, msgspec.Struct, frozen=True):
     """The entries of a job, oldest first, without `omitted` earlier ones.
 
     `cancellation` describes a cancellation with cleanup. Each of the `continuations` has started a
-    new timeline.
+    new timeline. `warnings` are those of `JobStatus`.
     """
 
     entries: list[Entry]
     omitted: int
     cancellation: str | None
     continuations: int
+    warnings: list[str] = []
 
 
 class TimelineBuilder:
@@ -94,7 +95,11 @@ class TimelineBuilder:
         """Return the timeline. That of an expired job is empty."""
         entries = [] if self._job.expired else list(map(self._entry, stored.entries))
         omitted = stored.total - len(entries) if entries else 0
-        return Timeline(entries, omitted, self._cancellation(stored), stored.continuations)
+        cancellation, warnings = (
+            self._cancellation(stored),
+            map(self._hide.text, self._job.warnings),
+        )
+        return Timeline(entries, omitted, cancellation, stored.continuations, list(warnings))
 
     def _cancellation(self, stored: TimelineRecord) -> str | None:
         if stored.cleanup is None or self._job.state == "succeeded":

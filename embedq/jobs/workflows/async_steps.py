@@ -118,7 +118,8 @@ class AsyncStepCall(StepCall):
                 is_interrupted = is_interrupted or await scheduler.call(self._end_backoff)
             if is_interrupted:
                 raise await self._interrupt()
-            if waits.has_history is False and not waits.journal.turns.unsaved:
+            has_unsaved = waits.journal.turns.unsaved or waits.journal.has_unsaved_warnings
+            if waits.has_history is False and not has_unsaved:
                 self._start()
             else:
                 await scheduler.call(self._start)
@@ -211,6 +212,8 @@ class AsyncStepCall(StepCall):
         journal.turns.hold(self._key)
         try:
             await asyncio.sleep(seconds)
+            while journal.turns.has_earlier(self._key):  # noqa: ASYNC110  # they can cause it
+                await asyncio.sleep(_CANCELLATION_MARGIN_S)
         except asyncio.CancelledError as error:
             journal.note_failure(error, "caught", self._name, stored.number)
             raise

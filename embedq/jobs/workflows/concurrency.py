@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Final, Self, TypeVar
 
@@ -18,7 +18,7 @@ CONCURRENT_STEPS_S: Final = 30.0
 _FIRST_PAUSE_S: Final = 0.001
 _LONGEST_PAUSE_S: Final = 0.05
 
-_INNERMOST: Final[ContextVar[RunningStep | None]] = ContextVar("embedq_step", default=None)
+INNERMOST_STEP: Final[ContextVar[RunningStep | None]] = ContextVar("embedq_step", default=None)
 
 
 class RunningStep:
@@ -37,19 +37,26 @@ class RunningStep:
             step.has_nested = True
 
     def __enter__(self) -> Self:
-        self._token = _INNERMOST.set(self)
+        self._token = INNERMOST_STEP.set(self)
         self._running.add(self)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self._running.discard(self)
         if kind is not GeneratorExit:  # the garbage collector closes it in another context
-            _INNERMOST.reset(self._token)
+            INNERMOST_STEP.reset(self._token)
+
+    def warning(self) -> str:
+        """Return the warning for a job that is suspended without waiting for this step."""
+        return (
+            f"step {self.name!r} was still running when its job was suspended, so it will run "
+            "again; let steps finish before a wait"
+        )
 
 
 def enclosing_steps(running: set[RunningStep]) -> tuple[RunningStep, ...]:
     """Return the running steps that contain the caller, the outermost first."""
-    step = _INNERMOST.get()
+    step = INNERMOST_STEP.get()
     return () if step is None else tuple(each for each in (*step.outer, step) if each in running)
 
 
@@ -72,18 +79,9 @@ def finish_steps(running: set[RunningStep]) -> None:
     steps = list(filter(can_finish, list(running)))
     for seconds in pauses_until(lambda: running.isdisjoint(steps), CONCURRENT_STEPS_S):
         time.sleep(seconds)
-    abandon_steps(running, running.intersection(steps))
-
-
-def abandon_steps(running: set[RunningStep], steps: Iterable[RunningStep]) -> None:
-    """Stop waiting for some steps, with a warning."""
-    for step in steps:
+    for step in running.intersection(steps):
         running.discard(step)
-        logging.getLogger("embedq.jobs").warning(
-            "step %r was still running when its job was suspended, so it will run again; let "
-            "steps finish before a wait",
-            step.name,
-        )
+        logging.getLogger("embedq.jobs").warning("%s", step.warning())
 
 
 async def call_in_thread(function: Callable[[], T]) -> T:

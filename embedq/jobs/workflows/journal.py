@@ -20,7 +20,7 @@ from embedq.jobs.step_errors.substitutions import UNDEFINED
 from embedq.jobs.workflows.concurrency import RunningStep, error_identity
 from embedq.jobs.workflows.replay import Replay
 from embedq.jobs.workflows.turns import Turns
-from embedq.storage.read.journal import Cause, StepError, StoredJournal
+from embedq.storage.read.journal import WARNING, Cause, StepError, StoredJournal
 from embedq.storage.read.workflows import WaitRecord
 from embedq.support.locks import new_lock
 
@@ -28,6 +28,7 @@ _log = logging.getLogger("embedq.jobs")
 
 #: A warning is logged when a journal reaches this number of entries.
 LONG_JOURNAL: Final = 1_000
+_WARNINGS_MAX: Final = 20
 #: The errors and their bytes in one commit.
 _BATCH_ERRORS: Final = 100
 _BATCH_BYTES: Final = 4 << 20
@@ -58,8 +59,7 @@ class Journal:
 
     def __init__(self, delivery: Delivery[Any], started: float, *, is_async: bool) -> None:
         self._started = started
-        self._delivery = delivery
-        backend = delivery.backend
+        self._delivery, backend = delivery, delivery.backend
         self.is_supported = backend.supports(Feature.JOURNAL)
         self.has_turns = backend.supports(Feature.TURNS)
         if self.is_supported:
@@ -93,7 +93,13 @@ class Journal:
         )
         #: Each wait and each step with a retry policy starts a section of the job's code.
         self.sections = [""]
-        self._attempts, self._saved_attempts = dict(self.state.attempts), self.state.attempts
+        self._attempts = {
+            k: v for k, v in self.state.attempts.items() if not k.startswith(WARNING)
+        }
+        self._saved_attempts = dict(self._attempts)
+        #: The suspension that a stored warning is about has ended.
+        self._warnings = dict.fromkeys(self.state.warnings, False)
+        self.has_unsaved_warnings = self._warnings != self.state.warnings
         self._saving = new_lock()
         self.child_results = stored.child_results
         #: The stored errors that the run has not reached yet, by step.
@@ -109,8 +115,8 @@ class Journal:
             else:
                 replayed.append(error)
             self._last_numbers[error.name] = error.number
-        self._length = len(self.results) + len(self.sleeps) + len(self.waits) + len(stored.errors)
-        self._stored_length = self._length
+        entries = (self.results, self.sleeps, self.waits, stored.errors)
+        self._length = self._stored_length = sum(map(len, entries))
         self.replay = Replay(stored, self.errors, self.turns)
         #: How many steps, gathers, waits for signals and cancellations the run has reached.
         self.action_count = 0
@@ -125,7 +131,7 @@ class Journal:
         # Only one unsaved exception is kept, because each refers to the variables of its frames.
         # Concurrent tasks can raise any of theirs, so all of those are kept.
         self._unsaved_failures: list[Failure] = []
-        #: The first step that the job has run while it handled an unsaved error of another one.
+        #: The first step that has run in the handler of an unsaved error, or finished after one.
         self.compensations: dict[str, str] = {}
 
     def now_ms(self) -> int:
@@ -195,18 +201,32 @@ class Journal:
             self._attempts[_DECODED + signal] = self._delivery.attempt
             self.save_observations(with_attempts=True)
 
+    def warn(self, text: str, *, is_about_suspension: bool = False) -> None:
+        """Log a warning, and have the job's status show it."""
+        _log.warning("job %s: %s", self._delivery.id, text)
+        latest = [*self._warnings.items(), (text, is_about_suspension)][-_WARNINGS_MAX:]
+        self._warnings, self.has_unsaved_warnings = dict(latest), True
+
     def save_observations(self, *, with_attempts: bool = False) -> None:
-        """Store the new turns. No step or child may start before that."""
+        """Store the new turns and warnings. No step or child may start before that."""
         with_attempts = with_attempts and self.has_unsaved_attempts
-        if not self.has_turns or not (with_attempts or self.turns.unsaved):
+        if not self.has_turns or not (
+            with_attempts or self.turns.unsaved or self.has_unsaved_warnings
+        ):
             return
         with self._saving:
-            turns = self.turns.unsaved[:]
-            attempts = dict(self._attempts) if with_attempts else None
-            if turns or with_attempts:
+            turns, warnings = self.turns.unsaved[:], self._warnings
+            attempts = dict(self._attempts) if with_attempts else self._saved_attempts
+            state = None
+            if with_attempts or self.has_unsaved_warnings:
+                state = attempts | {WARNING + text: int(flag) for text, flag in warnings.items()}
+            if turns or state is not None:
                 save = self._delivery.backend.admin.job_save_observations
-                write_fenced(self._delivery, save, turns, attempts)
-            self._saved_attempts = self._saved_attempts if attempts is None else attempts
+                write_fenced(self._delivery, save, turns, state)
+            self._saved_attempts, self.has_unsaved_warnings = (
+                attempts,
+                warnings is not self._warnings,
+            )
             del self.turns.unsaved[: len(turns)]
 
     # Errors
@@ -247,6 +267,15 @@ class Journal:
             if each.name != name:
                 self.compensations.setdefault(each.name, name)
 
+    def note_result(self, name: str, earlier_errors: int) -> None:
+        """Record the result of a step that has started after some of the unsaved errors."""
+        for error, _ in reversed(self.unsaved[:earlier_errors]):
+            if error.name in self.compensations:  # so are the earlier ones
+                break
+            self.compensations[error.name] = name
+        self.compensations.pop(name, None)
+        self.note_entries()
+
     @staticmethod
     def _among(failures: list[Failure], error: BaseException, *, context: bool) -> list[Failure]:
         related = set(map(error_identity, related_errors(error, context=context)))
@@ -269,7 +298,7 @@ class Journal:
             return
         with self._saving:
             unsaved, failures = self.unsaved[:], self._unsaved_failures[:]
-            self.save_errors([error for error, _ in unsaved])
+            self.save_errors([self.turns.with_latest_turn(error) for error, _ in unsaved])
             for entry in unsaved:  # a task may have added another one in the meantime
                 with suppress(ValueError):
                     self.unsaved.remove(entry)

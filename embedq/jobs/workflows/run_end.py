@@ -59,11 +59,14 @@ def _fail_with_journal(waits: Waits, journal: Journal, error: Exception) -> None
             "an earlier run; correct the except block and redrive the job, or run the step again "
             f"with --reopen {diverged.name!r}"
         ) from error
-    for failed, other in list(journal.compensations.items())[:1]:
+    repeated = {each.name for each, outer in journal.unsaved if not outer} - journal.results.keys()
+    for failed, other in [item for item in journal.compensations.items() if item[0] in repeated][
+        :1
+    ]:
         _log.warning(
             "job %s ran step %r while it handled the error of step %r, and then failed; a retry "
-            "or redrive runs %r again, but does not undo or repeat %r; if that is a compensation, "
-            "call %r with step.using(retry=...), which makes its failure final",
+            "or redrive runs %r again, but does not undo or repeat %r; if that is a compensation "
+            "or a fallback, call %r with step.using(retry=...), which makes its failure final",
             *(waits.job_id, other, failed, failed, other, failed),
         )
     if isinstance(error, Reject):

@@ -108,6 +108,8 @@ class StepCall:
         self._is_in_history = False
         #: The monotonic time at which the latest call of the function began.
         self._started = 0.0
+        #: How many unsaved errors the journal had at that time.
+        self._earlier_errors = 0
 
     def run(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
         """Return the result of the step."""
@@ -133,7 +135,7 @@ class StepCall:
         is_interrupted = value is MISSING and self._starts_cleanup()
         while value is MISSING:
             if self._due is not None and not is_interrupted:
-                self._waits.back_off(self._running, self._due)
+                self._back_off(self._due)
                 is_interrupted = self._end_backoff()
             if is_interrupted:
                 self._store_error(self._interruption())
@@ -141,6 +143,9 @@ class StepCall:
             self._start()
             value = self._call(args, kwargs)
         return value
+
+    def _back_off(self, due: int) -> None:
+        self._waits.back_off(self._running, due)
 
     def _call(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
         """Call the function and store its result. Return `MISSING` if the step is retried."""
@@ -302,7 +307,7 @@ class StepCall:
                 delivery, backend.admin.job_start_step, self._name
             )
             self._is_in_history = waits.has_history
-        self._started = backend.monotonic()
+        self._started, self._earlier_errors = backend.monotonic(), len(waits.journal.unsaved)
 
     def _error_number(self) -> int:
         earlier = self._retrying
@@ -410,8 +415,7 @@ class StepCall:
         if turn is not None:  # the job can cancel the call before its turn, and repeat it
             journal.results[self._name] = data
         journal.discard_nested_errors(self._running)
-        journal.compensations.pop(self._name, None)
-        journal.note_entries()
+        journal.note_result(self._name, self._earlier_errors)
         return self._decode(data, codec)  # every attempt must see the same value
 
     def _store(self, result: bytes, turn: int | None) -> None:

@@ -1,52 +1,61 @@
 """Runs the steps and waits of an async job's tasks in an order that a replay can repeat.
 
-A wait that has not ended parks its task. Whenever the tasks have finished reacting to an event,
-the scheduler delivers one outcome. If there is none and no step is running, it suspends the job.
+The rules are in docs/internals/workflows.md.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from asyncio import CancelledError, Future, Task
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
-from typing import Any, TypeVar, cast
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 from weakref import WeakSet
 
 from msgspec.structs import replace
 
 from embedq.broker.jobs.suspension import Children, EndedWaits, Opening, WaitRequest
+from embedq.clock import SystemClock
 from embedq.jobs.workflows import concurrency, turns
 from embedq.jobs.workflows.compensation import Compensation
-from embedq.jobs.workflows.concurrency import (
-    RunningStep,
-    abandon_steps,
-    call_in_thread,
-    enclosing_steps,
-)
+from embedq.jobs.workflows.concurrency import RunningStep, call_in_thread, enclosing_steps
 from embedq.jobs.workflows.idle_loop import IdleDetector
+from embedq.jobs.workflows.job_tasks import Busy, find_busy, tasks_of
+from embedq.jobs.workflows.journal import Journal
 from embedq.jobs.workflows.mismatches import mismatch
 from embedq.jobs.workflows.parked_waits import LONGEST_POLL_S, Parked, WaitPoller, check_new_waits
 from embedq.jobs.workflows.run_end import is_ending
 from embedq.jobs.workflows.task_groups import CancelGuard
+from embedq.jobs.workflows.thread_steps import ThreadCalls
 from embedq.jobs.workflows.turns import Key
+from embedq.jobs.workflows.unwinding import Unwinding, retrieve_suspension
 from embedq.jobs.workflows.waits import JobSuspended, Waits
 from embedq.storage.read.workflows import WaitRecord
 
+if TYPE_CHECKING:
+    from embedq.jobs.context import JobContext
+
 T = TypeVar("T")
 
-_log = logging.getLogger("embedq.jobs")
+#: Replaces `turns.UNREACHED_S` before a suspension in the sandbox, whose clock stands still.
+_SANDBOX_S: Final = 1.0
+#: How long a replay waits for a task that is certain to continue, but may be in an endless loop.
+_LONGEST_REPLAY_S: Final = 600.0
+#: The part of a job's timeout that waiting for its busy tasks does not use.
+_TIMEOUT_MARGIN: Final = 0.2
+_WARNINGS_PER_SUSPENSION: Final = 3
 
 
 class TaskScheduler:
     """The scheduler of one run. `main` is the task that runs the job's function."""
 
-    def __init__(self, waits: Waits, main: Task[Any]) -> None:
+    def __init__(self, waits: Waits, main: Task[Any], job: JobContext) -> None:
         self._waits = waits
+        self._job = job
         self._main = main
         self.loop = main.get_loop()
         self._idle = IdleDetector(self.loop, self._decide)
@@ -68,14 +77,19 @@ class TaskScheduler:
         self._calls = 0
         self._timer: asyncio.TimerHandle | None = None
         self._poller = WaitPoller(waits, self.loop, self._receive)
-        self._skip_at: float | None = None
+        self.threads = ThreadCalls(waits, main, job, self._awaited, self._note_progress)
+        #: The first decision since a step or wait has started or ended, and since the run has.
+        self._quiet_since: float | None = None
+        self._first_decision: float | None = None
+        #: Whether the replay has waited in vain for a task. It does so only once.
+        self._has_waited = False
         self._has_skipped = False
-        self._abandon_at: float | None = None
         #: Set when the job's function has exited and the run waits for other tasks.
         self._finishing: Future[None] | None = None
         self._is_stopped = False
-        #: The cancellation requests that the job's task had before the scheduler's own.
-        self._earlier_cancellations: int | None = None
+        self._unwinding: Unwinding | None = None
+        #: The cancellation requests that the job's task had before that began.
+        self._earlier_cancellations = 0
         self._has_interruption = False
         waits.on_ending = self._wake_threadsafe
 
@@ -86,21 +100,13 @@ class TaskScheduler:
         """Run one step or wait of the current task."""
         waits, task = self._waits, _current_task()
         if self._is_stopped and not enclosing_steps(waits.running):
-            raise CancelledError
-        self._tasks.add(task)
-        self._active[task] += 1
-        if is_step:
-            self._steps.setdefault(task, []).append(task.cancelling())
-        self._compensation.note_start(task)
-        self._note_activity(task)
+            raise self._stop_error(task)
+        self._enter(task, is_step=is_step)
         try:
             # A task must not overtake those that are still waiting for the journal.
-            if waits.loaded is None or (self._loading and not self._loading.done()):
-                self._loading = self._loading or self.loop.run_in_executor(
-                    None, copy_context().run, lambda: waits.journal
-                )
-                await self._load(self._loading)
-            if task is not self._main:
+            if waits.loaded is None or self._is_loading:
+                await self._load()
+            if task is not self._main or self.threads.calls:
                 waits.journal.is_concurrent = True
             yield
         except JobSuspended:
@@ -108,6 +114,11 @@ class TaskScheduler:
                 raise
             waits.running.difference_update(enclosing_steps(waits.running))
             await self._block(self.loop.create_future())  # until the run stops
+        except CancelledError:
+            is_suspension = self._unwinding is not None and self._unwinding.stopped.get(task)
+            if is_suspension and not enclosing_steps(waits.running):
+                raise JobSuspended from None
+            raise
         except Exception as error:
             if error is waits.cancellation:
                 self._receive_cancellation(task, by_step=is_step)
@@ -115,6 +126,15 @@ class TaskScheduler:
         finally:
             self._compensation.note_outcome(task)
             self._leave(task, is_step=is_step)
+
+    def _enter(self, task: Task[Any], *, is_step: bool) -> None:
+        self._quiet_since = None
+        self._tasks.add(task)
+        self._active[task] += 1
+        if is_step:
+            self._steps.setdefault(task, []).append(task.cancelling())
+        self._compensation.note_start(task)
+        self._note_activity(task)
 
     def _leave(self, task: Task[Any], *, is_step: bool) -> None:
         self._active[task] -= 1
@@ -124,14 +144,24 @@ class TaskScheduler:
             del self._active[task]
             self._steps.pop(task, None)
         self._note_activity(task)
-        self._wake()
+        self._note_progress()
 
-    async def _load(self, loading: Future[object]) -> None:
+    async def _load(self) -> None:
+        if self._loading is None:
+            waits = self._waits
+            self._loading = self.loop.run_in_executor(
+                None, copy_context().run, lambda: waits.journal
+            )
+            self._loading.add_done_callback(lambda _: self._wake())
         try:
-            await asyncio.shield(loading)
+            await asyncio.shield(self._loading)
         except Exception:
             self._loading = None
             raise
+
+    @property
+    def _is_loading(self) -> bool:
+        return self._loading is not None and not self._loading.done()
 
     async def call(self, function: Callable[[], T]) -> T:
         """Call a short function in a thread. No outcome is delivered in the meantime."""
@@ -143,9 +173,10 @@ class TaskScheduler:
             self._wake()
 
     async def _block(self, future: Future[None]) -> None:
+        task = _current_task()
         if self._is_stopped:
-            raise CancelledError
-        self._blocked.add(task := _current_task())
+            raise self._stop_error(task)
+        self._blocked.add(task)
         self._wake()
         try:
             await asyncio.shield(future)
@@ -286,8 +317,10 @@ class TaskScheduler:
             self._guard.note_activity(task)
 
     def _postpones_cancel(self, task: Task[Any]) -> bool:
-        if self._is_stopped or self._waits.delivery.cancelled:
+        if self._waits.delivery.cancelled:
             return False
+        if self._is_stopped:
+            return self._unwinding is not None and self._unwinding.ignores_cancel(task)
         return self._compensation.postpones_cancel(task, is_in_step=bool(self._steps.get(task)))
 
     def expect_cancellation(self, task: Task[Any] | None = None) -> None:
@@ -319,13 +352,24 @@ class TaskScheduler:
 
     # Decisions
 
+    @property
+    def _is_awaited(self) -> bool:
+        has_backoff = self.threads.calls and any(e.backoff for e in self.threads.pending())
+        return (
+            bool(self._blocked or self.threads.held or has_backoff) or self._finishing is not None
+        )
+
     def _wake(self) -> None:
-        if self._blocked or self._finishing is not None or self._compensation.has_started:
+        if self._is_awaited or self._compensation.has_started:
             self._idle.restart()
+
+    def _note_progress(self) -> None:
+        self._quiet_since = None
+        self._wake()
 
     def _wake_threadsafe(self) -> None:
         with suppress(RuntimeError):  # the loop is closed
-            self.loop.call_soon_threadsafe(self._wake)
+            self.loop.call_soon_threadsafe(self._note_progress)
 
     def _wake_at(self, time: float) -> None:
         if self._timer is None or time < self._timer.when():
@@ -344,52 +388,60 @@ class TaskScheduler:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        if self._is_stopped:
+        if self._unwinding is not None and self._unwinding.next_round():
+            self._idle.restart()
+        elif self._is_stopped:
             self._cancel(self._blocked)
-        elif not self._calls:
+            self.threads.close()
+        elif not (self._calls or self._is_loading):
             self._compensation.note_idle()
-            if self._blocked or self._finishing is not None:
+            if self._is_awaited:
                 with suppress(JobSuspended):
                     self._act()
 
     def _act(self) -> None:
-        waits, parked = self._waits, list(self._parked.values())
+        waits, parked, now = self._waits, list(self._parked.values()), self.loop.time()
+        self._quiet_since = self._quiet_since or now
+        self._first_decision = self._first_decision or now
         # A backoff does not suspend the step that contains it.
         idle = {step for each in parked if each.due is None for step in each.outer}
-        steps = waits.running.copy() - idle
+        in_threads = (each.backoff for each in self.threads.pending() if waits.ending is None)
+        backoffs = dict(filter(None, in_threads))
+        steps = waits.running.copy().difference(idle, backoffs)
         if steps:  # a step in a thread does not report its end
-            self._wake_at(self.loop.time() + LONGEST_POLL_S)
-        if self._end_backoff(parked, has_steps=bool(steps)):
+            self._wake_at(now + LONGEST_POLL_S)
+        if self._end_backoff(parked, is_busy=bool(steps)):
             return
         if waits.ending is not None:
             self._stop_after(steps)
-        elif not (self._deliver() or self._awaits_replay(has_steps=bool(steps))):
-            if parked:
-                self._handle_parked(parked, steps)
-            elif self._finishing is not None and not (self._blocked or self._compensating):
+        elif not (self._deliver(waits.journal.turns.next) or self._replay(steps)):
+            if parked or backoffs:
+                self._handle_parked(parked, steps, backoffs)
+            elif self._finishing is not None and not self._has_unfinished_tasks:
                 self._stop_after(steps)
 
     @property
-    def _compensating(self) -> bool:
-        return any(task is not self._main for task in self._compensation.tasks)
+    def _has_unfinished_tasks(self) -> bool:
+        is_compensating = any(task is not self._main for task in self._compensation.tasks)
+        return bool(self._blocked or self.threads.held or is_compensating)
 
-    def _end_backoff(self, parked: list[Parked], *, has_steps: bool) -> bool:
+    def _end_backoff(self, parked: list[Parked], *, is_busy: bool) -> bool:
         """Retry a step in this run, if the job cannot be suspended before that is due."""
         is_ending = self._waits.ending is not None or bool(self._waits.delivery.cancelled)
         for each in parked:
-            if each.due is not None and (each.outer or (has_steps and not is_ending)):
+            if each.due is not None and (each.outer or (is_busy and not is_ending)):
                 if each.due <= self.loop.time():
                     self._release(each)
                     return True
                 self._wake_at(each.due)
         return False
 
-    def _deliver(self) -> bool:
-        if self._has_unwinding_step() or (key := self._waits.journal.turns.next()) is None:
+    def _deliver(self, choose: Callable[[], Key | None]) -> bool:
+        if self._has_unwinding_step() or (key := choose()) is None:
             return False
         self._awaited.pop(key).set_result(None)
         self._waits.journal.awaited.discard(key[0])
-        self._skip_at = None
+        self._quiet_since = None
         self._idle.restart()
         return True
 
@@ -398,75 +450,131 @@ class TaskScheduler:
         running = self._steps.keys() - self._blocked
         return any(task.cancelling() > n for task in running for n in self._steps[task][:1])
 
-    def _awaits_replay(self, *, has_steps: bool) -> bool:
-        """Give the tasks time to reach the next stored entry, and then skip that entry."""
-        order, now = self._waits.journal.turns, self.loop.time()
-        if not order.is_blocked or (has_steps and not self._awaited):
-            self._skip_at = None
+    def _quiet_until(self, seconds: float) -> float:
+        """Return when no step or wait will have started or ended for that long."""
+        return (self._quiet_since or self.loop.time()) + seconds
+
+    def _is_before(self, time: float) -> bool:
+        """Return whether a time is in the future, and then decide again soon."""
+        now = self.loop.time()
+        if now < time:  # a task outside steps does not report what it does
+            self._wake_at(min(time, now + LONGEST_POLL_S))
+        return now < time
+
+    def _busy_tasks(self, seconds: float) -> list[Busy]:
+        """Return the tasks that may continue, if only `seconds` after the last step or wait."""
+        if not all(each.backoff for each in self.threads.pending()):
+            return [Busy(self._main, math.inf)]
+        blocked = {*self._blocked, *self._steps, *self.threads.held, *self.threads.calls}
+        blocked.update([self._main] if self._finishing else [])
+        return find_busy(self._job, self._main, self._tasks, blocked, self._quiet_until(seconds))
+
+    def _within_timeout(self, time: float) -> float:
+        """Return a time, or an earlier one that leaves the job some of its timeout."""
+        timeout: float | None = getattr(self._job.job, "timeout", None)
+        if not timeout:
+            return time
+        margin, used = timeout * _TIMEOUT_MARGIN, SystemClock.monotonic() - self._job.started
+        return min(
+            time, max(self.loop.time() - used + timeout - margin, self._quiet_until(margin))
+        )
+
+    def _replay(self, steps: set[RunningStep]) -> bool:
+        """Continue a replay that lacks a task for its next outcome. Return whether it does."""
+        order = self._waits.journal.turns
+        if not order.is_blocked or not (self._awaited or (self._blocked and not steps)):
             return False
-        if not self._blocked:
-            return False
-        self._skip_at = self._skip_at or now + turns.UNREACHED_S
-        is_expected = order.is_at_gap and (order.has_new_outcomes or not has_steps)
-        if now < self._skip_at and not (is_expected or self._has_skipped):
-            self._wake_at(self._skip_at)
+        seconds = 0 if self._has_waited else turns.UNREACHED_S
+        until = max((each.until for each in self._busy_tasks(seconds)), default=0)
+        limit = self._quiet_until(seconds if order.has_new_outcomes else _LONGEST_REPLAY_S)
+        if self._is_before(self._within_timeout(min(until, limit))):
             return True
-        if not (is_expected or self._has_skipped):
-            _log.warning(
-                "job %s has not reached its stored step %r within %g s, and continues without it; "
-                "unless its code has changed, move what it awaits before that step into a step",
-                *(self._waits.job_id, order.next_name, turns.UNREACHED_S),
-            )
-        self._has_skipped, self._skip_at = True, None
+        self._has_waited |= until > 0
+        if self._deliver(order.next_new):
+            return True
+        is_expected = self._has_skipped or order.has_reopened
+        seconds = 0 if is_expected else turns.UNREACHED_S  # a timer can still wake a task
+        if not order.held_names.issuperset(step.name for step in steps):
+            seconds = _LONGEST_REPLAY_S
+        if self._is_before(self._within_timeout(self._quiet_until(seconds))):
+            return True
+        if not is_expected:
+            self._report_unreached(order.next_name)
+        self._has_skipped = self._has_waited = True
         for name in order.skip():
             self._abandon(name)
         self._idle.restart()
         return True
 
-    def _handle_parked(self, parked: list[Parked], steps: set[RunningStep]) -> None:
+    def _report_unreached(self, name: str) -> None:
+        self._waits.report_disorder(
+            f"a replay of the job has not reached its stored step {name!r} in the stored order",
+            "unless the code has changed, move what the job awaits before that step into a step, "
+            "and pass tasks instead of coroutines to asyncio.as_completed",
+        )
+
+    def _handle_parked(
+        self, parked: list[Parked], steps: set[RunningStep], backoffs: dict[RunningStep, int]
+    ) -> None:
+        """Suspend the job, or else ask which waits have ended. `backoffs` are in threads."""
         waits, journal = self._waits, self._waits.journal
         durable = [each for each in parked if each.due is None]
         suspending = durable or [each for each in parked if not each.outer]
-        if durable and not (journal.is_concurrent and journal.has_turns):
-            self._release(durable[0])  # `Waits.resolve` asks the host and suspends the job
-        elif self._poller.is_busy:
+        if self._poller.is_busy:
             return
+        seconds = _SANDBOX_S if waits.has_virtual_clock else turns.UNREACHED_S
+        busy = self._busy_tasks(seconds) if journal.has_turns and not steps else []
+        journal.is_concurrent |= any(each.until for each in busy)
+        if durable and not (journal.is_concurrent and journal.has_turns):
+            self._warn(busy, ())
+            self._release(durable[0])  # `Waits.resolve` asks the host and suspends the job
         elif self._is_cancellation_lost(parked):
             for each in parked:
                 self._interrupt(each)
             self._idle.restart()
-        elif not steps and not self._awaited and not any(e.is_interrupted for e in durable):
-            self._suspend(suspending)
-        elif suspending and steps and self._must_suspend(durable):
-            abandon_steps(waits.running, () if waits.delivery.cancelled else steps)
-            self._suspend(suspending)
-        elif journal.has_turns and self.loop.time() < self._poller.next_at:
+        elif (suspending or backoffs) and self._should_suspend(durable, steps, busy):
+            self._warn(busy, () if waits.delivery.cancelled else steps)
+            waits.running.difference_update(() if waits.delivery.cancelled else steps)
+            self._suspend(suspending, backoffs)
+        elif self._end_backoff(parked, is_busy=bool(busy)) or not journal.has_turns:
+            return
+        elif self.loop.time() < self._poller.next_at:
             self._wake_at(self._poller.next_at)
-        elif journal.has_turns:
+        else:
             self._poller.start(durable)
 
-    def _must_suspend(self, durable: list[Parked]) -> bool:
-        """Return whether to suspend the job although steps are running.
+    def _should_suspend(
+        self, durable: list[Parked], steps: set[RunningStep], busy: list[Busy]
+    ) -> bool:
+        """Return whether nothing can continue, or the job has waited long enough for it."""
+        waits, reason = self._waits, self._waits.delivery.cancelled.reason
+        if not steps and (self._awaited or any(each.is_interrupted for each in durable)):
+            return False
+        # After a shutdown, only the end of a wait would continue the unfinished work.
+        if reason is not None and not (durable and reason == "drain"):
+            return True
+        until = max((each.until for each in busy), default=0)
+        if steps:
+            # A step in the background can run until the job stops it, after a wait.
+            is_waiting = self._main in {each.task for each in durable}
+            until = self._quiet_until(concurrency.CONCURRENT_STEPS_S if is_waiting else math.inf)
+        if waits.has_virtual_clock and (durable or not steps):
+            until = min(until, (self._first_decision or 0) + concurrency.CONCURRENT_STEPS_S)
+        return not self._is_before(until if steps else self._within_timeout(until))
 
-        A step in the background can run until the job stops it, which it does only after a wait.
-        """
-        is_waiting = self._main in {each.task for each in durable}
-        if is_waiting or (durable and self._waits.has_virtual_clock):
-            return bool(self._waits.delivery.cancelled) or self._is_overdue()
-        self._abandon_at = None
-        return bool(self._waits.delivery.cancelled)
+    def _warn(self, busy: list[Busy], steps: Iterable[RunningStep]) -> None:
+        """Report the tasks and steps that a suspension interrupts."""
+        texts = [each.warning() for each in busy] + [each.warning() for each in steps]
+        for text in sorted(set(texts))[:_WARNINGS_PER_SUSPENSION]:
+            self._waits.journal.warn(text, is_about_suspension=True)
 
-    def _is_overdue(self) -> bool:
-        now = self.loop.time()
-        self._abandon_at = self._abandon_at or now + concurrency.CONCURRENT_STEPS_S
-        self._wake_at(self._abandon_at)
-        return now >= self._abandon_at
-
-    def _suspend(self, suspending: list[Parked]) -> None:
-        first = min(suspending, key=lambda each: each.due or math.inf)
+    def _suspend(self, suspending: list[Parked], backoffs: dict[RunningStep, int]) -> None:
         check_new_waits(self._waits, suspending)
+        if backoffs:
+            self._waits.suspend_until(*min(backoffs.items(), key=itemgetter(1)))
+        first = min(suspending, key=lambda each: each.due or math.inf)
         self._waits.ending = first.to_open(self._waits)
-        self._idle.restart()
+        self._note_progress()
 
     def _receive(self, ended: EndedWaits | None) -> None:
         """Offer the waits that have ended while steps are running."""
@@ -499,21 +607,41 @@ class TaskScheduler:
 
     def _stop_after(self, steps: set[RunningStep]) -> None:
         """Stop the run when the running steps have finished, or have had their time."""
-        if self._poller.is_busy or (steps and not self._is_overdue()):
+        if self._poller.is_busy:
             return
-        abandon_steps(self._waits.running, steps)
+        if steps and self._is_before(self._quiet_until(concurrency.CONCURRENT_STEPS_S)):
+            return
+        self._warn([], steps)
+        self._waits.running.difference_update(steps)
         parked = [each for each in self._parked.values() if each.due is None or not each.outer]
         self._waits.parked = [each.to_open(self._waits) for each in parked]
         self._is_stopped = True
         self._guard.discard(self._main)
         self._guard.close()
-        if self._finishing is None:
-            # Before Python 3.13, a TaskGroup that has failed leaves its request behind.
-            self._earlier_cancellations = self._main.cancelling()
-            self._main.cancel()
-            self._idle.restart()
-        elif not self._finishing.done():
+        if self._waits.ending is not None:
+            self._unwind()
+        if self._finishing is not None and not self._finishing.done():
             self._finishing.set_result(None)
+
+    def _unwind(self) -> None:
+        main = self._main
+        # Before Python 3.13, a TaskGroup that has failed leaves its request behind.
+        self._earlier_cancellations = main.cancelling()
+        own = {*tasks_of(self._job, main), *self._tasks} - ({main} if self._finishing else set())
+        users = {main, *self._tasks, *self.threads.held, *self.threads.calls}
+        self._unwinding = Unwinding(own, users, self._steps.keys() - self._blocked)
+        for task in self._unwinding.tasks:
+            self._guard.note_activity(task)
+        if self._finishing is None:
+            self._unwinding.stop(main)
+        self._idle.restart()
+
+    def _stop_error(self, task: Task[Any]) -> BaseException:
+        """Return the exception for a step or wait that a task starts after the run has stopped."""
+        if self._waits.ending is None:
+            return CancelledError()
+        task.add_done_callback(retrieve_suspension)
+        return JobSuspended()
 
     def _cancel(self, tasks: set[Task[Any]]) -> None:
         for task in list(tasks):
@@ -523,13 +651,13 @@ class TaskScheduler:
         """End the run after the job's function has returned or raised `error`.
 
         Raises:
-            JobSuspended: `error` is the cancellation with which the scheduler has stopped the run.
+            JobSuspended: `error` is a cancellation with which the scheduler has stopped the run.
         """
-        waits = self._waits
-        self._guard.discard(self._main)
-        earlier = self._earlier_cancellations
-        is_own = earlier is not None and self._main.uncancel() <= earlier
-        is_own &= isinstance(error, CancelledError)
+        waits, main, is_own = self._waits, self._main, False
+        self._guard.discard(main)
+        if self._unwinding is not None:
+            requests = main.uncancel() if self._unwinding.stopped.get(main) else main.cancelling()
+            is_own = isinstance(error, CancelledError) and requests <= self._earlier_cancellations
         try:
             is_orderly = error is None or is_own or is_ending(waits, error)
             if is_orderly and (waits.ending is not None or waits.cancellation is not None):
@@ -538,10 +666,20 @@ class TaskScheduler:
             self._is_stopped, self._finishing = True, None
             self._guard.close()
             self._decide()
+        if is_orderly and not isinstance(waits.ending, Opening | Exception) and waits.loaded:
+            await self._check_end(waits.loaded)
         if is_own:
             raise JobSuspended from None
         if waits.ending is None and self._compensation.error is not None and is_orderly:
             raise self._compensation.error
+
+    async def _check_end(self, journal: Journal) -> None:
+        """Report a job that has ended without one of its stored outcomes."""
+        is_expected = self._has_skipped or journal.turns.has_reopened or self._waits.cancellation
+        if not is_expected and (name := journal.turns.first_unreached):
+            self._report_unreached(name)
+        if journal.has_unsaved_warnings:
+            await call_in_thread(journal.save_observations)
 
     async def _finish_tasks(self) -> None:
         waits = self._waits
@@ -550,9 +688,11 @@ class TaskScheduler:
             self._wake()
             await self._finishing
         self._is_stopped = True
-        self._cancel(self._blocked | {each for each in self._active if not each.cancelling()})
-        stopping = [task for task in self._tasks if task.cancelling() and not task.done()]
-        if stopping := [task for task in stopping if task is not self._main]:
+        if self._unwinding is None:
+            self._cancel(self._blocked | {each for each in self._active if not each.cancelling()})
+        stopping = {task for task in self._tasks if task.cancelling()}
+        stopping.update(self._unwinding.tasks if self._unwinding else ())
+        if stopping := {task for task in stopping if task is not self._main and not task.done()}:
             await asyncio.wait(stopping, timeout=concurrency.CONCURRENT_STEPS_S)
 
 

@@ -1,7 +1,7 @@
 """The order in which the tasks of an async job receive the outcomes of their steps and waits.
 
 Each outcome has a *turn*, which is stored with it. A replay delivers the stored outcomes by their
-turns, and new outcomes after them. A stored turn can be:
+turns, and new outcomes after them, unless it cannot continue without one. A stored turn can be:
 
 * positive: the position in the order;
 * 0: the outcome has not been delivered, and takes a turn when it is;
@@ -17,13 +17,15 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from embedq.storage.read.journal import StoredOrder, Turn
+from msgspec.structs import replace
+
+from embedq.storage.read.journal import StepError, StoredOrder, Turn
 
 #: The name of a step or wait, and the number of a step's error or 0.
 Key = tuple[str, int]
 
-#: How long a replay waits for a task that awaits something else before its next stored entry.
-UNREACHED_S: Final = 5.0
+#: How long a job waits for a task if it cannot tell whether that will continue.
+UNREACHED_S: Final = 10.0
 _SKIPPED, _UNDELIVERED = 0, 1
 
 
@@ -55,6 +57,9 @@ class Turns:
         self._promoted: Key | None = None
         #: The changes to the stored turns, oldest first.
         self.unsaved: list[Turn] = []
+        self._latest: dict[Key, int] = {}
+        #: Whether a step has run again in place of its earlier failure.
+        self._has_filled_gap = False
 
     def is_ordered(self, key: Key) -> bool:
         """Return whether a stored outcome must wait for its turn."""
@@ -119,7 +124,20 @@ class Turns:
 
     def _change(self, key: Key, turn: int) -> None:
         self._stored[key] = turn
+        self._save(key, turn)
+
+    def _save(self, key: Key, turn: int) -> None:
+        self._latest[key] = turn
         self.unsaved.append((turn, *key))
+
+    def with_latest_turn(self, error: StepError) -> StepError:
+        """Return an error that is not stored yet, with any change of its turn."""
+        return replace(error, turn=self._latest.get((error.name, error.number), error.turn))
+
+    def add(self, key: Key) -> None:
+        """Give a turn to a stored outcome that a task awaits, and that has none yet."""
+        self._save(key, self.reserve(key))
+        self.offer(key)
 
     def next(self) -> Key | None:
         """Return the outcome to deliver now, or None."""
@@ -137,13 +155,32 @@ class Turns:
         if self._waiting and self._promoted not in self._queue:
             self._promoted = key = min(self._waiting, key=self._waiting.__getitem__)
             del self._waiting[key]
-            self._queue[key] = True
-            self.unsaved.append((self._take(), *key))
+            self.add(key)
         for key, is_offered in self._queue.items():
             if is_offered:
                 del self._queue[key]
             return key if is_offered else None
         return None
+
+    def next_new(self) -> Key | None:
+        """Return the oldest new outcome, and move it before the remaining stored ones."""
+        key = next(iter(self._queue), None)
+        if key is None or not self._queue[key]:
+            return None
+        del self._queue[key]
+        if self._replay:
+            self._has_filled_gap |= self._is_at_gap
+            if not self._is_at_gap:
+                self._replay = deque((turn + 1, each) for turn, each in self._replay)
+                for turn, each in self._replay:
+                    self._change(each, turn)
+            self._replayed += 1
+            self._save(key, self._replayed)
+        return key
+
+    def has_earlier(self, key: Key) -> bool:
+        """Return whether the replay has yet to deliver outcomes that precede a stored one."""
+        return bool(self._replay) and self._replay[0][0] < self._stored.get(key, 0)
 
     @property
     def is_replaying(self) -> bool:
@@ -164,14 +201,31 @@ class Turns:
         return self._replay[0][1][0] if self._replay else min(self._unreached)
 
     @property
-    def is_at_gap(self) -> bool:
+    def _is_at_gap(self) -> bool:
         """Whether the preceding outcome is not stored, as after a retry of a failed step."""
         return bool(self._replay) and self._replay[0][0] > self._replayed + 1
 
     @property
     def has_new_outcomes(self) -> bool:
-        """Whether an outcome waits for the end of the replay."""
-        return bool(self._waiting or self._queue)
+        """Whether a step that is not stored has finished."""
+        return bool(self._queue)
+
+    @property
+    def has_reopened(self) -> bool:
+        """Whether a retry or a redrive has changed an outcome, so that the branches can differ."""
+        is_undelivered = any(key not in self._ends for key in self._waiting)
+        return self._has_filled_gap or (self._is_at_gap and not is_undelivered)
+
+    @property
+    def held_names(self) -> set[str]:
+        """The steps that only wait until the job cancels them again."""
+        return {name for (name, _), is_offered in self._reached.items() if not is_offered}
+
+    @property
+    def first_unreached(self) -> str | None:
+        """The name of the first stored outcome that no task has reached, or None."""
+        passed = self._reached.keys() | self._withdrawn
+        return next((key[0] for _, key in self._replay if key not in passed), None)
 
     def skip(self) -> list[str]:
         """Continue without the unreached entries. Return the waits that this abandons."""

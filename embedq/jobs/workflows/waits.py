@@ -72,8 +72,10 @@ class Waits:
         redact: Callable[[str], str],
         *,
         is_async: bool,
+        is_strict: bool,
     ) -> None:
         self.delivery = delivery
+        self._is_strict = is_strict
         self.used = used
         #: Hides the job's secret arguments in a text.
         self.redact = redact
@@ -82,7 +84,7 @@ class Waits:
         self.backoffs: dict[RunningStep, int] = {}
         #: None until a step or wait needs it.
         self.loaded: Journal | None = None
-        #: Any thread calls this when it has set `ending`.
+        #: Any thread calls this when it has set `ending`, or has begun a backoff.
         self.on_ending: Callable[[], object] = bool
         #: What ends the run when the function exits. An error is a refusal that fails the job.
         self.ending: Opening | Continuation | Exception | None = None
@@ -103,7 +105,7 @@ class Waits:
         self._permanent: list[BaseException] = []
         self._signals: set[str] = set()
         self._started = SystemClock.monotonic()
-        self._entering = new_lock()
+        self.lock = new_lock()
 
     @property
     def journal(self) -> Journal:
@@ -198,6 +200,13 @@ class Waits:
         self.on_ending()
         raise JobSuspended
 
+    def report_disorder(self, problem: str, remedy: str) -> None:
+        """Warn that the outcomes do not follow a stored order, or with `strict_replay` refuse."""
+        if self._is_strict:
+            hint = f"{remedy}; to continue this job in another order, remove strict_replay=True"
+            self.refuse(UsageError(problem, hint=f"{hint} and redrive it"))
+        self.journal.warn(f"{problem}, so its tasks may have taken other branches; {remedy}")
+
     def replay_sleep(self, name: str) -> bool:
         """Pass a sleep that has ended, if that needs no request. This is a fast path."""
         journal = self.loaded
@@ -258,7 +267,7 @@ class Waits:
         differs: Callable[[str], bool],
     ) -> WaitRecord | None:
         """The part of `enter` that can block. It returns None if the wait was interrupted."""
-        with self._entering:  # each of several concurrent waits must see what the others did
+        with self.lock:  # each of several concurrent waits must see what the others did
             self.check_active()
             journal, name = self.journal, request.name
             wait = None if name in journal.interrupted else self._stored_wait(request)

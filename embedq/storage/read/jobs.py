@@ -190,6 +190,8 @@ class JobRecord(msgspec.Struct):
     waits: list[workflows.WaitRecord] = []
     #: The signal or call that has won each `first`, by its index in `steps`.
     winners: dict[int, str | int] = {}
+    #: See `WorkflowState.warnings`.
+    warnings: dict[str, bool] = {}
 
     def __post_init__(self) -> None:
         if self.wait is not None:  # see `ipc.rpc`, which sends this state as "delayed"
@@ -336,6 +338,7 @@ def get_job(db: Connection, seq: int, now: int) -> JobRecord | None:
             if has_details:
                 _add_steps(db, record)
                 record.failures = failures_of(db, seq)
+                record.warnings = journal.get_state(db, seq).warnings
                 record.signals = workflows.latest_signals(db, seq, LISTED_BYTES)
             if record.state == "succeeded" and is_intact(*stored[1:]):
                 record.result = stored[2]

@@ -24,6 +24,9 @@ CleanupState = Literal["requested", "raised", "continuation", "finished"]
 #: A turn, and the name and number of a step's error. The number of a result or a wait is 0.
 Turn = tuple[int, str, int]
 
+#: The prefix of the keys in `WorkflowState.attempts` that are warnings. No name can contain it.
+WARNING: Final = "\x1d"
+
 #: A journal includes small values, up to a total for steps and for waits. Others are read singly.
 _VALUE_BYTES: Final = 16 << 10
 _TOTAL_BYTES: Final = 8 << 20
@@ -81,6 +84,12 @@ class WorkflowState(msgspec.Struct, frozen=True):
     #: The values of `current_job().attempt` that the job has read, by the preceding wait.
     #: `Journal.save_decoded` adds the attempts that have accepted the value of a signal.
     attempts: dict[str, int] = {}
+
+    @property
+    def warnings(self) -> dict[str, bool]:
+        """The warnings of the job's runs, and whether each is about its latest suspension."""
+        found = (item for item in self.attempts.items() if item[0].startswith(WARNING))
+        return {key.removeprefix(WARNING): bool(value) for key, value in found}
 
 
 class StoredOrder(msgspec.Struct, frozen=True):

@@ -3,12 +3,16 @@
 import random
 import time
 from collections import defaultdict
+from pathlib import Path
+
+import pytest
 
 import embedq
 from embedq.testing import Sandbox
 from tests.jobs.deploy import deploy
 from tests.processes import TIMEOUT_S
 from tests.workflows.model.concurrency import invariants, jobs
+from tests.workflows.model.concurrency.generator import generate
 from tests.workflows.model.concurrency.log import read_logs
 from tests.workflows.model.concurrency.statements import SECRET_PATTERN
 
@@ -28,10 +32,13 @@ class Workflow:
         self.logs, self.sent = {}, set()
         self.blocked_rounds = 0
         self.must_cancel = program.is_cancelled
-        directory.mkdir(parents=True)
-        jobs.save(directory, program.jobs)
-        root = program.jobs[0]
-        self.root = jobs.declared[root.is_concurrent].enqueue(str(directory), root.name)
+        if not directory.exists():  # otherwise an earlier release has started it
+            directory.mkdir(parents=True)
+            jobs.save(directory, program.jobs)
+            root = program.jobs[0]
+            handle = jobs.declared[root.is_concurrent].enqueue(str(directory), root.name)
+            (directory / "id").write_text(handle.id)
+        self.root = broker.get_job((directory / "id").read_text())
 
     def events(self, kind):
         return [(job, e.name) for job, log in self.logs.items() for e in log if e.kind == kind]
@@ -52,9 +59,13 @@ class Workflow:
         return self.logs != earlier
 
 
+def start(broker, programs, directory):
+    return [Workflow(broker, each, directory / f"seed{each.seed}") for each in programs]
+
+
 def run(broker, programs, directory, pause, has_stopped):
     """Run programs together until all jobs have ended, or until `has_stopped(is_active)`."""
-    workflows = [Workflow(broker, each, directory / f"seed{each.seed}") for each in programs]
+    workflows = start(broker, programs, directory)
     while True:
         pause()
         is_active = sum(each.operate() for each in workflows) > 0
@@ -89,7 +100,8 @@ def check_in_sandbox(program, directory):
         idle_rounds = 0 if is_active else idle_rounds + 1
         return idle_rounds > IDLE_ROUNDS
 
-    with jobs.record_skipped_entries(), Sandbox() as sandbox:
+    with pytest.MonkeyPatch.context() as monkeypatch, Sandbox() as sandbox:
+        jobs.shorten_waits(monkeypatch)
         broker = embedq.Broker("model.db", redact=[SECRET_PATTERN])
         jobs.declare(broker, "sandbox")
         run(
@@ -109,5 +121,17 @@ def check_on_pool(pool, programs, directory):
         return time.monotonic() - last_activity > TIMEOUT_S
 
     broker, _ = deploy(jobs.declare, pool, redact=[SECRET_PATTERN])
-    with jobs.record_skipped_entries(), broker:
+    with broker:
         run(broker, programs, directory, lambda: time.sleep(POLL_S), has_stopped)
+
+
+def suspend(release, seeds, directory):
+    """Run programs until they wait for their later signals. A process of `release` calls it."""
+    broker, _ = deploy(jobs.declare, "async", {})
+    with broker:
+        workflows = start(broker, [generate(seed, release) for seed in seeds], Path(directory))
+        broker.join(TIMEOUT_S)
+        for each in workflows[::2]:
+            each.operate()
+        broker.join(TIMEOUT_S)
+        return sum(each.root.status().state == "suspended" for each in workflows)

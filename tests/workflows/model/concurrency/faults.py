@@ -14,6 +14,7 @@ from embedq.jobs.workflows.turns import Turns
 from embedq.storage import descendants
 from embedq.storage.read import journal
 from embedq.storage.read.workflows import Winner
+from embedq.support import awaiting
 from tests.workflows.model.concurrency import invariants, statements as s
 from tests.workflows.model.concurrency.generator import Program
 from tests.workflows.model.faults import Fault as SequentialFault
@@ -58,6 +59,12 @@ BRANCHES = program(
 )
 
 
+WORK = program(s.Background("stop", [s.Pause(20, False, s.Step("work"))]))
+CAUGHT = program(
+    s.CatchCancellation("catch", [s.Race("race", "await losers", [[s.Sleep("pause")]])])
+)
+
+
 def forget_turns(initialize, turns, _stored):
     initialize(turns, journal.StoredOrder())
 
@@ -82,6 +89,16 @@ def substitute_in_errors(pattern, text):
 FAULTS = {
     "a replay ignores the order of turns": Fault(
         RACE, invariants.one_choice_is_made, Turns, "__init__", forget_turns
+    ),
+    "a suspension ignores a busy task": Fault(
+        WORK, invariants.jobs_end, TaskScheduler, "_busy_tasks", lambda *_: []
+    ),
+    "a suspension cancels the tasks": Fault(
+        CAUGHT,
+        invariants.outcomes_are_correct,
+        awaiting,
+        "fail",
+        lambda _, future, __: future.cancel() * [],
     ),
     "the winner of first is not stored": Fault(
         FIRST, invariants.one_choice_is_made, journal, "load", prefer_a_signal

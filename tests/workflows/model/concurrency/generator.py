@@ -21,6 +21,8 @@ class Program:
     cancel_after: int | None = None
     #: It also decides when the signals are sent.
     seed: int = 0
+    #: Whether only its steps and waits decide the order of its tasks, so that it can be replayed.
+    is_ordered: bool = True
 
 
 @dataclass(frozen=True)
@@ -35,14 +37,18 @@ class Scope:
         return replace(self, depth=self.depth + 1, **changes)
 
 
-def generate(seed):
+def generate(seed, release=None):
+    """Return a program. With a `release`, it has only what that release does correctly."""
     rng = random.Random(seed)
-    generator = Generator(rng, is_cancelled=rng.random() < 0.5)
+    generator = Generator(rng, rng.random() < 0.5 and release != "0.4.0", release)
     root = generator.job(0)
+    if release is not None:
+        root.body.insert(rng.randint(1, len(root.body)), s.Signal("upgraded"))
     if not generator.is_cancelled:
-        return Program(generator.jobs, seed=seed)
+        return Program(generator.jobs, seed=seed, is_ordered=generator.is_ordered)
     root.body = [generator.reservation_of([*root.body, s.Block("end")], Scope(False))]
-    return Program(generator.jobs, True, rng.choice((None, rng.randint(1, 20))), seed)
+    cancel_after = rng.choice((None, rng.randint(1, 20)))
+    return Program(generator.jobs, True, cancel_after, seed, generator.is_ordered)
 
 
 @dataclass
@@ -51,6 +57,8 @@ class Generator:
 
     rng: random.Random
     is_cancelled: bool
+    release: str | None = None
+    is_ordered: bool = True
     jobs: list[s.Job] = field(default_factory=list)
     names: int = 0
 
@@ -67,7 +75,9 @@ class Generator:
         job.body = self.block(scope, 2 if depth else 3)
         if rng.random() < 0.3:
             failure = s.FailAttempts(self.name("failure"), rng.randint(1, 2))
-            choice = [self.choose_by_attempt(scope)] * (rng.random() < 0.5)
+            choice = [self.choose_by_attempt(scope)] * (
+                rng.random() < 0.5 and self.release != "0.4.0"
+            )
             job.body.insert(index := rng.randrange(len(job.body)), failure)
             job.body[index + 1 : index + 1] = choice
         if depth and self.is_cancelled:
@@ -89,6 +99,14 @@ class Generator:
             if scope.is_concurrent:
                 weights |= dict.fromkeys((self.branches, self.race), (12, 3, 1)[scope.depth])
                 weights[self.background] = 1
+        if scope.is_concurrent and self.release is None and not self.is_cancelled:
+            weights |= {self.thread_step: 4, self.pause: 1}
+            if scope.depth < MAX_DEPTH and self.names < MAX_NAMES and not scope.can_lose:
+                weights |= {self.catch_cancellation: 3, self.limited: 2}
+        if self.release == "0.4.0":
+            kept = (self.step, self.wait, self.catch_error, self.children)
+            weights = {each: weights[each] for each in kept if each in weights}
+            weights[self.concurrent_steps] = 3 * scope.is_concurrent
         [method] = self.rng.choices(list(weights), list(weights.values()))
         return method(scope)
 
@@ -103,6 +121,14 @@ class Generator:
     def step(self, _scope):
         rng = self.rng
         return s.Step(self.name("step"), rng.choice((0, 0, 1, 5, 20)), rng.choice((0, 0, 0, 1, 2)))
+
+    def thread_step(self, scope):
+        step = replace(self.step(scope), is_in_thread=True)
+        return replace(step, name=f"loser.{step.name}") if scope.can_lose else step
+
+    def pause(self, scope):
+        self.is_ordered = False
+        return s.Pause(self.rng.choice((1, 5, 20)), self.rng.random() < 0.5, self.step(scope))
 
     def wait(self, _scope):
         if self.rng.random() < 0.5:
@@ -119,7 +145,7 @@ class Generator:
         return s.First(self.name("first"), signals, jobs, self.timeout_ms())
 
     def catch_error(self, scope):
-        size = self.rng.choice((1, 250, 5_000))
+        size = 0 if self.release == "0.4.0" else self.rng.choice((1, 250, 5_000))
         return s.CatchError(self.name("error"), size, self.wait(scope), self.rng.random() < 0.3)
 
     def choose_by_attempt(self, scope):
@@ -147,6 +173,20 @@ class Generator:
         failing = self.rng.choice((None, None, None, 0, 1))
         tasks = self.tasks(scope, can_lose=kind == "TaskGroup" and failing is not None)
         return s.Branches(self.name("branches"), kind, tasks, failing)
+
+    def concurrent_steps(self, _scope):
+        steps = [[s.Step(self.name("step"), self.rng.choice((0, 5)))] for _ in range(3)]
+        return s.Branches(self.name("branches"), "gather", steps)
+
+    def catch_cancellation(self, scope):
+        return s.CatchCancellation(self.name("catch"), self.block(scope.nested(), 3))
+
+    def limited(self, scope):
+        has_tasks = self.rng.random() < 0.7
+        self.is_ordered &= has_tasks
+        scope = replace(scope, depth=MAX_DEPTH)
+        branches = [self.block(scope) for _ in range(self.rng.randint(3, 4))]
+        return s.Limited(self.name("limited"), has_tasks, branches)
 
     def race(self, scope):
         kind = self.rng.choice(("cancel losers", "cancel losers", "await losers", "as_completed"))

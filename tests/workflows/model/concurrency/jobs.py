@@ -1,11 +1,9 @@
 """The job functions that execute a generated program, on any pool."""
 
 import asyncio
-import logging
 import pickle
+import time
 import uuid
-from contextlib import contextmanager
-from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -17,7 +15,6 @@ from tests.workflows.model.concurrency.statements import RETRY, ProviderError
 
 #: The declared jobs, by `Job.is_concurrent`.
 declared = {}
-CURRENT_RUN = ContextVar("run")
 
 
 def awaitable(function):
@@ -32,6 +29,7 @@ BLOCKING = SimpleNamespace(
     **{
         f"a{name}": awaitable(getattr(embedq, name))
         for name in ("step", "sleep", "wait_for", "gather", "first")
+        if hasattr(embedq, name)  # release 0.4.0 has no `first`
     }
 )
 BLOCKING.astep.using = lambda retry: awaitable(embedq.step.using(retry=retry))
@@ -50,7 +48,6 @@ class Run:
         self.log = Log(Path(directory, f"{name}.log"))
 
     async def main(self):
-        CURRENT_RUN.set(self)
         self.log.write("start", self.job.name, embedq.current_job().id)
         await self.execute(self.job.body)
         if self.job.fails:
@@ -79,6 +76,14 @@ class Run:
         if delay_ms and self.api is embedq:
             function = partial(delayed, delay_ms, function)
         self.see(name, await self.astep(policy)(name, function))
+
+    async def thread_step(self, name, *, delay_ms, failures, policy):
+        def function():
+            time.sleep(delay_ms / 1000)
+            return self.effect(name, failures)
+
+        step = embedq.step.using(retry=policy)
+        self.see(name, await asyncio.to_thread(step, name, function))
 
     async def choose(self, name, choice):
         """Run a step whose name depends on `choice`. Another choice would repeat its effect."""
@@ -137,30 +142,20 @@ POOLS = {
 }
 
 
-def declare(broker, pool):
+STRICT = {"strict_replay": True}
+
+
+def declare(broker, pool, replay=STRICT):
     sequential, concurrent, options = POOLS[pool]
-    options = {"queue": "model", "retry": RETRY, **options}
+    options = {"queue": "model", "retry": RETRY, **options, **replay}
     declared[False] = broker.job(sequential, name="sequential", **options)
     declared[True] = broker.job(concurrent, name="concurrent", **options)
 
 
-class SkippedEntries(logging.Handler):
-    """Records that a replay has skipped an entry, which these programs never make necessary."""
-
-    def emit(self, record):
-        if record.module == "task_scheduler":
-            CURRENT_RUN.get().log.write("wrong", "replay", record.getMessage())
+def shorten_waits(monkeypatch):
+    """Shorten the waits for tasks that cannot continue, such as those behind a semaphore."""
+    monkeypatch.setattr("embedq.jobs.workflows.task_scheduler._SANDBOX_S", 0.02)
+    monkeypatch.setattr("embedq.jobs.workflows.turns.UNREACHED_S", 1)
 
 
-@contextmanager
-def record_skipped_entries():
-    logger, handler = logging.getLogger("embedq.jobs"), SkippedEntries()
-    logger.addHandler(handler)
-    try:
-        yield
-    finally:
-        logger.removeHandler(handler)
-
-
-if worker_broker := declare_in_worker():
-    logging.getLogger("embedq.jobs").addHandler(SkippedEntries())
+worker_broker = declare_in_worker()

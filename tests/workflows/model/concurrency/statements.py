@@ -4,6 +4,7 @@ Each `execute` method receives the `Run` of its job. All names in a program are 
 """
 
 import asyncio
+import time
 import zlib
 from dataclasses import dataclass
 
@@ -56,10 +57,29 @@ class Step:
     delay_ms: int = 0
     #: The calls that fail first. The step then has a retry policy.
     failures: int = 0
+    #: Whether an async job runs it with `asyncio.to_thread(step, ...)`.
+    is_in_thread: bool = False
 
     async def execute(self, run):
         policy = RETRY if self.failures else None
-        await run.step(self.name, delay_ms=self.delay_ms, failures=self.failures, policy=policy)
+        step = run.thread_step if self.is_in_thread else run.step
+        await step(self.name, delay_ms=self.delay_ms, failures=self.failures, policy=policy)
+
+
+@dataclass
+class Pause:
+    """Awaits a sleep or a thread outside steps, which has no stored order, and then `step`."""
+
+    duration_ms: int
+    is_in_thread: bool
+    step: Step
+
+    async def execute(self, run):
+        if self.is_in_thread:
+            await asyncio.to_thread(time.sleep, self.duration_ms / 1000)
+        else:
+            await asyncio.sleep(self.duration_ms / 1000)
+        await self.step.execute(run)
 
 
 @dataclass
@@ -214,6 +234,44 @@ class Reservation:
 
 
 # Concurrent statements
+
+
+@dataclass
+class CatchCancellation:
+    """Nothing cancels the task of `body`, so it must never see `CancelledError`."""
+
+    name: str
+    body: list
+
+    async def execute(self, run):
+        try:
+            await run.execute(self.body)
+        except asyncio.CancelledError:
+            run.log.write("wrong", self.name, "a suspension has raised CancelledError")
+            raise
+
+
+@dataclass
+class Limited:
+    """Runs two branches at a time, and acts on the first to end."""
+
+    name: str
+    #: Otherwise `asyncio.as_completed` starts the branches, in an order that differs between runs.
+    has_tasks: bool
+    branches: list[list]
+
+    async def execute(self, run):
+        semaphore = asyncio.Semaphore(2)
+        branches = [self.branch(run, semaphore, index) for index in range(len(self.branches))]
+        if self.has_tasks:
+            branches = list(map(asyncio.create_task, branches))
+        order = [await each for each in asyncio.as_completed(branches)]
+        await run.choose(f"{self.name}.first", order[0])
+
+    async def branch(self, run, semaphore, index):
+        async with semaphore:
+            await run.execute(self.branches[index])
+        return index
 
 
 @dataclass

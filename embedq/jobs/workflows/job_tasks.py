@@ -1,0 +1,107 @@
+"""The tasks of an async job, and those of them that are busy outside steps and waits."""
+
+from __future__ import annotations
+
+import math
+from asyncio import Future, Task
+from collections.abc import Container, Iterable, Iterator
+from typing import Any, NamedTuple
+
+from embedq.jobs.workflows.concurrency import INNERMOST_STEP
+from embedq.support import awaiting
+from embedq.workers.running_job import CURRENT_JOB
+
+
+class Busy(NamedTuple):
+    """A task that may continue without a wait, and the loop's time until which to expect it."""
+
+    task: Task[Any]
+    until: float
+    #: Whether it awaits only waits, but with an asyncio timeout.
+    has_timeout: bool = False
+
+    def warning(self) -> str:
+        """Return the warning for a job that is suspended nevertheless."""
+        frames = awaiting.frames(self.task)
+        names = [each.f_code.co_name for each in frames]
+        start = names.index("_as_main_task") + 1 if "_as_main_task" in names else 0
+        name = self.task.get_name()
+        for frame in frames[start : start + 1]:
+            code = frame.f_code
+            name = code.co_qualname if name.startswith("Task-") else name
+            name = f"{name!r} at {code.co_filename}:{frame.f_lineno}"
+        if self.has_timeout:
+            return (
+                f"the asyncio timeout of task {name} does not expire while the job is suspended; "
+                "pass timeout= to the wait, or race it against embedq.asleep"
+            )
+        return (
+            f"task {name} was awaiting something other than a step or wait, and does not continue "
+            "while the job is suspended; if it must, move that await into embedq.astep"
+        )
+
+
+def tasks_of(job: object, main: Task[Any]) -> set[Task[Any]]:
+    """Return the unfinished tasks that a job has created outside its steps, and its own."""
+    found = awaiting.tasks_with_contexts(main.get_loop())
+    own = (t for t, c in found if c.get(CURRENT_JOB) is job and c.get(INNERMOST_STEP) is None)
+    return {main, *own}
+
+
+def with_awaited(
+    tasks: Iterable[Task[Any]], excluded: Container[Future[Any]] = ()
+) -> Iterator[tuple[Task[Any], Future[Any]]]:
+    """Yield the unfinished `tasks` and all futures that they await, each after its nearest task.
+
+    What an `excluded` task awaits is omitted.
+    """
+    remaining: list[tuple[Task[Any], Future[Any]]] = [(task, task) for task in tasks]
+    seen: set[Future[Any]] = set()
+    while remaining:
+        task, future = remaining.pop()
+        if future in seen or future.done():
+            continue
+        seen.add(future)
+        task = future if isinstance(future, Task) else task
+        yield task, future
+        if future not in excluded:
+            remaining += [(task, each) for each in awaiting.awaited_futures(future) or ()]
+
+
+def find_busy(
+    job: object,
+    main: Task[Any],
+    users: Iterable[Task[Any]],
+    blocked: Container[Future[Any]],
+    deadline: float,
+) -> list[Busy]:
+    """Return a task that is certain to continue, or else all tasks that may.
+
+    Args:
+        job: The `JobContext`.
+        main: The task that runs the job's function.
+        users: The tasks that have used a step or wait.
+        blocked: The tasks and futures that only the scheduler can wake.
+        deadline: The time at which the job stops waiting for a task that is not certain to.
+    """
+    needed = list(with_awaited([*users, main], blocked))
+    for task, future in needed:
+        if _is_busy(future, blocked) and (future is task or awaiting.continues_by_itself(task)):
+            return [Busy(task, math.inf)]
+    others = tasks_of(job, main).difference(task for task, _ in needed)
+    busy: dict[Task[Any], Busy] = {}
+    for task, future in (*needed, *with_awaited(others, blocked)):
+        if _is_busy(future, blocked):
+            busy[task] = Busy(task, deadline)
+        elif future is task and (timeout := awaiting.next_timeout(task)) is not None:
+            busy[task] = Busy(task, deadline if timeout < deadline else 0, has_timeout=True)
+    return list(busy.values())
+
+
+def _is_busy(future: Future[Any], blocked: Container[Future[Any]]) -> bool:
+    """Return whether a future is a task that is ready to run, or has an unknown source."""
+    if future in blocked:
+        return False
+    if isinstance(future, Task):
+        return awaiting.waiter(future) is None
+    return awaiting.awaited_futures(future) is None

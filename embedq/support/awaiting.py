@@ -1,0 +1,168 @@
+"""Find out what an asyncio task awaits, and which future awaits a thread.
+
+asyncio has no public interface for either, so this module reads its frames and some of its
+private attributes. Where one is missing, the answer is that nothing is known.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import inspect
+from asyncio import AbstractEventLoop, Future, Task
+from collections.abc import Iterable, Iterator
+from concurrent.futures import Future as ExecutorFuture
+from contextvars import Context
+from functools import partial
+from types import FrameType, FunctionType, GeneratorType, MethodType
+from typing import Any, Final
+
+_TASKS: Final = "asyncio.tasks"
+_GROUPS: Final = "asyncio.taskgroups"
+_SHIELD_CALLBACK: Final = "_outer_done_callback"
+#: A task in one of these modules can wait for another task as well as for a callback.
+_SYNCHRONIZATION: Final = frozenset({"asyncio.locks", "asyncio.queues"})
+
+
+def tasks_with_contexts(loop: AbstractEventLoop) -> Iterator[tuple[Task[Any], Context]]:
+    """Yield each unfinished task of a loop, and its context."""
+    for task in asyncio.all_tasks(loop):
+        get_context = getattr(task, "get_context", None)  # it is new in Python 3.12
+        found = [get_context()] if get_context else gc.get_referents(task)
+        context = next((each for each in found if type(each) is Context), None)
+        if context is not None:
+            yield task, context
+
+
+def waiter(task: Task[Any]) -> Future[Any] | None:
+    """Return the future that wakes a task, or None if the task is ready to run."""
+    future = getattr(task, "_fut_waiter", None)
+    return None if future is None or future.done() else future
+
+
+def _callbacks(future: Future[Any]) -> list[object]:
+    return [callback for callback, _ in getattr(future, "_callbacks", None) or ()]
+
+
+def _coroutines(task: Task[Any]) -> Iterator[tuple[object, FrameType]]:
+    each: object = task.get_coro()
+    while frame := getattr(each, "cr_frame", None) or getattr(each, "gi_frame", None):
+        yield each, frame
+        each = getattr(each, "cr_await", None) or getattr(each, "gi_yieldfrom", None)
+
+
+def frames(task: Task[Any]) -> list[FrameType]:
+    """Return the frames of a suspended task, the outermost first."""
+    return [frame for _, frame in _coroutines(task)]
+
+
+def _module(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))
+
+
+def awaited_futures(future: Future[Any]) -> list[Future[Any]] | None:
+    """Return the futures that a task, `gather` or `shield` awaits, or None for another future."""
+    if not isinstance(future, Task):
+        own = [f for f in _callbacks(future) if getattr(f, "__name__", "") == _SHIELD_CALLBACK]
+        shielded = [each for each in _enclosed_futures(own, _TASKS) if each is not future]
+        return getattr(future, "_children", None) or shielded or None
+    for frame in frames(future)[-2:]:
+        module, function = _module(frame), frame.f_code.co_name
+        if module == _GROUPS:
+            return list(getattr(frame.f_locals.get("self"), "_tasks", ()))
+        if (module, function) == (_TASKS, "_wait"):
+            return list(frame.f_locals.get("fs", ()))
+        if (module, function) == (_TASKS, "_wait_for_one"):
+            return [each for state in _as_completed(future) for each in state.get("todo", ())]
+        if module == _TASKS and asyncio.isfuture(inner := frame.f_locals.get("fut")):
+            return [inner]  # `wait_for`
+    return list(filter(None, [waiter(future)]))
+
+
+def _as_completed(task: Task[Any]) -> Iterator[dict[str, Any]]:
+    """Yield the variables of each `asyncio.as_completed` over which a task iterates."""
+    for coroutine, frame in _coroutines(task):
+        if _module(frame) == _TASKS and "self" in frame.f_locals:  # a class since Python 3.13
+            yield {name.lstrip("_"): value for name, value in vars(frame.f_locals["self"]).items()}
+        for each in gc.get_referents(coroutine):
+            inner = each.gi_frame if type(each) is GeneratorType else None
+            if inner is not None and _module(inner) == _TASKS:
+                yield inner.f_locals
+
+
+def continues_by_itself(task: Task[Any]) -> bool:
+    """Return whether a task awaits a sleep, a thread, a stream or a call of embedq."""
+    modules = list(map(_module, reversed(frames(task)))) or [""]
+    if next((each for each in modules if not each.startswith("asyncio.")), "").startswith(
+        "embedq."
+    ):
+        return True
+    is_known = modules[0].startswith("asyncio.") and modules[0] not in _SYNCHRONIZATION
+    return is_known and awaited_futures(task) == [waiter(task)]
+
+
+def next_timeout(task: Task[Any]) -> float | None:
+    """Return the loop's time at which a timeout of asyncio stops a task from waiting."""
+    timers = [state.get("timeout_handle") for state in _as_completed(task)]
+    times: list[float | None] = [each.when() for each in timers if each]
+    for coroutine, frame in _coroutines(task):
+        if _module(frame) == _TASKS and (timer := frame.f_locals.get("timeout_handle")):
+            times.append(timer.when())
+        # A coroutine in an `async with` block refers to the method that ends the block.
+        methods = [each for each in gc.get_referents(coroutine) if type(each) is MethodType]
+        owners = [each.__self__ for each in methods if type(each.__self__) is asyncio.Timeout]
+        times += [each.when() for each in owners if not each.expired()]
+    return min(filter(None, times), default=None)
+
+
+def is_in_group(task: Task[Any]) -> bool:
+    """Return whether a task belongs to an `asyncio.TaskGroup`."""
+    owners = (getattr(each, "__self__", None) for each in _callbacks(task))
+    return any(isinstance(each, asyncio.TaskGroup) for each in owners)
+
+
+def cancellation_targets(task: Task[Any]) -> list[Future[Any]]:
+    """Return the futures to which a suspended task would pass a cancellation."""
+    if _GROUPS in map(_module, frames(task)[-1:]):
+        return awaited_futures(task) or []
+    return list(filter(None, [waiter(task)]))
+
+
+def fail(future: Future[Any], error: BaseException) -> list[Future[Any]]:
+    """Make a future raise an exception. A gather first awaits its children, which are returned."""
+    set_exception = partial(type(future).set_exception, future, error)
+    if children := getattr(future, "_children", None):
+        future.set_result = lambda _: set_exception()  # type: ignore[method-assign]
+        return list(children)
+    future.cancelled = lambda: True  # type: ignore[method-assign]  # its source sets no result
+    set_exception()
+    return []
+
+
+def unretrieved_exception(future: Future[Any]) -> BaseException | None:
+    """Return the exception of a finished future. asyncio still logs it if nothing retrieves it."""
+    return getattr(future, "_exception", None)
+
+
+def executor_call() -> ExecutorFuture[Any] | None:
+    """Return the future of the call that this thread runs for a `ThreadPoolExecutor`, or None."""
+    frame = inspect.currentframe()
+    while frame := frame and frame.f_back:
+        if frame.f_globals.get("__name__") == "concurrent.futures.thread":
+            future = getattr(frame.f_locals.get("self"), "future", None)
+            if isinstance(future, ExecutorFuture):
+                return future
+    return None
+
+
+def wrapping_future(call: ExecutorFuture[Any]) -> Future[Any] | None:
+    """Return the future that `asyncio.wrap_future` has made of `call`, or None."""
+    return next(_enclosed_futures(getattr(call, "_done_callbacks", ()), "asyncio.futures"), None)
+
+
+def _enclosed_futures(callbacks: Iterable[object], module: str) -> Iterator[Future[Any]]:
+    """Yield the futures in the closures of those callbacks that belong to a module."""
+    for callback in callbacks:
+        if isinstance(callback, FunctionType) and callback.__module__ == module:
+            values = (cell.cell_contents for cell in callback.__closure__ or ())
+            yield from (each for each in values if isinstance(each, Future))

@@ -1,0 +1,326 @@
+"""A replay follows the stored order while it can, and reports it otherwise."""
+
+import asyncio
+import contextlib
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from functools import partial
+
+import pytest
+from asgiref.sync import sync_to_async
+
+from embedq import RetryPolicy, asleep, astep, await_for, current_job, step
+from embedq.jobs.workflows import task_scheduler, thread_steps, turns
+from tests.processes import TIMEOUT_S
+from tests.workflows.conftest import Service
+
+
+@pytest.fixture
+def short_waits(monkeypatch):
+    monkeypatch.setattr(turns, "UNREACHED_S", 0.01)
+    monkeypatch.setattr(task_scheduler, "_SANDBOX_S", 0.01)
+
+
+async def order_of(*branches):
+    return [await each for each in asyncio.as_completed(map(asyncio.ensure_future, branches))]
+
+
+# Steps in threads
+
+
+def in_executor(function):
+    return asyncio.get_running_loop().run_in_executor(None, copy_context().run, function)
+
+
+THREADS = {
+    "to_thread": asyncio.to_thread,
+    "run_in_executor": in_executor,
+    "sync_to_async": lambda function: sync_to_async(function, thread_sensitive=False)(),
+}
+
+
+@pytest.mark.parametrize("winner", ["result", "error", "two steps"])
+@pytest.mark.parametrize("in_thread", THREADS)
+def test_race_of_steps_in_threads_keeps_its_winner(app, box, in_thread, winner):
+    seen, has_won = [], threading.Event()
+
+    def slow():
+        return step("slow", lambda: has_won.wait(TIMEOUT_S) and "slow")
+
+    def fast():
+        with contextlib.suppress(ConnectionError):
+            for number in range(1 + (winner == "two steps")):
+                step(f"fast-{number}", Service(winner == "error"))
+        return "fast"
+
+    @app.job(strict_replay=True)
+    async def job():
+        tasks = [asyncio.ensure_future(THREADS[in_thread](each)) for each in (slow, fast)]
+        seen.append(await next(iter(asyncio.as_completed(tasks))))
+        await astep("book", has_won.set)
+        await asyncio.wait(tasks)
+        await asleep("one", 1)
+        await asleep("two", 1)
+
+    job.enqueue().result()
+    assert seen == ["fast"] * 3
+
+
+def test_replay_of_steps_in_threads_needs_only_one_thread(app, box):
+    seen, events = [], [threading.Event() for _ in range(4)]
+
+    @app.job(strict_replay=True)
+    async def job():
+        async def branch(number):
+            call = partial(current_job().step, f"step-{number}", events[number].wait, TIMEOUT_S)
+            await asyncio.get_running_loop().run_in_executor(pool, call)
+            events[number - 1].set()
+            return number
+
+        with ThreadPoolExecutor(1 if seen else 4) as pool:
+            events[3].set()
+            seen.append(await order_of(*map(branch, range(4))))
+        await asleep("pause", 1)
+
+    job.enqueue().result()
+    assert seen == [[3, 2, 1, 0]] * 2
+
+
+def test_step_in_a_thread_that_has_timed_out_times_out_again(app, box):
+    seen, has_expired = [], threading.Event()
+
+    @app.job(strict_replay=True)
+    async def job():
+        try:
+            async with asyncio.timeout(0.1):
+                seen.append(await asyncio.to_thread(step, "work", has_expired.wait, TIMEOUT_S))
+        except TimeoutError:
+            seen.append("expired")
+            await astep("fallback", has_expired.set)
+        await asleep("pause", 1)
+
+    job.enqueue().result()
+    assert seen == ["expired"] * 2
+
+
+def test_backoff_in_a_thread_does_not_hold_up_the_other_tasks(app, box):
+    service, other = Service(1), Service()
+
+    async def branch():
+        await asyncio.sleep(0.05)
+        await astep("other", other)
+
+    @app.job
+    async def job():
+        retried = step.using(retry=RetryPolicy(base="1h", cap="1h", jitter="none"))
+        await asyncio.gather(asyncio.to_thread(retried, "call", service), branch())
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    assert (handle.status().waiting_for.name, service.calls, other.calls) == ("call", 1, 1)
+    handle.result()
+    assert (service.calls, other.calls) == (2, 1)
+
+
+def test_sequential_steps_in_threads_take_no_turns(app, box):
+    @app.job
+    async def job():
+        for number in range(3):
+            await asyncio.to_thread(step, f"step-{number}", int)
+        return current_job().waits.journal.is_concurrent
+
+    assert job.enqueue().result() is False
+
+
+@pytest.mark.parametrize("has_tasks", [True, False])
+def test_step_in_a_thread_that_asyncio_does_not_await(app, box, monkeypatch, has_tasks):
+    monkeypatch.setattr(thread_steps, "_WRAPPING_S", 0.01)
+
+    async def work():
+        with ThreadPoolExecutor() as pool:
+            return pool.submit(current_job().step, "work", int, 7).result(TIMEOUT_S)
+
+    @app.job
+    async def job():
+        result = await (asyncio.create_task(work()) if has_tasks else work())
+        await asleep("pause", 1)
+        return result
+
+    handle = job.enqueue()
+    assert handle.result() == 7
+    assert ["'work' has no stored order" in each for each in handle.status().warnings] == [
+        True
+    ] * has_tasks
+
+
+# Changes of the code
+
+
+@pytest.mark.usefixtures("short_waits")
+@pytest.mark.parametrize("added", ["astep", "thread", "failing", "sleep"])
+def test_winner_remains_after_a_deploy_adds_something_before_it(app, box, added):
+    seen, calls, is_deployed = [], [], False
+
+    async def add(name):
+        if added == "sleep":
+            await asyncio.sleep(0.05 * (name == "sea"))
+        elif added == "thread":
+            await asyncio.to_thread(step, f"log-{name}", calls.append, name)
+        elif added == "astep":
+            await astep(f"log-{name}", calls.append, name)
+        else:
+            with contextlib.suppress(ConnectionError):
+                await astep(f"log-{name}", Service(1))
+
+    async def quote(name):
+        if is_deployed:
+            await add(name)
+        await await_for(name)
+        return name
+
+    @app.job(strict_replay=True)
+    async def job():
+        seen.append(await order_of(quote("air"), quote("sea")))
+        for name in ("one", "two", "three"):
+            await await_for(name)
+
+    handle = job.enqueue()
+    for name in ("sea", "air", "one", "two", "three"):
+        box.run_until_idle()
+        is_deployed = bool(seen)
+        handle.signal(name)
+    handle.result()
+    assert seen == [["sea", "air"]] * 4
+    assert len(calls) == len(set(calls))
+
+
+def test_added_step_does_not_delay_the_replay(app, box, monkeypatch):
+    monkeypatch.setattr(turns, "UNREACHED_S", 3600)
+    added = []
+
+    @app.job(strict_replay=True)
+    async def job():
+        await asyncio.gather(astep("a", int), astep("b", int))
+        for name in added:
+            await astep(name, int)
+        await await_for("go")
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    added += ["c", "d"]
+    handle.signal("go")
+    handle.result()
+    assert {each.name for each in handle.status().steps} == {*"abcd", "go"}
+
+
+def limited_job(app, order, published, **options):
+    @app.job(**options)
+    async def job():
+        semaphore = asyncio.Semaphore(1)
+
+        async def check(name):
+            async with semaphore:
+                return await astep(name, str, name)
+
+        first, _ = await order_of(*map(check, order))
+        await await_for("go")
+        await astep("publish", published.append, first)
+
+    return job
+
+
+@pytest.mark.usefixtures("short_waits")
+def test_order_that_cannot_be_followed_is_reported(app, sandbox_storage, box, caplog):
+    order, published = ["a", "b"], []
+    handle = limited_job(app, order, published).enqueue()
+    box.run_until_idle()
+    order.reverse()
+    handle.signal("go")
+    handle.result()
+    (warning,) = handle.status().warnings
+    assert "has not reached its stored step 'a'" in warning
+    assert "pass tasks instead of coroutines" in warning
+    assert (warning in caplog.text, published) == (True, ["b"])
+
+
+@pytest.mark.usefixtures("short_waits")
+def test_strict_replay_makes_a_dead_letter_that_a_redrive_continues(app, box):
+    order, published = ["a", "b"], []
+    handle = limited_job(app, order, published, strict_replay=True).enqueue()
+    box.run_until_idle()
+    order.reverse()
+    handle.signal("go")
+    box.run_until_idle()
+    status = handle.status()
+    assert (status.state, status.attempts, published) == ("failed", 1, [])
+    assert "has not reached its stored step 'a'" in status.error.message
+
+    order.reverse()
+    app.jobs.redrive([handle.id])
+    handle.result()
+    assert published == ["a"]
+
+
+@pytest.mark.parametrize("is_strict", [True, False])
+def test_job_that_returns_before_its_stored_steps_is_reported(app, box, is_strict):
+    runs = []
+
+    @app.job(strict_replay=is_strict)
+    async def job():
+        runs.append(1)
+        await asyncio.gather(astep("a", int), astep("b", int))
+        if len(runs) == 1:
+            await astep("c", int)
+            await asleep("pause", 1)
+
+    handle = job.enqueue()
+    box.advance(2)
+    status = handle.status()
+    assert status.state == ("failed" if is_strict else "succeeded")
+    assert "stored step 'c'" in (status.error.message if is_strict else status.warnings[0])
+
+
+@pytest.mark.usefixtures("short_waits")
+def test_step_that_a_redrive_repeats_keeps_its_turn_while_it_runs(app, box):
+    seen, delays = [], [0.1, 0]
+
+    async def fetch():
+        await asyncio.sleep(delays.pop())
+        return "fetch"
+
+    @app.job(strict_replay=True, retry=RetryPolicy(1))
+    async def job():
+        seen.append(await order_of(astep("fetch", fetch), asleep("pause", 1)))
+        if delays:
+            raise ConnectionError
+
+    handle = job.enqueue()
+    box.advance(2)
+    app.jobs.redrive([handle.id], reopen=["fetch"])
+    handle.result()
+    assert seen == [["fetch", None]] * 2
+
+
+# Retries
+
+
+@pytest.mark.parametrize("then", ["fallback", "failure", "repetition", "wait"])
+def test_retry_that_repeats_a_replaced_step_has_a_warning(app, box, caplog, then):
+    tool, model = Service(1), Service(1)
+
+    @app.job
+    async def job():
+        with contextlib.suppress(ConnectionError):
+            await astep("tool", tool)
+        if then != "failure":
+            await astep("fallback", int)
+        if then == "repetition" and tool.calls == 1:
+            await astep("tool", tool)
+        if then == "wait":
+            await asleep("pause", 1)
+        await astep("model", model)
+
+    job.enqueue().result()
+    is_warned = "ran step 'fallback' while it handled the error of step 'tool'" in caplog.text
+    assert is_warned == (then == "fallback")
