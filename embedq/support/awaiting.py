@@ -60,12 +60,16 @@ def _module(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__"))
 
 
+def shielded(future: Future[Any]) -> list[Future[Any]]:
+    """Return the inner future if `future` is the result of `asyncio.shield`, or else nothing."""
+    own = [f for f in _callbacks(future) if getattr(f, "__name__", "") == _SHIELD_CALLBACK]
+    return [each for each in _enclosed_futures(own, _TASKS) if each is not future]
+
+
 def awaited_futures(future: Future[Any]) -> list[Future[Any]] | None:
     """Return the futures that a task, `gather` or `shield` awaits, or None for another future."""
     if not isinstance(future, Task):
-        own = [f for f in _callbacks(future) if getattr(f, "__name__", "") == _SHIELD_CALLBACK]
-        shielded = [each for each in _enclosed_futures(own, _TASKS) if each is not future]
-        return getattr(future, "_children", None) or shielded or None
+        return getattr(future, "_children", None) or shielded(future) or None
     for frame in frames(future)[-2:]:
         module, function = _module(frame), frame.f_code.co_name
         if module == _GROUPS:
@@ -108,10 +112,11 @@ def next_timeout(task: Task[Any]) -> float | None:
     for coroutine, frame in _coroutines(task):
         if _module(frame) == _TASKS and (timer := frame.f_locals.get("timeout_handle")):
             times.append(timer.when())
-        # A coroutine in an `async with` block refers to the method that ends the block.
-        methods = [each for each in gc.get_referents(coroutine) if type(each) is MethodType]
-        owners = [each.__self__ for each in methods if type(each.__self__) is asyncio.Timeout]
-        times += [each.when() for each in owners if not each.expired()]
+        # A coroutine in an `async with` block refers to its object, or to a method of that.
+        for each in gc.get_referents(coroutine):
+            owner = each.__self__ if type(each) is MethodType else each
+            if type(owner) is asyncio.Timeout and "[active]" in repr(owner):
+                times.append(owner.when())
     return min(filter(None, times), default=None)
 
 

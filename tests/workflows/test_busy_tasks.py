@@ -379,3 +379,18 @@ def test_branches_of_a_gather_unwind_before_the_job(app, box):
     job.enqueue()
     box.run_until_idle()
     assert (sorted(seen[:2]), seen[2:]) == (["a", "b"], ["job"])
+
+
+@pytest.mark.usefixtures("no_patience")
+def test_suspension_does_not_interrupt_shielded_work(app, box):
+    work, other = [], []
+
+    @app.job
+    async def job():
+        other.append(asyncio.create_task(await_for("stop")))
+        work.append(asyncio.create_task(asyncio.Event().wait()))
+        await asyncio.shield(work[0])
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    assert (handle.status().state, work[0].done(), other[0].done()) == ("suspended", False, True)

@@ -49,13 +49,13 @@ def tasks_of(job: object, main: Task[Any]) -> set[Task[Any]]:
 
 
 def with_awaited(
-    tasks: Iterable[Task[Any]], excluded: Container[Future[Any]] = ()
-) -> Iterator[tuple[Task[Any], Future[Any]]]:
-    """Yield the unfinished `tasks` and all futures that they await, each after its nearest task.
+    futures: Iterable[Future[Any]], excluded: Container[Future[Any]] = ()
+) -> Iterator[tuple[Any, Future[Any]]]:
+    """Yield unfinished futures and all others that they await, each after its nearest task.
 
     What an `excluded` task awaits is omitted.
     """
-    remaining: list[tuple[Task[Any], Future[Any]]] = [(task, task) for task in tasks]
+    remaining = [(each, each) for each in futures]
     seen: set[Future[Any]] = set()
     while remaining:
         task, future = remaining.pop()

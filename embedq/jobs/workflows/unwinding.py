@@ -25,13 +25,16 @@ class Unwinding:
         in_steps: Container[Task[Any]],
     ) -> None:
         self._in_steps = in_steps
-        roots = [task for task in own if any(each in users for _, each in with_awaited([task]))]
-        futures = {each for _, each in with_awaited(roots)}
+        self._users = users
+        futures = {each for _, each in with_awaited(filter(self._awaits_user, own))}
         for future in futures.union(own):
             future.add_done_callback(retrieve_suspension)
         self.tasks = {task for task in own if task in futures}
         #: The tasks that have received the suspension, and whether that needed `Task.cancel`.
         self.stopped: dict[Task[Any], bool] = {}
+
+    def _awaits_user(self, future: Future[Any]) -> bool:
+        return any(each in self._users for _, each in with_awaited([future]))
 
     def ignores_cancel(self, task: Task[Any]) -> bool:
         """Return whether a request to cancel a task may be a task group's reaction."""
@@ -50,7 +53,10 @@ class Unwinding:
         if future.done() or future in self.stopped:
             return
         if not isinstance(future, Task):
-            inner = awaiting.fail(future, JobSuspended())
+            inner = awaiting.shielded(future)
+            if not any(map(self._awaits_user, inner)):  # other shielded work continues
+                self.tasks.difference_update(each for _, each in with_awaited(inner))
+                inner = awaiting.fail(future, JobSuspended())
         elif future in self.tasks and future not in self._in_steps and awaiting.waiter(future):
             self.stopped[future], inner = False, awaiting.cancellation_targets(future)
         else:  # its step turns the cancellation into the suspension
