@@ -19,7 +19,6 @@ from typing import Any, Final
 
 _TASKS: Final = "asyncio.tasks"
 _GROUPS: Final = "asyncio.taskgroups"
-_SHIELD_CALLBACK: Final = "_outer_done_callback"
 #: A task in one of these modules can wait for another task as well as for a callback.
 _SYNCHRONIZATION: Final = frozenset({"asyncio.locks", "asyncio.queues"})
 
@@ -62,8 +61,7 @@ def _module(frame: FrameType) -> str:
 
 def shielded(future: Future[Any]) -> list[Future[Any]]:
     """Return the inner future if `future` is the result of `asyncio.shield`, or else nothing."""
-    own = [f for f in _callbacks(future) if getattr(f, "__name__", "") == _SHIELD_CALLBACK]
-    return [each for each in _enclosed_futures(own, _TASKS) if each is not future]
+    return _enclosed(_callbacks(future), "shield.<locals>._outer_done_callback", "inner")
 
 
 def awaited_futures(future: Future[Any]) -> list[Future[Any]] | None:
@@ -105,12 +103,13 @@ def continues_by_itself(task: Task[Any]) -> bool:
     return is_known and awaited_futures(task) == [waiter(task)]
 
 
-def next_timeout(task: Task[Any]) -> float | None:
-    """Return the loop's time at which a timeout of asyncio stops a task from waiting."""
+def next_timer(task: Task[Any]) -> float | None:
+    """Return the loop's time at which a sleep or timeout of asyncio wakes a task."""
     timers = [state.get("timeout_handle") for state in _as_completed(task)]
     times: list[float | None] = [each.when() for each in timers if each]
     for coroutine, frame in _coroutines(task):
-        if _module(frame) == _TASKS and (timer := frame.f_locals.get("timeout_handle")):
+        name = "h" if frame.f_code.co_name == "sleep" else "timeout_handle"
+        if _module(frame) == _TASKS and (timer := frame.f_locals.get(name)):
             times.append(timer.when())
         # A coroutine in an `async with` block refers to its object, or to a method of that.
         for each in gc.get_referents(coroutine):
@@ -162,12 +161,17 @@ def executor_call() -> ExecutorFuture[Any] | None:
 
 def wrapping_future(call: ExecutorFuture[Any]) -> Future[Any] | None:
     """Return the future that `asyncio.wrap_future` has made of `call`, or None."""
-    return next(_enclosed_futures(getattr(call, "_done_callbacks", ()), "asyncio.futures"), None)
+    callbacks = getattr(call, "_done_callbacks", ())
+    found = _enclosed(callbacks, "_chain_future.<locals>._call_set_state", "destination")
+    return next(filter(asyncio.isfuture, found), None)
 
 
-def _enclosed_futures(callbacks: Iterable[object], module: str) -> Iterator[Future[Any]]:
-    """Yield the futures in the closures of those callbacks that belong to a module."""
-    for callback in callbacks:
-        if isinstance(callback, FunctionType) and callback.__module__ == module:
-            values = (cell.cell_contents for cell in callback.__closure__ or ())
-            yield from (each for each in values if isinstance(each, Future))
+def _enclosed(callbacks: Iterable[object], function: str, variable: str) -> list[Any]:
+    """Return the values of a variable in the closures of those callbacks that have a name."""
+    return [
+        cell.cell_contents
+        for each in callbacks
+        if type(each) is FunctionType and each.__qualname__ == function
+        for name, cell in zip(each.__code__.co_freevars, each.__closure__ or (), strict=True)
+        if name == variable
+    ]

@@ -164,6 +164,25 @@ def test_task_that_does_not_continue_is_named(app, sandbox_storage, box, caplog)
     assert handle.why_waiting() == "The job waits for the signal 'end'."
 
 
+@pytest.mark.usefixtures("no_patience")
+def test_run_now_resumes_a_job_whose_task_was_interrupted(app, sandbox_storage, box):
+    is_fixed = False
+
+    @app.job
+    async def job():
+        stop = asyncio.create_task(await_for("stop"))
+        await (astep("call", asyncio.sleep, 0) if is_fixed else asyncio.Event().wait())
+        stop.cancel()
+        await await_for("end")
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    is_fixed = True
+    assert handle.run_now()
+    box.run_until_idle()
+    assert (handle.status().waiting_for.name, handle.run_now()) == ("end", False)
+
+
 async def with_timeout(awaitable, seconds):
     async with asyncio.timeout(seconds):
         await awaitable

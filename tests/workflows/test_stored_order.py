@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from functools import partial
 
+import anyio.to_thread
 import pytest
 from asgiref.sync import sync_to_async
 
@@ -152,6 +153,109 @@ def test_step_in_a_thread_that_asyncio_does_not_await(app, box, monkeypatch, has
     assert ["'work' has no stored order" in each for each in handle.status().warnings] == [
         True
     ] * has_tasks
+
+
+def test_strict_job_fails_before_it_stores_a_step_without_an_order(app, box):
+    work = Service()
+
+    @app.job(strict_replay=True)
+    async def job():
+        await asyncio.gather(anyio.to_thread.run_sync(step, "work", work))
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    assert (handle.status().state, work.calls) == ("failed", 0)
+    assert "call it with asyncio.to_thread" in handle.status().error.message
+
+
+# Timers of asyncio
+
+
+async def by_wait(task):
+    return bool((await asyncio.wait([task], timeout=0.02))[0])
+
+
+async def by_sleep(task):
+    sleeper = asyncio.create_task(asyncio.sleep(0.02))
+    done, _ = await asyncio.wait([task, sleeper], return_when=asyncio.FIRST_COMPLETED)
+    return task in done
+
+
+async def by_polling(task):
+    for _ in range(3):
+        await asyncio.sleep(0.01)
+    return task.done()
+
+
+async def by_timeout(task):
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(0.02):
+            await asyncio.shield(task)
+    return task.done()
+
+
+@pytest.mark.parametrize("outcome", ["step", "thread", "signal"])
+@pytest.mark.parametrize("is_on_time", [by_wait, by_sleep, by_polling, by_timeout])
+def test_outcome_that_was_late_for_a_timer_is_late_in_a_replay(app, box, is_on_time, outcome):
+    seen, is_late = [], threading.Event()
+    outcomes = {
+        "step": lambda: astep("quote", asyncio.to_thread, is_late.wait, TIMEOUT_S),
+        "thread": lambda: asyncio.to_thread(step, "quote", is_late.wait, TIMEOUT_S),
+        "signal": lambda: await_for("quote"),
+    }
+
+    @app.job(strict_replay=True)
+    async def job():
+        await asleep("start", 1)
+        quote = asyncio.create_task(outcomes[outcome]())
+        seen.append(await is_on_time(quote))
+        is_late.set()
+        await quote
+        await asleep("one", 1)
+        await asleep("two", 1)
+
+    handle = job.enqueue()
+    box.advance(1)
+    handle.signal("quote")
+    handle.result()
+    assert seen == [False] * (3 + (outcome == "signal"))
+
+
+def test_wait_that_is_awaited_again_after_a_timeout_times_out_in_a_replay(app, box):
+    seen = []
+
+    @app.job(strict_replay=True)
+    async def job():
+        try:
+            await asyncio.wait_for(await_for("paid"), 0.02)
+        except TimeoutError:
+            await await_for("paid")
+            seen.append("late")
+        await asleep("pause", 1)
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    handle.signal("paid")
+    handle.result()
+    assert seen == ["late"] * 2
+
+
+def test_timers_that_take_too_long_to_repeat_are_reported(app, box, monkeypatch):
+    @app.job
+    async def job():
+        is_late = asyncio.Event()
+        quote = asyncio.create_task(astep("quote", is_late.wait))
+        await by_wait(quote)
+        is_late.set()
+        await quote
+        await await_for("paid")
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    monkeypatch.setattr(turns, "UNREACHED_S", 0)
+    handle.signal("paid")
+    handle.result()
+    assert "timers that precede 'quote'" in handle.status().warnings[0]
 
 
 # Changes of the code

@@ -58,8 +58,9 @@ def selected_jobs(backend: Backend, job_ids: Iterable[str]) -> dict[int, str]:
 
 
 def can_run_now(job: JobRecord) -> bool:
-    """Return whether a job is delayed or retrying, or is suspended for the retry of a step."""
-    return job.state in {"delayed", "retrying"} or any(wait.is_backoff for wait in job.waits)
+    """Return whether a job is delayed or retrying, or is suspended with work left to do."""
+    has_work = any(wait.is_backoff for wait in job.waits) or any(job.warnings.values())
+    return job.state in {"delayed", "retrying"} or (job.state == "suspended" and has_work)
 
 
 def run_now(backend: Backend, seqs: Sequence[int]) -> list[int]:

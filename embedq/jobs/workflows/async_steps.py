@@ -60,7 +60,7 @@ class AsyncStepCall(StepCall):
 
     async def arun(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
         """Async variant of `run`."""
-        async with self._scheduler.operation(is_step=True):
+        async with self._scheduler.operation(self._name):
             with self._running:
                 self._reserve()
                 try:
@@ -118,7 +118,7 @@ class AsyncStepCall(StepCall):
                 is_interrupted = is_interrupted or await scheduler.call(self._end_backoff)
             if is_interrupted:
                 raise await self._interrupt()
-            has_unsaved = waits.journal.turns.unsaved or waits.journal.has_unsaved_warnings
+            has_unsaved = waits.journal.turns.unsaved or waits.journal.has_unsaved_notes
             if waits.has_history is False and not has_unsaved:
                 self._start()
             else:

@@ -30,14 +30,16 @@ class Busy(NamedTuple):
             code = frame.f_code
             name = code.co_qualname if name.startswith("Task-") else name
             name = f"{name!r} at {code.co_filename}:{frame.f_lineno}"
+        resume = "and resume the job with `embedq jobs run-now`"
         if self.has_timeout:
             return (
                 f"the asyncio timeout of task {name} does not expire while the job is suspended; "
-                "pass timeout= to the wait, or race it against embedq.asleep"
+                f"race the wait against embedq.asleep, {resume}"
             )
         return (
             f"task {name} was awaiting something other than a step or wait, and does not continue "
-            "while the job is suspended; if it must, move that await into embedq.astep"
+            "while the job is suspended; that is harmless for a heartbeat, or if a wait wakes the "
+            f"task; otherwise move the await into embedq.astep, {resume}"
         )
 
 
@@ -93,7 +95,7 @@ def find_busy(
     for task, future in (*needed, *with_awaited(others, blocked)):
         if _is_busy(future, blocked):
             busy[task] = Busy(task, deadline)
-        elif future is task and (timeout := awaiting.next_timeout(task)) is not None:
+        elif future is task and (timeout := awaiting.next_timer(task)) is not None:
             busy[task] = Busy(task, deadline if timeout < deadline else 0, has_timeout=True)
     return list(busy.values())
 

@@ -19,8 +19,8 @@ from embedq.jobs.step_errors.stored_errors import encode_error
 from embedq.jobs.step_errors.substitutions import UNDEFINED
 from embedq.jobs.workflows.concurrency import RunningStep, error_identity
 from embedq.jobs.workflows.replay import Replay
-from embedq.jobs.workflows.turns import Turns
-from embedq.storage.read.journal import WARNING, Cause, StepError, StoredJournal
+from embedq.jobs.workflows.turns import Key, Turns
+from embedq.storage.read.journal import TIMERS, WARNING, Cause, StepError, StoredJournal
 from embedq.storage.read.workflows import WaitRecord
 from embedq.support.locks import new_lock
 
@@ -93,13 +93,9 @@ class Journal:
         )
         #: Each wait and each step with a retry policy starts a section of the job's code.
         self.sections = [""]
-        self._attempts = {
-            k: v for k, v in self.state.attempts.items() if not k.startswith(WARNING)
-        }
+        self._attempts, self._notes = _split_notes(self.state.attempts)
         self._saved_attempts = dict(self._attempts)
-        #: The suspension that a stored warning is about has ended.
-        self._warnings = dict.fromkeys(self.state.warnings, False)
-        self.has_unsaved_warnings = self._warnings != self.state.warnings
+        self.has_unsaved_notes = any(self.state.warnings.values())
         self._saving = new_lock()
         self.child_results = stored.child_results
         #: The stored errors that the run has not reached yet, by step.
@@ -204,29 +200,41 @@ class Journal:
     def warn(self, text: str, *, is_about_suspension: bool = False) -> None:
         """Log a warning, and have the job's status show it."""
         _log.warning("job %s: %s", self._delivery.id, text)
-        latest = [*self._warnings.items(), (text, is_about_suspension)][-_WARNINGS_MAX:]
-        self._warnings, self.has_unsaved_warnings = dict(latest), True
+        self._note(WARNING + text, int(is_about_suspension))
+        for key in [each for each in list(self._notes) if each.startswith(WARNING)][
+            :-_WARNINGS_MAX
+        ]:
+            self._notes.pop(key, None)
+
+    def timers(self, key: Key) -> int:
+        """Return how many timers expired before the job received an outcome in an earlier run."""
+        return self._notes.get(f"{TIMERS}{key[1]} {key[0]}", 0) if self._notes else 0
+
+    def note_timers(self, key: Key, count: int) -> None:
+        """Record how many timers have expired during a step or wait."""
+        if count > self.timers(key):
+            self._note(f"{TIMERS}{key[1]} {key[0]}", count)
+
+    def _note(self, key: str, value: int) -> None:
+        self._notes[key], self.has_unsaved_notes = value, True
 
     def save_observations(self, *, with_attempts: bool = False) -> None:
-        """Store the new turns and warnings. No step or child may start before that."""
+        """Store the new turns and notes. No step or child may start before that."""
         with_attempts = with_attempts and self.has_unsaved_attempts
         if not self.has_turns or not (
-            with_attempts or self.turns.unsaved or self.has_unsaved_warnings
+            with_attempts or self.turns.unsaved or self.has_unsaved_notes
         ):
             return
         with self._saving:
-            turns, warnings = self.turns.unsaved[:], self._warnings
+            turns, notes = self.turns.unsaved[:], dict(self._notes)
             attempts = dict(self._attempts) if with_attempts else self._saved_attempts
-            state = None
-            if with_attempts or self.has_unsaved_warnings:
-                state = attempts | {WARNING + text: int(flag) for text, flag in warnings.items()}
+            state = attempts | notes if with_attempts or self.has_unsaved_notes else None
             if turns or state is not None:
                 save = self._delivery.backend.admin.job_save_observations
                 write_fenced(self._delivery, save, turns, state)
-            self._saved_attempts, self.has_unsaved_warnings = (
-                attempts,
-                warnings is not self._warnings,
-            )
+            self._saved_attempts, self.has_unsaved_notes = attempts, False
+            if notes != self._notes:  # another thread has added one
+                self.has_unsaved_notes = True
             del self.turns.unsaved[: len(turns)]
 
     # Errors
@@ -381,6 +389,14 @@ class Journal:
         cause = Cause(self._delivery.attempt, waits, steps, repeated, is_raised)
         write_fenced(self._delivery, self._delivery.backend.admin.job_save_cause, cause)
         return max((self.reopened.get(each.name, 0) + 1 for each in retried), default=0)
+
+
+def _split_notes(stored: dict[str, int]) -> tuple[dict[str, int], dict[str, int]]:
+    """Return the stored attempts, and the *notes*: the numbers of timers, and the warnings."""
+    attempts = {key: n for key, n in stored.items() if not key.startswith((TIMERS, WARNING))}
+    notes = {key: n for key, n in stored.items() if key.startswith(TIMERS)}
+    # The suspension that a warning is about has ended.
+    return attempts, notes | {key: 0 for key in stored if key.startswith(WARNING)}
 
 
 def related_errors(error: BaseException, *, context: bool = False) -> Iterator[BaseException]:

@@ -66,7 +66,8 @@ def _fail_with_journal(waits: Waits, journal: Journal, error: Exception) -> None
         _log.warning(
             "job %s ran step %r while it handled the error of step %r, and then failed; a retry "
             "or redrive runs %r again, but does not undo or repeat %r; if that is a compensation "
-            "or a fallback, call %r with step.using(retry=...), which makes its failure final",
+            "or a fallback, call %r with step.using(retry=...), which makes its failure final, "
+            "and end a compensation with `raise Reject(...) from None`",
             *(waits.job_id, other, failed, failed, other, failed),
         )
     if isinstance(error, Reject):

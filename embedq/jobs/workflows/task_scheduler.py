@@ -31,6 +31,7 @@ from embedq.jobs.workflows.parked_waits import LONGEST_POLL_S, Parked, WaitPolle
 from embedq.jobs.workflows.run_end import is_ending
 from embedq.jobs.workflows.task_groups import CancelGuard
 from embedq.jobs.workflows.thread_steps import ThreadCalls
+from embedq.jobs.workflows.timers import Timers
 from embedq.jobs.workflows.turns import Key
 from embedq.jobs.workflows.unwinding import Unwinding, retrieve_suspension
 from embedq.jobs.workflows.waits import JobSuspended, Waits
@@ -77,7 +78,10 @@ class TaskScheduler:
         self._calls = 0
         self._timer: asyncio.TimerHandle | None = None
         self._poller = WaitPoller(waits, self.loop, self._receive)
-        self.threads = ThreadCalls(waits, main, job, self._awaited, self._note_progress)
+        self._timers = Timers(main, self._wake)
+        self.threads = ThreadCalls(
+            waits, main, job, self._timers, self._awaited, self._note_progress
+        )
         #: The first decision since a step or wait has started or ended, and since the run has.
         self._quiet_since: float | None = None
         self._first_decision: float | None = None
@@ -91,23 +95,24 @@ class TaskScheduler:
         #: The cancellation requests that the job's task had before that began.
         self._earlier_cancellations = 0
         self._has_interruption = False
-        waits.on_ending = self._wake_threadsafe
+        waits.on_change = self._wake_threadsafe
 
     # The interface for steps and waits
 
     @asynccontextmanager
-    async def operation(self, *, is_step: bool = False) -> AsyncIterator[None]:
-        """Run one step or wait of the current task."""
-        waits, task = self._waits, _current_task()
+    async def operation(self, step: str | None = None) -> AsyncIterator[None]:
+        """Run a wait of the current task, or the step with a name."""
+        waits, task, is_step = self._waits, _current_task(), step is not None
         if self._is_stopped and not enclosing_steps(waits.running):
             raise self._stop_error(task)
-        self._enter(task, is_step=is_step)
+        self._enter(task, step)
         try:
             # A task must not overtake those that are still waiting for the journal.
             if waits.loaded is None or self._is_loading:
                 await self._load()
             if task is not self._main or self.threads.calls:
                 waits.journal.is_concurrent = True
+                self._wake()
             yield
         except JobSuspended:
             if waits.loaded is None or not waits.loaded.is_concurrent:
@@ -127,12 +132,14 @@ class TaskScheduler:
             self._compensation.note_outcome(task)
             self._leave(task, is_step=is_step)
 
-    def _enter(self, task: Task[Any], *, is_step: bool) -> None:
+    def _enter(self, task: Task[Any], step: str | None) -> None:
         self._quiet_since = None
         self._tasks.add(task)
         self._active[task] += 1
-        if is_step:
+        self._timers.note_running(task)
+        if step is not None:
             self._steps.setdefault(task, []).append(task.cancelling())
+            self._timers.note_start(step)
         self._compensation.note_start(task)
         self._note_activity(task)
 
@@ -143,6 +150,7 @@ class TaskScheduler:
         if not self._active[task]:
             del self._active[task]
             self._steps.pop(task, None)
+        self._timers.note_running(task)
         self._note_activity(task)
         self._note_progress()
 
@@ -236,6 +244,7 @@ class TaskScheduler:
         waits, journal = self._waits, self._waits.journal
         request, key = waits.reserve(request), (request.name, 0)
         journal.turns.reach_wait(request.name)
+        self._timers.note_start(request.name, is_wait=True)
 
         def read() -> tuple[WaitRecord | None, T | None]:
             wait = waits.resolve(request, children, differs)
@@ -360,7 +369,8 @@ class TaskScheduler:
         )
 
     def _wake(self) -> None:
-        if self._is_awaited or self._compensation.has_started:
+        is_concurrent = self._waits.loaded is not None and self._waits.loaded.is_concurrent
+        if is_concurrent or self._is_awaited or self._compensation.has_started:
             self._idle.restart()
 
     def _note_progress(self) -> None:
@@ -395,6 +405,7 @@ class TaskScheduler:
             self.threads.close()
         elif not (self._calls or self._is_loading):
             self._compensation.note_idle()
+            self._timers.update(self._steps)
             if self._is_awaited:
                 with suppress(JobSuspended):
                     self._act()
@@ -414,7 +425,7 @@ class TaskScheduler:
             return
         if waits.ending is not None:
             self._stop_after(steps)
-        elif not (self._deliver(waits.journal.turns.next) or self._replay(steps)):
+        elif not (self._deliver(self._next_outcome) or self._replay(steps)):
             if parked or backoffs:
                 self._handle_parked(parked, steps, backoffs)
             elif self._finishing is not None and not self._has_unfinished_tasks:
@@ -441,8 +452,27 @@ class TaskScheduler:
             return False
         self._awaited.pop(key).set_result(None)
         self._waits.journal.awaited.discard(key[0])
+        self._waits.journal.note_timers(key, self._timers.expired_during(key[0]))
         self._quiet_since = None
         self._idle.restart()
+        return True
+
+    def _next_outcome(self) -> Key | None:
+        return self._waits.journal.turns.next(self._have_timers_expired)
+
+    def _have_timers_expired(self, key: Key) -> bool:
+        """Return whether an outcome no longer needs to wait for the timers that preceded it."""
+        if self._timers.expired_during(key[0]) >= self._waits.journal.timers(key):
+            return True
+        if (time := self._timers.next_time()) is None:  # the code has changed
+            return True
+        if time < self._within_timeout(self._quiet_until(turns.UNREACHED_S)):
+            return False
+        self._waits.report_disorder(
+            f"a replay of the job cannot repeat the asyncio timers that precede {key[0]!r} in the "
+            f"stored order within {turns.UNREACHED_S:g} s",
+            "replace the sleeps and timeouts of asyncio outside steps with embedq.asleep",
+        )
         return True
 
     def _has_unwinding_step(self) -> bool:
@@ -509,8 +539,8 @@ class TaskScheduler:
     def _report_unreached(self, name: str) -> None:
         self._waits.report_disorder(
             f"a replay of the job has not reached its stored step {name!r} in the stored order",
-            "unless the code has changed, move what the job awaits before that step into a step, "
-            "and pass tasks instead of coroutines to asyncio.as_completed",
+            "restore the step if it was removed; otherwise move what the job awaits before it "
+            "into a step, and pass tasks instead of coroutines to asyncio.as_completed",
         )
 
     def _handle_parked(
@@ -614,6 +644,8 @@ class TaskScheduler:
         self._warn([], steps)
         self._waits.running.difference_update(steps)
         parked = [each for each in self._parked.values() if each.due is None or not each.outer]
+        for name in self._parked.keys() | self._waits.abandoned:
+            self._waits.journal.note_timers((name, 0), self._timers.expired_during(name))
         self._waits.parked = [each.to_open(self._waits) for each in parked]
         self._is_stopped = True
         self._guard.discard(self._main)
@@ -678,7 +710,7 @@ class TaskScheduler:
         is_expected = self._has_skipped or journal.turns.has_reopened or self._waits.cancellation
         if not is_expected and (name := journal.turns.first_unreached):
             self._report_unreached(name)
-        if journal.has_unsaved_warnings:
+        if journal.has_unsaved_notes:
             await call_in_thread(journal.save_observations)
 
     async def _finish_tasks(self) -> None:

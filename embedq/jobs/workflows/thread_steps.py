@@ -19,6 +19,7 @@ from embedq.jobs.workflows import turns
 from embedq.jobs.workflows.concurrency import RunningStep, pauses_until
 from embedq.jobs.workflows.job_tasks import tasks_of
 from embedq.jobs.workflows.steps import StepCall, StoredError
+from embedq.jobs.workflows.timers import Timers
 from embedq.jobs.workflows.turns import Key
 from embedq.jobs.workflows.waits import Waits
 from embedq.policy import RetryPolicy
@@ -48,12 +49,14 @@ class ThreadCalls:
         waits: Waits,
         main: Task[Any],
         job: object,
+        timers: Timers,
         awaited: dict[Key, Future[None]],
         on_change: Callable[[], None],
     ) -> None:
         self._waits = waits
         self._main = main
         self._job = job
+        self._timers = timers
         self._awaited = awaited
         self._on_change = on_change
         #: False once a thread has had no future.
@@ -79,11 +82,7 @@ class ThreadCalls:
         journal = self._waits.journal
         if (future := self._current_future()) is None:
             is_first, self._are_awaited = self._are_awaited, False
-            if (
-                is_first
-                and journal.replay.has_entries
-                and len(tasks_of(self._job, self._main)) > 1
-            ):
+            if is_first and len(tasks_of(self._job, self._main)) > 1:
                 self._waits.report_disorder(
                     f"step {name!r} has no stored order, as asyncio does not await its thread",
                     "call it with asyncio.to_thread or embedq.astep",
@@ -95,6 +94,8 @@ class ThreadCalls:
                 setattr(future, method, partial(self._receive, future, method))
         if len(self.calls) > 1 or awaiting.waiter(self._main) is not future:
             journal.is_concurrent = True
+            self._waits.on_change()
+        self._timers.note_start(name)
         return self.calls[future]
 
     def _current_future(self) -> Future[Any] | None:
@@ -182,7 +183,7 @@ class ThreadStepCall(StepCall):
         seconds = (due - waits.journal.now_ms()) / 1000
         if call is not None and self._is_ordered:
             call.backoff, limit = (self._running, due), min(seconds, turns.UNREACHED_S)
-            waits.on_ending()
+            waits.on_change()
             for pause in pauses_until(lambda: bool(waits.ending) or call.future.done(), limit):
                 time.sleep(pause)
             call.backoff = None

@@ -15,6 +15,7 @@ steps and waits.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from typing import Final
 
 from msgspec.structs import replace
@@ -139,11 +140,11 @@ class Turns:
         self._save(key, self.reserve(key))
         self.offer(key)
 
-    def next(self) -> Key | None:
+    def next(self, is_ready: Callable[[Key], bool]) -> Key | None:
         """Return the outcome to deliver now, or None."""
         while self._replay:
             turn, key = self._replay[0]
-            if not (self._reached.get(key) or key in self._withdrawn):
+            if not (is_ready(key) if self._reached.get(key) else key in self._withdrawn):
                 return None
             self._replay.popleft()
             self._replayed = turn
@@ -157,9 +158,10 @@ class Turns:
             del self._waiting[key]
             self.add(key)
         for key, is_offered in self._queue.items():
-            if is_offered:
-                del self._queue[key]
-            return key if is_offered else None
+            if not (is_offered and is_ready(key)):
+                break
+            del self._queue[key]
+            return key
         return None
 
     def next_new(self) -> Key | None:

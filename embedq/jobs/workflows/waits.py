@@ -84,8 +84,8 @@ class Waits:
         self.backoffs: dict[RunningStep, int] = {}
         #: None until a step or wait needs it.
         self.loaded: Journal | None = None
-        #: Any thread calls this when it has set `ending`, or has begun a backoff.
-        self.on_ending: Callable[[], object] = bool
+        #: Any thread calls this when it has set `ending`, or has begun a step or a backoff.
+        self.on_change: Callable[[], object] = bool
         #: What ends the run when the function exits. An error is a refusal that fails the job.
         self.ending: Opening | Continuation | Exception | None = None
         #: The waits of other tasks, which a suspension opens too.
@@ -155,7 +155,7 @@ class Waits:
     def end_run(self, ending: Opening | Continuation) -> NoReturn:
         """Raise `JobSuspended`, and remember why."""
         self.ending = self.ending or ending  # a concurrent task may have been first
-        self.on_ending()
+        self.on_change()
         raise JobSuspended
 
     def back_off(self, step: RunningStep, due: int) -> None:
@@ -197,15 +197,15 @@ class Waits:
         """Fail the job with `error` when the function exits, whatever it catches."""
         if not isinstance(self.ending, Exception):
             self.ending = error
-        self.on_ending()
+        self.on_change()
         raise JobSuspended
 
     def report_disorder(self, problem: str, remedy: str) -> None:
         """Warn that the outcomes do not follow a stored order, or with `strict_replay` refuse."""
         if self._is_strict:
-            hint = f"{remedy}; to continue this job in another order, remove strict_replay=True"
-            self.refuse(UsageError(problem, hint=f"{hint} and redrive it"))
-        self.journal.warn(f"{problem}, so its tasks may have taken other branches; {remedy}")
+            other = "to let it continue in another order, remove strict_replay=True first"
+            self.refuse(UsageError(problem, hint=f"{remedy}; then redrive the job; {other}"))
+        self.journal.warn(f"{problem}, so its tasks may take other branches; {remedy}")
 
     def replay_sleep(self, name: str) -> bool:
         """Pass a sleep that has ended, if that needs no request. This is a fast path."""

@@ -277,7 +277,10 @@ class SaveSignal(Op, msgspec.Struct):
 
 
 class EndBackoffs(Op, msgspec.Struct):
-    """Make the retries of the steps of suspended jobs due. Result: `changed`, those of `seqs`."""
+    """Resume suspended jobs that retry a step, or whose suspension has interrupted a task.
+
+    Result: `changed`, those of `seqs`.
+    """
 
     seqs: Sequence[int]
     now: int
@@ -290,8 +293,10 @@ class EndBackoffs(Op, msgspec.Struct):
             job = job_queries.locate(db, seq, self.now)
             if job is None or job.state != "suspended":
                 continue
-            if backoffs := [w for w in workflow_queries.open_waits(db, job.seq) if w.is_backoff]:
+            backoffs = [w for w in workflow_queries.open_waits(db, job.seq) if w.is_backoff]
+            if backoffs or any(journal.get_state(db, job.seq).warnings.values()):
                 self.changed.append(seq)
+                tx.workflows.resume(job.seq)
                 tx.execute(retries, {"now": self.now, "seq": job.seq})
             for wait in backoffs:
                 tx.workflows.finish(wait.id, job.seq, "done")

@@ -24,8 +24,10 @@ CleanupState = Literal["requested", "raised", "continuation", "finished"]
 #: A turn, and the name and number of a step's error. The number of a result or a wait is 0.
 Turn = tuple[int, str, int]
 
-#: The prefix of the keys in `WorkflowState.attempts` that are warnings. No name can contain it.
+#: The prefixes of the keys in `WorkflowState.attempts` that hold a warning, and a number of
+#: expired timers. No name can contain them.
 WARNING: Final = "\x1d"
+TIMERS: Final = "\x1c"
 
 #: A journal includes small values, up to a total for steps and for waits. Others are read singly.
 _VALUE_BYTES: Final = 16 << 10

@@ -1,0 +1,72 @@
+"""Counts the sleeps and timeouts of asyncio that expire while a step or wait is in progress.
+
+Such a timer can choose a branch, so a replay delivers the outcome only after as many have expired.
+"""
+
+from __future__ import annotations
+
+import time
+from asyncio import Future, Task
+from collections.abc import Callable, Container
+from functools import partial
+from typing import Any, Final
+
+from embedq.support import awaiting
+
+#: An event loop can run a timer this much too early.
+_RESOLUTION_S: Final = time.get_clock_info("monotonic").resolution + 0.001
+
+
+class Timers:
+    """The timers of the tasks that use steps and waits, and of those that they await."""
+
+    def __init__(self, main: Task[Any], on_change: Callable[[], None]) -> None:
+        self._loop = main.get_loop()
+        self._on_change = on_change
+        self._expired = 0
+        #: How many had expired when each step or wait started.
+        self._at_start: dict[str, int] = {}
+        self._seen: set[Future[Any]] = {main}
+        #: The tasks that have run since the last `update`.
+        self.changed: set[Future[Any]] = {main}
+        #: The future that each other task awaits, and the time of the task's next timer.
+        self._watched: dict[Future[Any], tuple[Future[Any], float | None]] = {}
+
+    def note_start(self, name: str, *, is_wait: bool = False) -> None:
+        """Record the start of a step or wait. A wait that is awaited again has already started."""
+        if not (is_wait and name in self._at_start):
+            self._at_start[name] = self._expired
+
+    def expired_during(self, name: str) -> int:
+        """Return how many timers have expired since a step or wait started."""
+        return self._expired - self._at_start.get(name, self._expired)
+
+    def next_time(self) -> float | None:
+        """Return the loop's time at which the next timer expires, or None."""
+        return min((when for _, when in self._watched.values() if when), default=None)
+
+    def note_running(self, task: Future[Any]) -> None:
+        """Record that a task has been woken."""
+        _, when = self._watched.pop(task, (None, None))
+        self._expired += when is not None and when <= self._loop.time() + _RESOLUTION_S
+        self.changed.add(task)
+
+    def update(self, in_steps: Container[Future[Any]]) -> None:
+        """Watch the tasks that have run. A step's own timers are part of the step."""
+        while self.changed:
+            future = self.changed.pop()
+            if future.done() or not isinstance(future, Task):
+                self._seen.discard(future)  # its result may be large
+            if future.done() or future in in_steps:
+                continue
+            new = set(awaiting.awaited_futures(future) or ()) - self._seen
+            self._seen |= new
+            self.changed |= new
+            if isinstance(future, Task) and (waiter := awaiting.waiter(future)):
+                self._watched[future] = (waiter, awaiting.next_timer(future))
+                waiter.add_done_callback(partial(self._wake, future))
+
+    def _wake(self, task: Future[Any], waiter: Future[Any]) -> None:
+        if task in self._watched and self._watched[task][0] is waiter:
+            self.note_running(task)
+            self._on_change()
