@@ -95,7 +95,7 @@ def find_busy(
     for task, future in (*needed, *with_awaited(others, blocked)):
         if _is_busy(future, blocked):
             busy[task] = Busy(task, deadline)
-        elif future is task and (timeout := awaiting.next_timer(task)) is not None:
+        elif isinstance(future, Task) and (timeout := awaiting.next_timer(future)) is not None:
             busy[task] = Busy(task, deadline if timeout < deadline else 0, has_timeout=True)
     return list(busy.values())
 
