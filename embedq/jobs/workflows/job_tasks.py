@@ -86,8 +86,9 @@ def find_busy(
         blocked: The tasks and futures that only the scheduler can wake.
         deadline: The time at which the job stops waiting for a task that is not certain to.
     """
-    needed = list(with_awaited([*users, main], blocked))
-    for task, future in needed:
+    needed = []
+    for task, future in with_awaited([*users, main], blocked):
+        needed.append((task, future))
         if _is_busy(future, blocked) and (future is task or awaiting.continues_by_itself(task)):
             return [Busy(task, math.inf)]
     others = tasks_of(job, main).difference(task for task, _ in needed)
