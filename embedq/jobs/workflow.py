@@ -397,7 +397,7 @@ async def asleep(
 async def acontinue_as(call: JobCall[Any]) -> NoReturn:
     """Async variant of `continue_as`."""
     waits, scheduler = _current_waits("continue_as"), current_job().scheduler()
-    async with scheduler.operation():
+    async with scheduler.operation(""):
         await scheduler.call(partial(_continue_as, waits, call))
 
 
@@ -409,7 +409,7 @@ def _enter(waits: Waits, wait: _Wait[T]) -> T:
 
 async def _aenter(wait: _Wait[T]) -> T:
     scheduler = current_job().scheduler()
-    async with scheduler.operation():
+    async with scheduler.operation(str(wait.request.name)):
         return await scheduler.enter(wait.request, wait.children, wait.differs, wait.outcome)
 
 

@@ -171,32 +171,38 @@ def test_strict_job_fails_before_it_stores_a_step_without_an_order(app, box):
 # Timers of asyncio
 
 
-async def by_wait(task):
-    return bool((await asyncio.wait([task], timeout=0.02))[0])
+async def by_wait(task, seconds):
+    return bool((await asyncio.wait([task], timeout=seconds))[0])
 
 
-async def by_sleep(task):
-    sleeper = asyncio.create_task(asyncio.sleep(0.02))
+async def by_sleep(task, seconds):
+    sleeper = asyncio.create_task(asyncio.sleep(seconds))
     done, _ = await asyncio.wait([task, sleeper], return_when=asyncio.FIRST_COMPLETED)
     return task in done
 
 
-async def by_polling(task):
+async def by_polling(task, seconds):
     for _ in range(3):
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(seconds / 3)
     return task.done()
 
 
-async def by_timeout(task):
+async def by_timeout(task, seconds):
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(0.02):
+        async with asyncio.timeout(seconds):
             await asyncio.shield(task)
     return task.done()
 
 
-@pytest.mark.parametrize("outcome", ["step", "thread", "signal"])
+@pytest.mark.parametrize(
+    ("outcome", "seconds"),
+    # A thread must start before the timer expires.
+    [("step", 0.001), ("signal", 0.001), pytest.param("thread", 0.5, marks=pytest.mark.slow)],
+)
 @pytest.mark.parametrize("is_on_time", [by_wait, by_sleep, by_polling, by_timeout])
-def test_outcome_that_was_late_for_a_timer_is_late_in_a_replay(app, box, is_on_time, outcome):
+def test_outcome_that_was_late_for_a_timer_is_late_in_a_replay(
+    app, box, is_on_time, outcome, seconds
+):
     seen, is_late = [], threading.Event()
     outcomes = {
         "step": lambda: astep("quote", asyncio.to_thread, is_late.wait, TIMEOUT_S),
@@ -208,7 +214,7 @@ def test_outcome_that_was_late_for_a_timer_is_late_in_a_replay(app, box, is_on_t
     async def job():
         await asleep("start", 1)
         quote = asyncio.create_task(outcomes[outcome]())
-        seen.append(await is_on_time(quote))
+        seen.append(await is_on_time(quote, seconds))
         is_late.set()
         await quote
         await asleep("one", 1)
@@ -227,7 +233,7 @@ def test_wait_that_is_awaited_again_after_a_timeout_times_out_in_a_replay(app, b
     @app.job(strict_replay=True)
     async def job():
         try:
-            await asyncio.wait_for(await_for("paid"), 0.02)
+            await asyncio.wait_for(await_for("paid"), 0.001)
         except TimeoutError:
             await await_for("paid")
             seen.append("late")
@@ -245,7 +251,7 @@ def test_timers_that_take_too_long_to_repeat_are_reported(app, box, monkeypatch)
     async def job():
         is_late = asyncio.Event()
         quote = asyncio.create_task(astep("quote", is_late.wait))
-        await by_wait(quote)
+        await by_wait(quote, 0.2)
         is_late.set()
         await quote
         await await_for("paid")

@@ -60,7 +60,7 @@ class AsyncStepCall(StepCall):
 
     async def arun(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
         """Async variant of `run`."""
-        async with self._scheduler.operation(self._name):
+        async with self._scheduler.operation(str(self._name), is_step=True):
             with self._running:
                 self._reserve()
                 try:

@@ -78,7 +78,7 @@ class TaskScheduler:
         self._calls = 0
         self._timer: asyncio.TimerHandle | None = None
         self._poller = WaitPoller(waits, self.loop, self._receive)
-        self._timers = Timers(main, self._wake)
+        self._timers = Timers(main, self._steps, self._wake)
         self.threads = ThreadCalls(
             waits, main, job, self._timers, self._awaited, self._note_progress
         )
@@ -100,19 +100,18 @@ class TaskScheduler:
     # The interface for steps and waits
 
     @asynccontextmanager
-    async def operation(self, step: str | None = None) -> AsyncIterator[None]:
-        """Run a wait of the current task, or the step with a name."""
-        waits, task, is_step = self._waits, _current_task(), step is not None
+    async def operation(self, name: str, *, is_step: bool = False) -> AsyncIterator[None]:
+        """Run one step or wait of the current task."""
+        waits, task = self._waits, _current_task()
         if self._is_stopped and not enclosing_steps(waits.running):
             raise self._stop_error(task)
-        self._enter(task, step)
+        self._enter(task, name, is_step=is_step)
         try:
             # A task must not overtake those that are still waiting for the journal.
             if waits.loaded is None or self._is_loading:
                 await self._load()
             if task is not self._main or self.threads.calls:
                 waits.journal.is_concurrent = True
-                self._wake()
             yield
         except JobSuspended:
             if waits.loaded is None or not waits.loaded.is_concurrent:
@@ -132,14 +131,16 @@ class TaskScheduler:
             self._compensation.note_outcome(task)
             self._leave(task, is_step=is_step)
 
-    def _enter(self, task: Task[Any], step: str | None) -> None:
+    def _enter(self, task: Task[Any], name: str, *, is_step: bool) -> None:
         self._quiet_since = None
         self._tasks.add(task)
         self._active[task] += 1
         self._timers.note_running(task)
-        if step is not None:
+        self._timers.note_start(name, is_wait=not is_step)
+        if is_step:
             self._steps.setdefault(task, []).append(task.cancelling())
-            self._timers.note_start(step)
+        if task is not self._main or not is_step:
+            self._timers.update_soon()
         self._compensation.note_start(task)
         self._note_activity(task)
 
@@ -244,7 +245,7 @@ class TaskScheduler:
         waits, journal = self._waits, self._waits.journal
         request, key = waits.reserve(request), (request.name, 0)
         journal.turns.reach_wait(request.name)
-        self._timers.note_start(request.name, is_wait=True)
+        journal.is_concurrent |= self._timers.expired_during(request.name) > 0
 
         def read() -> tuple[WaitRecord | None, T | None]:
             wait = waits.resolve(request, children, differs)
@@ -369,12 +370,13 @@ class TaskScheduler:
         )
 
     def _wake(self) -> None:
-        is_concurrent = self._waits.loaded is not None and self._waits.loaded.is_concurrent
-        if is_concurrent or self._is_awaited or self._compensation.has_started:
+        if self._is_awaited or self._compensation.has_started:
             self._idle.restart()
 
     def _note_progress(self) -> None:
         self._quiet_since = None
+        if self._waits.loaded is not None and self._waits.loaded.is_concurrent:
+            self._timers.update_soon()
         self._wake()
 
     def _wake_threadsafe(self) -> None:
@@ -405,7 +407,6 @@ class TaskScheduler:
             self.threads.close()
         elif not (self._calls or self._is_loading):
             self._compensation.note_idle()
-            self._timers.update(self._steps)
             if self._is_awaited:
                 with suppress(JobSuspended):
                     self._act()
@@ -695,7 +696,7 @@ class TaskScheduler:
             if is_orderly and (waits.ending is not None or waits.cancellation is not None):
                 await self._finish_tasks()
         finally:
-            self._is_stopped, self._finishing = True, None
+            self._is_stopped, self._finishing, self._timers.is_closed = True, None, True
             self._guard.close()
             self._decide()
         if is_orderly and not isinstance(waits.ending, Opening | Exception) and waits.loaded:

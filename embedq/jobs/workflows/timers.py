@@ -20,17 +20,22 @@ _RESOLUTION_S: Final = time.get_clock_info("monotonic").resolution + 0.001
 class Timers:
     """The timers of the tasks that use steps and waits, and of those that they await."""
 
-    def __init__(self, main: Task[Any], on_change: Callable[[], None]) -> None:
+    def __init__(
+        self, main: Task[Any], in_steps: Container[Future[Any]], on_change: Callable[[], None]
+    ) -> None:
         self._loop = main.get_loop()
+        self._in_steps = in_steps
         self._on_change = on_change
         self._expired = 0
         #: How many had expired when each step or wait started.
         self._at_start: dict[str, int] = {}
         self._seen: set[Future[Any]] = {main}
-        #: The tasks that have run since the last `update`.
-        self.changed: set[Future[Any]] = {main}
+        #: The tasks that have run since they were examined.
+        self._changed: set[Future[Any]] = {main}
         #: The future that each other task awaits, and the time of the task's next timer.
-        self._watched: dict[Future[Any], tuple[Future[Any], float | None]] = {}
+        self._watched: dict[Future[Any], tuple[Future[Any] | None, float | None]] = {}
+        self._is_updating = False
+        self.is_closed = False
 
     def note_start(self, name: str, *, is_wait: bool = False) -> None:
         """Record the start of a step or wait. A wait that is awaited again has already started."""
@@ -49,24 +54,38 @@ class Timers:
         """Record that a task has been woken."""
         _, when = self._watched.pop(task, (None, None))
         self._expired += when is not None and when <= self._loop.time() + _RESOLUTION_S
-        self.changed.add(task)
+        self._changed.add(task)
 
-    def update(self, in_steps: Container[Future[Any]]) -> None:
-        """Watch the tasks that have run. A step's own timers are part of the step."""
-        while self.changed:
-            future = self.changed.pop()
+    def update_soon(self) -> None:
+        """Examine the tasks that have run, before any of their new timers can wake them."""
+        if self._changed and not (self._is_updating or self.is_closed):
+            self._is_updating = True
+            self._loop.call_soon(self._update)
+
+    def _update(self) -> None:
+        self._is_updating, ready = False, []
+        while self._changed:
+            future = self._changed.pop()
             if future.done() or not isinstance(future, Task):
                 self._seen.discard(future)  # its result may be large
-            if future.done() or future in in_steps:
+            if future.done() or future in self._in_steps:  # a step's timers are part of it
                 continue
             new = set(awaiting.awaited_futures(future) or ()) - self._seen
             self._seen |= new
-            self.changed |= new
-            if isinstance(future, Task) and (waiter := awaiting.waiter(future)):
+            self._changed |= new
+            if isinstance(future, Task):
+                waiter = awaiting.waiter(future)
                 self._watched[future] = (waiter, awaiting.next_timer(future))
-                waiter.add_done_callback(partial(self._wake, future))
+                if waiter is None:
+                    ready.append(future)
+                else:
+                    waiter.add_done_callback(partial(self._wake, future))
+        for task in ready:
+            self.note_running(task)
+        self.update_soon()
 
     def _wake(self, task: Future[Any], waiter: Future[Any]) -> None:
         if task in self._watched and self._watched[task][0] is waiter:
             self.note_running(task)
+            self.update_soon()
             self._on_change()

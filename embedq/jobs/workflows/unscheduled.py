@@ -24,7 +24,7 @@ class Unscheduled:
         self._waits = waits
 
     @asynccontextmanager
-    async def operation(self, _step: str | None = None) -> AsyncIterator[None]:
+    async def operation(self, _name: str, *, is_step: bool = False) -> AsyncIterator[None]:  # noqa: ARG002
         """Run one step or wait. A suspension lets the other steps finish first."""
         try:
             if self._waits.loaded is None:
