@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import gc
 import inspect
+import math
+import re
 from asyncio import AbstractEventLoop, Future, Task
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future as ExecutorFuture
@@ -16,6 +18,8 @@ from contextvars import Context
 from functools import partial
 from types import FrameType, FunctionType, GeneratorType, MethodType
 from typing import Any, Final
+
+Timer = asyncio.TimerHandle | asyncio.Timeout
 
 _TASKS: Final = "asyncio.tasks"
 _GROUPS: Final = "asyncio.taskgroups"
@@ -103,20 +107,24 @@ def continues_by_itself(task: Task[Any]) -> bool:
     return is_known and awaited_futures(task) == [waiter(task)]
 
 
-def next_timer(task: Task[Any]) -> float | None:
-    """Return the loop's time at which a sleep or timeout of asyncio wakes a task."""
+def next_timer(task: Task[Any]) -> Timer | None:
+    """Return the next sleep or timeout of asyncio that wakes a task."""
     timers = [state.get("timeout_handle") for state in _as_completed(task)]
-    times: list[float | None] = [each.when() for each in timers if each]
     for coroutine, frame in _coroutines(task):
-        name = "h" if frame.f_code.co_name == "sleep" else "timeout_handle"
-        if _module(frame) == _TASKS and (timer := frame.f_locals.get(name)):
-            times.append(timer.when())
+        if _module(frame) == _TASKS:
+            name = "h" if frame.f_code.co_name == "sleep" else "timeout_handle"
+            timers.append(frame.f_locals.get(name))
         # A coroutine in an `async with` block refers to its object, or to a method of that.
         for each in gc.get_referents(coroutine):
             owner = each.__self__ if type(each) is MethodType else each
-            if type(owner) is asyncio.Timeout and "[active]" in repr(owner):
-                times.append(owner.when())
-    return min(filter(None, times), default=None)
+            if type(owner) is asyncio.Timeout and re.search("active|expiring", repr(owner)):
+                timers.append(owner)
+    return min((each for each in timers if each and each.when()), key=due, default=None)
+
+
+def due(timer: Timer) -> float:
+    """Return the loop's time at which a timer expires."""
+    return timer.when() or math.inf
 
 
 def is_in_group(task: Task[Any]) -> bool:

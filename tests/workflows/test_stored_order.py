@@ -227,13 +227,22 @@ def test_outcome_that_was_late_for_a_timer_is_late_in_a_replay(
     assert seen == [False] * (3 + (outcome == "signal"))
 
 
-def test_wait_that_is_awaited_again_after_a_timeout_times_out_in_a_replay(app, box):
+async def within(awaitable, seconds):
+    async with asyncio.timeout(seconds):
+        await awaitable
+
+
+@pytest.mark.parametrize("seconds", [0.001, 0.05])
+@pytest.mark.parametrize("limit", [within, asyncio.wait_for])
+def test_wait_that_is_awaited_again_after_a_timeout_times_out_in_a_replay(
+    app, box, limit, seconds
+):
     seen = []
 
     @app.job(strict_replay=True)
     async def job():
         try:
-            await asyncio.wait_for(await_for("paid"), 0.001)
+            await limit(await_for("paid"), seconds)
         except TimeoutError:
             await await_for("paid")
             seen.append("late")

@@ -96,8 +96,9 @@ def find_busy(
     for task, future in (*needed, *with_awaited(others, blocked)):
         if _is_busy(future, blocked):
             busy[task] = Busy(task, deadline)
-        elif isinstance(future, Task) and (timeout := awaiting.next_timer(future)) is not None:
-            busy[task] = Busy(task, deadline if timeout < deadline else 0, has_timeout=True)
+        elif isinstance(future, Task) and (timer := awaiting.next_timer(future)):
+            is_near = awaiting.due(timer) < deadline
+            busy[task] = Busy(task, deadline if is_near else 0, has_timeout=True)
     return list(busy.values())
 
 

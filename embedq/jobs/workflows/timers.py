@@ -6,12 +6,14 @@ Such a timer can choose a branch, so a replay delivers the outcome only after as
 from __future__ import annotations
 
 import time
-from asyncio import Future, Task
+from asyncio import Future, Task, Timeout
 from collections.abc import Callable, Container
 from functools import partial
 from typing import Any, Final
+from weakref import WeakSet
 
 from embedq.support import awaiting
+from embedq.support.awaiting import Timer, due
 
 #: An event loop can run a timer this much too early.
 _RESOLUTION_S: Final = time.get_clock_info("monotonic").resolution + 0.001
@@ -33,7 +35,8 @@ class Timers:
         #: The tasks that have run since they were examined.
         self._changed: set[Future[Any]] = {main}
         #: The future that each other task awaits, and the time of the task's next timer.
-        self._watched: dict[Future[Any], tuple[Future[Any] | None, float | None]] = {}
+        self._watched: dict[Future[Any], tuple[Future[Any] | None, Timer | None]] = {}
+        self._counted: WeakSet[Timeout] = WeakSet()
         self._is_updating = False
         self.is_closed = False
 
@@ -48,12 +51,17 @@ class Timers:
 
     def next_time(self) -> float | None:
         """Return the loop's time at which the next timer expires, or None."""
-        return min((when for _, when in self._watched.values() if when), default=None)
+        return min((due(timer) for _, timer in self._watched.values() if timer), default=None)
 
     def note_running(self, task: Future[Any]) -> None:
         """Record that a task has been woken."""
-        _, when = self._watched.pop(task, (None, None))
-        self._expired += when is not None and when <= self._loop.time() + _RESOLUTION_S
+        _, timer = self._watched.pop(task, (None, None))
+        if isinstance(timer, Timeout):  # it can outlast several awaits
+            if timer.expired() and timer not in self._counted:
+                self._counted.add(timer)
+                self._expired += 1
+        elif timer is not None:
+            self._expired += due(timer) <= self._loop.time() + _RESOLUTION_S
         self._changed.add(task)
 
     def update_soon(self) -> None:
