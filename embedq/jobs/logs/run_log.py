@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from embedq.broker.delivery import Delivery
 from embedq.broker.redaction import safe_redactor
-from embedq.jobs.attempt import call_store, write_fenced
 from embedq.jobs.context import CURRENT_JOB, JobContext, Redactor
 from embedq.jobs.workflows.concurrency import enclosing_steps
+from embedq.jobs.workflows.replay import is_resumption
 from embedq.storage.read.job_logs import (
     ATTEMPT_BYTES,
     LogChunk,
@@ -36,8 +36,6 @@ RECORD_BYTES: Final = 16 << 10
 _NAME_CHARS: Final = 200
 _LINE_OVERHEAD: Final = 40
 _FORMATTER: Final = logging.Formatter()
-#: The key in `WorkflowState.attempts` for the latest suspension since a redrive changed the seq.
-_SUSPENSION: Final = "\x1e{seq}"
 
 
 class RunLog:
@@ -130,7 +128,7 @@ class RunLog:
         waits = self._waits
         if not self._may_replay or waits is None or (journal := waits.loaded) is None:
             return
-        if not (journal.replay.has_entries and is_resumption(self.delivery, journal.state)):
+        if not (journal.replay.has_entries and self.follows_suspension(journal.state)):
             self._end_replay(keep=True)
         elif not journal.replay.is_active(waits.used):
             self._end_replay(keep=False)
@@ -146,6 +144,10 @@ class RunLog:
         """Whether lines are held, and the run has not loaded its journal."""
         waits = self._waits
         return bool(self._held) and (waits is None or waits.loaded is None)
+
+    def follows_suspension(self, state: WorkflowState) -> bool:
+        """Return whether the run resumes its job, so that it repeats stored records."""
+        return is_resumption(self.delivery, state)
 
     def release_held(self) -> None:
         """Store the held lines, because they repeat none of this attempt."""
@@ -177,26 +179,6 @@ class RunLog:
         with self._lock:
             self._lines = skip_records(self._lines, chunk.end - self._first)
             self._first = chunk.end
-
-
-def is_resumption(delivery: Delivery[Any], state: WorkflowState) -> bool:
-    """Return whether a run with a journal follows a suspension instead of a failure."""
-    attempt = _resumed_attempt(delivery, state)
-    return attempt is not None and delivery.attempt in {1, attempt}
-
-
-def _resumed_attempt(delivery: Delivery[Any], state: WorkflowState) -> int | None:
-    # Without a redrive, only a resumption has both a journal and the attempt number 1.
-    return state.attempts.get(_SUSPENSION.format(seq=delivery.seq), None if state.origin else 1)
-
-
-def save_suspension(delivery: Delivery[Any], state: WorkflowState, *, has_backoff: bool) -> None:
-    """Store the attempt in which a job is resumed. Only a backoff keeps the current number."""
-    attempt, admin = delivery.attempt if has_backoff else 1, delivery.backend.admin
-    if attempt != _resumed_attempt(delivery, state):
-        attempts = call_store(delivery, admin.job_journal, delivery.seq).state.attempts
-        attempts = attempts | {_SUSPENSION.format(seq=delivery.seq): attempt}
-        write_fenced(delivery, admin.job_save_observations, [], attempts)
 
 
 def _text(record: logging.LogRecord) -> str:

@@ -88,5 +88,5 @@ class LogSender:
 def _check_journal(log: run_log.RunLog) -> None:
     stored = log.delivery.backend.admin.job_journal(log.delivery.seq)
     entries = stored.steps or stored.sleeps or stored.waits or stored.errors or stored.interrupted
-    if not (entries and run_log.is_resumption(log.delivery, stored.state)):
+    if not (entries and log.follows_suspension(stored.state)):
         log.release_held()

@@ -4,9 +4,15 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping
+from typing import Any, Final
 
+from embedq.broker.delivery import Delivery
+from embedq.jobs.attempt import call_store, write_fenced
 from embedq.jobs.workflows.turns import Turns
-from embedq.storage.read.journal import StepError, StoredJournal
+from embedq.storage.read.journal import StepError, StoredJournal, WorkflowState
+
+#: The key in `WorkflowState.attempts` for the latest suspension since a redrive changed the seq.
+_SUSPENSION: Final = "\x1e{seq}"
 
 
 class Replay:
@@ -33,3 +39,23 @@ class Replay:
         while self._errors and not self._errors[-1]:
             self._errors.pop()
         return bool(self._names or self._errors)
+
+
+def is_resumption(delivery: Delivery[Any], state: WorkflowState) -> bool:
+    """Return whether a run with a journal follows a suspension instead of a failure."""
+    attempt = _resumed_attempt(delivery, state)
+    return attempt is not None and delivery.attempt in {1, attempt}
+
+
+def _resumed_attempt(delivery: Delivery[Any], state: WorkflowState) -> int | None:
+    # Without a redrive, only a resumption has both a journal and the attempt number 1.
+    return state.attempts.get(_SUSPENSION.format(seq=delivery.seq), None if state.origin else 1)
+
+
+def save_suspension(delivery: Delivery[Any], state: WorkflowState, *, has_backoff: bool) -> None:
+    """Store the attempt in which a job is resumed. Only a backoff keeps the current number."""
+    attempt, admin = delivery.attempt if has_backoff else 1, delivery.backend.admin
+    if attempt != _resumed_attempt(delivery, state):
+        attempts = call_store(delivery, admin.job_journal, delivery.seq).state.attempts
+        attempts = attempts | {_SUSPENSION.format(seq=delivery.seq): attempt}
+        write_fenced(delivery, admin.job_save_observations, [], attempts)

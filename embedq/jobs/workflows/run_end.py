@@ -13,9 +13,9 @@ from embedq.broker.jobs.suspension import Opening
 from embedq.decisions import Reject
 from embedq.errors import EmbedqError, QueueNotFound, StaleLease, UsageError
 from embedq.jobs.attempt import call_store, check_timeout, write_fenced
-from embedq.jobs.logs.run_log import save_suspension
 from embedq.jobs.workflows.concurrency import error_identity
 from embedq.jobs.workflows.journal import Journal
+from embedq.jobs.workflows.replay import save_suspension
 from embedq.jobs.workflows.waits import JobSuspended, Waits
 from embedq.workers.outcomes import PermanentFailure
 

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import Any, Final, Protocol, TypeVar, cast
 from weakref import WeakSet
 
 from msgspec.structs import replace
@@ -37,9 +37,6 @@ from embedq.jobs.workflows.unwinding import Unwinding, retrieve_suspension
 from embedq.jobs.workflows.waits import JobSuspended, Waits
 from embedq.storage.read.workflows import WaitRecord
 
-if TYPE_CHECKING:
-    from embedq.jobs.context import JobContext
-
 T = TypeVar("T")
 
 #: Replaces `turns.UNREACHED_S` before a suspension in the sandbox, whose clock stands still.
@@ -51,10 +48,17 @@ _TIMEOUT_MARGIN: Final = 0.2
 _WARNINGS_PER_SUSPENSION: Final = 3
 
 
+class _Attempt(Protocol):
+    """The part of `JobContext` that the scheduler needs."""
+
+    job: object
+    started: float
+
+
 class TaskScheduler:
     """The scheduler of one run. `main` is the task that runs the job's function."""
 
-    def __init__(self, waits: Waits, main: Task[Any], job: JobContext) -> None:
+    def __init__(self, waits: Waits, main: Task[Any], job: _Attempt) -> None:
         self._waits = waits
         self._job = job
         self._main = main
