@@ -13,6 +13,7 @@ from embedq.jobs.workflows import task_scheduler, turns
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 from tests.workflows.conftest import Service
+from tests.workflows.simulated_work import work_for
 
 
 @pytest.fixture
@@ -34,21 +35,21 @@ async def read_from_a_connection(_app):
 
 async def in_a_group(_app):
     async with asyncio.TaskGroup() as group:
-        group.create_task(asyncio.sleep(0.01))
+        group.create_task(work_for(0.01))
 
 
 CERTAIN = {
     "thread step": lambda _: asyncio.to_thread(step, "inner", time.sleep, 0.01),
-    "sleep": lambda _: asyncio.sleep(0.01),
+    "sleep": lambda _: work_for(0.01),
     "thread": lambda _: asyncio.to_thread(time.sleep, 0.01),
     "aenqueue": lambda app: app.job(lambda: 1, name="other").aenqueue(),
-    "gather": lambda _: asyncio.gather(asyncio.gather(asyncio.sleep(0.01))),
-    "wait": lambda _: asyncio.wait([asyncio.create_task(asyncio.sleep(0.01))]),
-    "wait_for": lambda _: asyncio.wait_for(asyncio.sleep(0.01), 3600),
-    "task": lambda _: asyncio.create_task(asyncio.sleep(0.01)),
+    "gather": lambda _: asyncio.gather(asyncio.gather(work_for(0.01))),
+    "wait": lambda _: asyncio.wait([asyncio.create_task(work_for(0.01))]),
+    "wait_for": lambda _: asyncio.wait_for(work_for(0.01), 3600),
+    "task": lambda _: asyncio.create_task(work_for(0.01)),
     "group": in_a_group,
-    "shield": lambda _: asyncio.shield(asyncio.sleep(0.01)),
-    "as_completed": lambda _: by_as_completed(asyncio.sleep(0.01)),
+    "shield": lambda _: asyncio.shield(work_for(0.01)),
+    "as_completed": lambda _: by_as_completed(work_for(0.01)),
 }
 
 
@@ -101,7 +102,7 @@ def test_task_that_has_used_no_step_yet_works_until_a_deadline(app, box):
     work = Service()
 
     async def worker():
-        await asyncio.sleep(0.01)
+        await work_for(0.01)
         await astep("work", work)
 
     @app.job
@@ -121,7 +122,7 @@ def test_wait_ends_while_a_task_keeps_the_run_alive(app):
     @app.job
     async def job():
         runs.append(1)
-        tasks = map(asyncio.create_task, [asyncio.sleep(3600), await_for("stop")])
+        tasks = map(asyncio.create_task, [work_for(3600), await_for("stop")])
         (done,), (pending,) = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         pending.cancel()
         return done.result()
@@ -263,7 +264,7 @@ def test_job_with_an_endless_task_is_suspended_before_its_timeout(app):
 def test_shutdown_does_not_suspend_a_job_with_unfinished_work(app, box):
     async def work():
         current_job().waits.delivery.cancelled.set("drain")
-        await asyncio.sleep(0.05)
+        await work_for(0.05)
 
     @app.job
     async def job():
@@ -281,7 +282,7 @@ def test_backoff_ends_while_a_task_keeps_the_run_alive(path):
 
     @broker.job
     async def job():
-        sleeper = asyncio.create_task(asyncio.sleep(3600))
+        sleeper = asyncio.create_task(work_for(3600))
         call = asyncio.create_task(astep.using(retry=RetryPolicy(base=0.01))("call", service))
         await asyncio.wait([sleeper, call], return_when=asyncio.FIRST_COMPLETED)
         return sleeper.cancel()
@@ -385,7 +386,7 @@ def test_branches_of_a_gather_unwind_before_the_job(app, box):
         try:
             await await_for(name)
         finally:
-            await asyncio.sleep(0.01)
+            await work_for(0.01)
             seen.append(name)
 
     @app.job

@@ -59,7 +59,9 @@ def test_repeated_step_keeps_its_turn(app, box, caplog, failures):
 
     async def slow_sign():
         if sign.calls:
-            await asyncio.sleep(0.02)  # the other task reaches its stored outcome first
+            awaited = embedq.current_job().scheduler()._awaited
+            while not (("quote", 0) in awaited or "sea" in orders[-1]):  # noqa: ASYNC110
+                await asyncio.sleep(0)  # the other task reaches its stored outcome first
             outage()
         return sign()
 

@@ -15,6 +15,7 @@ from embedq import RetryPolicy, asleep, astep, await_for, current_job, step
 from embedq.jobs.workflows import task_scheduler, thread_steps, turns
 from tests.processes import TIMEOUT_S
 from tests.workflows.conftest import Service
+from tests.workflows.simulated_work import work_for
 
 
 @pytest.fixture
@@ -109,7 +110,7 @@ def test_backoff_in_a_thread_does_not_hold_up_the_other_tasks(app, box):
     service, other = Service(1), Service()
 
     async def branch():
-        await asyncio.sleep(0.05)
+        await work_for(0.05)
         await astep("other", other)
 
     @app.job
@@ -176,7 +177,7 @@ async def by_wait(task, seconds):
 
 
 async def by_sleep(task, seconds):
-    sleeper = asyncio.create_task(asyncio.sleep(seconds))
+    sleeper = asyncio.create_task(work_for(seconds))
     done, _ = await asyncio.wait([task, sleeper], return_when=asyncio.FIRST_COMPLETED)
     return task in done
 
@@ -283,7 +284,7 @@ def test_winner_remains_after_a_deploy_adds_something_before_it(app, box, added)
 
     async def add(name):
         if added == "sleep":
-            await asyncio.sleep(0.05 * (name == "sea"))
+            await work_for(0.05 * (name == "sea"))
         elif added == "thread":
             await asyncio.to_thread(step, f"log-{name}", calls.append, name)
         elif added == "astep":
@@ -405,7 +406,7 @@ def test_step_that_a_redrive_repeats_keeps_its_turn_while_it_runs(app, box):
     seen, delays = [], [0.1, 0]
 
     async def fetch():
-        await asyncio.sleep(delays.pop())
+        await work_for(delays.pop())
         return "fetch"
 
     @app.job(strict_replay=True, retry=RetryPolicy(1))
