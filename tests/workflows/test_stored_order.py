@@ -256,6 +256,31 @@ def test_wait_that_is_awaited_again_after_a_timeout_times_out_in_a_replay(
     assert seen == ["late"] * 2
 
 
+def test_replay_continues_when_a_step_starts_after_the_last_timer(app, box):
+    @app.job(strict_replay=True)
+    async def job():
+        has_started = asyncio.Event()
+
+        async def work():
+            has_started.set()
+            await asyncio.Future()
+
+        async def loser():
+            await astep("first", int)
+            await work_for(0.1)
+            await astep("loser", work)
+
+        task = asyncio.create_task(loser())
+        await astep("winner", has_started.wait)
+        task.cancel()
+        await asyncio.wait([task])
+        await asleep("pause", 1)
+
+    handle = job.enqueue()
+    handle.result()
+    assert [each.name for each in handle.status().steps] == ["first", "winner", "pause"]
+
+
 def test_timers_that_take_too_long_to_repeat_are_reported(app, box, monkeypatch):
     @app.job
     async def job():

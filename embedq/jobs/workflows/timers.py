@@ -63,6 +63,8 @@ class Timers:
         elif timer is not None:
             self._expired += due(timer) <= self._loop.time() + _RESOLUTION_S
         self._changed.add(task)
+        if timer is not None:  # an outcome may have been waiting for it
+            self._on_change()
 
     def update_soon(self) -> None:
         """Examine the tasks that have run, before any of their new timers can wake them."""
