@@ -95,6 +95,8 @@ class CallHandler:
             self._unrepeatable += 1
             try:
                 await self._call(session, request)
+            except EmbedqError as error:  # never delayed, because a handover would repeat the call
+                self._respond(session, protocol.error_to_wire(request.n, error))
             finally:
                 self._loop.call_soon(self._end_unrepeatable)  # after an error is queued too
 

@@ -40,6 +40,7 @@ from embedq.ipc.protocol import check_put, check_row, error_to_wire
 from embedq.ipc.rows import rows_from_wire, rows_to_wire
 from embedq.ipc.rpc import Handler
 from embedq.storage.ops import Op, PutResult
+from embedq.storage.postgres.connection_errors import is_outage
 from embedq.storage.writer import Task
 
 _log = logging.getLogger("embedq.ipc")
@@ -53,6 +54,8 @@ _EXECUTOR_SHUTDOWN: Final = "cannot schedule new futures after "
 #: Settlement results stored per session. The client's watermark normally keeps it to a few, but
 #: a 0.1.0 client does not advance the watermark while a claim is waiting.
 _MAX_RECORDED: Final = 1_024
+#: Seconds in which the host's heartbeat notices that a PostgreSQL server has gone down.
+_OUTAGE_DELAY_S: Final = 2.5
 
 _OnDone = Callable[[BaseException | None], object]
 
@@ -156,7 +159,7 @@ class RequestHandler:
                 raise  # no response can report it
             if not isinstance(error, EmbedqError):
                 _log.exception("request from session %s failed", session.name)
-            self.respond(session, error_to_wire(n, error))
+            self._fail(session, n, error)
 
     def close(self) -> None:
         """Stop starting RPC calls and commits."""
@@ -170,6 +173,24 @@ class RequestHandler:
         if session.address is not None:
             session.enqueue(response, size)
             self._flush(session)
+
+    def _fail(self, session: Session, n: int, error: BaseException) -> None:
+        """Respond with an error. One that may precede the loss of the host's lock is delayed.
+
+        A server that goes down can end a reading session first. Once the lock is lost too, the
+        host sends nothing, and the client resends the request to the next host.
+        """
+        response = error_to_wire(n, error)
+
+        def respond_late() -> None:
+            session.committing.discard(n)
+            self.respond(session, response)
+
+        if is_outage(error):
+            session.committing.add(n)  # so that a resent copy does not run
+            self._loop.call_later(_OUTAGE_DELAY_S, respond_late)
+        else:
+            self.respond(session, response)
 
     def _as_task(
         self, handler: Callable[[Session, Any], Coroutine[Any, Any, None]]
@@ -213,13 +234,13 @@ class RequestHandler:
             if not session.ended:
                 raise
         except EmbedqError as error:
-            self.respond(session, error_to_wire(n, error))
+            self._fail(session, n, error)
         except Exception as error:  # noqa: BLE001
             if _EXECUTOR_SHUTDOWN in str(error):
                 _log.info("exiting; the next host will handle a request from %s", session.name)
                 return  # the client resends requests that got no response
             _log.exception("request from session %s failed", session.name)
-            self.respond(session, error_to_wire(n, error))
+            self._fail(session, n, error)
         finally:
             session.tasks.pop(n, None)
             session.waiters.pop(n, None)
@@ -350,7 +371,7 @@ class RequestHandler:
             session.committing.discard(n)
         if error is not None:
             for session, n in putting:
-                self.respond(session, error_to_wire(n, error))
+                self._fail(session, n, error)
             return
         for (session, n), first in zip(putting, puts.first_seqs(), strict=True):
             self.respond(session, protocol.PutResult(n, first))
@@ -388,7 +409,7 @@ class RequestHandler:
     ) -> None:
         session.committing.discard(n)
         if error is not None:
-            self.respond(session, error_to_wire(n, error))
+            self._fail(session, n, error)
             return
         seqs, duplicates = task.result()
         self.respond(session, protocol.PutRowsResult(n, seqs, duplicates), 64 + 9 * len(seqs))
@@ -495,7 +516,7 @@ class RequestHandler:
             session.committing.discard(n)
             if error is not None:
                 session.abort_settle(request.counters)
-                self.respond(session, error_to_wire(n, error))
+                self._fail(session, n, error)
                 continue
             session.remove_leases(request.counters)
             session.recorded.append(n)

@@ -86,3 +86,10 @@ def is_running(error: EmbedqError) -> bool:
 def is_refusal(error: EmbedqError) -> bool:
     """Return whether the server has refused this process, but may accept another one."""
     return is_running(error) and error.hint != _LIMIT.hint
+
+
+def is_outage(error: BaseException) -> bool:
+    """Return whether an error means that the server may have gone down."""
+    if not isinstance(error, StoreBusy) or is_running(error):
+        return False
+    return error.message.startswith(("cannot connect to ", "lost the connection to "))
