@@ -10,6 +10,9 @@ next claim. Three mechanisms keep that from changing the delivery semantics:
   urgent put.
 - A background thread commits the outcomes and releases the unstarted messages after `HOLD_S`, so a
   slow handler call does not delay other messages.
+
+With PostgreSQL, or on another machine, that record can be lost with the process, and finished
+messages then run again. Prefetching there needs an explicit `prefetch`.
 """
 
 from __future__ import annotations
@@ -175,7 +178,8 @@ class PrefetchBuffer:
         # A pipelined claim skips the limit keys of the waiting messages, which changes the order.
         keeps_order = bool(spec.limits) and spec.prefetch is None and spec.concurrency == 1
         self._may_pipeline = not (rates or keeps_order)
-        self._maximum = 1 if disabled else spec.prefetch or PREFETCH_MAX
+        default = PREFETCH_MAX if self.tracker.is_recoverable else 1
+        self._maximum = 1 if disabled else spec.prefetch or default
         #: By default, a consumer does not prefetch where that could change what is stored.
         self._strict = spec.prefetch is None
         self._lock = new_lock()

@@ -35,7 +35,7 @@ def busy_host(location, **options):
     broker = Broker(location, durability="normal", **options)
     held, finish = [], threading.Event()
 
-    @broker.job(name=QUEUE, concurrency=1)
+    @broker.job(name=QUEUE, concurrency=1, prefetch=512 if is_postgres_url(location) else None)
     def work(position):
         if not held and 0 < position < JOBS - 2 and is_leased(position - 1, position + 2):
             held.append(position)

@@ -278,7 +278,7 @@ import os, signal, sys, embedq
 from embedq.ipc.progress.table import ProgressTable
 broker = embedq.Broker(sys.argv[1])
 
-@broker.job
+@broker.job(prefetch=50)
 def work(number: int) -> int:
     return number
 

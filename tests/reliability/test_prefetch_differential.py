@@ -99,10 +99,11 @@ def final_state(broker, folder, kind):
 
 
 def outcomes(folder, role, fault="", **program):
-    """Return the outcome with default settings and with `prefetch=1`."""
+    """Return the outcome with prefetching, which is the default locally, and without it."""
+    default = {"prefetch": 512} if role == "remote" else {}
     return [
         run(folder / name, role, options=options, fault=fault, **program)
-        for name, options in {"default": {}, "single": {"prefetch": 1}}.items()
+        for name, options in {"default": default, "single": {"prefetch": 1}}.items()
     ]
 
 

@@ -46,6 +46,8 @@ class ConsumerEnv:
         self.group: GroupState = self.engine.group(self.queue)
         self.managers: list[ConsumerManager] = []
         self.seen: list[object] = []
+        #: The options with which a consumer prefetches.
+        self.prefetching = {"prefetch": 512} if is_remote else {}
 
     def consume(self, function: Callable[..., object], **options) -> ConsumerManager:
         """Start a consumer that retries immediately unless `retry` is given."""

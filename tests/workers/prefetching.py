@@ -70,6 +70,7 @@ class Consumer:
 
     def start(self, put_options=lambda _: {}, **options):
         self.first = self.put(range(TOTAL), put_options)
+        options = self.env.prefetching | options
         self.manager = self.env.consume(getattr(self, self.kind), **options)
         self.env.until(lambda: BLOCKED in self.seen)
 

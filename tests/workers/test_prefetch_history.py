@@ -40,7 +40,7 @@ def test_history_has_the_times_of_each_call(env, monkeypatch, kind, settled_by):
         thread(number, delivery)
 
     env.put(*[b"%d" % number for number in range(TOTAL)])
-    env.consume(thread if kind == "thread" else task, concurrency=1)
+    env.consume(thread if kind == "thread" else task, concurrency=1, **env.prefetching)
     env.until(lambda: len(calls) == TOTAL + 3 and env.drained())
     rows = env.engine.store.query(lambda db: db.execute(HISTORY).fetchall())
     assert {row[:2]: row[2:] for row in rows} == calls

@@ -70,7 +70,7 @@ def test_no_handler_starts_without_a_permit(env, monkeypatch):
             problems.append(number)
 
     first = env.engine.put_many(env.queue, [b"%d" % n for n in range(600)], 2)[0]
-    env.consume(handle, concurrency=3)
+    env.consume(handle, concurrency=3, **env.prefetching)
     cancelled = []
     while not env.drained():
         action, ahead = rng.random(), len(handled) + rng.randrange(8)
@@ -140,6 +140,12 @@ def test_claims_of_withheld_messages_become_rare(env, consumer, monkeypatch, eve
     consumer.start(lambda n: {} if n % every else {"unique_key": str(n)})
     assert consumer.finish() == list(range(TOTAL))
     assert 0 < sum(each is not None for each in claims) <= 6
+
+
+def test_client_does_not_prefetch_by_default(consumer):
+    consumer.start(prefetch=None)
+    assert consumer.finish() == list(range(TOTAL))
+    assert consumer.most_leased == 1
 
 
 def test_client_of_an_older_host_does_not_prefetch(env, consumer):

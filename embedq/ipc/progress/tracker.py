@@ -21,6 +21,7 @@ from embedq.ipc import runtime_dir
 from embedq.ipc.progress.shared_recalls import open_recalls
 from embedq.ipc.progress.table import SLOTS, ProgressTable
 from embedq.storage.ops import CloseSession, OpenSession
+from embedq.support.database_url import is_postgres_url
 from embedq.support.locks import new_lock, wait_until_free
 
 if TYPE_CHECKING:
@@ -45,6 +46,8 @@ class HostTracker(MemoryProgress):
     def __init__(self, engine: Engine) -> None:
         #: Extra arguments for a claim that prefetches.
         self.claim_options: dict[str, Any] = {}
+        #: Whether every later host can read the progress of this process.
+        self.is_recoverable = engine.store.is_local
         self._engine = engine
         self._table: ProgressTable | None = None
         self._slots: dict[Lease, int] = {}
@@ -181,6 +184,7 @@ class ClientTracker:
         self.ended = backend.ended
         self._backend = backend
         self._recalls: tuple[tuple[int, bool], Recalls | None] = ((0, False), None)
+        self.is_recoverable = not (self.is_remote or is_postgres_url(backend.path))
 
     @property
     def is_remote(self) -> bool:

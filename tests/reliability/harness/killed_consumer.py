@@ -10,6 +10,7 @@ import sys
 import time
 
 from embedq import Broker, Delivery
+from embedq.support.database_url import is_postgres_url
 from embedq.workers import permit_window, prefetch
 
 FATAL = 50
@@ -38,6 +39,8 @@ async def task(number: int, delivery: Delivery):
 
 
 options = {"pool": "process"} if POOL == "process" else {}
+if is_postgres_url(OPTIONS["path"]):
+    options["prefetch"] = 512
 broker.queue("numbers", int).consumer(task if POOL == "task" else thread, concurrency=1, **options)
 
 if __name__ == "__main__":
