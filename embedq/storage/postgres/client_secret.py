@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from contextlib import closing
 from typing import Final
@@ -18,7 +17,7 @@ _SINCE_FORMAT: Final = 5
 _TIMEOUT_S: Final = 30.0
 _POLL_S: Final = 0.1
 #: No process looks for the old host with the new secret, because this also withdraws its address.
-_ROTATE: Final = "UPDATE host SET client_secret=?,endpoint='',socket=''"
+_ROTATE: Final = f"UPDATE host SET client_secret={schema.NEW_SECRET},endpoint='',socket=''"
 
 
 def rotate_secret(url: str) -> None:
@@ -41,7 +40,7 @@ def _rotate(db: PostgresConnection) -> None:
             f"{db.url} has the format of embedq 0.4.0, whose host cannot change its secret",
             hint="restart the application with this release, and then run the command again",
         )
-    db.execute(_ROTATE, (os.urandom(schema.SECRET_BYTES),)).fetchone()
+    db.execute(_ROTATE).fetchone()
     deadline = SystemClock.monotonic() + _TIMEOUT_S
     # Only a host that has the new secret can publish an address.
     while (host := election.current_host(db)) is not None and not host.socket:

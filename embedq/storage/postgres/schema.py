@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sqlite3
 from collections.abc import Iterator
 from typing import Final, NamedTuple
@@ -30,7 +29,9 @@ _FLAGS: Final = frozenset(
 )
 #: Most rows are deleted soon, so vacuuming must not wait for a large part of a large table.
 _STORAGE: Final = "autovacuum_vacuum_scale_factor=0.02, autovacuum_vacuum_cost_delay=0"
-SECRET_BYTES: Final = 32
+#: An expression for a new client secret. The server could log a parameter, so it creates the
+#: secret itself. Each UUID has 122 bits from its cryptographic random number generator.
+NEW_SECRET: Final = f"sha256({'||'.join(['uuid_send(gen_random_uuid())'] * 3)})"
 REQUEST_LOG_ROWS: Final = 1_000
 #: The columns of those of the listed tables and indexes that exist.
 _COLUMNS: Final = """
@@ -246,8 +247,8 @@ def create(db: PostgresConnection) -> None:
                 db.execute(statement)
     for statement in (*_ADDITIONS, _SKIP_IDS):
         db.execute(statement)
-    values = (file_schema.VERSION, os.urandom(SECRET_BYTES))
-    db.execute("INSERT INTO host(format,client_secret) VALUES (?,?)", values)
+    insert = f"INSERT INTO host(format,client_secret) VALUES (?,{NEW_SECRET})"
+    db.execute(insert, (file_schema.VERSION,))
 
 
 def missing_additions(db: PostgresConnection) -> list[Addition]:

@@ -6,6 +6,7 @@ Once it is lost, the store stops, and the host must behave like a process that w
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import os
 import socket
@@ -176,13 +177,15 @@ class PostgresStore(SqlStore):
 
     def announce(self, endpoint: str, tcp: str | None = None) -> None:
         """Publish the host's local and TCP endpoints. An empty `endpoint` clears both."""
-        values = (endpoint, (endpoint and tcp) or "", self.public_key, self.client_secret)
+        digest = hashlib.sha256(self.client_secret).digest()  # the server can log parameters
+        values = (endpoint, (endpoint and tcp) or "", self.public_key, digest)
 
         def publish(db: Connection) -> None:
             try:
                 db.execute(sql.BEGIN)
                 db.execute(
-                    "UPDATE host SET socket=?,endpoint=?,public_key=? WHERE client_secret=?",
+                    "UPDATE host SET socket=?,endpoint=?,public_key=? "
+                    "WHERE sha256(client_secret)=?",
                     values,
                 )
                 db.execute(sql.COMMIT)
