@@ -362,6 +362,12 @@ class Admin:
         """Return the running brokers with their consumers and listeners."""
         return self._engine.process_registry.processes()
 
+    @requires(Feature.CIPHERS)
+    def legacy_cipher_clients(self) -> list[str]:
+        """Return the names of the clients that use the encryption of 0.5.0."""
+        sessions = self._engine.process_registry.client_sessions()
+        return [each.name for each in sessions if each.has_legacy_cipher]
+
     @requires(Feature.JOB_INSPECTION)
     def process_activity(self) -> list[activity.ProcessActivity]:
         """Like `processes`, with the messages that each is handling."""

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import binascii
 import hashlib
-import hmac
 import struct
 from collections import deque
 from collections.abc import Iterator
 from enum import IntEnum
 from typing import Final, NamedTuple
 
+from embedq.ipc.cipher import LEGACY, VERSION, AesSiv, has_aes_siv
+from embedq.ipc.legacy_cipher import LegacyCipher
 from embedq.ipc.protocol import ProtocolError
 from embedq.storage.postgres.notifications import PAYLOAD_BYTES
 
@@ -61,6 +62,7 @@ class Packet(NamedTuple):
         nonce: Chosen by the host for each link, so that a recorded link cannot be replayed.
         position: How much the sender had sent before this packet.
         received: How much the sender has received.
+        cipher: The version of its encryption. None sends it with the preferred one.
     """
 
     kind: int
@@ -69,44 +71,51 @@ class Packet(NamedTuple):
     position: int = 0
     received: int = 0
     data: bytes = b""
+    cipher: bytes | None = None
 
 
 class Channel:
-    """The channel of the host or of one client, and the encryption of its packets.
-
-    The encryption is the SIV construction: the keyed BLAKE2b hash of a packet authenticates it,
-    and selects the SHAKE-256 key stream.
-    """
+    """The channel of the host or of one client, and the encryption of its packets."""
 
     def __init__(self, secret: bytes, schema: str, epoch: int, client: int = HOST) -> None:
-        keys = hashlib.shake_256(secret + f"route {schema} {epoch} {client}".encode()).digest(80)
-        self.name = f"embedq_{keys[:16].hex()}"
-        self._tag_key, self._stream_key = keys[16:48], keys[48:]
-
-    def _tag(self, plain: bytes) -> bytes:
-        return hashlib.blake2b(plain, key=self._tag_key, digest_size=_TAG_BYTES).digest()
-
-    def _apply_stream(self, tag: bytes, data: bytes) -> bytes:
-        stream = hashlib.shake_256(self._stream_key + tag).digest(len(data))
-        return (int.from_bytes(data) ^ int.from_bytes(stream)).to_bytes(len(data))
+        context = f"route {schema} {epoch} {client}".encode()
+        derived = hashlib.shake_256(secret + context).digest(80)  # as in 0.5.0
+        self.name = f"embedq_{derived[:16].hex()}"
+        #: The ciphers that this process has, by version. The first is preferred.
+        self.ciphers: dict[bytes, AesSiv | LegacyCipher] = {}
+        if has_aes_siv():
+            self.ciphers[VERSION] = AesSiv(secret, context)
+        self.ciphers[LEGACY] = LegacyCipher(derived[16:])
 
     def encrypt(self, packet: Packet) -> bytes:
         """Return the payload of a notification."""
-        plain = _HEADER.pack(*packet[:-1]) + packet.data
-        tag = self._tag(plain)
-        return binascii.b2a_base64(tag + self._apply_stream(tag, plain), newline=False)
+        version = next(iter(self.ciphers)) if packet.cipher is None else packet.cipher
+        sealed = self.ciphers[version].encrypt(_HEADER.pack(*packet[:-2]) + packet.data)
+        return version + binascii.b2a_base64(sealed, newline=False)
 
     def decrypt(self, payload: bytes) -> Packet | None:
-        """Return the packet in a payload, or None if its sender does not have the secret."""
+        """Return the packet in a payload, or None if it must be ignored."""
+        version = VERSION if payload.startswith(VERSION) else LEGACY
         try:
-            sealed = binascii.a2b_base64(payload)
+            sealed = binascii.a2b_base64(payload.removeprefix(version))
         except binascii.Error:
             return None
-        tag = sealed[:_TAG_BYTES]
-        plain = self._apply_stream(tag, sealed[_TAG_BYTES:])
-        if not hmac.compare_digest(tag, self._tag(plain)):
+        if version not in self.ciphers or (plain := self.ciphers[version].decrypt(sealed)) is None:
             return None
-        return Packet._make((*_HEADER.unpack_from(plain), plain[_HEADER.size :]))
+        packet = Packet._make((*_HEADER.unpack_from(plain), plain[_HEADER.size :], version))
+        is_downgrade = packet.kind == Kind.OPEN and packet.data and packet.data in self.ciphers
+        return None if is_downgrade else packet
+
+    def requests(self, client: int, *, is_first: bool) -> Iterator[Packet]:
+        """Yield the packets that ask the host for a link.
+
+        A repeated request is also sent in the legacy format. That copy names the preferred
+        version, so that only a host without that version accepts it.
+        """
+        preferred, *others = self.ciphers
+        yield Packet(Kind.OPEN, client, cipher=preferred)
+        for version in () if is_first else others:
+            yield Packet(Kind.OPEN, client, data=preferred, cipher=version)
 
 
 class Link:
@@ -115,6 +124,8 @@ class Link:
     def __init__(self, client: int, nonce: int = 0, max_bytes: float = float("inf")) -> None:
         self.client = client
         self.nonce = nonce
+        #: The version of the encryption of all its packets.
+        self.cipher: bytes | None = None
         self._max_bytes = max_bytes
         self._unsent: deque[memoryview] = deque()
         self._unsent_bytes = 0
@@ -135,7 +146,11 @@ class Link:
     def packet(self, kind: Kind, data: bytes = b"") -> Packet:
         """Return a packet that also acknowledges everything received."""
         self._acknowledged = self._received
-        return Packet(kind, self.client, self.nonce, self._sent, self._received, data)
+        return Packet(kind, self.client, self.nonce, self._sent, self._received, data, self.cipher)
+
+    def owns(self, packet: Packet) -> bool:
+        """Return whether a packet of the same client belongs to this link."""
+        return packet.nonce == self.nonce and packet.cipher == self.cipher
 
     @property
     def has_packets(self) -> bool:

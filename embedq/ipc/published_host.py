@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from embedq.errors import EmbedqError, NoHost
+from embedq.ipc.cipher import has_aes_siv
 from embedq.ipc.keys import ClientKeys, pair_of
 from embedq.platform.endpoint import connect
 from embedq.platform.sockets import peer_pid
@@ -32,6 +33,7 @@ def reachable_host(url: str, folder: Path) -> tuple[PublishedHost, ClientKeys | 
 
     Raises EmbedqError if the database cannot be read.
     """
+    has_aes_siv()  # a link can be needed after a deployment has replaced the installed files
     host = find_host(url)
     if host is None or not host.socket:
         return None

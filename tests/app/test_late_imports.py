@@ -28,6 +28,7 @@ OTHER_PLATFORM = "posix" if sys.platform == "win32" else "windows"
 IMPORTED_LATER = {
     "annotationlib": "`inspect` imports it on the Python versions that have it",
     "asgiref.*": "the application has imported Django",
+    "cryptography*": "looking for the host of a PostgreSQL store, or becoming it, imports it",
     "django.*": "the application has imported Django",
     "embedq.app.folder_watch": "`Queue.watch_folder` imports it",
     "embedq.app.lifespan": "it starts the broker",

@@ -95,6 +95,10 @@ class ClientSession(Protocol):
     def is_connected(self) -> bool:
         """Whether the client's connection is open."""
 
+    @property
+    def has_legacy_cipher(self) -> bool:
+        """Whether it is connected through PostgreSQL with the encryption of 0.5.0."""
+
 
 class ProcessRegistry:
     """Keeps the latest report of each client in memory. Thread-safe."""

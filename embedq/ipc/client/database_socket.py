@@ -206,8 +206,11 @@ class DatabaseSocket:
             self._check_at = now + CHECK_S
             self._begin_check(db)
         if self._host_key is None and now >= self._open_at:
+            for packet in self._host_channel.requests(
+                self._link.client, is_first=not self._open_at
+            ):
+                self._notify(db, packet)
             self._open_at = now + _OPEN_INTERVAL_S
-            self._notify(db, self._link.packet(Kind.OPEN))
         while True:
             for packet in () if self._host_key is None else self._link.packets():
                 self._notify(db, packet)
@@ -238,7 +241,8 @@ class DatabaseSocket:
             if packet.kind == Kind.ACCEPT:
                 if self._host_key is None:
                     link.nonce, self._host_key = packet.nonce, packet.position
-            elif packet.nonce != link.nonce:
+                    link.cipher = packet.cipher
+            elif not link.owns(packet):
                 continue
             elif packet.kind == Kind.CLOSE:
                 self.disconnected = True

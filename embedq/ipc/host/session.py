@@ -26,7 +26,7 @@ from embedq.ipc.progress.table import (
 )
 from embedq.ipc.progress.times import read_times
 from embedq.ipc.protocol import REPORTED_SLOT, Hello, LeaseToken, Response, WireDisposition
-from embedq.ipc.routes import SOCKET
+from embedq.ipc.routes import LEGACY_PREFIX, SOCKET
 from embedq.message import ErrorInfo
 from embedq.storage.rows import DeliveryRow
 
@@ -149,6 +149,11 @@ class Session:
     def is_connected(self) -> bool:
         """Whether a response can still reach the client."""
         return self.address is not None and not (self.connection_closed or self.ended)
+
+    @property
+    def has_legacy_cipher(self) -> bool:
+        """Whether the client is connected through PostgreSQL with the encryption of 0.5.0."""
+        return self.is_connected and (self.address or b"").startswith(LEGACY_PREFIX)
 
     def is_alive(self) -> bool:
         """Return whether to keep renewing leases. Called with the writer lock held."""
