@@ -1,4 +1,7 @@
-"""Tells a running job that reads `current_job().cancelled` of a cancellation with cleanup."""
+"""Tells a running job that reads `current_job().cancelled` of a cancellation with cleanup.
+
+A job that has stored a step or wait is not told, because it could return instead of compensating.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ class CleanupPoll:
         self._is_requested = False
 
     def is_requested(self) -> bool:
-        """Return whether the job was cancelled with cleanup, as of the latest response."""
+        """Return whether the job must stop, as of the latest response."""
         if not self._is_requested and SystemClock.monotonic() >= self._next_at:
             self._next_at = math.inf
             thread = threading.Thread(target=self._ask, name="embedq-cleanup-poll", daemon=True)
@@ -36,6 +39,10 @@ class CleanupPoll:
 
     def _ask(self) -> None:
         with suppress(EmbedqError):  # the host is unavailable, or older than 0.5.0
-            ended = self._delivery.backend.admin.job_ended_waits(self._delivery.seq, [])
-            self._is_requested = ended.is_cleanup_requested
+            admin, seq = self._delivery.backend.admin, self._delivery.seq
+            if admin.job_ended_waits(seq, []).is_cleanup_requested:
+                stored = admin.job_journal(seq)
+                entries = (stored.steps, stored.errors, stored.sleeps, stored.waits)
+                self._is_requested = not (any(entries) or stored.state.continuations)
+                return  # the result is final
         self._next_at = SystemClock.monotonic() + _INTERVAL_S

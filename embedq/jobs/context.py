@@ -183,7 +183,8 @@ class JobContext:
     def cancelled(self) -> CancelToken:
         """Becomes true when the job should stop: on a timeout, a shutdown or a cancellation.
 
-        After a cancellation with cleanup, it is true until a step or wait raises `JobCancelled`.
+        A cancellation with cleanup sets it only in a job that has used no step or wait. Any other
+        job continues to its next wait, so that it can compensate.
         """
         if self._delivery is None:
             return CancelToken()
@@ -191,7 +192,7 @@ class JobContext:
         return _LeaseCancelToken(self._delivery, partial(self._awaits_cleanup, self._cleanup_poll))
 
     def _awaits_cleanup(self, poll: CleanupPoll) -> bool:
-        if not poll.is_requested() or self.waits.cancellation is not None:
+        if self._used or not poll.is_requested() or self.waits.cancellation is not None:
             return False
         self.waits.is_told_to_stop = True
         return True

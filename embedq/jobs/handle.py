@@ -208,7 +208,7 @@ class JobHandle(Serializable, Generic[R]):
             cleanup: Let a job that has started compensate. Its current or next wait raises
                 `JobCancelled`, and it is cancelled when it returns or raises that error. If it
                 has not started its next attempt, its first unfinished step raises the error.
-                In a running job, `current_job().cancelled` is true until the error is raised.
+                If it has used no step or wait, `current_job().cancelled` becomes true.
 
         Returns:
             Whether the job is now cancelled, or with `cleanup`, has been asked to stop.

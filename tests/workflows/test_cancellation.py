@@ -372,14 +372,14 @@ def test_job_that_was_told_to_stop_compensates_without_being_told_again(app, box
         log.append(("undo", current_job().cancelled.wait(0.05)))
 
     def job():
-        step("render", work)
+        work()
         try:
             step("publish", log.append, "publish") if then == "step" else wait_for("ok")
         except JobCancelled:
             step("undo", undo)
 
     async def async_job():
-        await embedq.astep("render", asyncio.to_thread, work)
+        await asyncio.to_thread(work)
         try:
             await embedq.astep("publish", log.append, "publish")
         except JobCancelled:
@@ -388,3 +388,37 @@ def test_job_that_was_told_to_stop_compensates_without_being_told_again(app, box
     handle = app.job(async_job if then == "async step" else job, name="job").enqueue()
     box.run_until_idle()
     assert (handle.status().state, log) == ("cancelled", ["cleanup", ("undo", False)])
+
+
+@pytest.mark.usefixtures("fast_polls")
+@pytest.mark.parametrize(
+    "checks", ["after a step", "in a step", "in a replay", "after continue_as"]
+)
+def test_job_with_work_to_undo_is_not_told_to_stop_before_it_compensates(app, box, checks):
+    log = []
+
+    def is_told():
+        app.get_job(current_job().id).cancel(cleanup=True)
+        return current_job().cancelled.wait(0.1)
+
+    @app.job
+    def trip(has_continued=False):
+        if log and checks in {"in a replay", "after continue_as"} and is_told():
+            return
+        if checks == "in a step" and step("check", is_told):
+            return
+        if not has_continued:
+            step("reserve", log.append, "reserve")
+        if checks == "after continue_as" and not has_continued:
+            embedq.continue_as(trip.call(has_continued=True))
+        if checks == "after a step" and is_told():
+            return
+        try:
+            sleep("pause", 1)
+            wait_for("paid")
+        except JobCancelled:
+            step("release", log.append, "release")
+
+    handle = trip.enqueue()
+    box.advance(1)
+    assert (handle.status().state, log) == ("cancelled", ["reserve", "release"])
