@@ -228,6 +228,37 @@ def test_outcome_that_was_late_for_a_timer_is_late_in_a_replay(
     assert seen == [False] * (3 + (outcome == "signal"))
 
 
+@pytest.mark.parametrize("outcome", ["step", "later step", "signal"])
+@pytest.mark.parametrize("then", ["ends", "continues"])
+def test_strict_replay_counts_the_timers_of_a_task_that_nothing_awaits(app, box, outcome, then):
+    seen = []
+
+    @app.job(strict_replay=True)
+    async def job():
+        is_late = asyncio.Event()
+
+        async def deadline():
+            await work_for(0.02)
+            is_late.set()
+            if then == "continues":
+                await asyncio.Future()
+
+        if outcome == "later step":
+            await astep("first", int)
+        task = asyncio.create_task(deadline())
+        await (await_for("quote") if outcome == "signal" else astep("quote", is_late.wait))
+        seen.append(is_late.is_set())
+        task.cancel()
+        await asleep("one", 1)
+        await asleep("two", 1)
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    handle.signal("quote")
+    handle.result()
+    assert seen == [True] * 3
+
+
 async def within(awaitable, seconds):
     async with asyncio.timeout(seconds):
         await awaitable

@@ -82,7 +82,9 @@ class TaskScheduler:
         self._calls = 0
         self._timer: asyncio.TimerHandle | None = None
         self._poller = WaitPoller(waits, self.loop, self._receive)
-        self._timers = Timers(main, self._steps, self._wake)
+        self._timers = Timers(
+            main, self._steps, self._wake, lambda: tasks_of(job, main) if waits.is_strict else ()
+        )
         self.threads = ThreadCalls(
             waits, main, job, self._timers, self._awaited, self._note_progress
         )
@@ -114,7 +116,7 @@ class TaskScheduler:
             # A task must not overtake those that are still waiting for the journal.
             if waits.loaded is None or self._is_loading:
                 await self._load()
-            if task is not self._main or self.threads.calls:
+            if task is not self._main or self.threads.calls or waits.is_strict:
                 waits.journal.is_concurrent = True
             yield
         except JobSuspended:
@@ -143,7 +145,7 @@ class TaskScheduler:
         self._timers.note_start(name, is_wait=not is_step)
         if is_step:
             self._steps.setdefault(task, []).append(task.cancelling())
-        if task is not self._main or not is_step:
+        if task is not self._main or not is_step or self._waits.is_strict:
             self._timers.update_soon()
         self._compensation.note_start(task)
         self._note_activity(task)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from asyncio import Future, Task, Timeout
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable
 from functools import partial
 from typing import Any, Final
 from weakref import WeakSet
@@ -20,11 +20,20 @@ _RESOLUTION_S: Final = time.get_clock_info("monotonic").resolution + 0.001
 
 
 class Timers:
-    """The timers of the tasks that use steps and waits, and of those that they await."""
+    """The timers of the tasks that use steps and waits, and of those that they await.
+
+    `other_tasks` returns further tasks to watch. It is called after a step or wait has started.
+    """
 
     def __init__(
-        self, main: Task[Any], in_steps: Container[Future[Any]], on_change: Callable[[], None]
+        self,
+        main: Task[Any],
+        in_steps: Container[Future[Any]],
+        on_change: Callable[[], None],
+        other_tasks: Callable[[], Iterable[Future[Any]]],
     ) -> None:
+        self._other_tasks = other_tasks
+        self._has_new_start = False
         self._loop = main.get_loop()
         self._in_steps = in_steps
         self._on_change = on_change
@@ -42,6 +51,7 @@ class Timers:
 
     def note_start(self, name: str, *, is_wait: bool = False) -> None:
         """Record the start of a step or wait. A wait that is awaited again has already started."""
+        self._has_new_start = True
         if not (is_wait and name in self._at_start):
             self._at_start[name] = self._expired
 
@@ -74,15 +84,16 @@ class Timers:
 
     def _update(self) -> None:
         self._is_updating, ready = False, []
+        if self._has_new_start:
+            self._has_new_start = False
+            self._watch(self._other_tasks())
         while self._changed:
             future = self._changed.pop()
             if future.done() or not isinstance(future, Task):
                 self._seen.discard(future)  # its result may be large
             if future.done() or future in self._in_steps:  # a step's timers are part of it
                 continue
-            new = set(awaiting.awaited_futures(future) or ()) - self._seen
-            self._seen |= new
-            self._changed |= new
+            self._watch(awaiting.awaited_futures(future) or ())
             if isinstance(future, Task):
                 waiter = awaiting.waiter(future)
                 self._watched[future] = (waiter, awaiting.next_timer(future))
@@ -93,6 +104,11 @@ class Timers:
         for task in ready:
             self.note_running(task)
         self.update_soon()
+
+    def _watch(self, futures: Iterable[Future[Any]]) -> None:
+        new = set(futures) - self._seen
+        self._seen |= new
+        self._changed |= new
 
     def _wake(self, task: Future[Any], waiter: Future[Any]) -> None:
         if task in self._watched and self._watched[task][0] is waiter:

@@ -75,7 +75,7 @@ class Waits:
         is_strict: bool,
     ) -> None:
         self.delivery = delivery
-        self._is_strict = is_strict
+        self.is_strict = is_strict
         self.used = used
         #: Hides the job's secret arguments in a text.
         self.redact = redact
@@ -202,7 +202,7 @@ class Waits:
 
     def report_disorder(self, problem: str, remedy: str) -> None:
         """Warn that the outcomes do not follow a stored order, or with `strict_replay` refuse."""
-        if self._is_strict:
+        if self.is_strict:
             other = "to let it continue in another order, remove strict_replay=True first"
             self.refuse(UsageError(problem, hint=f"{remedy}; then redrive the job; {other}"))
         self.journal.warn(f"{problem}, so its tasks may take other branches; {remedy}")
