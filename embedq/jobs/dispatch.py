@@ -104,6 +104,8 @@ async def arun_job(
     context, value = JobContext(delivery, job, redactor), None
     CURRENT_JOB.set(context)  # the task has its own context
     try:
+        if job.strict_replay:  # a slow host must not let the job's timers overtake its steps
+            await asyncio.to_thread(lambda: context.waits.journal)
         value = await _as_main_task(context, function(*args, **kwargs))
     except BaseException as error:
         if (waits := context.used_waits) is None:

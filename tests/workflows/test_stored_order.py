@@ -13,6 +13,7 @@ from asgiref.sync import sync_to_async
 
 from embedq import RetryPolicy, asleep, astep, await_for, current_job, step
 from embedq.jobs.workflows import task_scheduler, thread_steps, turns
+from embedq.jobs.workflows.journal import Journal
 from tests.processes import TIMEOUT_S
 from tests.workflows.conftest import Service
 from tests.workflows.simulated_work import work_for
@@ -257,6 +258,27 @@ def test_strict_replay_counts_the_timers_of_a_task_that_nothing_awaits(app, box,
     handle.signal("quote")
     handle.result()
     assert seen == [True] * 3
+
+
+@pytest.mark.slow
+def test_strict_replay_does_not_count_the_loading_of_the_journal_towards_a_timer(
+    app, box, monkeypatch
+):
+    seen, load = [], Journal.__init__
+
+    def load_slowly(*args, **kwargs):
+        load(*args, **kwargs)
+        threading.Event().wait(3 * len(seen))
+
+    monkeypatch.setattr(Journal, "__init__", load_slowly)
+
+    @app.job(strict_replay=True)
+    async def job():
+        seen.append(await by_wait(asyncio.create_task(astep("quote", int)), 2))
+        await asleep("pause", 1)
+
+    job.enqueue().result()
+    assert seen == [True, True]
 
 
 async def within(awaitable, seconds):
