@@ -44,6 +44,8 @@ if os.environ.get("EMBEDQ_TEST_LONG"):
 def random_actions(rng, kind, role):
     """Return the action for each message number that has one. The last action is an exit."""
     names = ["stats", "peek", "cancel", "urgent", "ordered", "fail", "reject", "bound"]
+    if role == "remote":  # with an explicit `prefetch`, other messages can overtake those of a key
+        names.remove("ordered")
     if kind == "job":
         names += ["status", "running", "unique"]
     last, other = rng.sample(["stop", "pause"], 2)
