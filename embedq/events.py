@@ -11,7 +11,7 @@ import logging
 import queue as stdlib_queue
 import threading
 from collections.abc import Callable, Mapping
-from typing import Final, NamedTuple
+from typing import ClassVar, Final, NamedTuple
 
 from embedq.catalogue import CATALOGUE, COUNTED, REDACTED_FIELDS, log_template
 from embedq.clock import Clock, SystemClock
@@ -65,6 +65,9 @@ _Subscription = tuple[Listener, str | None]
 
 class Events:
     """A thread-safe event dispatcher."""
+
+    #: In a worker's sidecar, this receives the events and entries in place of the loggers.
+    relay: ClassVar[Callable[[Notice | LogEntry], object] | None] = None
 
     def __init__(self, clock: Clock | None = None) -> None:
         self.clock: Clock = clock or SystemClock()
@@ -176,7 +179,7 @@ class Events:
         # A host without consumers, such as a sidecar, lacks the application's error tracker.
         forwards = entry.level >= logging.ERROR and not self.runs_consumers
         targets = self.log_targets[-1:] if forwards else []
-        (targets[0] if targets else LogEntry.write)(entry)
+        (targets[0] if targets else Events.relay or LogEntry.write)(entry)
 
     def _dispatch(self, notice: Notice | LogEntry) -> None:
         if isinstance(notice, LogEntry):
@@ -187,7 +190,7 @@ class Events:
         except Exception:  # noqa: BLE001  # Drop the event instead of leaking a secret.
             _log.exception("dropped event %r because redaction failed", notice.name)
             return
-        self._log_event(notice)
+        (Events.relay or self._log_event)(notice)
         for listener, queue in self._listeners.get(notice.name, ()):
             if queue is not None and queue != notice.queue:
                 continue

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final, Self
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from embedq.ipc.keys import ClientKeys
     from embedq.ipc.protocol import BusyWorkers, Request, Response, WorkerExit
     from embedq.ipc.runtime_dir import HostInfo
+    from embedq.workers.spec import ConsumerSpec
 
 #: Seconds for which a call waits for a host. A failover of PostgreSQL takes longer.
 _HOST_TIMEOUT_S: Final = 5.0
@@ -101,7 +102,7 @@ def _watch(host: HostHandle, failover: Failover, candidate: Candidate | None) ->
         if host.backend.failure is not None:
             failover.host_failed(host)
         elif candidate is not None:
-            host.prefer_workers(candidate.is_preferred, partial(failover.close_host, host))
+            host.prefer_workers(candidate.keeps_lock, partial(failover.close_host, host))
 
 
 def _on_missing(backend: RemoteEngine, failover: Failover, candidate: Candidate | None) -> None:
@@ -199,18 +200,25 @@ class Client:
 
     @property
     def route(self) -> str:
-        """The name of the route to the host."""
-        return IN_PROCESS if self.host is not None else self.backend.route
+        """The name of the route to the host. A worker's own sidecar counts as that worker."""
+        started = None if self._failover is None else self._failover.host
+        is_own_sidecar = self.backend.host_pid == getattr(started, "pid", 0)
+        return IN_PROCESS if self.host is not None or is_own_sidecar else self.backend.route
 
     @property
     def wants_lock(self) -> bool:
         """Whether a host without consumers should hand its lock over to this process."""
-        return self.host is None and self._candidate is not None and self._candidate.wants_lock
+        candidate = self._candidate
+        if candidate is None or (self.host is not None and candidate.keeps_lock()):
+            return False
+        return candidate.wants_lock
 
-    def set_consumers(self, has_consumers: Callable[[], bool]) -> None:
+    def set_consumers(
+        self, specs: Iterable[ConsumerSpec], are_running: Callable[[], bool]
+    ) -> None:
         """Prefer this process as the host of a PostgreSQL store while it has consumers."""
         if self._candidate is not None:
-            self._candidate.has_consumers = has_consumers
+            self._candidate.consumers, self._candidate.has_consumers = specs, are_running
 
     def _announce(self, host: HostHandle | None) -> None:
         """Give this process the events of its PostgreSQL host, which the host of a file has."""
@@ -218,10 +226,12 @@ class Client:
             self.backend.events.own_host = host.backend.events
             host.backend.events.on("stopped", self.backend.events.dispatch_from_host)
             host.backend.announce(self.backend.events)
+        elif announce := getattr(host, "announce", None):  # a worker's own sidecar
+            announce(self.backend.events)
 
     def serve(self) -> None:
         """Announce this process's host, and report hosts that do not serve its `endpoint`."""
-        self._announce(self.host)
+        self._announce(None if self._failover is None else self._failover.host)
         self._loader.start()
         if self._endpoint_check is not None:
             self._endpoint_check.start(self.backend.events)

@@ -270,7 +270,7 @@ class Host:
             thread.join()
             joined = thread
 
-    def set_consumers(self, has_consumers: Callable[[], bool]) -> None:
+    def set_consumers(self, _specs: object, _are_running: object, /) -> None:
         """Do nothing, because the host of a file keeps its lock."""
 
     def prefer_workers(self, keeps_lock: Callable[[], bool], close: Callable[[], object]) -> None:

@@ -117,7 +117,7 @@ class Lifecycle:
                     manager = self._holder.runtime.consumer_manager(node, self._consumers, loop)
                     manager.grace_s = self._holder.settings.grace
                     self._holder.runner, self.loop = manager, loop
-                node.set_consumers(manager.has_consumers)
+                node.set_consumers(self._consumers, manager.has_consumers)
                 _running[self] = self._broker
                 if signals is not None:  # before the first handler, which may call `stop`
                     manager.request_stop = self.request_stop

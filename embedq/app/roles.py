@@ -166,12 +166,11 @@ def _connect_to_postgres(settings: Settings, clock: Clock | None, limits: Limits
         from embedq.app.sidecar_launcher import SidecarClient  # noqa: PLC0415
 
         connect = SidecarClient.connect
-    start_host = partial(_start_host, settings, clock, limits)
-    candidate = Candidate(settings, start_host)
+    candidate = Candidate(settings, partial(_start_host, settings, clock, limits), clock)
 
     def host_or_connect() -> Client:
         try:
-            host = start_host()
+            host = candidate.start_host()
         except StoreInUse:
             if settings.role == "host":
                 raise
@@ -217,12 +216,14 @@ def _needs_sidecar(settings: Settings) -> bool:
     )
 
 
-def _start_host(settings: Settings, clock: Clock | None, limits: Limits) -> HostHandle:
+def _start_host(
+    settings: Settings, clock: Clock | None, limits: Limits, *, in_sidecar: bool = False
+) -> HostHandle:
     """Become the host during failover, and return once clients can connect."""
-    if settings.sidecar or _needs_sidecar(settings):
+    if in_sidecar or settings.sidecar or _needs_sidecar(settings):
         from embedq.app.sidecar_launcher import make_config, start_sidecar  # noqa: PLC0415
 
-        return start_sidecar(make_config(settings, limits))
+        return start_sidecar(make_config(settings, limits, of_worker=in_sidecar))
     host = Host(settings, clock, limits)
     try:
         host.backend.redact = settings.redact

@@ -2,34 +2,41 @@
 
 The sidecar runs while any client is connected. SIGINT, SIGHUP and SIGTERM do not stop it earlier,
 because they are often sent to a whole service whose clients still have messages to settle.
+A worker's own sidecar runs until that worker stops it or exits.
 """
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import signal
 import sys
+import threading
 import time
 from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Final, Literal
+from typing import IO, Final, Literal
 
 import msgspec
 
 from embedq.app.host import open_server
-from embedq.app.host_preference import Handover, has_fixed_clients, serves_local_worker
+from embedq.app.host_preference import Handover, has_fixed_clients
+from embedq.app.worker_sidecar import send_event
 from embedq.broker.redaction import Patterns
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError
+from embedq.events import Events
 from embedq.ipc.protocol import error_to_wire
+from embedq.ipc.routes import IN_PROCESS, SOCKET
 from embedq.limits import Limits
 from embedq.platform.processes import has_parent_exited
 from embedq.platform.signals import HANGUP, leave_interrupts_to_parent
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.support.database_url import hide_password
 from embedq.support.lazy_modules import load_runtime_modules
+from embedq.support.log_entries import LogEntry
 
 #: Exit codes.
 CANNOT_START: Final = 70
@@ -44,8 +51,8 @@ _POLL_S: Final = 0.1
 _NOTIFY_S: Final = 0.2
 
 #: Why the main thread is woken: the last client disconnected cleanly ("empty") or was lost
-#: ("lost"), the store failed, SIGTERM arrived, or a worker gets the lock.
-Wakeup = Literal["empty", "lost", "failed", "sigterm", "handover"]
+#: ("lost"), the store failed, SIGTERM arrived, a worker gets the lock, or the parent has ended.
+Wakeup = Literal["empty", "lost", "failed", "sigterm", "handover", "stop", "orphaned"]
 
 
 class SidecarConfig(msgspec.Struct, frozen=True):
@@ -62,6 +69,9 @@ class SidecarConfig(msgspec.Struct, frozen=True):
     #: Set if `path` is a PostgreSQL URL. It contains the password.
     complete_url: str | None = None
     public_endpoint: str | None = None
+    #: Whether the sidecar stops with its parent, and sends it the records from `log_level` on.
+    of_worker: bool = False
+    log_level: int = logging.WARNING
 
 
 def main() -> int:
@@ -91,12 +101,33 @@ def main() -> int:
     return sidecar.serve()
 
 
+class _WorkerLog(logging.Handler):
+    """Sends records to the worker on another thread, because the worker may not be reading."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._events = Events()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._events.log(LogEntry(record.name, record.levelno, self.format(record)))
+
+    def flush(self) -> None:
+        self._events.flush()
+
+
 class Sidecar:
     """An engine and its IPC server, without consumers."""
 
     def __init__(self, config: SidecarConfig, wakeups: SimpleQueue[Wakeup]) -> None:
         self._parent_pid = config.parent_pid
         self._wakeups = wakeups
+        self._of_worker = config.of_worker
+        if config.of_worker:
+            Events.relay = partial(send_event, os.fdopen(os.dup(1), "wb"))
+            level = min(config.log_level, logging.INFO)  # that of `started` and `stopped`
+            logging.basicConfig(
+                format="%(message)s", level=level, handlers=[_WorkerLog()], force=True
+            )
         if config.complete_url is not None:
             hide_password(config.complete_url)
         load_runtime_modules()
@@ -116,18 +147,23 @@ class Sidecar:
             engine.redact = engine.events.hide = redact
             engine.events.on("store_failed", lambda _: wakeups.put("failed"))
             if not has_fixed_clients(config.endpoint, config.keys):
-                keeps_lock = partial(serves_local_worker, engine)
-                Handover(engine, self._server, keeps_lock, lambda: wakeups.put("handover"))
+                close = partial(wakeups.put, "handover")
+                self._handover = Handover(engine, self._server, self._keeps_lock, close)
             engine.record_crashes()
             engine.announce()
             self._server.start()
+            if config.of_worker:
+                pipe = os.fdopen(os.dup(0), "rb")
+                threading.Thread(target=self._read_counts, args=[pipe], daemon=True).start()
         except BaseException:
             engine.close()
             raise
 
     def serve(self) -> int:
         """Serve until no client is connected or the store fails, and return the exit code."""
-        self._wait()
+        is_orphaned = self._of_worker and not self._wait_for_worker()
+        if not self._of_worker:
+            self._wait()
         stopped = self._engine.store.stopped
         if stopped is not None:
             time.sleep(_NOTIFY_S)
@@ -135,15 +171,40 @@ class Sidecar:
             self._server.stop("" if stopped is None else stopped.message)
         finally:
             with suppress(EmbedqError):  # already reported when it occurred
-                self._engine.close(keep=self._server.surviving_leases)
+                self._engine.close(release=not is_orphaned, keep=self._server.surviving_leases)
         return 0 if stopped is None else STORE_STOPPED
+
+    def _keeps_lock(self) -> bool:
+        """Return whether its own worker, or else any on this machine, has running consumers."""
+        reports = [each for _, each in self._handover.reports.values()]
+        if self._of_worker:
+            return all(each.wants_lock for each in reports if each.route == IN_PROCESS)
+        return any(each.consumers and each.route == SOCKET.name for each in reports)
+
+    def _read_counts(self, pipe: IO[bytes]) -> None:
+        with pipe:
+            for line in pipe:
+                if (count := json.loads(line)) is None:
+                    self._wakeups.put("stop")
+                    return
+                self._engine.events.add(*count)
+        self._wakeups.put("orphaned")
+
+    def _wait_for_worker(self) -> bool:
+        """Serve until it is time to stop. Return False if the worker has died."""
+        while (wakeup := self._next_wakeup(_POLL_S)) not in {"failed", "handover", "stop"}:
+            # A forked child of the worker keeps the pipe open.
+            if wakeup == "orphaned" or has_parent_exited(self._parent_pid):
+                time.sleep(LINGER_S)  # the server records the crash; otherwise the next host does
+                return False
+        return True
 
     def _on_empty(self, clean: bool) -> None:  # noqa: FBT001
         """Handle the disconnect of the last client.
 
         Withdrawing the published endpoint tells that client to wait for the sidecar's exit.
         """
-        if clean:
+        if clean and not self._of_worker:
             self._announce("")
         self._wakeups.put("empty" if clean else "lost")
 

@@ -6,6 +6,7 @@ guarantees a single host; a separate launch lock only avoids starting redundant 
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import subprocess
@@ -22,6 +23,7 @@ from embedq.access.location import locate
 from embedq.app.client import Client
 from embedq.app.settings import Settings
 from embedq.app.sidecar import SidecarConfig
+from embedq.app.worker_sidecar import EXIT_TIMEOUT_S, WorkerSidecar
 from embedq.broker.redaction import Patterns
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, StoreFailed, StoreInUse
@@ -39,14 +41,14 @@ from embedq.storage.disk.lockfile import Owner, owner_of
 if TYPE_CHECKING:
     from embedq.storage.postgres.election import PublishedHost
 
-#: How long the last client waits for the sidecar to close the database.
-_EXIT_TIMEOUT_S: Final = 10.0
+#: How long a worker waits for its sidecar to start.
+_START_TIMEOUT_S: Final = 60.0
 _POLL_S: Final = 0.005
 _MODULE: Final = "embedq.app.sidecar"
 _LOCK_NAME: Final = "sidecar.lock"
 
 
-def make_config(settings: Settings, limits: Limits) -> SidecarConfig:
+def make_config(settings: Settings, limits: Limits, *, of_worker: bool = False) -> SidecarConfig:
     """Return the sidecar configuration for `settings`, whose paths must be absolute."""
     return SidecarConfig(
         path=settings.path,
@@ -58,6 +60,8 @@ def make_config(settings: Settings, limits: Limits) -> SidecarConfig:
         keys=settings.keys,
         public_endpoint=settings.public_endpoint,
         complete_url=settings.location.complete_url,
+        of_worker=of_worker,
+        log_level=logging.getLogger("embedq").getEffectiveLevel(),
     )
 
 
@@ -66,6 +70,8 @@ class SidecarProcess:
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self._process = process
+        for pipe in filter(None, (process.stdin, process.stdout)):
+            pipe.close()
         # Reap the child whenever it exits, so that it does not remain a zombie.
         thread = threading.Thread(target=process.wait, name="embedq-sidecar", daemon=True)
         thread.start()
@@ -76,7 +82,7 @@ class SidecarProcess:
             send_signal([self._process.pid], signal.SIGTERM)
 
 
-def start_sidecar(config: SidecarConfig) -> SidecarProcess:
+def start_sidecar(config: SidecarConfig) -> SidecarProcess | WorkerSidecar:
     """Start a sidecar and return once it accepts connections.
 
     An error that prevents the sidecar from opening the database is raised again here.
@@ -90,16 +96,18 @@ def start_sidecar(config: SidecarConfig) -> SidecarProcess:
         if (owner := _lock_holder(config.path)) is not None:
             raise StoreInUse(f"database {config.path} already has a host", pid=owner.pid)
         process = _spawn(config)
+        deadline = threading.Timer(_START_TIMEOUT_S, process.kill)
         try:
-            failure = _read_startup_error(process, config)
+            if config.of_worker:  # which can host in its own process instead
+                deadline.start()
+            events = _wait_for_startup(process, config)
         except BaseException:
-            process.kill()
-            process.wait()
+            with process:
+                process.kill()
             raise
-    if failure:
-        process.wait()
-        raise error_from_wire(msgspec.json.decode(failure, type=ErrorResponse))
-    return SidecarProcess(process)
+        finally:
+            deadline.cancel()
+    return WorkerSidecar(process, events) if config.of_worker else SidecarProcess(process)
 
 
 def _lock_holder(path: str) -> Owner | PublishedHost | None:
@@ -140,7 +148,7 @@ def _spawn(config: SidecarConfig) -> subprocess.Popen[bytes]:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             env=_environment(os.environ) | variables,
-            cwd="/",
+            cwd=None if config.of_worker else "/",  # libpq's settings can have relative paths
             **DETACHED,
         )
     except OSError as error:
@@ -149,19 +157,17 @@ def _spawn(config: SidecarConfig) -> subprocess.Popen[bytes]:
             hint="check the system's process and memory limits, or disable sidecar",
         ) from error
     assert process.stdin is not None  # noqa: S101
-    try:
-        process.stdin.write(msgspec.json.encode(config) + b"\n")
-        process.stdin.close()
-    except OSError:
-        pass  # the sidecar has exited; _read_startup_error reports why
+    with suppress(OSError), open(process.stdin.fileno(), "wb", closefd=False) as stdin:
+        stdin.write(msgspec.json.encode(config) + b"\n")  # `_wait_for_startup` reports an exit
     return process
 
 
-def _read_startup_error(process: subprocess.Popen[bytes], config: SidecarConfig) -> bytes | None:
-    """Wait for startup, and return the encoded error or None on success."""
+def _wait_for_startup(process: subprocess.Popen[bytes], config: SidecarConfig) -> list[bytes]:
+    """Return the events that precede the result of the startup, or raise the sidecar's error."""
     assert process.stdout is not None  # noqa: S101
-    with process.stdout as stdout:
-        line: bytes = stdout.readline().strip()
+    events = []
+    while (line := process.stdout.readline().strip()).startswith(b'["'):
+        events.append(line)
     if not line:
         code = exit_status(process.wait())
         raise StoreFailed(
@@ -169,7 +175,9 @@ def _read_startup_error(process: subprocess.Popen[bytes], config: SidecarConfig)
             + (f"signal {-code}" if code < 0 else f"exit code {code}"),
             hint="see this process's standard error for the sidecar's output",
         )
-    return None if line == b"null" else line
+    if line != b"null":
+        raise error_from_wire(msgspec.json.decode(line, type=ErrorResponse))
+    return events
 
 
 def _environment(environment: Mapping[str, str]) -> dict[str, str]:
@@ -209,7 +217,7 @@ class SidecarClient(Client):
     def close(self) -> None:
         """Disconnect. The last client also waits until the sidecar has closed the database."""
         super().close()
-        deadline = SystemClock().monotonic() + _EXIT_TIMEOUT_S
+        deadline = SystemClock().monotonic() + EXIT_TIMEOUT_S
         while SystemClock().monotonic() < deadline:
             try:
                 owner = _lock_holder(self.path)

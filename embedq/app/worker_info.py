@@ -83,9 +83,9 @@ class WorkerInfo(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         start_failures: The `consumer`, `queue`, `failed`, `concurrency` and `error` of each
             process pool whose worker processes cannot start. This and `stuck_jobs` are empty if
             the process or the host runs embedq 0.4.0 or earlier.
-        route: How the process reaches the host: "host" if it is the host, "socket" on the host's
-            machine, "tcp", or "database" through PostgreSQL. It is None in the same cases, and
-            for a process without consumers.
+        route: How the process reaches the host: "host" if it or its own sidecar is the host,
+            "socket" on the host's machine, "tcp", or "database" through PostgreSQL. It is None in
+            the same cases, and for a process without consumers.
     """
 
     pid: int

@@ -1,5 +1,6 @@
 """A process with consumers is preferred as the host of a PostgreSQL store."""
 
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -10,8 +11,10 @@ import pytest
 from embedq import Broker, RetryPolicy
 from embedq.app import host_preference, process_reporter, roles
 from embedq.app.settings import resolve
+from embedq.clock import VirtualClock
 from embedq.errors import StoreFailed, StoreInUse
 from embedq.ipc.client import connection
+from embedq.ipc.host import server as ipc_server
 from tests.app.postgres_cluster import epoch_of, on_another_machine
 from tests.ipc.tcp import make_keys
 from tests.polling import wait_until
@@ -38,7 +41,7 @@ def worker_of(url, **options):
 
 
 def is_host(broker):
-    return broker.holder.node.host is not None
+    return broker.holder.node.route == "host"
 
 
 def wait_for_reports(monkeypatch):
@@ -92,7 +95,8 @@ def test_handover_fails_no_call_and_repeats_no_job(postgres_url, stack, route, c
     assert (handle.result(TIMEOUT_S), runs, web.queue("q").stats().length) == (True, [1], 0)
     assert (is_host(web), is_host(worker)) == (False, route != "sidecar")
     assert not caplog.records
-    assert worker.holder.node.wants_lock == (route == "sidecar")  # or it could ask itself
+    assert worker.holder.node.host is None
+    assert worker.holder.node.wants_lock  # which makes its sidecar keep the lock
     worker.stop()
     web.queue("q").put(b"without a worker")
 
@@ -114,10 +118,10 @@ def test_host_keeps_its_lock(postgres_url, path, stack, reason, monkeypatch):
 def test_worker_that_cannot_host_stops_asking(postgres_url, stack, monkeypatch):
     start_host = roles._start_host
 
-    def fail_in_worker(settings, *arguments):
+    def fail_in_worker(settings, *arguments, **options):
         if settings.path != postgres_url and worker.holder.current is not None:
             raise StoreFailed("the role lacks a privilege")
-        return start_host(settings, *arguments)
+        return start_host(settings, *arguments, **options)
 
     monkeypatch.setattr(roles, "_start_host", fail_in_worker)
     monkeypatch.setattr(host_preference, "HANDOVER_DELAY_S", 0.3)
@@ -131,16 +135,47 @@ def test_worker_that_cannot_host_stops_asking(postgres_url, stack, monkeypatch):
     assert epoch_of(postgres_url) == worker.backend.epoch
 
 
+def test_handover_that_misses_its_deadline_is_tried_again(postgres_url, stack, monkeypatch):
+    monkeypatch.setattr(ipc_server, "_HANDOVER_DEADLINE_S", 0.3)
+    monkeypatch.setattr(host_preference, "RETRY_S", 0.5)
+    monkeypatch.setattr(host_preference, "HANDOVER_DELAY_S", TIMEOUT_S)
+    web = stack.enter_context(Broker(postgres_url))
+    queue, server = web.queue("q"), web.holder.node.host._server
+    started, finish, cancel = threading.Event(), threading.Event(), server._handlers["cancel"]
+
+    def slow_once(*arguments):
+        if not started.is_set():
+            started.set()
+            finish.wait(TIMEOUT_S)
+        return cancel(*arguments)
+
+    monkeypatch.setitem(server._handlers, "cancel", slow_once)
+    first, second = queue.put(b"1").id, queue.put(b"2").id
+    with ThreadPoolExecutor(2) as threads:
+        try:
+            slow = threads.submit(queue.cancel, first)
+            assert started.wait(TIMEOUT_S)
+            worker = stack.enter_context(worker_of(on_another_machine(postgres_url)))
+            wait_until(lambda: server._postponed is not None)
+            assert threads.submit(queue.cancel, second).result(TIMEOUT_S)
+            assert is_host(web)
+        finally:
+            finish.set()
+    assert slow.result()
+    wait_until(lambda: is_host(worker))
+
+
 @pytest.fixture
 def clock(monkeypatch):
+    monkeypatch.setattr("embedq.storage.postgres.election.find_host", lambda *_, **__: None)
     clock = SimpleNamespace(now=100.0)
     monkeypatch.setattr(host_preference, "_monotonic", lambda: clock.now)
     return clock
 
 
-def candidate_of(start_host=None, role="auto", *, has_consumers=False):
+def candidate_of(start_host=None, *, has_consumers=False, clock=None, **settings):
     candidate = host_preference.Candidate(
-        resolve({"path": "postgresql://db/shop", "role": role}), start_host
+        resolve({"path": "postgresql://db/shop", **settings}), start_host, clock
     )
     candidate.has_consumers = lambda: has_consumers
     return candidate
@@ -150,6 +185,8 @@ def candidate_of(start_host=None, role="auto", *, has_consumers=False):
     ("options", "handshakes", "is_handover", "delay"),
     [
         ({"has_consumers": True}, 1, True, 0),
+        ({"has_consumers": True, "sidecar": False}, 1, True, 5),
+        ({"has_consumers": True, "sidecar": False}, 1, False, 0),
         ({"role": "host"}, 1, False, 0),
         ({}, 0, False, 0),
         ({}, 1, False, 1),
@@ -168,7 +205,7 @@ def test_workers_compete_first(clock, options, handshakes, is_handover, delay):
     [(StoreFailed, True, False), (StoreFailed, False, True), (StoreInUse, True, True)],
 )
 def test_only_a_failed_handover_suspends_the_request(clock, error, is_handover, asks):
-    def fail():
+    def fail(**_):
         raise error("no")
 
     candidate = candidate_of(fail, has_consumers=True)
@@ -193,3 +230,55 @@ def test_worker_that_restarts_often_causes_no_handover(clock):
         registry.on_report(workers[0])
         clock.now += 2
     assert closed == [112]
+
+
+@pytest.mark.parametrize(("stalled", "handover_at"), [(1, 125), (2, 127)])
+def test_handover_waits_for_a_worker_that_holds_the_gil(clock, stalled, handover_at):
+    workers = [
+        SimpleNamespace(id=each, session=each, wants_lock=each == 1, pid=1, hostname="")
+        for each in (1, 2)
+    ]
+    registry, closed = SimpleNamespace(client_sessions=lambda: workers), []
+    server = SimpleNamespace(prepare_handover=lambda close: close())
+    engine = SimpleNamespace(process_registry=registry)
+    host_preference.Handover(engine, server, lambda: False, lambda: closed.append(clock.now))
+    for clock.now in (100, 102, *range(105, 131, 2)):
+        for each in workers:
+            if each.session != stalled or not 100 < clock.now < 121:
+                registry.on_report(each)
+    assert closed == [handover_at]
+
+
+def test_host_keeps_the_lock_that_no_worker_has_taken_in_a_handover(clock):
+    candidate = candidate_of(object)
+    candidate.may_take_over(1, is_handover=True)
+    candidate.take_over()
+    assert candidate.keeps_lock()
+    clock.now += host_preference.RETRY_S
+    assert not candidate.keeps_lock()
+
+
+def start_options(*, processes=False, is_handover=False, **options):
+    """Return whether a worker asks for the lock, and the arguments with which it starts a host."""
+    candidate = candidate_of(dict, has_consumers=True, **options)
+    candidate.consumers = [SimpleNamespace(uses_processes=processes)]
+    candidate.may_take_over(1, is_handover=is_handover)
+    return candidate.wants_lock, candidate.take_over()
+
+
+@pytest.mark.usefixtures("clock")
+@pytest.mark.parametrize(
+    "options",
+    [{"sidecar": False}, {"role": "host"}, {"redact": str.lower}, {"clock": VirtualClock()}, {}],
+    ids=["sidecar", "role", "redact", "clock", "frozen"],
+)
+def test_worker_without_a_sidecar_hosts_but_asks_for_no_handover(options, monkeypatch):
+    monkeypatch.setattr(sys, "frozen", not options, raising=False)
+    assert start_options(**options) == (False, {})
+
+
+@pytest.mark.usefixtures("clock")
+def test_sidecar_is_used_for_local_handlers_and_for_a_handover():
+    assert start_options(redact=["secret"]) == (True, {"in_sidecar": True})
+    assert start_options(processes=True, is_handover=True) == (True, {"in_sidecar": True})
+    assert start_options(processes=True) == (True, {})

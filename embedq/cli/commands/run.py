@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from embedq.access.location import locate
-from embedq.app.client import Client
+from embedq.app.host_preference import prefer_sidecar
 from embedq.cli import database, output
 from embedq.cli.application import NoApplication, load
 from embedq.cli.exits import restore_sigterm
@@ -21,6 +21,7 @@ from embedq.cli.options import (
 )
 from embedq.cli.output import restore_logging
 from embedq.errors import QueueNotFound
+from embedq.ipc.routes import IN_PROCESS
 from embedq.support.command_output import flush_printed_lines
 from embedq.support.printable import escape_controls
 from embedq.workers.console_log import ConsoleHandler, ConsoleOptions, name_jobs_in_last_resort
@@ -143,7 +144,7 @@ def _run(
     name_jobs_in_last_resort()
     broker.add_service(OnStart(lambda: _print_consumers(broker, as_json=common.json)))
     restore_sigterm()
-    with flush_printed_lines():
+    with flush_printed_lines(), prefer_sidecar(broker.settings.path, broker.consumers):
         report = broker.run(grace_s, burst=burst)
     if common.json:
         output.print_json_line({"event": "ended", **json_report(report)})
@@ -182,8 +183,7 @@ def print_banner(
 ) -> None:
     """Print the startup banner, with `lines` as its text details or `fields` as JSON."""
     path = broker.settings.path
-    node = broker.holder.node
-    role = "client" if isinstance(node, Client) and node.host is None else "host"
+    role = "host" if broker.holder.node.route == IN_PROCESS else "client"
     if as_json:
         output.print_json_line({"event": "running", "path": path, "role": role, **fields})
     else:

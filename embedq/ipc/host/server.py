@@ -20,6 +20,7 @@ from embedq.broker.engine import Engine
 from embedq.errors import EmbedqError, StoreFailed
 from embedq.ipc import protocol, runtime_dir
 from embedq.ipc.host import direct_put
+from embedq.ipc.host.calls import is_idempotent
 from embedq.ipc.host.requests import RequestHandler
 from embedq.ipc.host.session import MAX_UNSENT_BYTES, Session
 from embedq.ipc.host.session_manager import RECONNECT_GRACE_S, OnEmpty, SessionManager
@@ -51,6 +52,8 @@ _RESERVED_DESCRIPTORS: Final = 12
 _MAX_READS: Final = 256
 _START_TIMEOUT_S: Final = 10.0
 _RETRY_S: Final = 0.05
+#: How long a handover waits for running calls. Other calls that are not idempotent wait meanwhile.
+_HANDOVER_DEADLINE_S = 2.0
 #: How long a handover waits for the clients to disconnect. It is less than their grace period.
 _HANDOVER_WAIT_S: Final = 0.8
 _MAX_NAME_LENGTH: Final = 200
@@ -185,6 +188,8 @@ class Server:
         self._flushing: dict[Session, None] = {}
         self._flush_scheduled = False
         self._retrying = self._is_handover = False
+        #: During a handover, the calls that are left to the next host.
+        self._postponed: list[tuple[Session, protocol.Call]] | None = None
 
     def start(self, busy_workers: protocol.BusyWorkers = frozenset, token: bytes = b"") -> None:
         """Start the server thread and publish the socket in the lock file.
@@ -255,17 +260,31 @@ class Server:
     def prepare_handover(self, on_ready: Callable[[], object]) -> None:
         """Call `on_ready` on the server thread once `stop` would fail no call. Thread-safe.
 
-        From now on, the calls that are not idempotent are left to the next host.
+        From now on, the calls that are not idempotent are left to the next host. If the running
+        ones miss the deadline, the server resumes those calls and never calls `on_ready`.
         """
 
-        def ready() -> None:
-            if not (self._is_handover or self._stopped.done()):
+        def begin(loop: asyncio.AbstractEventLoop) -> None:
+            if self._postponed is None:
+                self._postponed = []
+                loop.call_soon(check, loop, loop.time() + _HANDOVER_DEADLINE_S)
+
+        def check(loop: asyncio.AbstractEventLoop, deadline: float) -> None:
+            if not self._requests.calls._unrepeatable:  # noqa: SLF001
                 self._is_handover = True
                 on_ready()
+            elif loop.time() < deadline:
+                loop.call_later(_RETRY_S / 10, check, loop, deadline)
+            else:
+                _log.info("postponing the handover, because a call is still running")
+                calls, self._postponed = self._postponed or [], None
+                for session, call in calls:
+                    if not session.ended:
+                        self._requests.handle(session, call)
 
         if (loop := self._loop) is not None:
             with suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(self._requests.calls.finish, ready)
+                loop.call_soon_threadsafe(begin, loop)
 
     def put_directly(self, token: bytes, request: protocol.Request) -> protocol.Response | None:
         """Run a put of a client in this process on the calling thread; see `RunDirectly`."""
@@ -500,6 +519,11 @@ class Server:
             if isinstance(request, protocol.Hello):
                 self._reject(session.address or b"", session, "protocol_error", "duplicate Hello")
                 return
+            if self._postponed is not None and isinstance(request, protocol.Call):
+                handler = self._handlers.get(request.verb)
+                if handler is not None and not is_idempotent(handler):
+                    self._postponed.append((session, request))
+                    continue
             self._requests.handle(session, request)
 
     def _reject(self, address: bytes, session: Session | None, code: str, text: str) -> None:

@@ -6,6 +6,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 
 from embedq.app.broker import Broker
+from embedq.app.host_preference import prefer_sidecar
 from embedq.app.settings import parse_grace
 from embedq.contrib.django.conf import get_broker
 from embedq.errors import EmbedqError, InvalidOption
@@ -49,7 +50,8 @@ class Command(BaseCommand):  # type: ignore[misc]
             if (level := options.get("log_level")) is not None:
                 ConsoleHandler.install(ConsoleOptions(level), broker.consumers.redact_line)
             name_jobs_in_last_resort()
-            report = broker.run(grace, burst=options["burst"])
+            with prefer_sidecar(broker.settings.path, broker.consumers):
+                report = broker.run(grace, burst=options["burst"])
         except EmbedqError as error:
             raise CommandError(str(error)) from error
         write("Stopped." if report.is_clean else f"Stopped; {report.released} released.")

@@ -1,0 +1,92 @@
+"""The pipes between a worker and its own sidecar, which carry one JSON value per line.
+
+The sidecar sends its events and log entries. The worker sends the counts of its events, and
+`null` to stop the sidecar.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import threading
+from contextlib import suppress
+from itertools import chain
+from typing import IO, TYPE_CHECKING, Final, cast
+
+import msgspec
+
+from embedq.catalogue import CATALOGUE
+from embedq.events import Events, Notice
+from embedq.support.log_entries import LogEntry
+
+if TYPE_CHECKING:
+    from embedq.ipc.client.engine import RemoteEvents
+
+#: How long the sidecar gets to close the database before it is killed.
+EXIT_TIMEOUT_S: Final = 10.0
+
+
+def send(pipe: IO[bytes], value: object) -> None:
+    """Write a line, unless the pipe is closed, or is full and non-blocking."""
+    with suppress(OSError, ValueError):
+        os.write(pipe.fileno(), json.dumps(value, default=str).encode() + b"\n")
+
+
+def send_event(pipe: IO[bytes], item: Notice | LogEntry) -> None:
+    """Send an event or a log entry to the worker."""
+    if isinstance(item, Notice):
+        send(pipe, [item.name, dict(item.fields)])
+    else:
+        send(pipe, ["", msgspec.structs.asdict(item)])
+
+
+class WorkerSidecar:
+    """A sidecar that stops with this process's broker, and logs through this process."""
+
+    def __init__(self, process: subprocess.Popen[bytes], startup_events: list[bytes]) -> None:
+        self.pid = process.pid
+        self._process = process
+        self._input = cast("IO[bytes]", process.stdin)
+        self._lines = chain(startup_events, process.stdout or ())
+        self._events = Events()
+        self._reader = threading.Thread(target=self._read, name="embedq-sidecar", daemon=True)
+        with suppress(AttributeError):  # Windows with Python 3.11
+            os.set_blocking(self._input.fileno(), False)
+
+    def announce(self, events: RemoteEvents) -> None:
+        """Log the sidecar's events, and pass on those that a client cannot subscribe to."""
+        if events.own_host is not self:
+            events.own_host, self._events.hide = self, events.hide
+            self._events.on("started", events.forward)
+            self._events.on("unclean_start", events.forward)
+            self._events.on("stopped", events.dispatch_from_host)
+            self._reader.start()
+
+    def add(self, name: str, queue: str | None, times: int) -> None:
+        """Count an event of this process in the host's statistics."""
+        if self._process.poll() is None:
+            send(self._input, [name, queue, times])
+
+    def _read(self) -> None:
+        for line in self._lines:
+            with suppress(ValueError):  # a sidecar that is killed can leave part of a line
+                name, fields = json.loads(line)
+                if name in CATALOGUE:
+                    self._events.emit(name, **fields)
+                else:
+                    self._events.log(msgspec.convert(fields, LogEntry))
+        self._process.wait()
+
+    def close(self) -> None:
+        """Stop the sidecar, and wait for its exit and its last events."""
+        if self._process.poll() is None:
+            send(self._input, None)
+        with suppress(subprocess.TimeoutExpired):
+            self._process.wait(EXIT_TIMEOUT_S)
+        self._process.kill()
+        if self._reader.is_alive():
+            self._reader.join(EXIT_TIMEOUT_S)
+        self._events.close()
+        if not self._reader.is_alive():
+            self._process.__exit__(None, None, None)  # closes the pipes and reaps the process
