@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 import msgspec
 
 from embedq.broker import queue_defaults
+from embedq.broker.call_records import commit_recorded
 from embedq.broker.core import Core, Progress, StoreOnlyTask
 from embedq.broker.dead_letters import (
     DeadLetterFilter,
@@ -463,12 +464,12 @@ class Admin:
     def redaction_add(self, rules: list[tuple[str, str]]) -> None:
         """Store redaction rules in addition to those of other processes and earlier runs."""
         if not set(self.redaction_rules()).issuperset(rules):
-            self._engine.writer.run(StoreOnlyTask(AddRedactionRules(rules)))
+            commit_recorded(self._engine, StoreOnlyTask(AddRedactionRules(rules)))
 
     @requires(Feature.REDACTION_RULES)
     def redaction_clear(self) -> None:
         """Delete the stored redaction rules."""
-        self._engine.writer.run(StoreOnlyTask(ClearRedactionRules()))
+        commit_recorded(self._engine, StoreOnlyTask(ClearRedactionRules()))
 
     # Jobs and schedules
 

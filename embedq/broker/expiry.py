@@ -8,6 +8,7 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
+from embedq.broker.call_records import commit_once
 from embedq.broker.core import Core, StoreOnlyTask, emit_message_event
 from embedq.broker.failure_log import is_logging, job_of_message, log_expiry
 from embedq.broker.refill import discard_messages, recover_leases
@@ -175,11 +176,11 @@ def set_expiry(engine: Core, queue: QueueState, seq: int, expires_ms: int | None
     """Set or clear a message's expiry time, and return whether the message exists."""
     op = SetExpiry(queue.id, seq, expires_ms)
     with engine.prefetched.recalled(queue, [seq]):
-        engine.writer.run(StoreOnlyTask(op))
+        found = commit_once(engine, StoreOnlyTask(op), lambda: op.found)
     if expires_ms is not None:
         with engine.writer.entry, engine.writer.lock:
             engine.maintenance.expiry.rescan(expires_ms)
-    return op.found
+    return bool(found)
 
 
 def expire_ahead(engine: Core, group: GroupState, after: int) -> int:

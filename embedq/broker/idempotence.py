@@ -7,14 +7,22 @@ messages, so a client that repeats the request after a failover receives the ori
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 from zlib import crc32
 
+from embedq.broker.call_records import Record
 from embedq.broker.core import Core
 from embedq.broker.encoding import check_batch
 from embedq.broker.put import PlainPut, RowsPut
 from embedq.broker.state import QueueState
+from embedq.clock import SystemClock
 from embedq.storage.ops import Op, PutPlain, PutResult, PutRows, SavePutResults, rows_put_result
 from embedq.storage.writer import Task
+
+#: The records of calls are kept for this many seconds after the last one, and up to this number
+#: of integers. The watermark does not apply, because clients let it pass an idempotent call.
+_CALLS_KEPT_S: Final = 60.0
+_MAX_CALL_VALUES: Final = 256
 
 
 class RequestLog:
@@ -23,25 +31,34 @@ class RequestLog:
     All methods except `confirm` require the writer lock.
     """
 
-    __slots__ = ("confirmed", "pending_plain", "pending_rows", "results", "session")
-
     def __init__(self, session: int, results: dict[int, PutResult] | None = None) -> None:
         self.session = session
-        self.results: dict[int, PutResult] = results or {}
+        stored = (results or {}).items()
+        self.results: dict[int, PutResult] = {n: result for n, result in stored if n > 0}
+        #: See `call_records`. They are stored under negated numbers, which older hosts ignore.
+        self.calls = {-n: record for n, (record, _) in stored if n < 0 and type(record) is list}
+        self._calls_expire = SystemClock.monotonic() + _CALLS_KEPT_S
         self.confirmed = 0
         # Puts in the current commit. Each save replaces the session's row and must include all.
         self.pending_plain: dict[int, tuple[int, PutPlain, int, int]] = {}
         self.pending_rows: dict[int, tuple[int, PutRows]] = {}
 
-    def save_op(self) -> SavePutResults:
-        """Return the operation that stores all unconfirmed results."""
+    def save_op(self, n: int = 0, record: Record = None) -> SavePutResults:
+        """Return the operation that stores all unconfirmed results, and a record of call `n`."""
         confirmed = self.confirmed
-        return SavePutResults(
-            self.session,
-            {n: result for n, result in self.results.copy().items() if n > confirmed},
-            list(self.pending_plain.values()),
-            list(self.pending_rows.values()),
-        )
+        known = {key: result for key, result in self.results.copy().items() if key > confirmed}
+        if calls := self.calls if record is None else {**self.calls, n: record}:
+            known |= {-key: (each, []) for key, each in calls.items()}
+        plain, rows = list(self.pending_plain.values()), list(self.pending_rows.values())
+        return SavePutResults(self.session, known, plain, rows)
+
+    def keep_record(self, n: int, record: Record) -> None:
+        """Keep the committed record of call `n`, and discard the oldest ones above the limit."""
+        calls = {key: each for key, each in self.calls.items() if key != n}
+        while sum(1 + len(each) for each in calls.values()) > _MAX_CALL_VALUES:
+            del calls[next(iter(calls))]
+        self._calls_expire = SystemClock.monotonic() + _CALLS_KEPT_S
+        self.calls = calls if record is None else {**calls, n: record}
 
     def clear_pending(self, n: int) -> None:
         """Remove request `n` from the current commit, whether it succeeded or failed."""
@@ -53,6 +70,8 @@ class RequestLog:
         if n <= self.confirmed:
             return
         self.confirmed = n
+        if self.calls and SystemClock.monotonic() > self._calls_expire:
+            self.calls = {}
         for number in [number for number in list(self.results) if number <= n]:
             self.results.pop(number, None)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from embedq.broker.call_records import commit_recorded
 from embedq.broker.core import Core, RemoveSettledTask
 from embedq.broker.refill import rebuild_index
 from embedq.broker.registry import DeclareGroupTask, check_start, find_group, get_group, get_queue
@@ -121,12 +122,11 @@ def commit_offset(engine: Core, queue: str, group: str, seq: int) -> None:
     advance_offset(engine, state, seq)
 
 
-def advance_offset(engine: Core, group: GroupState, seq: int) -> int:
-    """Advance an offset group to `seq` in batches and return the number of messages passed."""
-    passed = 0
+def advance_offset(engine: Core, group: GroupState, seq: int, passed: int = 0) -> int:
+    """Advance an offset group to `seq` in batches. Return `passed` plus the messages passed."""
     while group.floor < seq and group in group.queue.groups:
         task = AdvanceOffsetTask(group, min(seq, _range_end(engine, group.queue, group.floor)))
-        engine.writer.run(task)
+        commit_recorded(engine, task, lambda: [seq, passed + task.op.passed, 0])  # noqa: B023
         passed += task.op.passed
     return passed
 
@@ -216,7 +216,7 @@ def seek_group(engine: Core, group: GroupState, seq: int) -> None:
         )
     if seq <= engine.store.last_seq:
         with engine.prefetched.recalled(group.queue):
-            engine.writer.run(SeekTask(engine, group, seq))
+            commit_recorded(engine, SeekTask(engine, group, seq))
 
 
 def group_position(engine: Core, group: GroupState) -> int:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
+from embedq.broker.call_records import commit_recorded, current_call
 from embedq.broker.core import (
     Core,
     ExclusiveCompositeTask,
@@ -113,6 +114,10 @@ class PurgeTask(CancelTask):
         self._op = Cancel(queue.id, list(self._seqs))
         return (self._op,)
 
+    def count(self) -> int:
+        """Return the number of deleted messages, as soon as the operation has run."""
+        return len(self._op.removed)
+
     def apply(self) -> None:
         """End the leases and update the counts."""
         for lease in self._revoked:
@@ -130,59 +135,55 @@ def purge_queue(engine: Core, queue: QueueState, progress: Progress | None = Non
     """
     check_progress(progress)
     with engine.prefetched.recalled(queue):
-        return _purge_queue(engine, queue, progress)
-
-
-def _purge_queue(engine: Core, queue: QueueState, progress: Progress | None) -> int:
-    with engine.writer.entry, engine.writer.lock:
-        engine.writer.settle()
-        upto, total = queue.last, queue.stored
-    removed = after = 0
-    try:
-        while seqs := _next_batch(engine, queue, after, upto):
-            task = PurgeTask(engine, queue, seqs)
-            engine.writer.run(task)
-            removed += len(task.removed)
-            after = seqs[-1]
-            if progress is not None:
-                progress(removed, max(total, removed))
-    finally:
-        with engine.writer.entry, engine.writer.lock:
-            engine.writer.settle()
-            for group in queue.groups:
-                rebuild_index(engine, group)
-        engine.events.emit("purged", queue=queue.name, group=None, what="messages", count=removed)
-    return removed
+        return _purge(engine, queue, None, progress)
 
 
 def purge_group(engine: Core, group: GroupState, progress: Progress | None = None) -> int:
     """Acknowledge all current messages for one group, leased or not, and return their number."""
     check_progress(progress)
     with engine.prefetched.recalled(group.queue):
-        return _purge_group(engine, group, progress)
+        return _purge(engine, group.queue, group, progress)
 
 
-def _purge_group(engine: Core, group: GroupState, progress: Progress | None) -> int:
-    queue = group.queue
+def _purge(
+    engine: Core, queue: QueueState, group: GroupState | None, progress: Progress | None
+) -> int:
+    """Purge up to the original bound. A record has that bound, the count and the position."""
+    call = current_call.get()
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
-        upto, total = queue.last, group.waiting + len(group.leases)
-        rebuild_index(engine, group)  # removing indexed messages one by one would be quadratic
-    settled = after = 0
+        upto, count, after = call.record or (queue.last if call.upto is None else call.upto, 0, 0)
+        total = count + (queue.stored if group is None else group.waiting + len(group.leases))
+        if group is not None:  # removing indexed messages one by one would be quadratic
+            rebuild_index(engine, group)
     try:
-        if group.hold_ms is not None:  # an offset group has no deliveries
-            settled, after = advance_offset(engine, group, upto), upto
+        if group is not None and group.hold_ms is not None:  # an offset group has no deliveries
+            count, after = advance_offset(engine, group, min(upto, queue.last), count), upto
         while seqs := _next_batch(engine, queue, after, upto):
-            tasks = [SettleByIdTask(engine, group, seq, ACK) for seq in seqs]
-            engine.writer.run(ExclusiveCompositeTask(tasks))
-            settled += sum(not task.missing for task in tasks)
+            task = PurgeTask(engine, queue, seqs) if group is None else _Acks(engine, group, seqs)
             after = seqs[-1]
+            commit_recorded(engine, task, lambda: [upto, count + task.count(), after])  # noqa: B023
+            count += task.count()
             if progress is not None:
-                progress(settled, max(total, settled))
+                progress(count, max(total, count))
     finally:
-        name = group.name
-        engine.events.emit("purged", queue=queue.name, group=name, what="messages", count=settled)
-    return settled
+        if group is None:
+            with engine.writer.entry, engine.writer.lock:
+                engine.writer.settle()
+                for each in queue.groups:
+                    rebuild_index(engine, each)
+        name = None if group is None else group.name
+        engine.events.emit("purged", queue=queue.name, group=name, what="messages", count=count)
+    return count
+
+
+class _Acks(ExclusiveCompositeTask):
+    def __init__(self, engine: Core, group: GroupState, seqs: list[int]) -> None:
+        self._acks = [SettleByIdTask(engine, group, seq, ACK) for seq in seqs]
+        super().__init__(self._acks)
+
+    def count(self) -> int:
+        return sum(not ack.missing for ack in self._acks)
 
 
 def _next_batch(engine: Core, queue: QueueState, after: int, upto: int) -> list[int]:
@@ -235,7 +236,7 @@ def _empty_index(index: ReadyIndex, last: int) -> None:
 def remove_group(engine: Core, group: GroupState) -> None:
     """Remove a group, then delete the messages that only this group had not settled."""
     with engine.prefetched.recalled(group.queue):
-        engine.writer.run(RemoveGroupTask(group))
+        commit_recorded(engine, RemoveGroupTask(group))
     with engine.writer.entry, engine.writer.lock:
         if not group.queue.groups:
             engine.maintenance.expiry.rescan()  # settled messages can now expire

@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from embedq.broker.call_records import commit_recorded, current_call
 from embedq.broker.core import Core
 from embedq.broker.registry import declare_queue, register_queue
 from embedq.broker.state import QueueState
@@ -50,12 +51,13 @@ def set_defaults(engine: Core, changes: Mapping[str, int]) -> None:
         with ExitStack() as stack:  # as in `ensure_queue`
             for queue in list(engine.queues.values()):
                 stack.enter_context(engine.prefetched.recalled(queue))
-            engine.writer.run(_UpdateTask(engine, changes, {}))
+            commit_recorded(engine, _UpdateTask(engine, changes, {}))
 
 
 def declare(engine: Core, name: str, changes: Mapping[str, object]) -> QueueState:
     """Like `declare_queue`, but also pin the given settings that equal their default."""
-    queue = declare_queue(engine, name, changes)
+    is_applied = current_call.get().record is not None and name in engine.queues
+    queue = declare_queue(engine, name, {} if is_applied else changes)
     given = frozenset(() if changes.get("protocol_defaults") else SETTINGS & changes.keys())
     if any(_follows(engine.queue_defaults, queue, setting) for setting in given):
         engine.writer.run(_UpdateTask(engine, {}, {queue.id: given}))

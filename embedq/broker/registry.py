@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 
+from embedq.broker.call_records import commit_recorded
 from embedq.broker.core import Core, ExclusiveOpsTask
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import GroupNotFound, InvalidOption, QueueNotFound, short_repr
@@ -116,7 +117,7 @@ def ensure_queue(engine: Core, name: str, policy: QueuePolicy | None) -> QueueSt
     check_queue_name(name)
     # The new policy must apply to unstarted messages, and not to finished ones.
     with nullcontext() if queue is None else engine.prefetched.recalled(queue):
-        engine.writer.run(DeclareQueueTask(engine, name, policy))
+        commit_recorded(engine, DeclareQueueTask(engine, name, policy))
     return get_queue(engine, name)
 
 
@@ -170,7 +171,7 @@ def pause_queue(engine: Core, queue: QueueState, *, paused: bool) -> None:
             group.waiters.wake_all()
         engine.events.emit("paused" if paused else "resumed", queue=queue.name)
 
-    engine.writer.run(ExclusiveOpsTask([Pause(queue.id, paused)], on_commit))
+    commit_recorded(engine, ExclusiveOpsTask([Pause(queue.id, paused)], on_commit))
     engine.prefetched.refresh(queue)  # the recall has now reached the clients on other machines
 
 

@@ -13,6 +13,7 @@ from zlib import crc32
 
 import msgspec
 
+from embedq.broker.call_records import commit_once
 from embedq.broker.core import Core, ExclusiveOpsTask, StoreOnlyTask
 from embedq.broker.encoding import Named, check_batch, checksum
 from embedq.broker.purge import CancelTask
@@ -444,8 +445,7 @@ def _batch_conflict(message: str) -> InvalidOption:
 def stage_abort(engine: Core, sink: str, tokens: Sequence[str] | None = None) -> int:
     """Delete a sink's staged chunks, optionally only those of `tokens`; return their number."""
     op = Unstage(sink, tokens)
-    engine.writer.run(ExclusiveOpsTask([op]))
-    return op.removed
+    return commit_once(engine, ExclusiveOpsTask([op]), lambda: op.removed) or 0
 
 
 def sweep_staged(engine: Core) -> None:

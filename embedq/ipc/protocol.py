@@ -297,11 +297,15 @@ class AutoRenew(Request, frozen=True, tag=7):
 
 
 class Call(Request, frozen=True, tag=8):
-    """Call the RPC method `verb` with a MessagePack array of arguments."""
+    """Call the RPC method `verb` with a MessagePack array of arguments.
+
+    `upto` is the last seq that a purge may delete. Hosts before 0.6.0 ignore it.
+    """
 
     n: int
     verb: str
     args: msgspec.Raw
+    upto: int | None = None
 
 
 class Subscribe(Request, frozen=True, tag=9):

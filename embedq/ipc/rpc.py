@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, cast, get_type_hints
 import msgspec
 
 from embedq.broker.admin import Admin
+from embedq.broker.call_records import current_call
 from embedq.broker.features import Feature
 from embedq.errors import InvalidOption, InvalidPayload
 from embedq.storage.read.jobs import JobRecord
@@ -31,6 +32,12 @@ _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _NOT_SENT = frozenset({"self", "progress"})
 #: The methods that return job records to released clients.
 _JOB_RECORD_METHODS = frozenset({"job_cancel", "job_get", "job_list"})
+#: The methods that commit through `call_records`, because a resend must not apply them again.
+RECORDED_METHODS = frozenset(
+    {"declare", "pause", "purge", "remove_group", "seek", "set_limits", "set_queue_defaults"}
+    | {"job_run_now", "job_signal", "schedule_pause", "schedule_remove", "schedule_set"}
+    | {"redaction_add", "redaction_clear", "schedule_run", "set_expiry", "stage_abort"}
+)
 
 
 class MethodSpec(NamedTuple):
@@ -137,6 +144,8 @@ def _handler(admin: Admin, name: str, spec: MethodSpec) -> Handler:
         return arguments
 
     def call(data: bytes, progress: OnProgress) -> bytes:
+        if current_call.get().record is not None and spec.signature.return_annotation == "None":
+            return _encode(None)  # an earlier host has committed it
         result = method(**decode(data, progress))
         if name in _JOB_RECORD_METHODS:
             _use_released_states(result if isinstance(result, list) else [result])

@@ -99,7 +99,7 @@ def connect(tmp_path, route, host_path, client_path):
 
 def call(client, method, *, sends=0, receives=0):
     args = msgspec.msgpack.encode([receives, bytes(sends)])
-    result = client._invoke(method, args, method_specs()[method].idempotent, None)
+    result = client._connection.call(method, args, method_specs()[method].idempotent, None)
     return len(msgspec.msgpack.decode(result))
 
 

@@ -6,10 +6,9 @@ stored definition. The host keeps declarations in memory, so processes renew the
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from embedq.broker.core import Core
 from embedq.errors import ScheduleNotFound
@@ -21,8 +20,6 @@ if TYPE_CHECKING:
     from embedq.broker.jobs import schedules
 else:
     schedules = lazy_module("embedq.broker.jobs.schedules", globals())
-
-T = TypeVar("T")
 
 
 class Client(Protocol):
@@ -37,16 +34,7 @@ class _Declaration(NamedTuple):
 
 
 #: The client whose call is running, or None for the host's own broker.
-_caller: Final[ContextVar[Client | None]] = ContextVar("embedq_schedule_caller", default=None)
-
-
-def call_as(client: Client, function: Callable[..., T], *args: object) -> T:
-    """Call `function`, and attribute the declarations that it makes to `client`."""
-    token = _caller.set(client)
-    try:
-        return function(*args)
-    finally:
-        _caller.reset(token)
+caller: Final[ContextVar[Client | None]] = ContextVar("embedq_schedule_caller", default=None)
 
 
 class Declarations:
@@ -81,7 +69,7 @@ class Declarations:
     def renew(self, name: str, definition: ScheduleDefinition, declared_at: int) -> int | None:
         """Implement `Admin.schedule_renew`."""
         with self._lock:
-            known = self._by_process.get(_caller.get(), {}).get(name)
+            known = self._by_process.get(caller.get(), {}).get(name)
             self._add(name, definition, declared_at if known is None else known.at)
             record = self._store_latest(name)
         return None if record is None else schedules.position(record, self._engine.now_ms())
@@ -89,7 +77,7 @@ class Declarations:
     def withdraw(self) -> None:
         """Implement `Admin.schedule_withdraw`."""
         with self._lock:
-            self._outdated.update(self._by_process.pop(_caller.get(), ()))
+            self._outdated.update(self._by_process.pop(caller.get(), ()))
         self.update()
 
     def update(self) -> None:
@@ -105,7 +93,7 @@ class Declarations:
             self._outdated.update(self._by_process.pop(client))
 
     def _add(self, name: str, definition: ScheduleDefinition, at: int) -> None:
-        self._by_process.setdefault(_caller.get(), {})[name] = _Declaration(at, definition)
+        self._by_process.setdefault(caller.get(), {})[name] = _Declaration(at, definition)
 
     def _latest(self, name: str) -> _Declaration | None:
         found = [each[name] for each in self._by_process.values() if name in each]

@@ -10,8 +10,9 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
+from embedq.broker.call_records import current_call
 from embedq.broker.core import Core, ExclusiveCompositeTask
-from embedq.broker.jobs.schedules import ScheduleTask, advance, redefine
+from embedq.broker.jobs.schedules import ScheduleTask, advance, get_schedule, redefine
 from embedq.broker.jobs.timetable import Tick, Timetable
 from embedq.broker.registry import declare_queue
 from embedq.errors import InvalidOption
@@ -40,6 +41,8 @@ def set_schedule(engine: Core, name: str, definition: ScheduleDefinition) -> Sch
         redefine(engine, record, definition, now, first)
 
     new = ScheduleRecord(name, definition, now, first)
+    if current_call.get().record is not None:
+        return get_schedule(engine, name) or new
     return ScheduleTask(engine, name, update, default=new).run()
 
 

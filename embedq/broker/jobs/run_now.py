@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import Final
 
-from embedq.broker.core import Core, StoreOnlyTask
+from embedq.broker.call_records import commit_recorded, current_call
+from embedq.broker.core import Core
 from embedq.broker.ready import Entry
 from embedq.broker.state import GroupState, QueueState
 from embedq.storage.ops import MakeDue, Op
@@ -21,23 +22,18 @@ _BATCH_SIZE: Final = 200
 
 def run_now(engine: Core, seqs: Sequence[int], *, with_steps: bool = False) -> list[int]:
     """Implement `Admin.job_run_now`. `with_steps` also ends the backoffs of steps."""
-    changed = []
-    for start in range(0, len(seqs), _BATCH_SIZE):
-        batch = seqs[start : start + _BATCH_SIZE]
+    done, *changed = current_call.get().record or [0]  # `done` counts the seqs that were handled
+    for start in range(done, len(seqs), _BATCH_SIZE):
+        batch, end = seqs[start : start + _BATCH_SIZE], start + _BATCH_SIZE
         jobs = _locate(engine, batch, engine.now_ms()).values()
         leased = [job for job in jobs if job.state == "running"]
-        task = RunNowTask(engine, batch)
+        task = RunNowTask(engine, batch, with_steps=with_steps)
         with ExitStack() as stack:
             for name in {job.queue for job in leased}:
                 among = [job.seq for job in leased]
                 stack.enter_context(engine.prefetched.recalled(engine.queues.get(name), among))
-            engine.writer.run(task)
-        due = set(task.changed)
-        if with_steps and any(job.state == "suspended" for job in jobs):
-            op = EndBackoffs(batch, engine.now_ms())
-            engine.writer.run(StoreOnlyTask(op))
-            due.update(op.changed)
-        changed += [seq for seq in dict.fromkeys(batch) if seq in due]
+            commit_recorded(engine, task, lambda: [end, *changed, *task.changed()])  # noqa: B023
+        changed += task.changed()
     return changed
 
 
@@ -48,28 +44,33 @@ def _locate(engine: Core, seqs: Sequence[int], now: int) -> dict[int, JobLocatio
 
 
 class RunNowTask(Task):
-    """Set the due time of delayed and retrying jobs to the present. `changed` lists them."""
-
-    __slots__ = ("_engine", "_planned", "_seqs", "changed")
+    """Set the due time of delayed and retrying jobs to the present."""
 
     exclusive = True  # `prepare` reads the states from the store
 
-    def __init__(self, engine: Core, seqs: Sequence[int]) -> None:
+    def __init__(self, engine: Core, seqs: Sequence[int], *, with_steps: bool) -> None:
         super().__init__(64 * len(seqs))
         self._engine = engine
         self._seqs = seqs
-        self.changed: list[int] = []
+        self._with_steps = with_steps
+
+    def changed(self) -> list[int]:
+        """Return the seqs that have become due, as soon as the operations have run."""
+        due = {*self._waiting, *self._backoffs.changed}
+        return [seq for seq in dict.fromkeys(self._seqs) if seq in due]
 
     def prepare(self) -> Sequence[Op]:
-        """Return one operation per waiting job."""
+        """Return one operation per waiting job, and one for the backoffs of steps."""
         engine, now = self._engine, self._engine.now_ms()
-        self.changed = []
+        self._waiting: list[int] = []
         self._planned: dict[int, tuple[QueueState, list[GroupState], MakeDue]] = {}
-        for seq, job in _locate(engine, self._seqs, now).items():
+        jobs = _locate(engine, self._seqs, now)
+        self._backoffs = EndBackoffs([n for n in jobs if jobs[n].state == "suspended"], now)
+        for seq, job in jobs.items():
             queue = engine.queues.get(job.queue)
             if queue is None or job.state not in {"delayed", "retrying"}:
                 continue
-            self.changed.append(seq)
+            self._waiting.append(seq)
             if job.state == "retrying":
                 groups = [group for group in queue.groups if group.name == JOB_GROUP]
                 op = MakeDue(job.seq, now, groups[0].id)
@@ -78,7 +79,8 @@ class RunNowTask(Task):
                 groups = [group for group in queue.groups if group.id in unsettled]
                 op = MakeDue(job.seq, now)
             self._planned[job.seq] = queue, groups, op
-        return [op for _, _, op in self._planned.values()]
+        ops: list[Op] = [op for _, _, op in self._planned.values()]
+        return [*ops, self._backoffs] if self._with_steps and self._backoffs.seqs else ops
 
     def apply(self) -> None:
         """Move the jobs in the ready indexes, and wake the workers."""

@@ -11,6 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from embedq.broker.call_records import Record, commit_recorded, current_call
 from embedq.broker.core import Core
 from embedq.broker.jobs.tasks import get_job
 from embedq.broker.put import BoundedPut, PutRequest, queue_full
@@ -124,6 +125,8 @@ def advance(
 
 def run_schedule(engine: Core, name: str, request_id: str) -> int:
     """Implement `Admin.schedule_run`."""
+    if record := current_call.get().record:
+        return record[0]
     now = engine.now_ms()
     task = ScheduleTask(engine, name, lambda _: True, tick=now, dedup_key=request_id)
     return task.run().last_seq or 0
@@ -200,12 +203,17 @@ class ScheduleTask(Task):
             if record is None:
                 raise schedule_not_found(self._name)
             self.build_call(record.definition)
-        self._engine.writer.run(self)
+        commit_recorded(self._engine, self, self._call_record)
         if self._record is None:
             raise schedule_not_found(self._name)
         if self._request is not None and self.put is not None and self.put.full:
             raise queue_full(self._request.queue)
         return self._record
+
+    def _call_record(self) -> Record:
+        if self._record is None or (self.put is not None and self.put.full):
+            return None
+        return [] if self.put is None else [self._record.last_seq or 0]
 
     def build_call(self, definition: ScheduleDefinition) -> None:
         """Build the message to enqueue, creating its queue. Call it without the writer lock."""

@@ -8,6 +8,7 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import replace
 
+from embedq.broker.call_records import commit_once
 from embedq.broker.core import CompositeTask, Core, StoreOnlyTask
 from embedq.broker.dead_letters import RedriveTask
 from embedq.broker.encoding import body_too_large, row_from_draft
@@ -105,8 +106,8 @@ def send_signal(engine: Core, seq: int, name: str, value: bytes) -> bool | None:
     """Implement `Admin.job_signal`."""
     check_signal(name, value, engine.limits)
     op = SaveSignal(seq, name, value, engine.now_ms())
-    engine.writer.run(StoreOnlyTask(op, len(value)))
-    return op.accepted
+    accepted = commit_once(engine, StoreOnlyTask(op, len(value)), lambda: op.accepted)
+    return None if accepted is None else bool(accepted)
 
 
 def enter_wait(

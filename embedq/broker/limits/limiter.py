@@ -22,6 +22,7 @@ from typing import Final
 
 import msgspec
 
+from embedq.broker.call_records import commit_recorded
 from embedq.broker.core import Core
 from embedq.broker.limits.options import JOB_HEADER, DeliveryLimit
 from embedq.broker.limits.scope import LAST_RANK, SEQ_MASK, Scope, decrement, rank_of
@@ -485,7 +486,7 @@ def set_limits(engine: Core, group: GroupState, limits: Sequence[DeliveryLimit])
             hint="combine them into one limit",
         )
     if set(limits) != set(limits_of(group)):
-        engine.writer.run(_SetLimitsTask(engine, group, limits))
+        commit_recorded(engine, _SetLimitsTask(engine, group, limits))
     elif isinstance(limiter := group.index.limiter, Limiter):
         with engine.writer.entry, engine.writer.lock:
             limiter.expect_keys()

@@ -10,9 +10,7 @@ import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final, cast
-
-import msgspec
+from typing import Any, Final
 
 from embedq.broker.admin import Admin
 from embedq.errors import InvalidOption, KeyRefused, NoHost
@@ -71,14 +69,9 @@ def connect_admin(
 
     def invoke(method: str, args: bytes, idempotent: bool, progress: OnProgress | None) -> bytes:  # noqa: FBT001
         try:
-            response = connection.request(
-                lambda n, _: protocol.Call(n, method, msgspec.Raw(args)),
-                idempotent=idempotent,
-                progress=progress,
-            )
+            return connection.call(method, args, idempotent, progress)
         except NoHost as error:
             raise _no_host(endpoint, error) from error
-        return bytes(cast("protocol.CallResult", response).value)
 
     try:
         _start(connection, endpoint, host_timeout)

@@ -20,6 +20,8 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final, cast
 
+import msgspec
+
 from embedq.broker.features import Feature
 from embedq.clock import Clock, SystemClock
 from embedq.errors import (
@@ -52,7 +54,7 @@ from embedq.ipc.protocol import (
     no_host,
 )
 from embedq.ipc.routes import DATABASE
-from embedq.ipc.rpc import OnProgress
+from embedq.ipc.rpc import OnProgress, admin_proxy
 from embedq.ipc.runtime_dir import HostInfo
 from embedq.platform.waits import interruptible
 from embedq.storage import reentry
@@ -254,6 +256,24 @@ class Connection:
         pending = self.send(build, lambda _: done.release(), idempotent=idempotent)
         interruptible(done.acquire)
         return result_of(pending)
+
+    def call(
+        self,
+        method: str,
+        args: bytes,
+        idempotent: bool,  # noqa: FBT001
+        progress: OnProgress | None,
+    ) -> bytes:
+        """Call an RPC method. This implements `rpc.Invoke`."""
+        upto = None
+        if method == "purge":  # its first host may exit without having recorded a bound
+            upto = admin_proxy(self.call).feed_survey("messages").extent.head
+        response = self.request(
+            lambda n, _: protocol.Call(n, method, msgspec.Raw(args), upto),
+            idempotent=idempotent,
+            progress=progress,
+        )
+        return bytes(cast("protocol.CallResult", response).value)
 
     def _request_with_progress(
         self, build: BuildRequest, progress: OnProgress, *, idempotent: bool

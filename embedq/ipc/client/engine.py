@@ -52,7 +52,6 @@ from embedq.ipc.protocol import (
 )
 from embedq.ipc.rows import Debounced, Row as WireRow, UniqueKeys, rows_to_wire
 from embedq.ipc.rpc import (
-    OnProgress,
     admin_proxy,
     encode_arguments,
     method_specs,
@@ -258,7 +257,7 @@ class RemoteEngine:
         self._waits: dict[Waiter, int] = {}
         self._waits_lock = new_lock()
         self.events = RemoteEvents(self.clock, self._subscribe)
-        self.admin: Admin = admin_proxy(self._invoke)
+        self.admin: Admin = admin_proxy(self._connection.call)
         self.office = self.admin  # Compatibility alias (0.1.0).
 
     def open(self, timeout: float | None = None) -> None:
@@ -396,18 +395,6 @@ class RemoteEngine:
             build = _call(WORKERS_BUSY, msgspec.msgpack.encode(tokens))
             with suppress(StoreClosed):
                 self._connection.send(build, _ignore_response)
-
-    def _invoke(
-        self,
-        method: str,
-        args: bytes,
-        idempotent: bool,  # noqa: FBT001
-        progress: OnProgress | None,
-    ) -> bytes:
-        response = self._connection.request(
-            _call(method, args), idempotent=idempotent, progress=progress
-        )
-        return bytes(cast("protocol.CallResult", response).value)
 
     def probing_admin(self, timeout: float) -> Admin:
         """Return an `admin` for reads that do not wait for a frozen host. See `HostProbe`."""

@@ -6,22 +6,25 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar, cast
 
 import msgspec
 
-from embedq.broker.jobs.declarations import call_as
+from embedq.broker.call_records import RecordedCall, current_call
+from embedq.broker.jobs.declarations import caller
 from embedq.errors import EmbedqError, InvalidPayload, LimitExceeded
 from embedq.events import FAILURE_RECORDS, Notice
 from embedq.ipc import protocol
 from embedq.ipc.host.session import BACKPRESSURE_BYTES, Session
 from embedq.ipc.protocol import WORKER_DIED, WORKERS_BUSY, WorkerExit
-from embedq.ipc.rpc import Handler, OnProgress, unsupported_method
+from embedq.ipc.rpc import RECORDED_METHODS, Handler, OnProgress, unsupported_method
 from embedq.support.log_entries import LogEntry
 
 if TYPE_CHECKING:
     from embedq.broker.engine import Engine
+    from embedq.broker.idempotence import RequestLog
 
 _log = logging.getLogger("embedq.ipc")
 
@@ -115,7 +118,7 @@ class CallHandler:
                 frame = protocol.CallProgress(n, done, total)
                 _call_soon(loop, self._respond, session, frame)
 
-            response = await self._run(session, handler, bytes(request.args), progress)
+            response = await self._run(session, handler, request, progress)
             if request.verb in {"job_register", "declare"}:
                 await self._keep_job_queue(session, request)
             if len(response) <= _MAX_CACHED_BYTES or not is_idempotent(handler):
@@ -140,14 +143,24 @@ class CallHandler:
             )
 
     async def _run(
-        self, session: Session, handler: Handler, args: bytes, progress: OnProgress
+        self, session: Session, handler: Handler, request: protocol.Call, progress: OnProgress
     ) -> bytes:
+        args = bytes(request.args)
         if hasattr(handler, "acall"):
             return cast("bytes", await handler.acall(args, progress))
-        executor = self._executor_for(handler)
-        return await self._loop.run_in_executor(
-            executor, call_as, session, handler, args, progress
-        )
+        context = Context()
+        context.run(caller.set, session)
+        if request.verb in RECORDED_METHODS:
+            n, record = request.n, session.request_log.calls.get(request.n)
+            call = RecordedCall(partial(self._log_of, session), n, record, request.upto)
+            context.run(current_call.set, call)
+        executor = self._serial_executor if is_serialized(handler) else self._executor
+        return await self._loop.run_in_executor(executor, context.run, handler, args, progress)
+
+    def _log_of(self, session: Session) -> RequestLog:
+        """A call can outlive its session, and must not overwrite the results of a resumed one."""
+        sessions = cast("list[Session]", self._engine.process_registry.client_sessions())
+        return next((each for each in sessions if each.id == session.id), session).request_log
 
     def _handler(self, session: Session, request: protocol.Call) -> Handler:
         if request.verb == WORKER_DIED:
@@ -162,9 +175,6 @@ class CallHandler:
         if handler is None:
             raise unsupported_method(request.verb)
         return handler
-
-    def _executor_for(self, handler: Handler) -> ThreadPoolExecutor:
-        return self._serial_executor if is_serialized(handler) else self._executor
 
     def subscribe(self, session: Session, request: protocol.Subscribe) -> None:
         """Replace a session's event subscriptions."""

@@ -1,0 +1,359 @@
+"""A call that is resent to the next host does not take effect a second time."""
+
+from contextlib import closing
+
+import pytest
+
+from embedq.broker import idempotence, purge
+from embedq.broker.dispositions import Nack
+from embedq.broker.idempotence import RequestLog
+from embedq.broker.imported import ImportedLetter
+from embedq.broker.jobs import run_now
+from embedq.broker.jobs.suspension import Children, Opening, WaitRequest
+from embedq.broker.limits.options import DeliveryLimit
+from embedq.broker.successors import KeyHead
+from embedq.errors import StoreBusy
+from embedq.ipc import protocol
+from embedq.ipc.rpc import RECORDED_METHODS, method_specs
+from embedq.lifecycle import Reason
+from embedq.message import Draft
+from embedq.storage.ops import decode_put_results
+from embedq.storage.read.failure_handlers import FailureHandler
+from embedq.storage.read.job_logs import LogChunk, LogLine, encode_lines
+from embedq.storage.read.jobs import JobProgress
+from embedq.storage.read.journal import Cause, StepError
+from embedq.storage.read.outbox import OutboxMessage, OutboxStatus
+from embedq.storage.staged import Part
+from tests.ipc.hosts import Hosts
+from tests.ipc.resending import CALL, CHUNK, Resender, definition
+
+# fmt: off
+READS = {
+    "consumer_metrics", "dead_count", "dead_letter", "dead_page", "dead_rows", "deliveries",
+    "delivery_status", "feed_first_since", "feed_nth_after", "feed_part", "feed_survey",
+    "group_stats", "info", "job_backlog", "job_blockers", "job_child_results", "job_ended_waits",
+    "job_first_seq", "job_get", "job_history", "job_journal", "job_list", "job_logs", "job_queues",
+    "job_reopenable", "job_scan", "job_signatures", "job_stats", "job_step_error",
+    "job_step_result", "job_steps", "job_timeline", "job_totals", "job_wait", "leased",
+    "legacy_cipher_clients", "limit_keys_wait", "limits", "message_page", "messages",
+    "newest_batch", "outbox_generation", "outbox_job", "outbox_keys", "outbox_reports", "peek",
+    "position", "process_activity", "processes", "queue_history", "queue_stats", "queues",
+    "redaction_rules", "schedule_get", "schedule_list", "stats", "stored_counts", "wait_idle",
+}
+#: These change the host's memory, so the next host must run them.
+IN_MEMORY = {
+    "bound_attempts", "limit_keys_exchange", "report_metrics", "report_process",
+    "schedule_withdraw", "set_job_attempts",
+}
+NEVER_RESENT = {
+    "cancel", "delete_queue", "purge_dead", "redrive", "redrive_edited", "settle_by_id",
+}
+# fmt: on
+
+ORDERS = ("orders", "default")
+RULE = ("key", "password")
+LIMIT = DeliveryLimit(concurrency_per_key=1)
+CHILD = Children([("jobs", Draft(b""))], [0], [CALL])
+GATHER = WaitRequest("all", "gather", total=1)
+OUTBOX_ROW = OutboxMessage("key", Draft(CALL), is_job=True)
+BATCH = ("orders", "sink", 1, [Part("task", 1, 1)])
+LETTER = ImportedLetter(
+    message=Draft(b"1", dedup_key="old"),
+    group=None,
+    reason=Reason.REJECTED,
+    detail="",
+    moved_by="",
+    put_at=1,
+    died_at=2,
+    attempts=1,
+    error=None,
+)
+
+
+def scheduled(r):
+    return r.admin.schedule_set("s", definition()).name
+
+
+def declared(r):
+    r.admin.schedule_declare("s", definition(), 1, None)
+    return "s"
+
+
+def staged(r):
+    r.admin.stage_put("orders", "sink", "task", 0, CHUNK)
+
+
+def acked(r):
+    r.admin.declare("log", {"retain_ms": 3_600_000})
+    r.admin.group("log", "default")
+    arguments = "log", "default", r.put(queue="log")
+    r.admin.settle_by_id(*arguments, "ack")
+    return arguments
+
+
+def fail_for_an_hour(r, call):
+    engine = r.hosts.engine
+    (lease,) = engine.wait_claim(engine.group(engine.queues["jobs"]), timeout=20)
+    assert [lease.seq] == call[0]
+    engine.settle([(lease, Nack(None, 3600))])
+
+
+def continue_job(r, call):
+    """Receive the signal and empty the journal, so the next run could receive it again."""
+    engine = r.hosts.engine
+    (lease,) = engine.wait_claim(engine.group(engine.queues["jobs"]), timeout=20)
+    r.admin.job_enter_wait("jobs", call[0], lease.counter, WaitRequest("go", "signal"))
+    r.admin.job_continue("jobs", call[0], lease.counter, CALL, {})
+
+
+def successors(r):
+    _, seq, token = r.running_job(ordering_key="k")
+    r.put(queue="jobs", ordering_key="k")
+    return "jobs", "default", [KeyHead(seq, token, 0)], 1
+
+
+def claimed_successor(r):
+    ((token, message),) = r.admin.claim_successors(*successors(r))
+    return "jobs", "default", {message.seq: token}, {}
+
+
+def failed_attempt(r):
+    engine, seq = r.hosts.engine, r.put(queue="jobs")
+    fail_for_an_hour(r, [[seq]])
+    assert engine.admin.job_get(seq).state == "retrying"
+    return seq
+
+
+def log_chunk(r):
+    _, seq, token = r.running_job()
+    return [(seq, LogChunk(1, token, 0, 1, encode_lines([LogLine(1, "INFO", "app", "text")])))]
+
+
+def offset_group(r):
+    r.admin.feed_register("orders", "spark")
+    return "orders", "spark"
+
+
+#: For each method: a function that returns its arguments, and one that then reverses its effect.
+RECORDED = {
+    "purge": (lambda r: (r.put(3), ["orders"])[1], lambda r, _: r.put(2)),
+    "declare": (
+        lambda _: ["jobs", {"max_attempts": 2}],
+        lambda r, _: r.admin.declare("jobs", {"max_attempts": 3}),
+    ),
+    "job_run_now": (lambda r: [[r.delayed_job()]], fail_for_an_hour),
+    "job_signal": (lambda r: [r.put(queue="jobs"), "go", b"1"], continue_job),
+    "pause": (lambda _: ["orders", True], lambda r, _: r.admin.pause("orders", paused=False)),
+    "redaction_add": (lambda _: [[RULE]], lambda r, _: r.admin.redaction_clear()),
+    "redaction_clear": (lambda _: [], lambda r, _: r.admin.redaction_add([RULE])),
+    "remove_group": (lambda _: ORDERS, lambda r, _: r.admin.group(*ORDERS)),
+    "schedule_pause": (
+        lambda r: [scheduled(r), True],
+        lambda r, _: r.admin.schedule_pause("s", paused=False),
+    ),
+    "schedule_remove": (lambda r: [scheduled(r)], lambda r, _: scheduled(r)),
+    "schedule_run": (
+        lambda r: [scheduled(r), "first"],
+        lambda r, _: r.admin.schedule_run("s", "second"),
+    ),
+    "schedule_set": (lambda _: ["s", definition()], lambda r, _: r.admin.schedule_remove("s")),
+    "seek": (acked, lambda r, call: r.admin.settle_by_id(*call, "ack")),
+    "set_expiry": (
+        lambda r: ["orders", r.put(), 1 << 50],
+        lambda r, call: r.admin.set_expiry("orders", call[1], None),
+    ),
+    "set_limits": (lambda _: [*ORDERS, [LIMIT]], lambda r, _: r.admin.set_limits(*ORDERS, [])),
+    "set_queue_defaults": (
+        lambda _: [{"max_crashes": 7}],
+        lambda r, _: r.admin.set_queue_defaults({"max_crashes": 8}),
+    ),
+    "stage_abort": (lambda r: staged(r) or ["sink"], lambda r, _: staged(r)),
+}
+#: These declare what a running process needs, or report its state. The last call prevails.
+DECLARATIONS = {
+    "feed_register": lambda _: ["orders", "spark"],
+    "feed_register_after": lambda r: ["orders", "spark", r.put(), None],
+    "group": lambda _: ["orders", "audit", "end"],
+    "job_register": lambda _: ["orders"],
+    "job_save_failure_handlers": lambda _: [
+        [FailureHandler("work", "alert", "app", "jobs", Draft(CALL))],
+        ["app"],
+    ],
+    "job_save_signatures": lambda _: [{"work": ["a"]}],
+    "outbox_report": lambda _: [OutboxStatus("app", 1)],
+    "schedule_declare": lambda _: ["s", definition(), 1, None],
+    "schedule_redeclare": lambda _: ["s", definition(), 1, None],
+    "schedule_renew": lambda r: [declared(r), definition(), 1],
+}
+#: A key, a position or a final state shows that the call has run.
+KEYED = {
+    "feed_commit": lambda r: [*offset_group(r), r.put()],
+    "import_dead_letters": lambda _: ["orders", [LETTER]],
+    "job_cancel": lambda r: [r.delayed_job(), False],
+    "job_cancel_with_cleanup": lambda r: [r.running_job()[1]],
+    "job_save_late_step": lambda r: [failed_attempt(r), 1, "step", b"1"],
+    "job_save_logs": lambda r: [log_chunk(r)],
+    "outbox_cancel": lambda _: ["app", 0, "jobs", OUTBOX_ROW],
+    "outbox_put": lambda _: ["app", 0, "jobs", [OUTBOX_ROW]],
+    "outbox_release": lambda r: r.admin.outbox_put("app", 0, "jobs", [OUTBOX_ROW]) and [["key"]],
+    "put_through": lambda _: ["orders", "task", 0, CHUNK],
+    "schedule_run_due": lambda r: scheduled(r) and [],
+    "schedule_tick": lambda r: [declared(r), 2, None, False],
+    "stage_publish": lambda r: staged(r) or BATCH,
+    "stage_publish_query": lambda r: staged(r) or [*BATCH, "error", "query"],
+    "stage_put": lambda _: ["orders", "sink", "task", 0, CHUNK],
+}
+#: Only the holder of a lease can make these, so no other process changes the same rows.
+FENCED = {
+    "claim_successors": successors,
+    "job_continue": lambda r: [*r.running_job(), CALL, {}],
+    "job_enter_wait": lambda r: [*r.running_job(), WaitRequest("none", "gather")],
+    "job_fail_step": lambda r: [*r.running_job(), "step"],
+    "job_finish_cleanup": lambda r: r.running_job(),
+    "job_open_waits": lambda r: [*r.running_job(), [Opening(GATHER, CHILD)], [], False],
+    "job_save_cause": lambda r: [*r.running_job(), Cause(1)],
+    "job_save_observations": lambda r: [*r.running_job(), [], {"step": 1}],
+    "job_save_progress": lambda r: [*r.running_job(), JobProgress(1)],
+    "job_save_step": lambda r: [*r.running_job(), "step", b"1"],
+    "job_save_step_errors": lambda r: [*r.running_job(), [StepError("step", 0, "caught", b"e")]],
+    "job_start_step": lambda r: [*r.running_job(), "step"],
+    "job_suspend": lambda r: [*r.running_job(), GATHER, CHILD],
+    "settle_successors": claimed_successor,
+}
+REPEATABLE = DECLARATIONS | KEYED | FENCED
+
+
+@pytest.fixture
+def resender(path):
+    with closing(Hosts(path)) as hosts:
+        yield Resender(hosts)
+
+
+def frame(resender, method, arguments):
+    names = list(method_specs()[method].signature.parameters)[1:]
+    return resender.frame(method, **dict(zip(names, arguments, strict=False)))
+
+
+def test_every_method_is_classified_once():
+    """A new method that changes the store needs a record, unless a repetition has no effect."""
+    kinds = [READS, IN_MEMORY, NEVER_RESENT, RECORDED, DECLARATIONS, KEYED, FENCED]
+    specs = method_specs()
+    assert sorted(name for kind in kinds for name in kind) == sorted(specs)
+    assert {name for name, spec in specs.items() if not spec.idempotent} == NEVER_RESENT
+    assert set(RECORDED) == RECORDED_METHODS
+
+
+def check_recorded(resender, method):
+    prepare, reverse = RECORDED[method]
+    arguments = prepare(resender)
+    call = frame(resender, method, arguments)
+    first = resender.send(call)
+    assert not isinstance(first, str)
+    resender.peer.put(resender.hosts.queue.id, b"later", seen=call.n)  # passes the call
+    reverse(resender, arguments)
+    resender.change_host()
+    before = resender.contents()
+    second = resender.send(call)
+    assert resender.contents() == before
+    assert second == first or method in {"declare", "schedule_set"}  # which read the present state
+
+
+@pytest.mark.parametrize("method", RECORDED)
+def test_resent_call_does_not_undo_a_later_change(resender, method):
+    check_recorded(resender, method)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "method", ["purge", "job_run_now", "job_signal", "set_expiry", "stage_abort"]
+)
+def test_postgres_records_the_result_in_the_same_commit(postgres_url, method):
+    with closing(Hosts(postgres_url)) as hosts:
+        check_recorded(Resender(hosts), method)
+
+
+@pytest.mark.parametrize("method", REPEATABLE)
+def test_second_execution_changes_nothing(resender, method):
+    call = frame(resender, method, REPEATABLE[method](resender))
+    assert not isinstance(resender.send(call), str)
+    resender.put()
+    resender.change_host()
+    before = resender.contents()
+    second = resender.send(call)
+    assert resender.contents() == before
+    ends_lease = method in {"job_continue", "job_finish_cleanup", "job_suspend"}
+    assert second == "stale_lease" if ends_lease else not isinstance(second, str)
+
+
+def fail_commit(resender, monkeypatch, number):
+    """Make a commit of the current host fail, which stops a call between two batches."""
+    writer, tasks = resender.hosts.engine.writer, []
+    run = writer.run
+
+    def run_or_fail(task):
+        tasks.append(task)
+        if len(tasks) == number:
+            raise StoreBusy("planted")
+        run(task)
+
+    monkeypatch.setattr(writer, "run", run_or_fail)
+
+
+@pytest.mark.parametrize("group", [None, "default", "spark"])
+def test_partial_purge_keeps_its_bound_and_count_across_two_hosts(resender, monkeypatch, group):
+    monkeypatch.setattr(purge, "PURGE_BATCH", 2)
+    monkeypatch.setattr("embedq.broker.offsets.SEQS_PER_COMMIT", 2)
+    offset_group(resender)
+    resender.put(7)
+    call = resender.frame("purge", "orders", group)
+    for _ in range(2):
+        fail_commit(resender, monkeypatch, 2)
+        assert resender.send(call) == "store_busy"
+        resender.put()
+        resender.change_host()
+    assert resender.send(call) == 7
+    assert resender.admin.purge("orders", group) == 2
+
+
+def test_partial_run_now_continues_after_its_last_batch(resender, monkeypatch):
+    monkeypatch.setattr(run_now, "_BATCH_SIZE", 1)
+    seqs = [resender.delayed_job(), resender.delayed_job()]
+    call = resender.frame("job_run_now", seqs)
+    fail_commit(resender, monkeypatch, 2)
+    assert resender.send(call) == "store_busy"
+    fail_for_an_hour(resender, [seqs[:1]])
+    resender.change_host()
+    assert resender.send(call) == seqs
+    assert [resender.admin.job_get(seq).state for seq in seqs] == ["retrying", "queued"]
+
+
+def test_call_that_has_failed_is_not_recorded_as_done(resender):
+    call = resender.frame("schedule_pause", "missing", paused=True)
+    assert resender.send(call) == "schedule_not_found"
+    resender.change_host()
+    assert resender.send(call) == "schedule_not_found"
+
+
+def test_record_does_not_replace_the_result_of_a_put(resender):
+    def put():
+        resender.peer.send(request)
+        return resender.peer.response_to(request.n)
+
+    request = protocol.Put(resender.peer.n(), resender.hosts.queue.id, 0, [b"1"])
+    first = put()
+    resender.send(resender.frame("pause", "orders", paused=True))
+    resender.change_host()
+    assert put() == first
+
+
+def test_records_are_limited_in_size_and_age(monkeypatch):
+    log = RequestLog(1)
+    for n in range(1, 1000):
+        log.keep_record(n, [n])
+    log.confirm(1000)
+    stored = RequestLog(1, decode_put_results(log.save_op().encode()))
+    assert (stored.results, stored.calls) == ({}, {n: [n] for n in range(871, 1000)})
+    monkeypatch.setattr(idempotence, "_CALLS_KEPT_S", -1)
+    log.keep_record(1001, [])
+    log.confirm(1001)
+    assert decode_put_results(log.save_op().encode()) == {}
