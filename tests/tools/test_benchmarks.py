@@ -59,6 +59,8 @@ def test_negative_sync_delay_is_refused(capsys):
     [
         ("postgres", "1 ms", "jobs, 32 threads, 1 ms"),
         ("postgres_route", "16 MiB, database", "get of 16 MiB s, database"),
+        ("postgres_workers", "prefetch=100, socket", "prefetch=100, socket"),
+        ("postgres_workers", "computing worker", "enqueue ms, computing worker"),
     ],
 )
 def test_postgres_case_prints_its_rows(suite, case, row, tmp_path, capsys):

@@ -24,16 +24,16 @@ with embedq.Broker(sys.argv[1], role="host") as broker:
 
 @contextmanager
 def remote_host(url: str, route: str) -> Iterator[int]:
-    """Run a host that other processes reach on `route`, "tcp" or "database", and yield its pid.
+    """Run a host that other processes reach on `route`, and yield its pid.
 
-    It has its own runtime directory, so that they do not find its local socket.
+    For "tcp" and "database", it has its own runtime directory, which hides its local socket.
     """
     settings = {"EMBEDQ_ENDPOINT": "off"} if route == "database" else {}
     with (
         TemporaryDirectory() as folder,
         subprocess.Popen(
             [sys.executable, "-c", _HOST, url],
-            env={**os.environ, **settings, "XDG_RUNTIME_DIR": folder},
+            env=os.environ | settings | ({} if route == "socket" else {"XDG_RUNTIME_DIR": folder}),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
         ) as process,

@@ -41,7 +41,8 @@ DEFAULT_SUITES = (
     "outbox",
     "web",
 )
-SUITES = (*DEFAULT_SUITES, "job_features", "migration", "postgres", "postgres_route", "spark")
+POSTGRES_SUITES = ("postgres", "postgres_route", "postgres_workers")
+SUITES = (*DEFAULT_SUITES, "job_features", "migration", *POSTGRES_SUITES, "spark")
 BASELINE = " [baseline]"
 
 Samples = dict[str, list[float]]
