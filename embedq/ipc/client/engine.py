@@ -51,11 +51,7 @@ from embedq.ipc.protocol import (
     disposition_to_wire,
 )
 from embedq.ipc.rows import Debounced, Row as WireRow, UniqueKeys, rows_to_wire
-from embedq.ipc.rpc import (
-    admin_proxy,
-    encode_arguments,
-    method_specs,
-)
+from embedq.ipc.rpc import admin_proxy, encode_arguments, method_specs
 from embedq.ipc.runtime_dir import (
     HostInfo,
     check_user,
@@ -78,7 +74,6 @@ if TYPE_CHECKING:
     from embedq.broker.admin import Admin
     from embedq.broker.aio import LoopBridge
     from embedq.broker.redaction import Redact
-    from embedq.broker.settle import SettlePairs
 #: Seconds between periodic checks while no delivery is in progress.
 _IDLE_TICK_S: Final = 5.0
 T = TypeVar("T")
