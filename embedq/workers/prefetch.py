@@ -397,6 +397,8 @@ class PrefetchBuffer:
             self.tracker.forget(leases)
         with self._lock:
             self.finished += settlements
+            if self._maximum == 1:
+                return  # The next claim commits the outcome, and needs no estimates.
             for lease, disposition in settlements:
                 if disposition is ACK and recoverable:
                     continue
