@@ -2,7 +2,7 @@
 
 Each cluster is four application machines and two database machines in Linux namespaces.
 A fault takes between ten seconds and two minutes, most of which is waiting, so several
-clusters run at once.
+clusters run at once. Each fault may cost a queue at most the documented number of attempts.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import statistics
 import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import cycle, islice
 from pathlib import Path
 
@@ -22,13 +23,67 @@ ROOT = Path(__file__).resolve().parent.parent
 # Makes the tests package importable.
 sys.path.insert(0, str(ROOT))
 
+from tests.released import since
 from tests.reliability.cluster.faults import (
     DATABASE_ONLY,
     FAULTS,
     PREFETCH,
+    Report,
     applicable_faults,
     run_faults,
 )
+
+MIXED = ([], [DATABASE_ONLY, PREFETCH], [PREFETCH], [DATABASE_ONLY])
+
+
+def plan(options: argparse.Namespace) -> list[list[str]]:
+    """Return the steps of each cluster. Raises ValueError if a fault does not fit the route."""
+    chosen = [DATABASE_ONLY] * options.database_only + [PREFETCH] * options.prefetch
+    if options.mixed and chosen:
+        raise ValueError(f"--mixed sets the mode of each cluster; remove --{chosen[0]}")
+    rng, shares = random.Random(options.seed), []
+    for number, mode in zip(range(options.jobs), cycle(MIXED if options.mixed else [chosen])):
+        applicable = applicable_faults(database_only=DATABASE_ONLY in mode)
+        names = options.only or applicable
+        if unusable := [name for name in names if name not in applicable]:
+            raise ValueError(
+                f"{unusable[0]} requires the other route; add or remove --database-only, "
+                "and omit --mixed"
+            )
+        # Each cluster continues in the list of faults where the previous one has ended.
+        first, last = (options.faults * n // options.jobs for n in (number, number + 1))
+        steps = list(islice(cycle(names), first, last))
+        rng.shuffle(steps)
+        shares.append(mode + steps)
+    return shares
+
+
+def print_pauses(reports: list[Report]) -> None:
+    """Print a table with a row for each kind of fault."""
+    print("Each pair is the median and the maximum.")
+    print(
+        "| Fault | Runs | Enqueue pause (s) | Job pause (s) | Load | Unexplained changes of host |"
+    )
+    print("| --- | ---: | ---: | ---: | ---: | ---: |")
+    for name in FAULTS:
+        if found := [each for report in reports for each in report.outcomes if each.fault == name]:
+            figures = [(each.put_pause_s, each.job_pause_s, each.load) for each in found]
+            columns = zip(*figures, strict=True)
+            pairs = " | ".join(f"{statistics.median(x):.1f}, {max(x):.1f}" for x in columns)
+            unexplained = sum(each.unexplained_hosts for each in found)
+            print(f"| {name} | {len(found)} | {pairs} | {unexplained} |")
+
+
+def print_attempts(shares: list[list[str]], reports: list[Report]) -> None:
+    """Print a table of the attempts that the short jobs of each cluster have lost."""
+    print("\n| Cluster | Faults | Lost attempts of short jobs | Bound | Faults above the bound |")
+    print("| --- | ---: | ---: | ---: | ---: |")
+    for steps, (outcomes, *_) in zip(shares, reports, strict=True):
+        mode = ", ".join(step for step in steps if step not in FAULTS) or "defaults"
+        lost = sum(each.lost_attempts for each in outcomes)
+        bound = sum(each.bound for each in outcomes)
+        above = sum(each.lost_attempts > each.bound for each in outcomes)
+        print(f"| {mode} | {len(outcomes)} | {lost} | {bound} | {above} |")
 
 
 def main() -> int:
@@ -43,34 +98,27 @@ def main() -> int:
         action="store_true",
         help="drop all packets between the application machines",
     )
-    parser.add_argument("--prefetch", action="store_true", help="add jobs that are prefetched")
+    parser.add_argument("--prefetch", action="store_true", help="prefetch the short jobs")
+    parser.add_argument(
+        "--mixed",
+        action="store_true",
+        help="give the clusters each combination of --database-only and --prefetch in turn",
+    )
+    parser.add_argument(
+        "--release", choices=since("0.5.0"), help="run this release on the machines"
+    )
     options = parser.parse_args()
-    applicable = applicable_faults(database_only=options.database_only)
-    names = options.only or applicable
-    if unusable := [name for name in names if name not in applicable]:
-        change = "remove" if options.database_only else "add"
-        parser.error(f"{unusable[0]} requires the other route; {change} --database-only")
-    steps = list(islice(cycle(names), options.faults))
-    random.Random(options.seed).shuffle(steps)
-    folders = [Path(tempfile.mkdtemp(prefix="embedq-cluster-")) for _ in range(options.jobs)]
+    try:
+        shares = plan(options)
+    except ValueError as error:
+        parser.error(str(error))
+    folders = [Path(tempfile.mkdtemp(prefix="embedq-cluster-")) for _ in shares]
     print("logs:", *folders, flush=True)
     with ThreadPoolExecutor(options.jobs) as pool:
-        mode = [DATABASE_ONLY] * options.database_only + [PREFETCH] * options.prefetch
-        shares = [mode + steps[n :: options.jobs] for n in range(options.jobs)]
-        reports = list(pool.map(run_faults, folders, shares))
+        reports = list(pool.map(partial(run_faults, release=options.release), folders, shares))
 
-    print("Each pair is the median and the maximum.")
-    print(
-        "| Fault | Runs | Enqueue pause (s) | Job pause (s) | Load | Unexplained changes of host |"
-    )
-    print("| --- | ---: | ---: | ---: | ---: | ---: |")
-    for name in names:
-        if found := [each for report in reports for each in report.outcomes if each.fault == name]:
-            figures = [(each.put_pause_s, each.job_pause_s, each.load) for each in found]
-            columns = zip(*figures, strict=True)
-            pairs = " | ".join(f"{statistics.median(x):.1f}, {max(x):.1f}" for x in columns)
-            unexplained = sum(each.unexplained_hosts for each in found)
-            print(f"| {name} | {len(found)} | {pairs} | {unexplained} |")
+    print_pauses(reports)
+    print_attempts(shares, reports)
     print(sum(report.confirmed for report in reports), "confirmed puts")
     print(sum(report.retryable_errors for report in reports), "puts raised a retryable error")
     print(sum(report.steps for report in reports), "steps")

@@ -31,7 +31,7 @@ CASES = {
         "host-without-clients",
         "use-wildcard",
     ],
-    "prefetch": ["prefetch", "kill-client", "kill-host", "isolate-client", "handover"],
+    "prefetch": ["prefetch", "kill-client", "kill-host", "isolate-client", "handover", "kill-all"],
     "prefetch-database-only": [
         "prefetch",
         "database-only",
@@ -39,6 +39,7 @@ CASES = {
         "freeze-client",
         "kill-host",
     ],
+    "gil": ["gil-host", "kill-host", "gil-host", "gil-client", "kill-all"],
     "long": ["long-outage", "lock-queues", "lock-groups", "lock-any-table"],
 }
 
@@ -82,11 +83,18 @@ def only_the_epoch_check_stops_a_host_that_has_lost_its_lock(faults, folder):
     assert [each.split(" in ")[0] for each in report.problems] == ["a deposed host committed"]
 
 
+def default_prefetching_of_an_earlier_release_exceeds_the_bound(faults, folder):
+    report = faults.run_faults(folder, ["power-off-host"], release="0.5.0")
+    assert report.problems
+    assert all(each.startswith("bound exceeded: power-off-host") for each in report.problems)
+
+
 @pytest.mark.parametrize(
     "check",
     [
         only_the_epoch_check_stops_a_host_that_has_lost_its_lock,
         step_is_repeated_if_its_job_does_not_wait_for_the_store,
+        default_prefetching_of_an_earlier_release_exceeds_the_bound,
     ],
 )
 def test_planted_fault_is_detected(faults, tmp_path, check):

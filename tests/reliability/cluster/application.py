@@ -2,11 +2,12 @@
 
 It appends its calls to the file `journal`, and produces jobs until the file `finish` exists.
 While the file `hold` exists, its jobs stop just before a write to the store. With the argument
-`--no-consumers`, it only produces jobs. If the file `prefetch` exists, it also produces
-quick jobs.
+`--no-consumers`, it only produces jobs. If the file `prefetch` exists, its quick jobs are
+prefetched. The file `gil-MACHINE` makes a job on that machine hold the GIL for a long time.
 """
 
 import asyncio
+import ctypes
 import json
 import logging
 import os
@@ -34,18 +35,30 @@ TIMEOUT = "30s"
 if Path("no-store-wait").exists():  # a planted bug, which the checks must detect
     attempt.call_store = lambda _, method, *args: method(*args)
 
-QUICK_JOBS = 60 if Path("prefetch").exists() else 0
-if QUICK_JOBS:
-    prefetch.PREFETCH_S = 0.08  # also on a loaded machine, but not for the jobs with steps
-    prefetch.HOLD_S = 10.0  # so that a held job still has prefetched ones behind it in the fault
+PREFETCH = 10 if Path("prefetch").exists() else None
+prefetch.PREFETCH_S = 0.08  # also on a loaded machine, but not for the jobs with steps
+prefetch.HOLD_S = 10.0  # so that a held job still has prefetched ones behind it in the fault
+QUICK_JOBS = 20
+#: Before a fault, a consumer gets this many quick jobs to start prefetching.
+CALLS_BEFORE_HOLD = 60
+#: The long time exceeds every timeout of a host and of a client.
+SHORT_GIL_S, LONG_GIL_S = 0.3, 12.0
+MACHINE = socket.gethostname()
 
 broker = embedq.Broker()
-job = partial(broker.job, timeout=TIMEOUT)
-stopping = threading.Event()
+stopping, quick_job_is_held = threading.Event(), threading.Event()
+calls_before_hold = count()
+#: For each queue, the documented number of attempts that one interruption can cost.
+bounds = {}
+
+
+def job(name, concurrency=1, **options):
+    bounds[name] = options.get("prefetch", 1) * concurrency
+    return broker.job(name=name, concurrency=concurrency, timeout=TIMEOUT, **options)
 
 
 def record(event, kind, tag, detail="", started=0.0):
-    line = json.dumps([time.monotonic(), socket.gethostname(), event, kind, tag, detail, started])
+    line = json.dumps([time.monotonic(), MACHINE, event, kind, tag, detail, started])
     with Path("journal").open("ab", buffering=0) as journal:
         journal.write(f"{line}\n".encode())
 
@@ -126,18 +139,32 @@ async def in_task(tag):
         return await asyncio.to_thread(run.finish)
 
 
+@job(name="quick", **({"prefetch": PREFETCH} if PREFETCH else {}))
 def quick(tag):
+    global calls_before_hold  # noqa: PLW0603
     with running("quick", tag) as run:
         current, (group,) = embedq.current_job(), broker.backend.queues["quick"].groups
         run.record("attempt", detail=current.attempt)
-        if any(lease.needs_permit for lease in list(group.leases.values())):
+        if is_prefetched := len(group.leases) > 4:
             run.record("prefetched")
-            run.hold("quick", probability=0.2)
+        if Path("hold").exists() and (
+            is_prefetched or next(calls_before_hold) > CALLS_BEFORE_HOLD
+        ):
+            quick_job_is_held.set()
+            run.hold("quick", probability=1)
+            quick_job_is_held.clear()
+            calls_before_hold = count()
         run.record("ran", detail=current.id)
 
 
-if QUICK_JOBS:
-    quick = job(quick, name="quick", concurrency=1)
+@job(name=f"gil-{MACHINE}")
+def hold_gil(tag, seconds):
+    current = embedq.current_job()
+    with running(hold_gil.name, tag) as run:
+        run.record("attempt", detail=current.attempt)
+        ctypes.PyDLL(None).usleep(round(seconds * 1e6))  # unlike CDLL, it keeps the GIL
+        run.record("held-gil", detail=seconds)
+        run.record("ran", detail=current.id)
 
 
 def workflow(kind, tag):
@@ -191,14 +218,24 @@ LEAVES = (in_thread, in_process, in_task)
 WORKFLOWS = (thread_workflow, process_workflow, async_workflow)
 
 
-def enqueue_quick_jobs(tag):
-    if QUICK_JOBS and broker.queue("quick").stats().length < QUICK_JOBS:
-        calls = [quick.call(f"{tag}/{each}") for each in range(QUICK_JOBS)]
-        for index, each in enumerate(broker.jobs.enqueue_many(calls)):
-            record("confirmed", "quick", f"{tag}/{index}", each.id)
+def enqueue_many(tag, chosen, number, *args):
+    calls = [chosen.call(f"{tag}/{chosen.name}{each}", *args) for each in range(number)]
+    for index, each in enumerate(broker.jobs.enqueue_many(calls)):
+        record("confirmed", chosen.name, f"{tag}/{chosen.name}{index}", each.id)
 
 
-def produce():
+def enqueue_for_this_worker(tag, number):
+    """Enqueue quick jobs, until one waits for the next fault, and jobs that hold the GIL."""
+    if number % 10 == 1 or (Path("hold").exists() and not quick_job_is_held.is_set()):
+        enqueue_many(tag, quick, QUICK_JOBS)
+    if (request := Path(hold_gil.name)).exists():
+        enqueue_many(tag, hold_gil, 1, LONG_GIL_S)
+        request.unlink()
+    elif number % 15 == 2:
+        enqueue_many(tag, hold_gil, 1, SHORT_GIL_S)
+
+
+def produce(*, is_worker):
     leaves, workflows = cycle(LEAVES), cycle(random.sample(WORKFLOWS, len(WORKFLOWS)))
     unsignalled = []
     for number in count(1):
@@ -213,8 +250,8 @@ def produce():
             record("confirmed", chosen.name, tag, handle.id)
             if (node := broker.holder.current) is not None:  # otherwise the process is stopping
                 record("route", "", "", node.route)
-            if number % 4 == 0:
-                enqueue_quick_jobs(tag)
+            if is_worker:
+                enqueue_for_this_worker(tag, number)
             if chosen in WORKFLOWS:
                 unsignalled.append(handle)
             elif unsignalled:
@@ -231,9 +268,11 @@ if __name__ == "__main__":
     logging.basicConfig(level=logging.WARNING, format="%(asctime)s %(levelname)s %(message)s")
     signal.signal(signal.SIGTERM, lambda *_: stopping.set())
     if sys.argv[1:] == ["--no-consumers"]:
-        produce()
+        produce(is_worker=False)
         stopping.wait()
         broker.stop()
     else:
-        threading.Thread(target=produce, daemon=True).start()
+        for queue, bound in bounds.items():
+            record("bound", "", queue, bound)
+        threading.Thread(target=partial(produce, is_worker=True), daemon=True).start()
         broker.run()

@@ -9,12 +9,13 @@ from typing import NamedTuple
 
 from tests.reliability.cluster import repeats
 
-#: Triggers record each stored message and each host in the transaction that writes it.
+#: Triggers record each stored message, each host and each failed attempt in the same transaction.
 #: While `audit.unlock` names a session, its next put loses the lock and waits for another host.
 AUDIT = """
 CREATE SCHEMA audit;
 CREATE TABLE audit.message (seq BIGINT, body BYTEA, backend INTEGER, epoch BIGINT);
 CREATE TABLE audit.host (machine TEXT);
+CREATE TABLE audit.lost_attempt (queue TEXT);
 CREATE TABLE audit.unlock (backend BIGINT);
 CREATE FUNCTION audit.epoch() RETURNS BIGINT LANGUAGE sql
 RETURN (SELECT value FROM embedq.meta WHERE key='epoch');
@@ -36,6 +37,14 @@ BEGIN
   INSERT INTO audit.host VALUES (NEW.machine);
   RETURN NULL;
 END $$;
+CREATE FUNCTION audit.on_failure() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$
+BEGIN
+  INSERT INTO audit.lost_attempt SELECT queue.name FROM embedq.queue
+  JOIN embedq.consumer_group ON consumer_group.queue=queue.id WHERE consumer_group.id=NEW.grp;
+  RETURN NULL;
+END $$;
+CREATE TRIGGER audit AFTER UPDATE ON embedq.delivery
+FOR EACH ROW WHEN (OLD.ended IS NULL AND NEW.outcome<10) EXECUTE FUNCTION audit.on_failure();
 CREATE TRIGGER audit AFTER INSERT ON embedq.msg FOR EACH ROW EXECUTE FUNCTION audit.on_message();
 CREATE TRIGGER audit AFTER UPDATE OF backend ON embedq.host
 FOR EACH ROW EXECUTE FUNCTION audit.on_host();
@@ -51,14 +60,14 @@ class Entry(NamedTuple):
     event: str
     kind: str
     tag: str
-    #: The job id, the result of a step, an error, a route, or the place where a job is held.
+    #: The job id, the result of a step, an error, a route, a number, or where a job is held.
     detail: str
     #: When the job's function was called, if a job has written the entry.
     started: float = 0.0
 
 
-def _pools_of(machines):
-    return set(product(set(machines) - {WEB}, POOLS))
+def _pools_of(machines, *other_kinds):
+    return set(product(set(machines) - {WEB}, (*POOLS, *other_kinds)))
 
 
 class Journal:
@@ -88,15 +97,23 @@ class Journal:
         return sorted((expected | {("any", "tick")}) - active)
 
     def is_holding(self, machines, start):
-        """Return whether a step, a gather and a job in each pool wait for the next fault."""
+        """Return whether a step, a gather, quick jobs and a job in each pool wait for a fault."""
         held = [each for each in self.since(start) if each.event == "held"]
         pools = {(each.machine, each.kind) for each in held}
         places = {each.detail for each in held}
-        return pools >= _pools_of(machines) and places >= {"step", "gather"}
+        return pools >= _pools_of(machines, "quick") and places >= {"step", "gather"}
 
     def routes(self, start):
-        """Return the latest route of each machine that has put a job since `start`."""
-        return {each.machine: each.detail for each in self.since(start) if each.event == "route"}
+        """Return the latest route of each machine that has put a job since `start`.
+
+        That of the host's machine is "host", whether its application or a sidecar is the host.
+        """
+        found = [each for each in self.since(start) if each.event == "route"]
+        return {each.machine: each.detail.replace("socket", "host") for each in found}
+
+    def bounds(self):
+        """Return how many attempts the interruption of one machine may cost each queue."""
+        return {each.tag: each.detail for each in self.since() if each.event == "bound"}
 
     def pauses(self, machines, start, end):
         """Return the longest times without a put on one of `machines`, and a job in one pool."""
@@ -132,6 +149,11 @@ def deposed_commits(query):
     return [f"a deposed host committed in epoch {epoch}" for (epoch,) in rows]
 
 
+def lost_attempts(query):
+    """Count the attempts of each queue that have crashed, timed out or failed."""
+    return Counter(dict(query("SELECT queue,count(*) FROM audit.lost_attempt GROUP BY 1")))
+
+
 def open_deliveries(query):
     return set(query("SELECT seq,attempt,epoch FROM embedq.delivery WHERE ended IS NULL"))
 
@@ -147,8 +169,13 @@ def problems(journal, query, interruptions):
     yield from (f"dead letter: {row}" for row in query("SELECT * FROM embedq.dead"))
     attempts = Counter((each.tag, each.detail) for each in entries if each.event == "attempt")
     yield from (f"attempt was not counted: {key}" for key, n in attempts.items() if n > 1)
-    if attempts and not any(each.event == "prefetched" for each in entries):
-        yield "no client has prefetched"
+    counted = lost_attempts(query)
+    repeated = Counter(
+        each.kind for each in entries if each.event == "attempt" and each.detail > 1
+    )
+    yield from (f"the audit lacks attempts of {queue}" for queue in repeated - counted)
+    if Path("prefetch").exists() and not any(each.event == "prefetched" for each in entries):
+        yield "no consumer has prefetched"
 
     messages = query("SELECT seq,body FROM audit.message")
     calls = [json.loads(body) for _, body in messages]

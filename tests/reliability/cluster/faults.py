@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from embedq import Broker
+from tests import released
 from tests.polling import wait_until
 from tests.processes import PYTHONPATH, TIMEOUT_S, run
 from tests.reliability.cluster import checker, repeats
@@ -44,6 +45,9 @@ class Outcome(NamedTuple):
     put_pause_s: float
     job_pause_s: float
     unexplained_hosts: int
+    #: The attempts that the fault has cost the quick jobs, and the documented bound for them.
+    lost_attempts: int
+    bound: int
     #: The load average of the last minute.
     load: float
 
@@ -61,6 +65,7 @@ class Cluster:
     """Three workers, and a web process without consumers. Each of them can become the host.
 
     The first machine has the password in a pgpass file, and the others have it in the URL.
+    Each start of the application has a new disk.
     """
 
     def __init__(self, seed, *, database_only):
@@ -78,6 +83,8 @@ class Cluster:
         self.processes = {}
         self.interruptions = []
         self.errors = []
+        self._lost_attempts = Counter()
+        self._counted_interruptions = 0
         #: When the measurement of the current fault's pauses has started.
         self.measured_from = 0.0
         self.random = random.Random(seed)
@@ -85,10 +92,7 @@ class Cluster:
         create = [sys.executable, "-m", __spec__.name, "--create"]
         assert self.machines[0].start(create, EMBEDQ_PATH=self.database.url()).wait(TIMEOUT_S) == 0
         self.query(checker.AUDIT)
-        for machine in self.workers:
-            self.start(machine)
-        poll(self.count_hosts)
-        self.start(self.web)
+        self.start_all()
         self.wait_for_work(self.machines)
         self.wait_for_routes()
         listening = [at for each in self.machines for at in each.listening_addresses()]
@@ -98,11 +102,20 @@ class Cluster:
         return self.database.primary.query(statement)
 
     def start(self, machine, **env):
+        machine.replace_disk()
         env["EMBEDQ_PATH"] = self.database.url(with_password=machine is not self.machines[0])
         if machine is self.machines[0]:
             env["PGPASSFILE"] = str(Path("pgpass").resolve())
         arguments = ["--no-consumers"] * (machine is self.web)
         self.processes[machine] = machine.start([sys.executable, APPLICATION, *arguments], **env)
+
+    def start_all(self):
+        """Start the web process first. It hands the lock over to the sidecar of a worker."""
+        hosts = self.count_hosts()
+        self.start(self.web)
+        poll(lambda: self.count_hosts() > hosts)
+        for machine in self.workers:
+            self.start(machine)
 
     def stop(self, machine, number):
         process = self.processes.pop(machine)
@@ -223,7 +236,21 @@ class Cluster:
         pauses = self.journal.pauses(healthy, self.measured_from, time.monotonic())
         self.wait_for_settlements()
         unexplained_hosts = self.count_hosts() - hosts - new_hosts
-        return Outcome(name, *pauses, unexplained_hosts, round(os.getloadavg()[0], 1))
+        load = round(os.getloadavg()[0], 1)
+        return Outcome(name, *pauses, unexplained_hosts, *self.check_bounds(name), load)
+
+    def check_bounds(self, fault):
+        """Check the attempts lost since the last call. Return the figures of the quick jobs."""
+        lost = checker.lost_attempts(self.query) - self._lost_attempts
+        self._lost_attempts += lost
+        recent = self.interruptions[self._counted_interruptions :]
+        self._counted_interruptions = len(self.interruptions)
+        workers, bounds = (
+            sum(each.machine != checker.WEB for each in recent),
+            self.journal.bounds(),
+        )
+        self.errors += repeats.exceeded_bounds(fault, lost, bounds, workers)
+        return lost["quick"], bounds["quick"] * workers
 
     def finish(self):
         """Stop the producers, let the consumers finish, and return the violated guarantees."""
@@ -236,6 +263,7 @@ class Cluster:
             while backlog := journal.backlog():  # a loaded machine can need minutes for it
                 poll(lambda: journal.backlog() < backlog, interval=0.5)
         self.wait_for_settlements()
+        self.check_bounds("the end of the run")
         found = list(checker.problems(journal, self.query, self.interruptions))
         routes = {each.detail for each in journal.since() if each.event == "route"}
         if self.route == "database" and "tcp" in routes:
@@ -268,6 +296,34 @@ def power_off(cluster, victim):
     cluster.wait_for_work(cluster.others(victim), DISCONNECTED_S)
     victim.reconnect(everything)
     cluster.start(victim)
+    return cluster.others(victim)
+
+
+def kill_all(cluster, _):
+    """Kill the processes of all machines at once, so that no host and no disk remains."""
+    with cluster.interrupting(cluster.machines, died=True):
+        for number in (signal.SIGSTOP, signal.SIGKILL):
+            for machine in cluster.machines:
+                machine.signal_all(number)
+        for machine in cluster.machines:
+            cluster.processes.pop(machine).wait(TIMEOUT_S)
+    cluster.release_jobs()
+    cluster.start_all()
+    return cluster.machines
+
+
+def hold_gil(cluster, victim):
+    """Let a job hold the GIL for longer than a host or a client may be silent."""
+    start = time.monotonic()
+
+    def has_returned():
+        entries = cluster.journal.since(start)
+        return any(each.event == "held-gil" and each.detail > DISCONNECTED_S for each in entries)
+
+    with cluster.without_errors("a job that holds the GIL"):
+        cluster.release_jobs()
+        Path(f"gil-{victim.name}").touch()
+        poll(has_returned)
     return cluster.others(victim)
 
 
@@ -422,6 +478,10 @@ FAULTS = {
     "kill-client": (partial(stop, number=signal.SIGKILL), "client", 0),
     "stop-host": (partial(stop, number=signal.SIGTERM), "host", 1),
     "power-off-host": (power_off, "host", 1),
+    "power-off-client": (power_off, "client", 0),
+    "kill-all": (kill_all, "host", 2),
+    "gil-host": (hold_gil, "host", 0),
+    "gil-client": (hold_gil, "client", 0),
     "freeze-host": (freeze, "host", 1),
     "freeze-client": (freeze, "client", 0),
     "isolate-host": (partial(partition, peers=True), "host", 1),
@@ -456,7 +516,7 @@ _REQUIRED_ROUTES = {
 }
 #: This step applies to the whole run: the machines reach PostgreSQL, but not each other.
 DATABASE_ONLY = "database-only"
-#: This step applies to the whole run: there are also jobs that are quick enough for prefetching.
+#: This step applies to the whole run: the quick jobs have an explicit `prefetch`.
 PREFETCH = "prefetch"
 #: This step moves the host to a wildcard endpoint, which a test may bind only in a namespace.
 USE_WILDCARD = "use-wildcard"
@@ -522,10 +582,16 @@ def _run(steps):
     return Report(outcomes, problems + cluster.errors, *counts)
 
 
-def run_faults(folder, steps):
-    """Inject the named faults in order. The journal and all logs remain in `folder`."""
+def run_faults(folder, steps, release=None):
+    """Inject the named faults in order. The journal and all logs remain in `folder`.
+
+    With the version of a `release`, the machines run that instead of the current code.
+    """
     command = [*ISOLATED, sys.executable, "-m", __name__, *steps]
     env = {**os.environ, "PYTHONPATH": PYTHONPATH}
+    if release is not None:
+        paths = released.environment(folder / "release", release)["PYTHONPATH"]
+        env["PYTHONPATH"] = f"{paths}{os.pathsep}{PYTHONPATH}"
     log = folder / "faults.log"
     with log.open("w") as errors:
         timeout = TIMEOUT_S * (3 + len(steps)) + LONG_OUTAGE_S * steps.count("long-outage")

@@ -1,6 +1,7 @@
 """Machines that are Linux namespaces on one bridge. The caller must be started with `ISOLATED`."""
 
 import os
+import signal
 import subprocess
 from contextlib import suppress
 from pathlib import Path
@@ -57,6 +58,11 @@ class Machine:
             with suppress(OSError):  # it has exited
                 if pid != self._holder.pid and (process / "ns/net").readlink() == network:
                     os.kill(pid, number)
+
+    def replace_disk(self):
+        """Kill the remaining programs and discard their files, as a container's restart does."""
+        self.signal_all(signal.SIGKILL)
+        self._shell(f"umount --lazy {_LOCAL}", f"mount -t tmpfs none {_LOCAL}")
 
     def listening_addresses(self):
         """Return the address of each listening TCP socket."""

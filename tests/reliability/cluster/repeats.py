@@ -2,7 +2,10 @@
 
 The death of a process permits another execution of its unfinished work. So does a freeze, or
 the loss of its connection to the host, because the host cannot distinguish those from a death.
-A clean stop, a change of host and an unavailable database permit nothing.
+A clean stop, a change of host, an unavailable database and a held GIL permit nothing.
+
+Each interruption may cost a queue at most `prefetch` * `concurrency` attempts. Every repetition
+uses an attempt, so that also limits the repetitions.
 """
 
 from collections import defaultdict
@@ -39,6 +42,13 @@ def _group(entries, event):
         if each.event == event:
             groups[each.kind, each.tag].append(each)
     return groups
+
+
+def exceeded_bounds(fault, lost, bounds, interruptions):
+    """Yield each queue that has lost more attempts in a fault than its interruptions permit."""
+    for queue, count in sorted(lost.items()):
+        if count > (limit := bounds[queue] * interruptions):
+            yield f"bound exceeded: {fault} cost {queue} {count} attempts, but may cost {limit}"
 
 
 def problems(entries, interruptions):
