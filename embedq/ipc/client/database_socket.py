@@ -122,6 +122,8 @@ class DatabaseSocket:
         #: Why the link has ended, if PostgreSQL has reported a reason.
         self.diagnosis = ""
         self._backend = host.backend
+        #: The host's TCP endpoint, or None if it had a key but had not yet bound one.
+        self._endpoint = None if host.keys.host and not host.endpoint else host.endpoint
         self._wakeup_fd = wakeup.fileno()
         self._link = Link(new_key())
         channel_of = partial(Channel, host.keys.pair.secret, parse_url(url).schema, host.epoch)
@@ -231,7 +233,7 @@ class DatabaseSocket:
         self._late_checks = 0 if self._check is None else self._late_checks + 1
         if self._check is None:
             keys = [] if self._host_key is None else [self._host_key]
-            self._check = db.released(keys), watch_host(db, self._backend)
+            self._check = db.released(keys), watch_host(db, self._backend, self._endpoint)
         elif self._late_checks >= MAX_LATE_CHECKS:
             raise db.abandon(NO_RESPONSE)
 

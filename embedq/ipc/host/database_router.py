@@ -30,17 +30,20 @@ from embedq.ipc.routes import DATABASE, LEGACY_PREFIX
 from embedq.platform.sockets import WRITABLE, new_poller
 from embedq.storage.database import ServerError
 from embedq.storage.postgres.connection_errors import is_running
-from embedq.storage.postgres.driver import NO_RESPONSE
-from embedq.storage.postgres.notifications import ListeningConnection, new_key
+from embedq.storage.postgres.driver import NO_RESPONSE, RESPONSE_S
+from embedq.storage.postgres.notifications import SEND_TEST, ListeningConnection, new_key
 from embedq.support.locks import new_lock
 
 if TYPE_CHECKING:
-    from embedq.storage.postgres.connection import PostgresCursor
+    from embedq.storage.postgres.connection import PostgresConnection, PostgresCursor
     from embedq.storage.postgres.store import PostgresStore
 
 _log = logging.getLogger("embedq.ipc")
 
 _RETRY_S: Final = 1.0
+#: After this many checks without a notification, the host sends one to itself.
+_QUIET_CHECKS: Final = 10
+_NO_PRIVILEGE: Final = "SQLSTATE 42501"
 _TRUE: Final = b"\1"
 #: Time allowed for sending the last packets, and for a connection attempt to end.
 _LINGER_S: Final = 0.5
@@ -104,14 +107,33 @@ class DatabaseRouter:
         #: The packets whose statements have not completed, and whether each ends a message.
         self._sending: deque[tuple[PostgresCursor, _Client, bool]] = deque()
         self._released: PostgresCursor | None = None
-        self._late_checks = 0
+        self._late_checks = self._quiet_checks = 0
+        self._has_received = threading.Event()
+        #: Waiting for the route is useless if this role is forbidden to listen or notify.
+        self._is_forbidden = self._has_warned = False
         self._timer: asyncio.TimerHandle | None = None
         self._is_writing = self._flush_scheduled = False
 
     def open(self, read: Callable[[Any], object], read_monitor: Callable[[Any], object]) -> None:
         """Register the read callbacks, and start to listen in the background."""
         self._read, self._read_monitor = read, read_monitor
+        self._store.test_listener = self._test
         self._reopen()
+
+    def _test(self, sender: PostgresConnection) -> bool:
+        """Implement `PostgresStore.test_listener`. This blocks, so call it on another thread."""
+        self._has_received.clear()
+        if self._is_forbidden or self._closed.is_set():
+            return True
+        sender.execute(SEND_TEST, (self._channel.name,)).fetchone()
+        return self._has_received.wait(RESPONSE_S)
+
+    def _report(self, error: Exception) -> None:
+        """Log the first failure since the route last worked."""
+        self._is_forbidden |= _NO_PRIVILEGE in str(error)
+        level = logging.DEBUG if self._has_warned else logging.WARNING
+        self._has_warned = True
+        _log.log(level, "cannot serve clients through PostgreSQL, retrying: %s", error)
 
     def _reopen(self) -> None:
         thread = threading.Thread(target=self._connect, name="embedq-listen", daemon=True)
@@ -124,14 +146,12 @@ class DatabaseRouter:
 
     def _connect(self) -> None:
         connect = partial(ListeningConnection, channel=self._channel.name, key=new_key())
-        was_refused = False
         while self._store.stopped is None:
             try:
                 db = self._store.connect(connect)
             except (EmbedqError, ServerError, OSError) as error:
-                if not was_refused and isinstance(error, EmbedqError) and is_running(error):
-                    was_refused = True
-                    _log.warning("cannot serve clients through PostgreSQL, retrying: %s", error)
+                if not isinstance(error, EmbedqError) or is_running(error):
+                    self._report(error)
                 if self._closed.wait(_RETRY_S):
                     return
             else:
@@ -148,6 +168,7 @@ class DatabaseRouter:
             db, self._opened = self._opened, None
         if db is not None:
             self._db, self._released, self._is_writing = db, None, False
+            self._quiet_checks = 0
             self._loop.add_reader(db.fileno(), self._exchange, ListeningConnection.receive)
             self._timer = self._loop.call_later(CHECK_S, self._check)
             self._exchange(ListeningConnection.receive)
@@ -159,11 +180,16 @@ class DatabaseRouter:
             if client.silent_checks > MAX_SILENT_CHECKS:
                 self._close_link(client)
         self._late_checks = 0 if self._released is None else self._late_checks + 1
-        if self._db is not None and self._late_checks >= MAX_LATE_CHECKS:
-            self._db.abandon(NO_RESPONSE)
-        elif self._db is not None and self._by_key and self._released is None:
-            with suppress(ServerError):  # `_exchange` raises it again
-                self._released = self._db.released(self._by_key)
+        self._quiet_checks += not self._is_forbidden
+        if (db := self._db) is None:
+            return
+        if max(self._late_checks, self._quiet_checks - _QUIET_CHECKS) >= MAX_LATE_CHECKS:
+            self._report(db.abandon(NO_RESPONSE))
+        with suppress(ServerError):  # `_exchange` raises it again
+            if self._quiet_checks == _QUIET_CHECKS:
+                db.execute(SEND_TEST, (self._channel.name,))
+            if self._released is None:
+                self._released = db.released(self._by_key)
         self._exchange(ListeningConnection.flush)
 
     def _exchange(self, transfer: Callable[[ListeningConnection], list[bytes]]) -> None:
@@ -181,9 +207,13 @@ class DatabaseRouter:
             self._watch_output(db)
         except ServerError as error:
             _log.debug("the connection for clients has ended: %s", error)
+            if "SQLSTATE" in str(error):  # the server is running, but has refused a statement
+                self._report(error)
             self._disconnect(db)
             self._reopen()
         if payloads:  # an acknowledgement can also allow a blocked response
+            self._quiet_checks, self._has_warned, self._is_forbidden = 0, False, False
+            self._has_received.set()
             self._read(self)
         if self._events:
             self._read_monitor(self)
@@ -328,6 +358,7 @@ class DatabaseRouter:
         with self._lock:
             self._closed.set()
             opened, self._opened = self._opened, None
+        self._has_received.set()  # ends a test
         if opened is not None:
             opened.close()
         if self._timer is not None:

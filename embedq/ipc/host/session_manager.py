@@ -7,7 +7,6 @@ import logging
 import math
 import os
 from collections.abc import Callable, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -36,7 +35,7 @@ RECONNECT_GRACE_S: Final = 1.0
 #: Seconds for which a new host waits for a client without a progress table, such as a remote one.
 #: If the host's address was unreachable, the client's current attempt must first time out.
 AWAITED_GRACE_S: Final = 5.0
-#: The longest extension of a grace period while PostgreSQL refuses new connections.
+#: The longest extension of a grace period while no client can reach the host through PostgreSQL.
 REFUSED_GRACE_S: Final = 300.0
 
 #: Seconds to wait for a connection to close after its process has exited.
@@ -47,6 +46,7 @@ _DRAIN_S: Final = 0.005
 #: connection before it releases its file lock, and without a pidfd, nothing else reports the exit.
 _EXIT_CHECK_S: Final = 0.1
 _LEASE_CHECK_S: Final = 0.25
+_ROUTE_TEST_S: Final = 1.0
 
 _TOKEN_BYTES: Final = 16
 
@@ -75,6 +75,9 @@ class SessionManager:
         self._own_busy_workers = busy_workers
         self._own_token = own_token
         self._admits_clients = getattr(engine.store, "admits_clients", None)
+        self._is_testing = False
+        #: When the last successful test of the route began, and when the last failed one ended.
+        self._passed_at = self._failed_at = -math.inf
         self._lookup_delay_s: float = getattr(engine.store, "lookup_delay_s", 0.0)
         self._send = send
         self._flush = flush
@@ -248,66 +251,63 @@ class SessionManager:
                 self._watch_pid(session, session.pid or None)
         self._recovered.subscribe()
 
-    def _start_grace_period(
-        self, session: Session, *, was_refused: bool = False, latest: float | None = None
-    ) -> None:
+    def _grace_period_s(self, session: Session) -> float:
+        is_local = self._engine.store.is_local
+        # To find the host in PostgreSQL, a local client may also have to wait for a timeout.
+        if session.recovering and (session.table_path is None or not is_local):
+            return max(self._grace_s, AWAITED_GRACE_S) + self._lookup_delay_s
+        return self._grace_s if is_local else max(self._grace_s, session.route.lookup_s)
+
+    def _start_grace_period(self, session: Session) -> None:
         """Wait for a session's client to reconnect, unless it already has.
 
-        An extension for refused connections ends at the loop time `latest`.
+        With PostgreSQL, the period restarts whenever a test of the host's route fails.
         """
         if session.address is not None:
             return
         self._stop_timer(session)
-        grace_s = self._grace_s
-        # To find the host in PostgreSQL, a local client may also have to wait for a timeout.
-        if session.recovering and (session.table_path is None or not self._engine.store.is_local):
-            grace_s = max(grace_s, AWAITED_GRACE_S) + self._lookup_delay_s
-        elif not self._engine.store.is_local:
-            grace_s = max(grace_s, session.route.lookup_s)
-        deadline = min(self._loop.time() + grace_s, latest or math.inf)
+        grace_s = self._grace_period_s(session)
+        deadline, test = self._loop.time() + grace_s, self._admits_clients
+        latest = deadline + REFUSED_GRACE_S
 
         def schedule() -> None:
-            seconds = min(deadline - self._loop.time(), _EXIT_CHECK_S)
+            seconds = min(max(deadline - self._loop.time(), _DRAIN_S), _EXIT_CHECK_S)
             self._timers[session] = self._loop.call_later(seconds, check)
 
         def check() -> None:
             nonlocal deadline, latest
+            now = self._loop.time()
             if self._is_dead(session):
                 self._on_client_exit(session)
-            elif self._is_busy_worker(session):
-                deadline, latest = self._loop.time() + grace_s, None
+                return
+            if self._is_busy_worker(session):
+                deadline, latest = now + grace_s, now + grace_s + REFUSED_GRACE_S
                 self._renew_recovered(session)
-                schedule()
-            elif self._loop.time() < deadline:
-                schedule()
-            elif self._admits_clients is None or deadline == latest:
+            elif self._failed_at + grace_s > deadline:
+                deadline = self._failed_at + grace_s
+                self._renew_recovered(session)
+            if now >= latest or (now if test is None else self._passed_at) >= deadline:
                 self._on_grace_expired(session, grace_s)
-            else:
-                end = latest or deadline + REFUSED_GRACE_S
-                self.cleanup.spawn(expire(self._admits_clients, self._timers[session], latest=end))
+                return
+            if test is not None and not self._is_testing:
+                due = max(self._passed_at, deadline - grace_s) + _ROUTE_TEST_S
+                if now >= min(due, deadline):
+                    self._is_testing = True
+                    self.cleanup.spawn(self._test_route(test))
+            schedule()
 
-        expire = partial(self._expire_unless_refused, session, grace_s, was_refused=was_refused)
         schedule()
 
-    async def _expire_unless_refused(
-        self,
-        session: Session,
-        grace_s: float,
-        admits_clients: Callable[[], bool],
-        timer: asyncio.TimerHandle,
-        *,
-        was_refused: bool,
-        latest: float,
-    ) -> None:
-        """End a grace period, unless PostgreSQL may have kept the client from finding the host."""
-        is_refused = not await self._loop.run_in_executor(None, admits_clients)
-        if self._timers.get(session) is not timer:
-            return  # the client has reconnected or exited
-        if is_refused or was_refused:
-            self._renew_recovered(session)
-            self._start_grace_period(session, was_refused=is_refused, latest=latest)
-        else:
-            self._on_grace_expired(session, grace_s)
+    async def _test_route(self, admits_clients: Callable[[], bool]) -> None:
+        """Record whether a client could reach this host. All sessions share the result."""
+        started = self._loop.time()
+        try:
+            if await self._loop.run_in_executor(None, admits_clients):
+                self._passed_at = started
+        finally:
+            self._is_testing = False
+            if self._passed_at != started:
+                self._failed_at = self._loop.time()
 
     def _renew_recovered(self, session: Session) -> None:
         """Renew the leases of earlier hosts, which the client would request in its Hello."""

@@ -206,6 +206,9 @@ class PostgresConnection:
     The constructor raises the errors of `driver.connect`. `settings` are set for the session.
     """
 
+    #: The connection fails if the server is silent for this long during a call.
+    timeout_s = float("inf")
+
     def __init__(
         self, url: str, settings: Mapping[str, str] | None = None, *, writes: bool = False
     ) -> None:
@@ -425,6 +428,8 @@ class PostgresConnection:
             if self.failure is not None:
                 raise self.failure
             polls += 1
+            if polls * _POLL_MS >= self.timeout_s * 1000:
+                self._fail(driver.NO_RESPONSE)
             if polls % _POLLS_PER_CHECK == 0:
                 is_current = driver.is_current(parse_url(self.url), self._server_id)
                 if not (is_current or poller.poll(0)):

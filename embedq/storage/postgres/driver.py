@@ -223,6 +223,11 @@ def _check_server(connection: psycopg.Connection[Any], url: DatabaseUrl) -> None
         )
 
 
+def is_session_proxy(url: str) -> bool:
+    """Return whether an earlier connection has shown that a URL leads to a pooler."""
+    return parse_url(url).address in _session_proxies
+
+
 def _shares_sessions(connection: psycopg.Connection[Any], url: DatabaseUrl) -> bool:
     """Return whether a pooler moves the connection between sessions, or lends them to others."""
     session = partial(_select, url=url, expression="pg_backend_pid()")

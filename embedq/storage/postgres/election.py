@@ -34,13 +34,13 @@ _HOST_SETTINGS: Final = {
 }
 #: How often the server checks for a lost host during a statement. Windows does not support that.
 _CONNECTION_CHECK: Final = "1s"
-#: The session that holds the lock, and for how many milliseconds it has waited for its client.
-#: Only the same role can see that time. It is NULL while a second session says that the host runs.
+#: For how many milliseconds a session has waited for its client. Only the same role can see that.
+_SILENT_MS: Final = """CASE WHEN wait_event_type='Client' THEN CAST(
+  extract(epoch FROM clock_timestamp()-greatest(state_change,query_start))*1000 AS BIGINT) END"""
+#: The session that holds the lock, and that time, unless a second session says that the host runs.
 _HOLDER: Final = f"""
 SELECT l.pid, (
-  SELECT CAST(
-    extract(epoch FROM clock_timestamp()-greatest(state_change,query_start))*1000 AS BIGINT)
-  FROM pg_stat_get_activity(l.pid) WHERE wait_event_type='Client' AND NOT EXISTS (
+  SELECT {_SILENT_MS} FROM pg_stat_get_activity(l.pid) WHERE NOT EXISTS (
     SELECT FROM pg_locks WHERE locktype='advisory' AND objsubid=2 AND database=l.database
     AND CAST(classid AS BIGINT)={_RUNNING_CLASS} AND CAST(objid AS BIGINT)=l.pid))
 FROM pg_locks l WHERE locktype='advisory' AND granted AND objsubid=2
@@ -55,8 +55,20 @@ FROM host WHERE backend=?
 #: A session that has waited this long for the rest of a message is ended by `current_host`.
 _STUCK_MS: Final = (SILENCE_S + 1) * 1000
 _WATCH: Final = f"""
-SELECT endpoint FROM host,({_HOLDER}) holder(session,silent_ms)
-WHERE session=backend AND backend=? AND coalesce(silent_ms,0)<={_STUCK_MS}
+SELECT {{}} FROM pg_stat_get_activity(CAST(? AS INTEGER))
+WHERE CASE WHEN {_SILENT_MS}>{_STUCK_MS}
+  THEN NOT pg_try_advisory_xact_lock({_RUNNING_CLASS},pid) ELSE TRUE END
+"""
+#: Whether the last host's session exists, and how many connections this role could still open.
+VACANCY: Final = """
+SELECT EXISTS (SELECT FROM host,pg_stat_get_activity(CAST(backend AS INTEGER))),least(
+  CAST(current_setting('max_connections') AS INTEGER)-count(*)
+    -CAST(current_setting('superuser_reserved_connections') AS INTEGER)
+    -coalesce(CAST(current_setting('reserved_connections',TRUE) AS INTEGER),0),
+  nullif(min(rolconnlimit),-1)-count(*) FILTER (WHERE usesysid=r.oid),
+  nullif(min(datconnlimit),-1)-count(*) FILTER (WHERE datid=d.oid))
+FROM pg_roles r,pg_database d,pg_stat_get_activity(NULL)
+WHERE rolname=session_user AND datname=current_database() AND datid IS NOT NULL
 """
 
 
@@ -182,9 +194,14 @@ def current_host(db: PostgresConnection) -> PublishedHost | None:
     return PublishedHost(silent_s, *db.execute(_PUBLISHED, (backend,)).fetchone() or ())
 
 
-def watch_host(db: PostgresConnection, backend: int) -> PostgresCursor:
-    """Queue a query for the TCP endpoint of a host. It has no row once that host has ended."""
-    return db.execute(_WATCH, (*_lock_key(db), backend))
+def watch_host(db: PostgresConnection, backend: int, endpoint: str | None) -> PostgresCursor:
+    """Queue a query for the TCP endpoint of a host. It has no row once that host has ended.
+
+    If the `endpoint` is known, the query reads no table, so that a table lock does not block it.
+    """
+    if endpoint is None:
+        return db.execute(_WATCH.format("(SELECT endpoint FROM host)"), (backend,))
+    return db.execute(_WATCH.format("?"), (endpoint, backend))
 
 
 def find_host(url: str, *, writes: bool = False) -> PublishedHost | None:

@@ -34,6 +34,8 @@ _LISTEN: Final = "DO $$BEGIN EXECUTE format('LISTEN %I',current_setting('embedq.
 _NOTIFY_HOLDER: Final = """
 SELECT pg_notify(?,encode(?,'escape')),pg_try_advisory_xact_lock_shared(?)
 """
+#: A full queue can stay full after its notifications have been read, until its usage is queried.
+SEND_TEST: Final = "SELECT pg_notification_queue_usage(),pg_notify(?,'')"
 _RELEASED: Final = """
 SELECT key FROM unnest(CAST(string_to_array(?,',') AS BIGINT[])) key
 WHERE pg_try_advisory_xact_lock_shared(key)

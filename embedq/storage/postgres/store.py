@@ -40,7 +40,7 @@ from embedq.storage.ops import (
 )
 from embedq.storage.postgres import connection_errors, election, lost_ids, schema
 from embedq.storage.postgres.connection import PostgresConnection
-from embedq.storage.postgres.driver import failover_delay_s
+from embedq.storage.postgres.driver import RESPONSE_S, failover_delay_s
 from embedq.storage.postgres.privileges import missing_privileges
 from embedq.storage.postgres.readers import BEGIN_SNAPSHOT, ConnectionPool
 from embedq.storage.read import queries
@@ -49,7 +49,7 @@ from embedq.storage.schema import TABLES
 from embedq.storage.sql_store import SqlStore
 from embedq.support.database_url import parse_url
 from embedq.support.fork import on_fork
-from embedq.support.locks import new_lock, new_rlock
+from embedq.support.locks import new_rlock
 
 if TYPE_CHECKING:
     from embedq.storage.backup import BackupReport, Lock
@@ -121,13 +121,14 @@ class PostgresStore(SqlStore):
         self.public_key = b""
         #: Called, on any thread, when the connection is lost.
         self.on_lost: Callable[[], object] = lambda: None
+        #: Returns whether the host receives a notification from the given connection.
+        self.test_listener: Callable[[PostgresConnection], bool] = lambda _: True
         #: Keeps the heartbeat out of the transactions.
         self._mutex = new_rlock()
         self._readers = ConnectionPool(self._connect)
         #: Since when the server has refused every new connection, or None.
         self._refused_since: float | None = None
         self._step_down_error: StoreFailed | None = None
-        self._probe_lock = new_lock()
         self._is_closed = False
         #: Why the cached state could not be reloaded after a rollback, or None.
         self._reload_error: StoreBusy | None = None
@@ -304,15 +305,17 @@ class PostgresStore(SqlStore):
         return failover_delay_s(parse_url(self.path))
 
     def admits_clients(self) -> bool:
-        """Return false if the server refuses new connections, and then give up the idle ones."""
+        """Log in, look the host up and notify it, like a client. Return whether all succeed."""
         try:
-            with self._probe_lock:
-                self._connect().close()
+            with closing(self._connect()) as db:
+                db.timeout_s = RESPONSE_S
+                db.execute("SET lock_timeout='500ms'").fetchone()
+                db.execute("SELECT FROM host,meta LIMIT 0").fetchone()
+                return self.test_listener(db) and self._stopped is None
         except (EmbedqError, ServerError) as error:
             if isinstance(error, EmbedqError) and connection_errors.is_running(error):
-                self._readers.close_idle()
-                return False
-        return self._stopped is None
+                self._readers.close_idle()  # the server may have no free connection
+            return False
 
     def _translate(self, error: Exception) -> StorageError:
         if self.connection.failure is None:
