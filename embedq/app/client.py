@@ -202,7 +202,7 @@ class Client:
     def route(self) -> str:
         """The name of the route to the host. A worker's own sidecar counts as that worker."""
         started = None if self._failover is None else self._failover.host
-        is_own_sidecar = self.backend.host_pid == getattr(started, "pid", 0)
+        is_own_sidecar = self.backend.host_pid == getattr(started, "pid", 0)  # WorkerSidecar
         return IN_PROCESS if self.host is not None or is_own_sidecar else self.backend.route
 
     @property

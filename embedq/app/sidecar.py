@@ -17,7 +17,7 @@ import time
 from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import IO, Final, Literal
+from typing import Final, Literal
 
 import msgspec
 
@@ -123,6 +123,7 @@ class Sidecar:
         self._wakeups = wakeups
         self._of_worker = config.of_worker
         if config.of_worker:
+            self._input = os.fdopen(os.dup(0), "rb")
             Events.relay = partial(send_event, os.fdopen(os.dup(1), "wb"))
             level = min(config.log_level, logging.INFO)  # that of `started` and `stopped`
             logging.basicConfig(
@@ -152,15 +153,12 @@ class Sidecar:
             engine.record_crashes()
             engine.announce()
             self._server.start()
-            if config.of_worker:
-                pipe = os.fdopen(os.dup(0), "rb")
-                threading.Thread(target=self._read_counts, args=[pipe], daemon=True).start()
         except BaseException:
             engine.close()
             raise
 
     def serve(self) -> int:
-        """Serve until no client is connected or the store fails, and return the exit code."""
+        """Serve until the sidecar is not needed or the store fails, and return the exit code."""
         is_orphaned = self._of_worker and not self._wait_for_worker()
         if not self._of_worker:
             self._wait()
@@ -181,17 +179,17 @@ class Sidecar:
             return all(each.wants_lock for each in reports if each.route == IN_PROCESS)
         return any(each.consumers and each.route == SOCKET.name for each in reports)
 
-    def _read_counts(self, pipe: IO[bytes]) -> None:
-        with pipe:
-            for line in pipe:
-                if (count := json.loads(line)) is None:
-                    self._wakeups.put("stop")
-                    return
-                self._engine.events.add(*count)
+    def _read_counts(self) -> None:
+        for line in self._input:
+            if (count := json.loads(line)) is None:
+                self._wakeups.put("stop")
+                return
+            self._engine.events.add(*count)
         self._wakeups.put("orphaned")
 
     def _wait_for_worker(self) -> bool:
         """Serve until it is time to stop. Return False if the worker has died."""
+        threading.Thread(target=self._read_counts, name="embedq-worker", daemon=True).start()
         while (wakeup := self._next_wakeup(_POLL_S)) not in {"failed", "handover", "stop"}:
             # A forked child of the worker keeps the pipe open.
             if wakeup == "orphaned" or has_parent_exited(self._parent_pid):

@@ -56,8 +56,9 @@ class WorkerSidecar:
 
     def announce(self, events: RemoteEvents) -> None:
         """Log the sidecar's events, and pass on those that a client cannot subscribe to."""
-        if events.own_host is not self:
-            events.own_host, self._events.hide = self, events.hide
+        if self._reader.ident is None:
+            events.own_host = cast("Events", self)  # only `add` is called
+            self._events.hide = events.hide
             self._events.on("started", events.forward)
             self._events.on("unclean_start", events.forward)
             self._events.on("stopped", events.dispatch_from_host)
