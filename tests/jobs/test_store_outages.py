@@ -9,7 +9,18 @@ from functools import partial
 
 import pytest
 
-from embedq import LIMITS, Broker, RetryPolicy, agather, astep, current_job, gather, sleep, step
+from embedq import (
+    LIMITS,
+    Broker,
+    RetryPolicy,
+    agather,
+    astep,
+    current_job,
+    gather,
+    sleep,
+    step,
+    wait_for,
+)
 from embedq.broker.admin import Admin
 from embedq.broker.dispositions import RELEASED
 from embedq.broker.store_waits import StoreWaits
@@ -146,7 +157,7 @@ def test_gather_waits_until_it_can_look_up_the_queue_of_its_children(path, monke
 @pytest.mark.slow
 def test_suspension_in_a_client_is_no_failure_if_its_release_is_refused(path, monkeypatch):
     client, failures, releases = Broker(path, role="client"), [], []
-    job = client.job(lambda: sleep("pause", 0.01), name="job")
+    job = client.job(lambda: wait_for("go"), name="job")
     client.on("handler_failed", failures.append)
 
     def refuse_one_release(self, pairs, settle=RemoteEngine.settle):
@@ -161,7 +172,10 @@ def test_suspension_in_a_client_is_no_failure_if_its_release_is_refused(path, mo
     with Broker(path, role="host") as host:
         host.stats()
         with client:
-            job.enqueue().result(TIMEOUT_S)
+            handle = job.enqueue()
+            wait_until(lambda: releases[1:] or failures)
+            handle.signal("go")
+            handle.result(TIMEOUT_S)
     assert (failures, releases[1:2]) == ([], releases[:1])
 
 
