@@ -33,7 +33,7 @@ from tests.reliability.cluster.faults import (
     run_faults,
 )
 
-MIXED = ([], [DATABASE_ONLY, PREFETCH], [PREFETCH], [DATABASE_ONLY])
+MIXED: tuple[list[str], ...] = ([], [DATABASE_ONLY, PREFETCH], [PREFETCH], [DATABASE_ONLY])
 
 
 def plan(options: argparse.Namespace) -> list[list[str]]:

@@ -15,7 +15,6 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from embedq import Broker
 from tests import released
 from tests.polling import wait_until
 from tests.processes import PYTHONPATH, TIMEOUT_S, run
@@ -36,6 +35,8 @@ TABLES = (
     *("job", "job_step", "job_progress", "job_wait", "job_child", "job_signal", "schedule"),
 )
 HOLD = Path("hold")
+#: If this directory exists, the machines import embedq from it.
+RELEASE = Path("release")
 _MAX_HOLD_S = 10.0
 poll = partial(wait_until, interval=0.1)
 
@@ -89,7 +90,9 @@ class Cluster:
         self.measured_from = 0.0
         self.random = random.Random(seed)
         self._write_pgpass()
-        create = [sys.executable, "-m", __spec__.name, "--create"]
+        if RELEASE.exists():
+            os.environ["PYTHONPATH"] = f"{RELEASE.resolve()}{os.pathsep}{PYTHONPATH}"
+        create = [sys.executable, "-c", "import embedq\nwith embedq.Broker(): pass"]
         assert self.machines[0].start(create, EMBEDQ_PATH=self.database.url()).wait(TIMEOUT_S) == 0
         self.query(checker.AUDIT)
         self.start_all()
@@ -590,8 +593,7 @@ def run_faults(folder, steps, release=None):
     command = [*ISOLATED, sys.executable, "-m", __name__, *steps]
     env = {**os.environ, "PYTHONPATH": PYTHONPATH}
     if release is not None:
-        paths = released.environment(folder / "release", release)["PYTHONPATH"]
-        env["PYTHONPATH"] = f"{paths}{os.pathsep}{PYTHONPATH}"
+        released.extract(folder / RELEASE, release, "embedq")
     log = folder / "faults.log"
     with log.open("w") as errors:
         timeout = TIMEOUT_S * (3 + len(steps)) + LONG_OUTAGE_S * steps.count("long-outage")
@@ -602,7 +604,4 @@ def run_faults(folder, steps, release=None):
 
 
 if __name__ == "__main__":
-    if sys.argv[1:] == ["--create"]:
-        with Broker():
-            sys.exit()
     json.dump(_run(sys.argv[1:]), sys.stdout)
