@@ -307,7 +307,7 @@ def test_prefetched_job_is_shown_as_waiting(location, monkeypatch, tool):
         monkeypatch.setattr(f"embedq.workers.prefetch.{name}", 1e6)
     broker, held, finish = Broker(location, durability="normal"), [], threading.Event()
 
-    @broker.job(name="hold", concurrency=1)
+    @broker.job(name="hold", concurrency=1, prefetch=512)
     def hold_if_next_is_prefetched(following):
         if not held and stored.job_get(seqs[following]).state == "running":
             held.append(handles[following])
