@@ -55,7 +55,8 @@ def test_put_commits_on_the_calling_thread_and_leaves_no_result(broker, postgres
     seqs = [queue.put(b"body").seq for _ in range(20)]
     assert (seqs, threads) == (list(range(2, 22)), {threading.current_thread()})
     [(results,)] = execute(postgres_url, "SELECT requests FROM request_log ORDER BY -id LIMIT 1")
-    assert list(ops.decode_put_results(results).values()) == [(21, 1)]
+    stored_results = ops.decode_put_results(results)  # a negative number is that of a call
+    assert [each for n, each in stored_results.items() if n > 0] == [(21, 1)]
 
 
 def test_put_does_not_overtake_a_subscription(broker, monkeypatch):

@@ -70,19 +70,10 @@ class CallHandler:
         self._executor = ThreadPoolExecutor(_CALL_THREADS, "embedq-call")
         self._serial_executor = ThreadPoolExecutor(1, "embedq-read")
         #: The number of running calls that are not idempotent.
-        self._unrepeatable = 0
-        self._on_finished: Callable[[], object] | None = None
-
-    def finish(self, on_finished: Callable[[], object]) -> None:
-        """Ignore further calls that are not idempotent, and report when none is running."""
-        self._on_finished = on_finished
-        if not self._unrepeatable:
-            on_finished()
+        self.unrepeatable = 0
 
     def _end_unrepeatable(self) -> None:
-        self._unrepeatable -= 1
-        if self._on_finished is not None:
-            self.finish(self._on_finished)
+        self.unrepeatable -= 1
 
     def close(self) -> None:
         """Cancel queued calls without waiting for running ones."""
@@ -94,8 +85,8 @@ class CallHandler:
         handler = self._handlers.get(request.verb)
         if handler is None or is_idempotent(handler):
             await self._call(session, request)
-        elif self._on_finished is None or session.cached_result(request.n) is not None:
-            self._unrepeatable += 1
+        else:
+            self.unrepeatable += 1
             try:
                 await self._call(session, request)
             except EmbedqError as error:  # never delayed, because a handover would repeat the call

@@ -270,7 +270,7 @@ class Server:
                 loop.call_soon(check, loop, loop.time() + _HANDOVER_DEADLINE_S)
 
         def check(loop: asyncio.AbstractEventLoop, deadline: float) -> None:
-            if not self._requests.calls._unrepeatable:  # noqa: SLF001
+            if not self._requests.calls.unrepeatable:
                 self._is_handover = True
                 on_ready()
             elif loop.time() < deadline:
@@ -521,7 +521,8 @@ class Server:
                 return
             if self._postponed is not None and isinstance(request, protocol.Call):
                 handler = self._handlers.get(request.verb)
-                if handler is not None and not is_idempotent(handler):
+                is_new = session.cached_result(request.n) is None
+                if is_new and handler is not None and not is_idempotent(handler):
                     self._postponed.append((session, request))
                     continue
             self._requests.handle(session, request)
