@@ -22,17 +22,18 @@ _SETTINGS: Final = {"lock_timeout": "1s", "idle_session_timeout": f"{driver.SILE
 class HostWait:
     """Polls the `host` row on one connection, and calls `on_vacant` unless a host is starting."""
 
-    def __init__(self, url: str, on_vacant: Callable[[], object]) -> None:
+    def __init__(self, url: str, on_vacant: Callable[[], object], interval_s: float) -> None:
         self._url = url
+        self._interval_s = interval_s
         self._on_vacant = on_vacant
         self._db: PostgresConnection | None = None
         self._ends_at = 0.0
         self._error: NoHost | None = None
 
-    @staticmethod
-    def pause_s(waited_s: float) -> float:
+    def pause_s(self, waited_s: float) -> float:
         """Return the time until the next attempt. It is well below the grace periods of a host."""
-        return min(max(waited_s / 8, 0.2), 1.0) * random.SystemRandom().uniform(0.75, 1.25)
+        pause_s = min(max(waited_s / 8, self._interval_s), 5 * self._interval_s)
+        return pause_s * random.SystemRandom().uniform(0.75, 1.25)
 
     def begin(self) -> None:
         """Start to wait, after a lookup has found no host."""

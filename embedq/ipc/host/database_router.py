@@ -43,7 +43,6 @@ _log = logging.getLogger("embedq.ipc")
 _RETRY_S: Final = 1.0
 #: After this many checks without a notification, the host sends one to itself.
 _QUIET_CHECKS: Final = 10
-_NO_PRIVILEGE: Final = "SQLSTATE 42501"
 _TRUE: Final = b"\1"
 #: Time allowed for sending the last packets, and for a connection attempt to end.
 _LINGER_S: Final = 0.5
@@ -130,7 +129,7 @@ class DatabaseRouter:
 
     def _report(self, error: Exception) -> None:
         """Log the first failure since the route last worked."""
-        self._is_forbidden |= _NO_PRIVILEGE in str(error)
+        self._is_forbidden |= "SQLSTATE 42501" in str(error)
         level = logging.DEBUG if self._has_warned else logging.WARNING
         self._has_warned = True
         _log.log(level, "cannot serve clients through PostgreSQL, retrying: %s", error)
