@@ -71,10 +71,10 @@ class Deployment:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("first", ["web", "workers"])
 @pytest.mark.parametrize(
     ("release", "route"), [("0.5.0", "database"), ("0.4.0", "tcp"), ("0.5.0", "tcp")]
 )
+@pytest.mark.parametrize("first", ["web", "workers"])
 def test_every_job_runs_once(tmp_path, postgres_url, release_envs, release, route, first):
     settings = {"EMBEDQ_PATH": postgres_url}
     if route == "database":
