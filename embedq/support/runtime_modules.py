@@ -24,6 +24,7 @@ JOB_MODULES: Final = (
     "embedq.ipc.client.database_socket",
     "embedq.ipc.client.dealer",
     "embedq.ipc.client.engine",
+    "embedq.ipc.client.host_wait",
     "embedq.ipc.keys",
     "embedq.ipc.published_host",
     "embedq.jobs.context",

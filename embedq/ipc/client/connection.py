@@ -18,6 +18,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 import msgspec
@@ -71,8 +72,10 @@ if TYPE_CHECKING:
 _log = logging.getLogger("embedq.ipc")
 _HANDSHAKE_TIMEOUT_S: Final = 2.0
 _RECONNECT_INTERVAL_S: Final = 0.05
-#: The same interval for PostgreSQL, where each attempt opens a database connection.
+#: The same interval for PostgreSQL, until the client backs off.
 _DISCOVERY_INTERVAL_S: Final = 0.2
+#: The longest time for the logins to PostgreSQL, before the timeout of `start` begins.
+_LOGINS_TIMEOUT_S: Final = 30.0
 #: Seconds that a process which is stopping waits for a PostgreSQL server that is down.
 _STOPPING_TIMEOUT_S: Final = 3.0
 #: Seconds that a request waits for a failed host to exit if there is no `host_timeout`.
@@ -214,12 +217,21 @@ class Connection:
         #: The features of the most recent host.
         self.features: frozenset[Feature] = frozenset()
         self._connected = threading.Event()
+        #: Set once the first attempt has opened its socket, or has failed.
+        self._has_tried = threading.Event()
+        self._host_wait = None
+        if url is not None:
+            from embedq.ipc.client.host_wait import HostWait  # noqa: PLC0415  # lazy import
+
+            self._host_wait = HostWait(url, on_missing, _DISCOVERY_INTERVAL_S)
         self._thread = threading.Thread(target=self._run, name="embedq-link", daemon=True)
         on_fork(self)
 
     def start(self, timeout: float | None = None) -> protocol.Welcome:
         """Connect and return the Welcome. Raises NoHost, or the host's reason for refusing."""
         self.start_background()
+        if self._url is not None:  # the timeout starts after the logins, which can be slow
+            interruptible(self._has_tried.wait, timeout=_LOGINS_TIMEOUT_S)
         interruptible(self._connected.wait, timeout=timeout)
         if self._fatal_error is not None:
             raise self._fatal_error
@@ -515,7 +527,14 @@ class Connection:
     def _connect_once(self) -> bool:
         """Connect and run until the connection ends. Return whether a host accepted it."""
         self._refusal = None
-        if (opened := self._open_socket()) is None:
+        wait = self._host_wait
+        if wait is not None and wait.continues(is_stopping=self.is_stopping):
+            return False
+        opened = self._open_socket()
+        self._has_tried.set()
+        if opened is None:
+            if wait is not None and self._epoch and not self._is_server_down:
+                wait.begin()
             self._on_missing()
             return False
         with opened as dealer:
@@ -605,15 +624,17 @@ class Connection:
         """Pause between attempts, and fail all requests once `host_timeout` has passed."""
         if self._closing or self._direct is not None:
             return
+        wait, waited_s = self._host_wait, self._monotonic() - connected_at
         gives_up = self.is_stopping and self._is_server_down
         timeout = _STOPPING_TIMEOUT_S if gives_up else self._host_timeout
-        if timeout is not None and self._monotonic() - connected_at > timeout:
+        if timeout is not None and waited_s > timeout:
             if gives_up and self._is_login_refused:
                 self._on_login_refused()
             is_waiting = len(self._requests) or self._requests.outbox
             if is_waiting:  # the explanation can take a query
-                self._fail_all(self._refusal or self._no_host())
-        self._wakeup.wait(_RECONNECT_INTERVAL_S if self._url is None else _DISCOVERY_INTERVAL_S)
+                explain = self._no_host if wait is None else partial(wait.explain, self._no_host)
+                self._fail_all(self._refusal or explain())
+        self._wakeup.wait(_RECONNECT_INTERVAL_S if wait is None else wait.pause_s(waited_s))
 
     def _handshake(self, dealer: _Socket) -> bool:
         """Send Hello and return whether the host accepted it in time."""
@@ -880,6 +901,9 @@ class Connection:
         self.welcome = None
         self._fail_all(self._fatal_error or StoreClosed("the broker was stopped"))
         self._connected.set()
+        self._has_tried.set()
+        if self._host_wait is not None:
+            self._host_wait.end()
         if self._direct is not None:
             self._direct.close()
         self._wakeup.close()
