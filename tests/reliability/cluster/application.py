@@ -226,7 +226,8 @@ def enqueue_many(tag, chosen, number, *args):
 
 def enqueue_for_this_worker(tag, number):
     """Enqueue quick jobs, until one waits for the next fault, and jobs that hold the GIL."""
-    if number % 10 == 1 or (Path("hold").exists() and not quick_job_is_held.is_set()):
+    is_due = number % 30 == 1 or (Path("hold").exists() and not quick_job_is_held.is_set())
+    if is_due and broker.queue("quick").stats().length < 3 * QUICK_JOBS:
         enqueue_many(tag, quick, QUICK_JOBS)
     if (request := Path(hold_gil.name)).exists():
         enqueue_many(tag, hold_gil, 1, LONG_GIL_S)
