@@ -536,7 +536,8 @@ class Queue(Generic[T]):
             max_rss: Replace a worker process when its memory use exceeds this size.
             max_age: Replace a worker process after this duration.
             prefetch: The maximum number of messages that a thread, event loop or worker process
-                claims at once, from 1 to 512. By default it adapts to the handler's speed.
+                claims at once, from 1 to 512. By default it adapts to the handler's speed, but is
+                1 with PostgreSQL or on another machine.
             rate: The group's maximum delivery rate across all processes, such as "10/s".
             rate_per_key: The maximum delivery rate for each key.
             concurrency_per_key: The maximum number of running messages for each key.

@@ -47,16 +47,17 @@ def check_postgres(
 
 
 def _check_cipher(backend: Backend) -> Iterator[Finding]:
-    hint = f"upgrade embedq, and {install_hint(['cryptography'])}"
+    hint = f"upgrade embedq if it is older than 0.6.0, {install_hint(['cryptography'])}"
     if not backend.supports(Feature.CIPHERS):
         text = "the host is of an earlier release, without AES-SIV on the route through PostgreSQL"
-        yield Finding(Severity.NOTE, text, f"{hint}, in every process")
+        yield Finding(Severity.NOTE, text, f"for every process, {hint}, and restart it")
     elif names := backend.admin.legacy_cipher_clients():
         text = (
             "these clients on the route through PostgreSQL use the encryption of embedq 0.5.0, "
             f"not AES-SIV: {', '.join(names)}"
         )
-        yield Finding(Severity.NOTE, text, f"{hint}, in those processes and in the host")
+        where = "those clients or the host lack the cipher; there"
+        yield Finding(Severity.NOTE, text, f"{where}, {hint}, and restart them")
 
 
 def _describe_route(route: str, endpoint: str) -> str:

@@ -478,7 +478,9 @@ class TaskScheduler:
         self._waits.report_disorder(
             f"a replay of the job cannot repeat the asyncio timers that precede {key[0]!r} in the "
             f"stored order within {turns.UNREACHED_S:g} s",
-            "replace the sleeps and timeouts of asyncio outside steps with embedq.asleep",
+            "for new jobs, replace the sleeps and timeouts of asyncio outside steps with "
+            "embedq.asleep",
+            can_repair=False,
         )
         return True
 

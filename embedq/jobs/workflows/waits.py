@@ -200,11 +200,15 @@ class Waits:
         self.on_change()
         raise JobSuspended
 
-    def report_disorder(self, problem: str, remedy: str) -> None:
-        """Warn that the outcomes do not follow a stored order, or with `strict_replay` refuse."""
+    def report_disorder(self, problem: str, remedy: str, *, can_repair: bool = True) -> None:
+        """Warn that the outcomes do not follow a stored order, or with `strict_replay` refuse.
+
+        `can_repair` is false if the remedy does not help a job that has already started.
+        """
         if self.is_strict:
-            other = "to let it continue in another order, remove strict_replay=True first"
-            self.refuse(UsageError(problem, hint=f"{remedy}; then redrive the job; {other}"))
+            other = "to continue in another order, remove strict_replay=True and redrive it"
+            remedy += "; then redrive the job" if can_repair else ""
+            self.refuse(UsageError(problem, hint=f"{remedy}; {other}"))
         self.journal.warn(f"{problem}, so its tasks may take other branches; {remedy}")
 
     def replay_sleep(self, name: str) -> bool:

@@ -61,7 +61,9 @@ _SET_DURABILITY: Final = "SELECT set_config('synchronous_commit',?,TRUE)"
 #: Seconds of refused connections after which a host steps down, if their cause may be temporary.
 _REFUSED_S: Final = 5.0
 _TAKEOVER_HINT: Final = (
-    "no action is needed; a process becomes the host once PostgreSQL is available"
+    "no action is needed; a process becomes the host once PostgreSQL is available; an idle "
+    "timeout means that this process was frozen, or that a handler held the GIL; run "
+    "such a handler in a process pool, or use a sidecar"
 )
 _STILL_CURRENT: Final = "SELECT (SELECT value FROM meta WHERE key='epoch'),client_secret FROM host"
 #: These are always synced. Clients keep their ids, which a crash must not make available again.
