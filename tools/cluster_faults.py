@@ -86,6 +86,14 @@ def print_attempts(shares: list[list[str]], reports: list[Report]) -> None:
         print(f"| {mode} | {len(outcomes)} | {lost} | {bound} | {above} |")
 
 
+def run_cluster(folder: Path, steps: list[str], release: str | None) -> Report:
+    """Like `run_faults`, but a cluster that cannot start does not hide the other results."""
+    try:
+        return run_faults(folder, steps, release)
+    except AssertionError as error:
+        return Report([], [str(error)], 0, 0, 0, 0)
+
+
 def main() -> int:
     """Run the faults, and return 1 if a guarantee was violated."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -115,7 +123,7 @@ def main() -> int:
     folders = [Path(tempfile.mkdtemp(prefix="embedq-cluster-")) for _ in shares]
     print("logs:", *folders, flush=True)
     with ThreadPoolExecutor(options.jobs) as pool:
-        reports = list(pool.map(partial(run_faults, release=options.release), folders, shares))
+        reports = list(pool.map(partial(run_cluster, release=options.release), folders, shares))
 
     print_pauses(reports)
     print_attempts(shares, reports)

@@ -128,23 +128,23 @@ class Candidate:
 
     def start_host(self) -> HostHandle:
         """Start a host, in a sidecar if this process runs handlers or receives a handover."""
-        from embedq.storage.postgres.election import find_host  # noqa: PLC0415  # lazy import
+        from embedq.storage.postgres.election import reserve  # noqa: PLC0415  # lazy import
 
         path, is_recipient = self._settings.path, self._is_handover and self.wants_lock
         runs_handlers = not all(spec.uses_processes for spec in self.consumers)
         needs_sidecar = is_recipient or runs_handlers or path in _sidecar_paths
         if self._settings.sidecar or not (needs_sidecar and self._can_use_sidecar):
             return self._start_host()
-        if find_host(path, writes=True):  # This raises during an outage, without a fallback.
-            raise StoreInUse(f"database {path} already has a host")
-        try:
-            return self._start_host(in_sidecar=True)
-        except EmbedqError as error:
-            if is_recipient or isinstance(error, StoreInUse):
-                raise
-            host, self._can_use_sidecar = self._start_host(), False
-            _log.warning("hosting in this process, because its sidecar failed: %s", error)
-            return host
+        with reserve(path):  # This raises during an outage, without a fallback.
+            try:
+                return self._start_host(in_sidecar=True)
+            except EmbedqError as error:
+                if is_recipient or isinstance(error, StoreInUse):
+                    raise
+                reason = str(error)
+        host, self._can_use_sidecar = self._start_host(), False
+        _log.warning("hosting in this process, because its sidecar failed: %s", reason)
+        return host
 
     def _stop_asking(self, reason: str) -> None:
         if self.wants_lock:
@@ -183,7 +183,7 @@ class Handover:
         with self._lock:  # reports arrive on several threads
             now, sessions = _monotonic(), {each.id for each in self._registry.client_sessions()}
             self.reports = {key: self.reports[key] for key in sessions & self.reports.keys()}
-            if any(now - at > _STALL_S for at, _ in self.reports.values()):
+            if any(now - at > _STALL_S for at, each in self.reports.values() if each.consumers):
                 sessions.clear()  # every worker must ask for `STABLE_S` again
             self._asking = {key: self._asking[key] for key in sessions & self._asking.keys()}
             self.reports[worker.session] = now, worker

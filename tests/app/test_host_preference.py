@@ -3,7 +3,7 @@
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -167,7 +167,7 @@ def test_handover_that_misses_its_deadline_is_tried_again(postgres_url, stack, m
 
 @pytest.fixture
 def clock(monkeypatch):
-    monkeypatch.setattr("embedq.storage.postgres.election.find_host", lambda *_, **__: None)
+    monkeypatch.setattr("embedq.storage.postgres.election.reserve", nullcontext)
     clock = SimpleNamespace(now=100.0)
     monkeypatch.setattr(host_preference, "_monotonic", lambda: clock.now)
     return clock
@@ -217,6 +217,11 @@ def test_only_a_failed_handover_suspends_the_request(clock, error, is_handover, 
     assert candidate.wants_lock
 
 
+def report_of(session, *, wants_lock=False, consumers=("consumer",)):
+    fields = {"wants_lock": wants_lock, "consumers": consumers}
+    return SimpleNamespace(id=session, session=session, pid=1, hostname="", **fields)
+
+
 def test_worker_that_restarts_often_causes_no_handover(clock):
     workers, closed = [], []
     registry = SimpleNamespace(client_sessions=lambda: workers)
@@ -224,20 +229,16 @@ def test_worker_that_restarts_often_causes_no_handover(clock):
     engine = SimpleNamespace(process_registry=registry)
     host_preference.Handover(engine, server, lambda: False, lambda: closed.append(clock.now))
     for session in (1, 1, 2, 2, 3, 3, 3, 3):
-        workers[:] = [
-            SimpleNamespace(id=session, session=session, wants_lock=True, pid=1, hostname="")
-        ]
+        workers[:] = [report_of(session, wants_lock=True)]
         registry.on_report(workers[0])
         clock.now += 2
     assert closed == [112]
 
 
-@pytest.mark.parametrize(("stalled", "handover_at"), [(1, 125), (2, 127)])
+@pytest.mark.parametrize(("stalled", "handover_at"), [(1, 125), (2, 127), (3, 105)])
 def test_handover_waits_for_a_worker_that_holds_the_gil(clock, stalled, handover_at):
-    workers = [
-        SimpleNamespace(id=each, session=each, wants_lock=each == 1, pid=1, hostname="")
-        for each in (1, 2)
-    ]
+    # The third process stops reporting when it closes its listener.
+    workers = [report_of(1, wants_lock=True), report_of(2), report_of(3, consumers=())]
     registry, closed = SimpleNamespace(client_sessions=lambda: workers), []
     server = SimpleNamespace(prepare_handover=lambda close: close())
     engine = SimpleNamespace(process_registry=registry)

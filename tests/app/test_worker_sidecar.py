@@ -14,8 +14,10 @@ import pytest
 from embedq import Broker, RetryPolicy
 from embedq.app import host_preference, process_reporter, sidecar_launcher
 from embedq.errors import JobFailed
+from embedq.ipc.client.host_wait import HostWait
 from embedq.platform.processes import has_exited
 from embedq.platform.signals import KILL
+from embedq.storage.postgres import election
 from embedq.storage.postgres.election import find_host
 from embedq.support.database_url import hide_password
 from tests.app.postgres_cluster import end_host_session, on_another_machine
@@ -225,6 +227,41 @@ def test_started_broker_takes_over_through_a_sidecar(postgres_url, stack):
         end_host_session(postgres_url)
         wait_until(lambda: worker.backend.host_pid not in {None, previous})  # noqa: B023
         assert worker.backend.host_pid != os.getpid()
+
+
+def test_other_processes_wait_for_a_sidecar_that_is_starting(postgres_url, stack, monkeypatch):
+    spawn, poll, polls = sidecar_launcher._spawn, HostWait._poll, []
+    is_spawning = threading.Event()
+
+    def count_polls(wait):
+        is_waiting = poll(wait)
+        if wait is web.backend._connection._host_wait:
+            polls.append(is_waiting)
+        return is_waiting
+
+    def spawn_late(config):
+        polls.clear()
+        is_spawning.set()
+        wait_until(lambda: len(polls) >= 3 or find_host(postgres_url))
+        return spawn(config)
+
+    worker = stack.enter_context(worker_of(postgres_url))
+    web = stack.enter_context(Broker(on_another_machine(postgres_url)))
+    may_take_over = web.holder.node._candidate.may_take_over
+    monkeypatch.setattr(host_preference, "PRODUCER_DELAY_S", 0)
+    monkeypatch.setattr(
+        web.holder.node._candidate,
+        "may_take_over",
+        lambda *args, **kwargs: is_spawning.is_set() and polls and may_take_over(*args, **kwargs),
+    )
+    monkeypatch.setattr(election, "_RESERVATION_S", TIMEOUT_S)
+    monkeypatch.setattr(HostWait, "_poll", count_polls)
+    monkeypatch.setattr(sidecar_launcher, "_spawn", spawn_late)
+    end_host_session(postgres_url)
+    wait_until(lambda: web.backend.epoch > 1)
+    assert web.holder.node.route != "host"
+    wait_until(lambda: worker.holder.node.route == "host")
+    assert worker.backend.epoch == 2
 
 
 def test_sidecar_hands_over_only_when_its_worker_drains(postgres_url, stack, monkeypatch):

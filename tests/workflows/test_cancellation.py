@@ -402,7 +402,7 @@ def test_job_with_work_to_undo_is_not_told_to_stop_before_it_compensates(app, bo
         return current_job().cancelled.wait(0.1)
 
     @app.job
-    def trip(has_continued=False):
+    def trip(*, has_continued=False):
         if log and checks in {"in a replay", "after continue_as"} and is_told():
             return
         if checks == "in a step" and step("check", is_told):

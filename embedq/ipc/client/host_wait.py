@@ -52,10 +52,11 @@ class HostWait:
         self._db.timeout_s = driver.RESPONSE_S
         has_session, free_connections = self._db.execute(election.VACANCY).fetchone()
         host = election.current_host(self._db) if has_session else None
+        is_vacant = host is None and not election.is_reserved(self._db)
         if free_connections < _HOST_CONNECTIONS or driver.is_session_proxy(self._url):
             self._db.close()
             self._db = None
-        if host is None:
+        if is_vacant:
             self._on_vacant()
         return host is None or not host.socket
 

@@ -9,8 +9,8 @@ A host that is only transferring slowly prevents that with a second session; see
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from typing import Final, NamedTuple
 from zlib import crc32
 
@@ -26,6 +26,9 @@ _HEARTBEAT_S: Final = 1.0
 _LONG_CALL_MS: Final = 3_000
 #: The first key of that session's lock. The second is the server process of the host's lock.
 _RUNNING_CLASS: Final = APPLICATION_ID + 1
+#: The first key of the lock that a worker holds while its sidecar starts, and its time limit.
+_RESERVATION_CLASS: Final = APPLICATION_ID + 2
+_RESERVATION_S = 15
 #: The settings of the session that holds the lock.
 _HOST_SETTINGS: Final = {
     "idle_session_timeout": f"{SILENCE_S}s",
@@ -171,6 +174,27 @@ def acquire(url: str, limits: Limits = LIMITS, *, writes: bool = True) -> Postgr
         raise
     db.close()
     raise StoreInUse(f"database {db.url} is in use by {host.name}")
+
+
+@contextmanager
+def reserve(url: str) -> Iterator[None]:
+    """Make waiting processes leave the lock to this one. Raises StoreInUse if it is too late."""
+    settings = {"idle_session_timeout": f"{_RESERVATION_S}s"}
+    query = "SELECT pg_try_advisory_lock(CAST(? AS INTEGER),CAST(? AS INTEGER))"
+    try:
+        with closing(PostgresConnection(url, settings, writes=True)) as db:
+            is_first = db.execute(query, (_RESERVATION_CLASS, _lock_key(db)[1])).fetchone()[0]
+            if not is_first or current_host(db) is not None:
+                raise StoreInUse(f"database {db.url} already has a host, or one is starting")
+            yield
+    except ServerError as error:
+        raise error.translated from None
+
+
+def is_reserved(db: PostgresConnection) -> bool:
+    """Return whether another process is in `reserve`."""
+    query = "SELECT pg_try_advisory_xact_lock_shared(CAST(? AS INTEGER),CAST(? AS INTEGER))"
+    return not db.execute(query, (_RESERVATION_CLASS, _lock_key(db)[1])).fetchone()[0]
 
 
 def release(db: PostgresConnection) -> None:

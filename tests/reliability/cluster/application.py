@@ -18,12 +18,13 @@ import sys
 import threading
 import time
 import uuid
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import count, cycle
 from pathlib import Path
 
 import embedq
+from embedq.app import host_preference
 from embedq.jobs import attempt
 from embedq.workers import prefetch
 
@@ -276,4 +277,8 @@ if __name__ == "__main__":
         for queue, bound in bounds.items():
             record("bound", "", queue, bound)
         threading.Thread(target=partial(produce, is_worker=True), daemon=True).start()
-        broker.run()
+        with ExitStack() as stack:
+            if embedq.__version__ != "0.5.0":  # as in `embedq run`
+                path = broker.settings.path
+                stack.enter_context(host_preference.prefer_sidecar(path, broker.consumers))
+            broker.run()
