@@ -57,9 +57,11 @@ FROM host WHERE backend=?
 """
 #: A session that has waited this long for the rest of a message is ended by `current_host`.
 _STUCK_MS: Final = (SILENCE_S + 1) * 1000
+#: The host's session must exist and must not be stuck. A pooler can keep it without the lock.
 _WATCH: Final = f"""
 SELECT {{}} FROM pg_stat_get_activity(CAST(? AS INTEGER))
-WHERE CASE WHEN {_SILENT_MS}>{_STUCK_MS}
+WHERE CASE WHEN pg_try_advisory_xact_lock_shared(CAST(? AS INTEGER),CAST(? AS INTEGER)) THEN FALSE
+  WHEN {_SILENT_MS}>{_STUCK_MS}
   THEN NOT pg_try_advisory_xact_lock({_RUNNING_CLASS},pid) ELSE TRUE END
 """
 #: Whether the last host's session exists, and how many connections this role could still open.
@@ -224,8 +226,8 @@ def watch_host(db: PostgresConnection, backend: int, endpoint: str | None) -> Po
     If the `endpoint` is known, the query reads no table, so that a table lock does not block it.
     """
     if endpoint is None:
-        return db.execute(_WATCH.format("(SELECT endpoint FROM host)"), (backend,))
-    return db.execute(_WATCH.format("?"), (endpoint, backend))
+        return db.execute(_WATCH.format("(SELECT endpoint FROM host)"), (backend, *_lock_key(db)))
+    return db.execute(_WATCH.format("?"), (endpoint, backend, *_lock_key(db)))
 
 
 def find_host(url: str, *, writes: bool = False) -> PublishedHost | None:
