@@ -51,8 +51,8 @@ class WorkerSidecar:
         self._lines = chain(startup_events, process.stdout or ())
         self._events = Events()
         self._reader = threading.Thread(target=self._read, name="embedq-sidecar", daemon=True)
-        with suppress(AttributeError):  # Windows with Python 3.11
-            os.set_blocking(self._input.fileno(), False)
+        if set_blocking := getattr(os, "set_blocking", None):  # not on Windows with Python 3.11
+            set_blocking(self._input.fileno(), False)
 
     def announce(self, events: RemoteEvents) -> None:
         """Log the sidecar's events, and pass on those that a client cannot subscribe to."""

@@ -249,8 +249,8 @@ def test_client_notices_a_silent_host_unless_its_second_session_runs(url, monkey
         election, "_WATCH", election._WATCH.replace(f">{election._STUCK_MS}", ">0")
     )
     running = "SELECT pg_advisory_lock_shared(CAST(? AS INTEGER),CAST(? AS INTEGER))"
-    with connect(url) as host, closing(PostgresConnection(url)) as client:
-        backend = host.info.backend_pid
+    with closing(election.acquire(url)) as host, closing(PostgresConnection(url)) as client:
+        (backend,) = host.execute("SELECT pg_backend_pid()").fetchone()
 
         def watch():
             return election.watch_host(client, backend, "tcp://host:1").fetchone()
@@ -259,3 +259,5 @@ def test_client_notices_a_silent_host_unless_its_second_session_runs(url, monkey
         with closing(PostgresConnection(url)) as second_session:
             second_session.execute(running, (election._RUNNING_CLASS, backend)).fetchone()
             assert watch() == ("tcp://host:1",)
+            election.release(host)  # as a pooler does before it reuses the session
+            assert watch() is None

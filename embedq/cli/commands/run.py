@@ -21,7 +21,6 @@ from embedq.cli.options import (
 )
 from embedq.cli.output import restore_logging
 from embedq.errors import QueueNotFound
-from embedq.ipc.routes import IN_PROCESS
 from embedq.support.command_output import flush_printed_lines
 from embedq.support.printable import escape_controls
 from embedq.workers.console_log import ConsoleHandler, ConsoleOptions, name_jobs_in_last_resort
@@ -183,7 +182,7 @@ def print_banner(
 ) -> None:
     """Print the startup banner, with `lines` as its text details or `fields` as JSON."""
     path = broker.settings.path
-    role = "host" if broker.holder.node.route == IN_PROCESS else "client"
+    role = "host" if broker.holder.node.route == "host" else "client"
     if as_json:
         output.print_json_line({"event": "running", "path": path, "role": role, **fields})
     else:
