@@ -585,7 +585,7 @@ def _run(steps):
     return Report(outcomes, problems + cluster.errors, *counts)
 
 
-def run_faults(folder, steps, release=None):
+def run_faults(folder: Path, steps: list[str], release: str | None = None) -> Report:
     """Inject the named faults in order. The journal and all logs remain in `folder`.
 
     With the version of a `release`, the machines run that instead of the current code.
