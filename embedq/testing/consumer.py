@@ -21,6 +21,7 @@ from embedq.errors import GroupNotFound
 from embedq.message import ErrorInfo
 from embedq.payload import decode
 from embedq.propagation import context_without
+from embedq.testing.loops import call_sync
 from embedq.workers.invocation import Invocation, Settlements
 from embedq.workers.runner import Runner
 from embedq.workers.spec import ConsumerSpec
@@ -66,8 +67,9 @@ class AsyncCall(NamedTuple):
     loop: asyncio.AbstractEventLoop | None
 
 
-#: A computation that yields its async calls, so that sync and async methods can share it.
-Steps = Generator[AsyncCall, HandlerResult, T]
+#: A computation that yields its async calls, so that sync and async methods can share it. It
+#: receives None for a call that cannot start yet.
+Steps = Generator[AsyncCall, HandlerResult | None, T]
 
 
 class InlineConsumer(Runner):
@@ -110,6 +112,9 @@ class InlineConsumer(Runner):
         except BaseException:
             engine.settle([(lease, RELEASED) for lease in leases])
             raise
+        if settlements is None:
+            engine.settle([(lease, RELEASED) for lease in leases])
+            return []
         error = self._errors.pop(invocation, None)
         dispositions = {each.lease: each.disposition for each in invocation.deliveries}
         if crash or isinstance(error, Crash):
@@ -132,23 +137,28 @@ class InlineConsumer(Runner):
         except GroupNotFound:
             return []
 
-    def _call_handler(self, invocation: Invocation) -> Steps[Settlements]:
-        context = context_without(self.hooks.variables)
-        context.run(POSTPONES_JOBS.set, self.spec.router is not None or POSTPONES_JOBS.get())
+    def _call_handler(self, invocation: Invocation) -> Steps[Settlements | None]:
         if not invocation.route.is_async:
-            return context.run(self.run, invocation)
+            return call_sync(lambda: self._new_context().run(self.run, invocation))
         arguments = self.decode_arguments(invocation)
         if arguments is None:
             return invocation.undecoded
 
         async def call() -> HandlerResult:
             handler = self.await_handler(invocation, arguments)
-            return await asyncio.create_task(handler, context=context)
+            return await asyncio.create_task(handler, context=self._new_context())
 
-        value, error = yield AsyncCall(call, self.broker.loop)
+        if (result := (yield AsyncCall(call, self.broker.loop))) is None:
+            return None
+        value, error = result
         return (
             self.returned(invocation, value) if error is None else self.raised(invocation, error)
         )
+
+    def _new_context(self) -> contextvars.Context:
+        context = context_without(self.hooks.variables)
+        context.run(POSTPONES_JOBS.set, self.spec.router is not None or POSTPONES_JOBS.get())
+        return context
 
     def _attempt(
         self, lease: Lease, disposition: Disposition | None, error: BaseException | None

@@ -29,6 +29,7 @@ from embedq.support.wakeup import wait_for_result
 from embedq.testing.consumer import AsyncCall, Attempt, HandlerResult, InlineConsumer, Steps
 from embedq.testing.database import SandboxEngine
 from embedq.testing.isolation import redirect
+from embedq.testing.loops import BLOCKED_LOOPS, call_outside_loop, call_sync
 from embedq.testing.runtime import SandboxRuntime
 from embedq.workers.spec import ConsumerSpec
 from embedq.workers.thread_pool import running_loop
@@ -94,7 +95,7 @@ class Sandbox:
         self._entered = True
         self._cleanup.callback(self._close_engines)
         self._cleanup.enter_context(redirect(self._runtime))
-        self._cleanup.callback(self._loop.close)
+        self._cleanup.callback(call_outside_loop, self._loop.close)
         if any(len(broker.consumers) and broker not in _long_lived for broker in all_brokers()):
             gc.collect()  # The consumers of a broker that an earlier test discarded must not run.
             _long_lived.update(all_brokers())
@@ -314,9 +315,9 @@ class Sandbox:
 
     def _start_worker(self, broker: Broker) -> None:
         if broker not in self._started:
-            broker.consumers.hooks.run_start()
+            call_sync(broker.consumers.hooks.run_start)
             self._started.add(broker)
-            self._cleanup.callback(broker.consumers.hooks.run_stop)
+            self._cleanup.callback(call_sync, broker.consumers.hooks.run_stop)
 
     # Virtual time
 
@@ -396,26 +397,30 @@ class Sandbox:
 
     # Event loops
 
-    def _drive(self, steps: Steps[T]) -> T:
+    def _drive(self, steps: Steps[T], *, is_enqueue: bool = False) -> T:
         self._check_active()
         with closing(steps):
             try:
                 call = next(steps)
                 while True:
-                    call = steps.send(self._call_async(call))
+                    call = steps.send(self._call_async(call, is_enqueue=is_enqueue))
             except StopIteration as stop:
                 return cast("T", stop.value)
 
-    def _call_async(self, call: AsyncCall) -> HandlerResult:
-        if running_loop() is not None:
+    def _call_async(self, call: AsyncCall, *, is_enqueue: bool) -> HandlerResult | None:
+        loop = call.loop or self._loop.get_loop()
+        is_blocked = loop in {running_loop(), *BLOCKED_LOOPS.get()}
+        if is_blocked and is_enqueue:
+            return None
+        if is_blocked or (running_loop() and not is_enqueue):
             raise UsageError(
                 "cannot run an async handler from a blocking call inside an event loop",
-                hint="use the async variant, such as `await sandbox.arun_until_idle()`, or "
-                "`await job.aenqueue()` in an eager sandbox",
+                hint="use the async variant, such as `await sandbox.arun_until_idle()` or "
+                "`await handle.aresult()`",
             )
-        if call.loop is not None and call.loop.is_running():
-            return wait_for_result(asyncio.run_coroutine_threadsafe(call.function(), call.loop))
-        return (call.loop or self._loop.get_loop()).run_until_complete(call.function())
+        if loop.is_running():
+            return wait_for_result(asyncio.run_coroutine_threadsafe(call.function(), loop))
+        return call_outside_loop(lambda: loop.run_until_complete(call.function()))
 
     async def _adrive(self, steps: Steps[T]) -> T:
         self._check_active()
@@ -436,7 +441,7 @@ class _Hooks:
         self._sandbox = sandbox
 
     def run_due_jobs(self) -> None:
-        self._sandbox._drive(self._due_jobs())  # noqa: SLF001
+        self._sandbox._drive(self._due_jobs(), is_enqueue=True)  # noqa: SLF001
 
     async def arun_due_jobs(self) -> None:
         await self._sandbox._adrive(self._due_jobs())  # noqa: SLF001

@@ -61,10 +61,11 @@ async def report_async(body):
     await sync_to_async(report)(body)
 """,
     "shop/tests.py": """
+import asyncio
 from django.core.management import call_command
 from django.test import TestCase
 from embedq.testing import Sandbox
-from shop.queues import Order, results, work
+from shop.queues import Order, broker, results, work
 
 class Tests(TestCase):
     def test_handlers_share_the_transaction(self):
@@ -73,6 +74,25 @@ class Tests(TestCase):
         work.put(1)
         call_command("runconsumers", burst=True)
         self.assertEqual(sandbox.bodies(results), [["old", 1, False]] * 2)
+
+    def test_job_of_asyncio_run_shares_the_transaction(self):
+        Order.objects.create()
+        with Sandbox(eager=True):
+            count = broker.job(lambda: Order.objects.count(), name="orders")
+            self.assertEqual(asyncio.run(count.aenqueue()).status().result, 1)
+
+    async def test_jobs_of_a_coroutine_share_the_transaction(self):
+        await Order.objects.acreate()
+        with Sandbox(eager=True):
+            count = broker.job(lambda: Order.objects.count(), name="count")
+
+            @broker.job(name="acount")
+            async def acount():
+                return await Order.objects.acount()
+
+            for job in (count, acount):
+                for handle in (job.enqueue(), await job.aenqueue()):
+                    self.assertEqual(handle.status().result, 1, handle.status())
 """,
 }
 
@@ -171,7 +191,7 @@ def test_runserver_runs_only_the_new_code_after_a_reload(project, broker):
 
 
 def test_sandbox_works_in_a_django_test_case(path):
-    assert "Ran 1 test" in python("manage.py", "test")
+    assert "Ran 3 tests" in python("manage.py", "test")
     assert not path.exists()
 
 
@@ -193,5 +213,5 @@ def test_test_runner_protects_the_real_queue(project):
     replace(project / "settings.py", "EMBEDQ = ", runner + "EMBEDQ = ")
     with (project / "shop/tests.py").open("a") as tests:
         tests.write("    def test_without_a_sandbox(self): work.put(1)\n")
-    assert "Ran 2 tests" in python("manage.py", "test")
+    assert "Ran 4 tests" in python("manage.py", "test")
     assert not (project / "q.db").exists()

@@ -7,7 +7,7 @@ from unittest.mock import call
 import pytest
 
 import embedq
-from embedq import Broker, InvalidOption, InvalidPayload, RetryPolicy, UsageError, current_job
+from embedq import Broker, InvalidOption, InvalidPayload, RetryPolicy, current_job
 from embedq.testing import Sandbox
 
 
@@ -81,8 +81,7 @@ def test_async_job_runs_on_the_loop_of_the_caller(app):
     async def main():
         for handle in await asyncio.gather(loop_id.aenqueue(), loop_id.aenqueue()):
             assert handle.status().result == id(asyncio.get_running_loop())
-        with pytest.raises(UsageError, match="aenqueue"):
-            loop_id.enqueue()
+        assert loop_id.enqueue().status().state == "succeeded"
 
     asyncio.run(main())
     assert loop_id.enqueue().status().state == "succeeded"

@@ -1,0 +1,47 @@
+"""Blocking calls that a sandbox makes for a coroutine, but without its running event loop."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import ExitStack
+from contextvars import ContextVar, copy_context
+from threading import current_thread
+from typing import Final, TypeVar, cast
+
+from embedq.support.imports import imported_module
+from embedq.support.wakeup import wait_for_result
+from embedq.workers.thread_pool import running_loop
+
+T = TypeVar("T")
+#: The event loops that cannot proceed until the current code has returned.
+BLOCKED_LOOPS: Final[ContextVar[tuple[object, ...]]] = ContextVar("embedq_loops", default=())
+
+
+def call_outside_loop(function: Callable[[], T]) -> T:
+    """Call a function on this thread, whose event loop, if any, is suspended and hidden.
+
+    Another thread could not use the test's thread-bound objects, such as SQLite connections.
+    """
+    if (loop := running_loop()) is None:
+        return function()
+    with ExitStack() as stack:
+        stack.callback(BLOCKED_LOOPS.reset, BLOCKED_LOOPS.set((*BLOCKED_LOOPS.get(), loop)))
+        if (task := asyncio.current_task()) is not None:
+            asyncio._leave_task(loop, task)  # noqa: SLF001
+            stack.callback(asyncio._enter_task, loop, task)  # noqa: SLF001
+        stack.callback(asyncio._set_running_loop, loop)  # noqa: SLF001
+        asyncio._set_running_loop(None)  # noqa: SLF001
+        return function()
+
+
+def call_sync(function: Callable[[], T]) -> T:
+    """Like `call_outside_loop`, but prefer a thread that waits in `async_to_sync`.
+
+    In an async test of Django, that thread has the test's transaction.
+    """
+    asgiref = running_loop() and imported_module("asgiref.sync")
+    outer = asgiref and getattr(asgiref.AsyncToSync.executors, "current", None)
+    if not outer or getattr(outer, "_work_thread", None) is current_thread():
+        return call_outside_loop(function)
+    return cast(
+        "T", call_outside_loop(lambda: wait_for_result(outer.submit(copy_context().run, function)))
+    )
