@@ -2,23 +2,34 @@
 
 TMQ and zbus have queue and channel settings that the broker does not model. Each change is
 durable before its command is confirmed, and the latest entry for each key wins.
+
+Listeners in other processes write to the same log and have their own subscribers. A listener must
+therefore call `refresh` before it changes a setting or deletes anything that nobody seems to need.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+import uuid
+from collections import Counter
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final, Generic, Protocol, TypeVar
 
 import msgspec
 
-from embedq.errors import EmbedqError
+from embedq.errors import EmbedqError, UnsupportedOption
 from embedq.message import Draft, Receipt
 from embedq.net import Access, Site
+from embedq.net.errors import as_error
 
 _PAGE_SIZE: Final = 1_000
 _RETRY_DELAY_S: Final = 0.5
+#: The host forgets the subscribers of a listener that has not refreshed for 7 seconds.
+_REFRESH_INTERVAL_S: Final = 5.0
 
+#: The queue, group and filter of a subscriber.
+Interest = tuple[str, str, str]
 #: Called with None on success, or with the error.
 Callback = Callable[[EmbedqError | None], object]
 
@@ -36,15 +47,36 @@ E = TypeVar("E", bound=Keyed)
 
 
 class MetadataLog(Generic[E]):
-    """The current entries of the log in `queue`. Use it only on the event loop thread."""
+    """The current entries of the log in `queue`. Use it only on the event loop thread.
 
-    def __init__(self, queue: str, entry_type: type[E]) -> None:
+    Each refresh reports the result of `interests` to the host. It then calls `restore` with the
+    names of all broker queues, the entries that others have written, and those they have deleted.
+    """
+
+    def __init__(
+        self,
+        queue: str,
+        entry_type: type[E],
+        restore: Callable[[list[str], list[E], list[E]], object],
+        interests: Callable[[], Iterable[Interest]],
+    ) -> None:
         self.is_loaded = False
+        #: The subscribers of other processes at the last refresh. None if there may be any.
+        self.remote: list[Interest] | None = None
+        self._id = uuid.uuid4().hex
         self._queue = queue
         self._decode = msgspec.json.Decoder(entry_type).decode
+        self._restore = restore
+        self._interests = interests
         #: parent -> child -> (seq, entry)
         self._current: dict[str, dict[object, tuple[int, E]]] = {}
         self._waiters: list[Callable[[], object]] = []
+        #: Requests for the next refresh. The running one may have missed a change.
+        self._requests: list[tuple[Callback, Interest | None]] = []
+        self._is_refreshing = False
+        #: Unconfirmed writes by parent, and the parents with writes since the refresh started.
+        self._pending: Counter[str] = Counter()
+        self._written: set[str] = set()
 
     def when_loaded(self, callback: Callable[[], object]) -> None:
         """Call `callback` once the log is loaded, which may be immediately."""
@@ -53,39 +85,77 @@ class MetadataLog(Generic[E]):
         else:
             self._waiters.append(callback)
 
-    def load(self, site: Site, restore: Callable[[list[str], list[E]], object]) -> None:
-        """Read the log in the background, retrying until that succeeds.
+    def load(self, site: Site) -> None:
+        """Refresh now, and then periodically until the listener stops."""
 
-        `restore` is called once, with the names of all broker queues and the current entries.
+        def on_refreshed(error: EmbedqError | None) -> None:
+            if error is not None:
+                site.count("not_read", error.code)
+            site.later(_RETRY_DELAY_S if error else _REFRESH_INTERVAL_S, lambda: self.load(site))
+
+        if not site.is_draining:
+            self.refresh(site, on_refreshed)
+
+    def refresh(self, site: Site, callback: Callback, joining: Interest | None = None) -> None:
+        """Read the log and exchange subscribers with the host. Concurrent calls share the work.
+
+        `joining` is reported as well. It describes a subscriber that `callback` will add.
         """
-        if self.is_loaded:
-            return
-        broker = site.broker
+        self._requests.append((callback, joining))
+        if not self._is_refreshing:
+            self._is_refreshing = True
+            site.network.start(self._serve_requests(site))
 
-        def on_read(result: tuple[list[str], list[tuple[int, E]]] | EmbedqError) -> None:
-            if self.is_loaded:
-                return  # Another listener that shares this log finished first.
-            if isinstance(result, EmbedqError):
-                site.count("not_read", result.code)
-                site.later(_RETRY_DELAY_S, lambda: self.load(site, restore))
-                return
-            queues, records = result
-            self._delete(
-                broker, [old for seq, entry in records for old in self._index(seq, entry)]
-            )
-            current = self._current.values()
-            restore(queues, [entry for children in current for _, entry in children.values()])
-            self.is_loaded = True
-            waiters, self._waiters = self._waiters, []
-            for callback in waiters:
-                callback()
+    async def _serve_requests(self, site: Site) -> None:
+        while self._requests:
+            requests, self._requests, self._written = self._requests, [], set(self._pending)
+            error = None
+            try:
+                interests = list({*self._interests(), *(each for _, each in requests if each)})
+                queues, records = await asyncio.to_thread(self._read, site.broker)
+                self.remote = await asyncio.to_thread(self._exchange, site, interests)
+                self._apply(site.broker, queues, records)
+            except Exception as failure:  # noqa: BLE001  # passed to the callbacks
+                error = as_error(failure)
+            for callback, _ in requests:
+                site.pass_result(callback, error)
+        self._is_refreshing = False
 
-        broker.call(lambda: self._read(broker), on_read)
+    def _exchange(self, site: Site, interests: list[Interest]) -> list[Interest] | None:
+        """Report the subscribers, and return those of other processes. This call blocks."""
+        admin, session = site.broker.admin, getattr(site.network.backend, "session", 0)
+        with suppress(UnsupportedOption):
+            return admin.exchange_subscribers(site.protocol, session, self._id, interests)
+        with suppress(UnsupportedOption):  # The host runs 0.5.0 or earlier.
+            if sum(each.serves(site.protocol) for each in admin.processes()) > 1:
+                return None
+        return []
+
+    def _apply(self, broker: Access, queues: list[str], records: list[tuple[int, E]]) -> None:
+        """Replace the entries, except those whose writes may be newer than `records`."""
+        before, written = self._entries(), self._written
+        self._current = {name: each for name, each in self._current.items() if name in written}
+        records = [each for each in records if each[1].key[0] not in written]
+        self._delete(broker, [old for seq, entry in records for old in self._index(seq, entry)])
+        after = self._entries()
+        changed = [entry for key, entry in after.items() if entry != before.get(key)]
+        self._restore(queues, changed, [before[key] for key in before.keys() - after.keys()])
+        self.is_loaded = True
+        waiters, self._waiters = self._waiters, []
+        for callback in waiters:
+            callback()
+
+    def _entries(self) -> dict[tuple[str, object], E]:
+        return {entry.key: entry for each in self._current.values() for _, entry in each.values()}
 
     def write(self, broker: Access, entry: E, callback: Callback) -> None:
         """Append an entry, and call `callback` once it is durable or has failed."""
+        parent = entry.key[0]
+        self._pending[parent] += 1
+        self._written.add(parent)
 
         def on_stored(result: Receipt | EmbedqError) -> None:
+            self._pending -= Counter([parent])
             if isinstance(result, EmbedqError):
                 callback(result)
             else:
@@ -119,7 +189,7 @@ class MetadataLog(Generic[E]):
         return [] if previous is None else [previous[0]]
 
     def _delete(self, broker: Access, seqs: list[int]) -> None:
-        # A failure is harmless: the latest entry still wins, and the next load tries again.
+        # A failure is harmless: the latest entry still wins, and the next refresh tries again.
         if seqs:
             admin = broker.admin
             broker.call(lambda: admin.cancel(self._queue, seqs))

@@ -81,6 +81,10 @@ class ProcessInfo(msgspec.Struct, frozen=True, kw_only=True):
     #: The process has consumers and can become the host of a PostgreSQL store.
     wants_lock: bool = False
 
+    def serves(self, protocol: str) -> bool:
+        """Return whether the process has a listener for a protocol."""
+        return any(each.url.startswith(protocol) for each in self.listeners)
+
 
 class ClientSession(Protocol):
     """A session of the IPC server. `supervisor` is the token of a worker process's parent."""

@@ -20,7 +20,7 @@ from embedq_transports.tmq.mapping import channel_name, queue_name
 from embedq_transports.tmq.metadata import make_entry
 from embedq_transports.tmq.options import QueueConfig, merge_options, resolve_queue_config
 from embedq_transports.tmq.payloads import Command, QueueOptions, QueueStatus
-from embedq_transports.tmq.registry import Registry
+from embedq_transports.tmq.registry import Registry, interest
 from embedq_transports.tmq.subscriptions import Channel, Member, Queue
 
 Respond = Callable[[int], object]
@@ -50,25 +50,20 @@ class CommandRunner:
         self._respond = respond
 
     def run(self) -> None:
-        """Start the command. It may complete before this method returns."""
-        self._resolve(self._execute)
-
-    def _resolve(self, callback: Callable[[], object]) -> None:
-        """Refresh the registry first if the channel or queue is unknown."""
-        command = self._command
-        channel = self._registry.channel(command.channel)
-        content_type = command.queue if command.content is not Content.CREATE_CHANNEL else None
-        if channel is not None and (content_type is None or content_type in channel.queues):
-            callback()
-            return
+        """Refresh the registry, then execute the command."""
+        name = channel_name(self._command.channel)
+        is_join = self._command.content is Content.JOIN and self._client.may("consume", None)
 
         def on_refreshed(error: EmbedqError | None) -> None:
             if error is None:
-                callback()
+                self._execute()
             else:
                 self._respond(error_status(error))
 
-        self._registry.refresh(on_refreshed)
+        if self._command.content is Content.LEAVE:
+            self._execute()
+        else:
+            self._registry.refresh(on_refreshed, interest(name) if name and is_join else None)
 
     def _execute(self) -> None:
         match self._command.content:
@@ -103,7 +98,6 @@ class CommandRunner:
             return Content.LIMIT_EXCEEDED
         if not channel.join(self._client):
             return Content.LIMIT_EXCEEDED
-        registry.schedule_refresh()
         return Content.OK
 
     def _leave(self) -> int:

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
 
-from embedq.errors import EmbedqError
 from embedq.net import Site
-from embedq_transports.metadata_log import Callback, MetadataLog
+from embedq_transports.metadata_log import Callback, Interest, MetadataLog
 from embedq_transports.tmq.correlation import PendingRequests
 from embedq_transports.tmq.mapping import (
     METADATA_QUEUE,
@@ -21,8 +19,6 @@ from embedq_transports.tmq.metadata import Entry
 from embedq_transports.tmq.options import ListenerConfig
 from embedq_transports.tmq.subscriptions import Channel, Member, Queue
 
-#: Seconds between checks for externally created queues while any channel has members.
-_REFRESH_INTERVAL_S: Final = 5.0
 _BY_NAME, _BY_TYPE = b"@name:", b"@type:"
 
 
@@ -32,40 +28,50 @@ class Registry:
     def __init__(self, site: Site, config: ListenerConfig) -> None:
         self.site = site
         self.config = config
-        self.metadata = MetadataLog(METADATA_QUEUE, Entry)
+        self.metadata = MetadataLog(METADATA_QUEUE, Entry, self._restore, self._interests)
         self.pending_requests = PendingRequests(site.now, config.response_timeout_s)
         self.channels: dict[str, Channel] = {}
         self._clients: dict[bytes, Member] = {}
         self._groups: dict[bytes, dict[Member, None]] = {}  # by "@name:…" and "@type:…"
         self._groups_of: dict[Member, Sequence[bytes]] = {}
         self._removed: set[tuple[str, int | None]] = set()
-        self._refresh_waiters: list[Callback] = []  # Callbacks of the running refresh.
-        self._next_waiters: list[Callback] = []  # Callbacks of the next refresh.
-        self._refresh_scheduled = False
-        self.metadata.load(site, self._restore)
+        self.metadata.load(site)
 
     def persist(self, entry: Entry, callback: Callback) -> None:
         """Write a metadata entry with the listener's permissions."""
         self.metadata.write(self.site.broker, entry, callback)
 
-    def _restore(self, queues: list[str], entries: list[Entry]) -> None:
-        self._removed = {entry.key for entry in entries if entry.removed}
+    def _interests(self) -> list[Interest]:
+        return [interest(each.name) for each in self.channels.values() if each.members]
+
+    def has_remote_members(self, channel: Channel) -> bool:
+        """Return whether another process may have had a member at the last refresh."""
+        return self.metadata.remote is None or interest(channel.name) in self.metadata.remote
+
+    def _restore(self, queues: list[str], changed: list[Entry], _deleted: list[Entry]) -> None:
+        self._removed -= {entry.key for entry in changed}
+        self._removed |= {entry.key for entry in changed if entry.removed}
         self._add_queues(queues)
-        for entry in entries:
-            if not entry.removed:
-                self._declare(entry)
+        for entry in changed:
+            self._declare(entry)
+        for channel in self.channels.values():
+            for queue in channel.queues.values() if channel.members else ():
+                queue.update_subscription()  # Retries after an error.
 
     def _declare(self, entry: Entry) -> None:
         channel = self.ensure_channel(entry.channel)
         if channel is None:
             return
         if entry.queue is None:
-            channel.is_declared = True
+            channel.is_declared = not entry.removed
             channel.options = entry.parse_options()
             for queue in channel.queues.values():
                 queue.set_options(queue.options)
-        else:
+        elif not entry.removed:
             self.ensure_queue(channel, entry.queue).set_options(entry.parse_options())
+        elif entry.queue in channel.queues:
+            self.remove_queue(channel.queues[entry.queue])
+        self.prune(channel)
 
     def channel(self, target: bytes) -> Channel | None:
         """Return an existing channel, or None."""
@@ -112,24 +118,9 @@ class Registry:
         if not channel.in_use:
             self.channels.pop(channel_key(channel.name), None)
 
-    def refresh(self, callback: Callback) -> None:
-        """Discover queues that were created from Python or through other protocols."""
-        if self._refresh_waiters:
-            self._next_waiters.append(callback)  # The running refresh may miss a new queue.
-            return
-        self._refresh_waiters.append(callback)
-        self.site.broker.call(self.site.broker.admin.queues, self._on_refreshed)
-
-    def _on_refreshed(self, result: Sequence[str] | EmbedqError) -> None:
-        error = result if isinstance(result, EmbedqError) else None
-        if not isinstance(result, EmbedqError):
-            self._add_queues(result)
-        waiting, self._refresh_waiters = self._refresh_waiters, []
-        again, self._next_waiters = self._next_waiters, []
-        for callback in waiting:
-            callback(error)
-        for callback in again:
-            self.refresh(callback)
+    def refresh(self, callback: Callback, joining: Interest | None = None) -> None:
+        """Discover the queues, options and members that this listener has not added itself."""
+        self.metadata.refresh(self.site, callback, joining)
 
     def _add_queues(self, names: Sequence[str]) -> None:
         for name in names:
@@ -139,25 +130,6 @@ class Registry:
             channel = self.ensure_channel(parts[0])
             if channel is not None:
                 self.ensure_queue(channel, parts[1], name)
-
-    def schedule_refresh(self) -> None:
-        """Refresh periodically while any channel has members."""
-        if not self._refresh_scheduled:
-            self._refresh_scheduled = True
-            self.site.later(_REFRESH_INTERVAL_S, self._periodic_refresh)
-
-    def _periodic_refresh(self) -> None:
-        self._refresh_scheduled = False
-        if self.site.is_draining or not any(each.members for each in self.channels.values()):
-            return
-
-        def on_refreshed(_error: EmbedqError | None) -> None:
-            for channel in self.channels.values():
-                for queue in channel.queues.values():
-                    queue.update_subscription()
-            self.schedule_refresh()
-
-        self.refresh(on_refreshed)
 
     def drain(self) -> None:
         """Stop all deliveries because the listener is shutting down."""
@@ -204,6 +176,11 @@ class Registry:
     def new_id(self) -> bytes:
         """Generate a message id, or return b"" if id generation is disabled."""
         return generate_id() if self.config.generate_ids else b""
+
+
+def interest(channel: str) -> Interest:
+    """Return what other processes learn about the members of a channel."""
+    return channel_key(channel), "", ""
 
 
 def is_group(target: bytes) -> bool:

@@ -88,6 +88,8 @@ class TmqSession(Session):
         self._eof = self._closing = self._terminate_pending = False
         self._last_activity = connection.site.now()
         self._pinged = self._processing = False
+        #: Whether a refresh of the registry has started since the queued frames were received.
+        self.is_refreshed = False
         self.client_id = b""
         self.pending_acks = PendingAcks(connection.limits.unacked)
         self.pending_puts = PendingPuts(connection)
@@ -122,6 +124,7 @@ class TmqSession(Session):
 
     def _enqueue(self, events: list[Event]) -> None:
         self._events += events
+        self.is_refreshed = False
         self.frames += len(events)
         self.pending = self._wire.pending
         self.process()
@@ -429,11 +432,14 @@ class FrameHandler:
         queue = self._registry.queue(frame.target, frame.content_type)
         if queue is not None:
             self._to_queue(frame, queue)
-            return
-        if channel_name(frame.target) is None:
+        elif channel_name(frame.target) is None:
             self._respond(frame, Content.NOT_FOUND)
-            return
+        else:
+            self._refresh(frame)
+
+    def _refresh(self, frame: Frame) -> None:
         resume = self._session.suspend()
+        self._session.is_refreshed = True
 
         def on_refreshed(error: EmbedqError | None) -> None:
             resume(lambda: self._on_refreshed(frame, error))
@@ -443,6 +449,7 @@ class FrameHandler:
     def _on_refreshed(self, frame: Frame, error: EmbedqError | None) -> None:
         queue = self._registry.queue(frame.target, frame.content_type)
         if error is not None:
+            self._session.is_refreshed = False
             self._respond(frame, error_status(error))
         elif queue is not None:
             self._to_queue(frame, queue)
@@ -469,10 +476,16 @@ class FrameHandler:
             self._respond(frame, Content.UNACCEPTABLE)
         elif config.message_bytes and len(frame.payload) > config.message_bytes:
             self._respond(frame, Content.LIMIT_EXCEEDED)
-        elif config.status is QueueStatus.ROUTE and not queue.has_consumers:
+        elif (
+            config.status is not QueueStatus.ROUTE
+            or queue.has_consumers
+            or self._registry.has_remote_members(queue.channel)
+        ):
+            self._put(frame, queue)
+        elif self._session.is_refreshed:
             self._count("dropped", "route")
         else:
-            self._put(frame, queue)
+            self._refresh(frame)
 
     def _put(self, frame: Frame, queue: Queue) -> None:
         now = self._broker.now_ms()

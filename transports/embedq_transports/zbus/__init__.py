@@ -36,7 +36,7 @@ class ZbusTransport:
         from embedq_transports.zbus.session import ZbusSession  # noqa: PLC0415
 
         config, registry = parse_config(site.options, site), site.share(Registry)
-        registry.load(site)
+        registry.metadata.load(site)
         return lambda connection: ZbusSession(connection, config, registry)
 
 

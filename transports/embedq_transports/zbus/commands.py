@@ -27,7 +27,13 @@ from embedq_transports.zbus.filters import Filter
 from embedq_transports.zbus.mapping import WIRE_ID, client_name, to_draft
 from embedq_transports.zbus.metadata import METADATA_QUEUE
 from embedq_transports.zbus.offsets import END, Seek, stored_position
-from embedq_transports.zbus.registry import ChannelState, QueueState, Registry, Subscriber
+from embedq_transports.zbus.registry import (
+    DELETE_ON_EXIT,
+    ChannelState,
+    QueueState,
+    Registry,
+    Subscriber,
+)
 from embedq_transports.zbus.rpc import RpcHandler
 from embedq_transports.zbus.subscriptions import Subscriptions, TakeCommand, notify_removed
 
@@ -41,6 +47,10 @@ _MISSING_MQ: Final = {
     "pub": "pub command, missing mq field",
     "remove": "remove command, missing mq field",
 }
+
+#: Commands that read or change the settings, which another process may have changed.
+_NEEDS_SETTINGS: Final = frozenset({"bind", "create", "query", "remove"})
+_EXIT_RECHECK_S: Final = 1.0
 
 MEMORY, DISK, DB = "memory", "disk", "db"
 
@@ -58,14 +68,53 @@ class CommandHandler:
     def close(self) -> None:
         """Unregister the connection and end its subscriptions."""
         self._registry.reply_targets.pop(self._session.source, None)
-        self.subscriptions.close(self._auto_delete)
+        for queue, groups in self.subscriptions.close().items():
+            self._auto_delete(queue, groups)
 
-    def _auto_delete(self, queue: str, group: str | None) -> None:
-        broker = self._session.connection.site.broker
-        if group is None:
-            self._remove_queue(broker, queue)
-        else:
-            self._remove_channel(broker, queue, group)
+    def _auto_delete(self, queue: str, groups: list[str]) -> None:
+        """Remove a delete-on-exit queue or its channels, unless any process has a subscriber."""
+        site, registry = self._session.connection.site, self._registry
+
+        def on_refreshed(error: EmbedqError | None) -> None:
+            state = registry.find_queue(queue)
+            if state is None or site.is_draining:
+                return
+            whole = state.mask & DELETE_ON_EXIT and not registry.has_subscribers(queue)
+            if whole and error is None and not registry.remote_filters(queue, None):
+                self._remove_queue(site.broker, queue)
+                return
+            for group in groups:
+                channel = state.channels.get(group)
+                if channel is None or channel.subscribers:
+                    continue
+                is_temporary = channel.mask & DELETE_ON_EXIT
+                if is_temporary and error is None and not registry.remote_filters(queue, group):
+                    self._remove_channel(site.broker, queue, group)
+                elif whole or is_temporary:  # The other process may exit without removing it.
+                    if channel.exit_timer is not None:
+                        channel.exit_timer.cancel()
+                    again = partial(self._auto_delete, queue, [group])
+                    channel.exit_timer = site.later(_EXIT_RECHECK_S, again)
+
+        if not site.is_draining:
+            registry.metadata.refresh(site, on_refreshed)
+
+    def _refresh(self, request: RequestContext) -> None:
+        """Read the current settings, then execute the request again."""
+        session = self._session
+        request.block()
+        request.is_refreshed = True
+
+        def on_refreshed(error: EmbedqError | None) -> None:
+            if error is None:
+                session.run(request)
+            else:
+                request.complete(error_response(error, request))
+
+        connection = session.connection
+        self._registry.metadata.refresh(
+            connection.site, partial(connection.pass_result, on_refreshed)
+        )
 
     @property
     def _broker(self) -> Access:
@@ -84,6 +133,8 @@ class CommandHandler:
         handler = self._HANDLERS.get(command.lower())
         if handler is None:
             request.reply(404, f"Command({command}) Not Found")
+        elif command.lower() in _NEEDS_SETTINGS and not request.is_refreshed:
+            self._refresh(request)
         else:
             handler(self, request)
 
@@ -96,7 +147,10 @@ class CommandHandler:
             request.reply(403, f"MQ({mq}) is reserved by the server; use another name")
             return None
         elif command not in ("create", "remove") and _queue(mq) in self._registry.removed:
-            request.complete(error_response(QueueNotFound(mq), request))
+            if request.is_refreshed:
+                request.complete(error_response(QueueNotFound(mq), request))
+            else:
+                self._refresh(request)  # Another process may have created it again.
             return None
         return mq
 
@@ -502,6 +556,7 @@ class CreateCommand:
             if error is not None or self._offset is None:
                 self._finish(error)
                 return
+            connection.site.network.names.forget(self._queue, group)  # It may be a new group.
             Seek(
                 connection.site.broker,
                 registry,

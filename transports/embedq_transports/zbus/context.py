@@ -93,6 +93,10 @@ class Client(Protocol):
     is_websocket: bool
     answers: bool
 
+    def run(self, request: RequestContext) -> None:
+        """Execute a command and convert its errors to responses."""
+        ...
+
     def suspend(self) -> None:
         """Make later requests wait until resume() is called."""
         ...
@@ -131,6 +135,7 @@ class RequestContext:
         "_slot",
         "head_only",
         "is_done",
+        "is_refreshed",
         "message",
         "wire_id",
     )
@@ -146,7 +151,7 @@ class RequestContext:
     ) -> None:
         self.message = message
         self.wire_id = message.text("id") or str(uuid.uuid4())
-        self.is_done = False
+        self.is_done = self.is_refreshed = False
         self._session = session
         self._as_frame = session.is_websocket
         self.head_only = head_only

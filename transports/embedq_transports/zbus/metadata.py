@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import Final
 
 import msgspec
 
-from embedq.errors import EmbedqError
 from embedq.net import Access
 from embedq_transports.metadata_log import Callback, MetadataLog
 
@@ -39,26 +37,12 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
 class ZbusMetadata(MetadataLog[Entry]):
     """A metadata log that skips redundant writes and keeps nothing for removed channels."""
 
-    def __init__(self) -> None:
-        super().__init__(METADATA_QUEUE, Entry)
-        #: Unconfirmed writes per key. While there are any, the current entry is unknown.
-        self._pending: Counter[tuple[str, str | None]] = Counter()
-
     def write(self, broker: Access, entry: Entry, callback: Callback) -> None:
         """Append an entry unless it changes nothing. Clients repeat `create` on every connect."""
-        key = entry.key
-        if not self._pending[key] and self._is_redundant(entry):
+        if not self._pending[entry.queue] and self._is_redundant(entry):
             callback(None)
-            return
-        self._pending[key] += 1
-
-        def on_written(error: EmbedqError | None) -> None:
-            self._pending[key] -= 1
-            if not self._pending[key]:
-                del self._pending[key]
-            callback(error)
-
-        super().write(broker, entry, on_written)
+        else:
+            super().write(broker, entry, callback)
 
     def _is_redundant(self, entry: Entry) -> bool:
         current = self._current.get(entry.queue, {}).get(entry.channel)

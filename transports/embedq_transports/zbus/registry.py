@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from typing import Final, Protocol
 
 from embedq.names import from_wire
-from embedq.net import Connection, Delivery, Site, Subscription
-from embedq_transports.metadata_log import Callback
+from embedq.net import Connection, Delivery, Subscription, Timer
+from embedq_transports.metadata_log import Callback, Interest
 from embedq_transports.zbus.codec.responses import Response
 from embedq_transports.zbus.context import Client
 from embedq_transports.zbus.filters import Filter
@@ -78,8 +78,12 @@ class ChannelState:
         self.position = 0
         self.last_sub_ms: int | None = None
         self.subscribers: list[Subscriber] = []
-        #: Claimed messages whose matching subscribers are all at capacity.
+        #: Claimed messages that no subscriber in this process can accept now.
         self.parked: deque[Delivery] = deque()
+        #: Whether a refresh that decides on the unmatched messages is running or scheduled.
+        self.is_checking = False
+        #: Repeats a delete-on-exit check that other processes have prevented.
+        self.exit_timer: Timer | None = None
 
 
 class QueueState:
@@ -119,27 +123,31 @@ class Registry:
         self._queues: dict[str, QueueState] = {}
         #: Queue names by URL prefix, without outer slashes. Services bind on every connect.
         self.bindings: dict[str, str] = {}
-        self.metadata = ZbusMetadata()
+        self.metadata = ZbusMetadata(METADATA_QUEUE, Entry, self._restore, self._interests)
 
-    def load(self, site: Site) -> None:
-        """Restore the stored settings in the background, unless a listener already has."""
+    def _interests(self) -> Iterator[Interest]:
+        for state in self._queues.values():
+            yield from ((*each.key, each.filter.text) for each in state.subscribers())
 
-        def restore(_queues: list[str], entries: list[Entry]) -> None:
-            for entry in entries:
-                self._restore(entry)
+    def _restore(self, _queues: list[str], changed: list[Entry], deleted: list[Entry]) -> None:
+        for entry in [Entry(*each.key) for each in deleted if each.channel] + changed:
+            if entry.removed:
+                for subscriber in self.forget(entry.queue):
+                    subscriber.owner.removed(subscriber)
+            elif entry.channel is None:
+                self.removed.discard(entry.queue)
+                state = self.queue(entry.queue)
+                state.type, state.mask = entry.type, entry.mask
+                state.creator, state.created_ms = entry.creator, entry.created_ms
+            else:
+                channel = self.channel(entry.queue, entry.channel)
+                channel.mask, channel.filter = entry.mask, Filter(entry.filter)
 
-        self.metadata.load(site, restore)
-
-    def _restore(self, entry: Entry) -> None:
-        if entry.removed:
-            self.removed.add(entry.queue)
-        elif entry.channel is None:
-            state = self.queue(entry.queue)
-            state.type, state.mask = entry.type, entry.mask
-            state.creator, state.created_ms = entry.creator, entry.created_ms
-        else:
-            channel = self.channel(entry.queue, entry.channel)
-            channel.mask, channel.filter = entry.mask, Filter(entry.filter)
+    def remote_filters(self, queue: str, group: str | None) -> list[Filter]:
+        """Return the filters that other processes may have on a channel, or on any if None."""
+        if self.metadata.remote is None:
+            return [Filter("")]
+        return [Filter(f) for q, g, f in self.metadata.remote if q == queue and group in (g, None)]
 
     def persist(
         self, connection: Connection, queue: str, group: str | None, callback: Callback

@@ -231,7 +231,7 @@ class ZbusSession(Session):
         if self._requires_auth and command != "ping":
             self._authenticate(request)
         else:
-            self._run(request)
+            self.run(request)
 
     def _preflight(self, request: RequestContext, origin: str) -> bool:
         """Respond to a CORS preflight from an allowed origin. Return whether it was one."""
@@ -269,7 +269,7 @@ class ZbusSession(Session):
         def on_identity(identity: Identity | None) -> None:
             self._suspended = False
             if identity is not None:
-                self._run(request)
+                self.run(request)
             else:
                 text = "signature mismatched" if tried else "apiKey not exists"
                 if not self.config.constant and any(map(verifier(message, constant=True), tried)):
@@ -283,7 +283,7 @@ class ZbusSession(Session):
         self._suspended = True
         self.connection.login(Credentials(key or "", b"", verify), on_identity)
 
-    def _run(self, request: RequestContext) -> None:
+    def run(self, request: RequestContext) -> None:
         """Execute a command and convert its errors to responses."""
         try:
             self.commands.run(request)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import uuid
 from collections import Counter, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
+from functools import partial
 from typing import Final
 
 from embedq.errors import EmbedqError, GroupNotFound, QueueNotFound
@@ -29,7 +30,6 @@ from embedq_transports.zbus.context import (
 from embedq_transports.zbus.filters import Filter
 from embedq_transports.zbus.mapping import WIRE_ID, stored_headers, to_message
 from embedq_transports.zbus.registry import (
-    DELETE_ON_EXIT,
     EXCLUSIVE,
     ChannelState,
     QueueState,
@@ -44,6 +44,8 @@ SETTLE_COMMANDS: Final = frozenset({"ack", "nack", "reject"})
 _MAX_DELAY_S: Final = LIMITS.delay_max_s
 #: Maximum number of parked messages per channel. Claims pause at this limit to bound memory.
 _MAX_PARKED: Final = 256
+#: The pause after messages were released for another process, which may be at capacity.
+_RELEASE_INTERVAL_S: Final = 0.05
 
 #: Messages per claim, and the total body size at which a `take` stops claiming.
 _TAKE_BATCH: Final = 16
@@ -83,20 +85,35 @@ class Subscriptions:
         tag_filter = Filter(filter_text or "")
         ack = message.flag("ack", default=True)
         key = (from_wire(mq.encode()), from_wire(channel.encode()))
-        existing = self._subscribers.get(key)
-        if existing is not None:
-            request.reply(200, f"OK, SUB (mq={mq},channel={channel})", ack=ack)
+        connection, existing = session.connection, self._subscribers.get(key)
+
+        def update(existing: Subscriber) -> None:
             # Clients renew the window automatically without repeating the other headers.
             if filter_text is not None:
                 existing.filter = tag_filter
             existing.acknowledges = message.flag(ACKNOWLEDGE, default=existing.acknowledges)
+            request.reply(200, f"OK, SUB (mq={mq},channel={channel})", ack=ack)
             self._set_window(existing, window, self._registry.channel(*key))
+
+        if existing is not None and filter_text in (None, existing.filter.text):
+            update(existing)
             return
         request.block()
 
         def on_found(error: EmbedqError | None) -> None:
             if error is not None:
                 request.complete(error_response(error, request))
+                return
+            # Other processes must know the subscriber before it is confirmed.
+            callback = partial(connection.pass_result, on_reported)
+            self._registry.metadata.refresh(connection.site, callback, (*key, tag_filter.text))
+
+        def on_reported(error: EmbedqError | None) -> None:
+            if error is not None:
+                request.complete(error_response(error, request))
+                return
+            if key in self._subscribers:
+                update(self._subscribers[key])
                 return
             registry = self._registry
             queue, state = registry.queue(key[0]), registry.channel(*key)
@@ -118,14 +135,15 @@ class Subscriptions:
             )
             # Replying starts the next pipelined command, which must see the subscription.
             request.reply(200, f"OK, SUB (mq={mq},channel={channel})", ack=ack)
-            _unpark(state)
+            self._unpark(state)
 
-        session.connection.broker.find(*key, on_found)
+        connection.site.network.names.forget(*key)  # Another process may have recreated it.
+        connection.broker.find(*key, on_found)
 
     def _set_window(self, subscriber: Subscriber, window: int | None, state: ChannelState) -> None:
         if subscriber.subscription is not None:
             subscriber.subscription.credit = None if window is None else max(0, window)
-        _unpark(state)
+        self._unpark(state)
 
     def _on_delivery(
         self, subscriber: Subscriber, queue: QueueState, state: ChannelState, delivery: Delivery
@@ -139,7 +157,7 @@ class Subscriptions:
         subscription = subscriber.subscription
         if subscription is not None and subscription.credit is not None:
             subscription.credit += 1  # A filtered message does not use up the window.
-        _reassign(state, delivery, tag)
+        self._reassign(state, delivery, tag)
 
     def push(self, subscriber: Subscriber, delivery: Delivery) -> None:
         """Push a message, but not before the response to the `pub` that sent it."""
@@ -228,7 +246,7 @@ class Subscriptions:
     def _resume_parked(self) -> None:
         """Resume parked messages after dropping below the unacknowledged limit."""
         for key in list(self._subscribers):
-            _unpark(self._registry.channel(*key))
+            self._unpark(self._registry.channel(*key))
 
     def _on_error(self, subscriber: Subscriber, error: EmbedqError) -> None:
         if isinstance(error, GroupNotFound | QueueNotFound):
@@ -260,23 +278,69 @@ class Subscriptions:
         response.headers.update(mq=subscriber.mq, channel=subscriber.channel)
         self._session.push(response)
 
-    def close(self, remove: Callable[[str, str | None], object]) -> None:
-        """End all subscriptions, and call `remove` for delete-on-exit queues and channels."""
-        session, registry = self._session, self._registry
+    def close(self) -> dict[str, list[str]]:
+        """End all subscriptions, and return their groups by queue."""
         subscribers, self._subscribers = self._subscribers, {}
         self._deferred.clear()
+        left: dict[str, list[str]] = {}
         for (queue, group), subscriber in subscribers.items():
-            state = registry.leave(subscriber)
-            if state is None:
-                continue
-            _unpark(state)
-            if session.connection.site.is_draining or state.subscribers:
-                continue
-            mask = registry.queue(queue).mask
-            if mask & DELETE_ON_EXIT and not registry.has_subscribers(queue):
-                remove(queue, None)
-            elif state.mask & DELETE_ON_EXIT:
-                remove(queue, group)
+            state = self._registry.leave(subscriber)
+            if state is not None:
+                self._unpark(state)
+                left.setdefault(queue, []).append(group)
+        return left
+
+    def _reassign(self, state: ChannelState, delivery: Delivery, tag: str | None) -> None:
+        """Pass a message to a matching subscriber that has capacity, or else park it."""
+        matching = _matching(state, tag)
+        for subscriber in matching:
+            subscription = subscriber.subscription
+            if subscription is not None and subscriber.has_capacity():
+                delivery.move(subscription)
+                subscriber.owner.push(subscriber, delivery)
+                return
+        state.parked.append(delivery)
+        if len(state.parked) >= _MAX_PARKED:
+            _set_claim_window(state, 0)
+        if not matching and not state.is_checking:
+            state.is_checking = True
+            group = delivery.dispatcher.group.name
+            self._session.connection.site.soon(partial(self._check, state, delivery.queue, group))
+
+    def _check(self, state: ChannelState, queue: str, group: str) -> None:
+        """Drop the parked messages that no process matches. Release those that another does."""
+        site, parked = self._session.connection.site, set(state.parked)
+
+        def resume() -> None:
+            state.is_checking = False
+            self._unpark(state)
+
+        def on_refreshed(error: EmbedqError | None) -> None:
+            filters, pause = self._registry.remote_filters(queue, group), False
+            for delivery in filter(parked.__contains__, state.parked):
+                tag = _tag(delivery)
+                if _matching(state, tag):
+                    continue
+                if error or (state.filter.matches(tag) and any(f.matches(tag) for f in filters)):
+                    delivery.release()
+                    pause = True
+                else:
+                    delivery.ack()
+            if pause:
+                site.later(_RELEASE_INTERVAL_S, resume)
+            else:
+                resume()
+
+        self._registry.metadata.refresh(site, on_refreshed)
+
+    def _unpark(self, state: ChannelState) -> None:
+        """Reassign parked messages after the subscribers or their capacity changed."""
+        parked, state.parked = state.parked, deque()
+        for delivery in parked:
+            if not delivery.is_settled:
+                self._reassign(state, delivery, _tag(delivery))
+        if len(state.parked) < _MAX_PARKED:
+            _set_claim_window(state, None)
 
 
 def notify_removed(subscribers: Iterable[Subscriber]) -> None:
@@ -294,34 +358,10 @@ def _tag(delivery: Delivery) -> str | None:
     return tag
 
 
-def _reassign(state: ChannelState, delivery: Delivery, tag: str | None) -> None:
-    """Pass a message to a matching subscriber, or drop it if none matches.
-
-    The message is parked while all matching subscribers are at capacity.
-    """
-    matching = [each for each in state.subscribers if each.filter.matches(tag)]
-    if not matching or not state.filter.matches(tag):
-        delivery.ack()
-        return
-    for subscriber in matching:
-        subscription = subscriber.subscription
-        if subscription is not None and subscriber.has_capacity():
-            delivery.move(subscription)
-            subscriber.owner.push(subscriber, delivery)
-            return
-    state.parked.append(delivery)
-    if len(state.parked) >= _MAX_PARKED:
-        _set_claim_window(state, 0)
-
-
-def _unpark(state: ChannelState) -> None:
-    """Reassign parked messages after the subscribers or their capacity changed."""
-    parked, state.parked = state.parked, deque()
-    for delivery in parked:
-        if not delivery.is_settled:
-            _reassign(state, delivery, _tag(delivery))
-    if len(state.parked) < _MAX_PARKED:
-        _set_claim_window(state, None)
+def _matching(state: ChannelState, tag: str | None) -> list[Subscriber]:
+    """Return the subscribers in this process that accept a tag."""
+    subscribers = state.subscribers if state.filter.matches(tag) else []
+    return [each for each in subscribers if each.filter.matches(tag)]
 
 
 def _set_claim_window(state: ChannelState, window: int | None) -> None:
@@ -378,6 +418,10 @@ class TakeCommand:
         self._session.connection.broker.take(queue, limit, self._on_claimed, group=group)
 
     def _on_claimed(self, result: list[Delivery] | EmbedqError) -> None:
+        if isinstance(result, GroupNotFound) and not self._claimed:
+            self._session.connection.site.network.names.forget(*self._key)
+            self.start()  # Another process may have recreated the channel.
+            return
         if isinstance(result, EmbedqError):
             for delivery in self._claimed:
                 delivery.release()
