@@ -107,6 +107,7 @@ class AckTask(SettleTask):
         with_entry = [lease for lease in self._valid if lease.entry is not None]
         group.acked += len(self._valid)
         group.count_settled(len(self._valid), self._op.removed)
+        group.unblock(self._op.seqs)
         for lease in with_entry:
             if lease.is_suspect:
                 group.suspect_ended()

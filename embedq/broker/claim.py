@@ -11,6 +11,7 @@ from embedq.broker.acks import DropLeasesTask, RejectTask, ReleaseTask, ReleaseU
 from embedq.broker.core import BarrierTask, CompositeTask, Core, emit_message_event
 from embedq.broker.crash_reports import crash_summary, host_crash_error, host_crash_summary
 from embedq.broker.dead_letters import record_dead_letter
+from embedq.broker.debounce import SupersedeTask, block_successors
 from embedq.broker.dispositions import UNSTARTED
 from embedq.broker.encoding import checksum
 from embedq.broker.expiry import EXPIRED_DETAIL, expire_ahead
@@ -52,6 +53,7 @@ class ClaimTask(Task):
     """Lease the next messages of a group."""
 
     __slots__ = (
+        "_blocked",
         "_dead_letters",
         "_engine",
         "_group",
@@ -111,6 +113,7 @@ class ClaimTask(Task):
         """Take messages from the ready index."""
         group, engine = self._group, self._engine
         self._dead_letters: list[tuple[MoveToDead, Entry]] = []
+        self._blocked: dict[int, SupersedeTask] = {}
         self._others: list[tuple[int, Entry]] = []
         self._order: list[int] = []
         self.leases = []  # `prepare` runs again after a failed commit
@@ -136,10 +139,23 @@ class ClaimTask(Task):
         if self.needs_refill is not None:
             return ()
         fresh, others, self._order = index.take(limit, now)
-        if others:
-            others = self._drop_exhausted(others, now)
         self._index_was_empty = not index.has_ready
-        return self._start_deliveries(fresh, others, now)
+        return self._deliver(fresh, others, now)
+
+    def _deliver(
+        self, fresh: list[int], others: list[tuple[int, Entry]], now: int
+    ) -> Sequence[Op]:
+        """Return the operations for the messages that were taken from the index."""
+        if not others:
+            return self._start_deliveries(fresh, others, now)
+        engine, group = self._engine, self._group
+        for seq, older in block_successors(engine, group, dict(others)).items():
+            self._blocked[seq] = SupersedeTask(engine, group.queue, seq, older)
+        others = self._drop_exhausted(
+            [each for each in others if each[0] not in self._blocked], now
+        )
+        ops = self._start_deliveries(fresh, others, now)
+        return [*ops, *[op for task in self._blocked.values() for op in task.prepare()]]
 
     def _may_prefetch(self) -> bool:
         group, engine = self._group, self._engine
@@ -167,19 +183,19 @@ class ClaimTask(Task):
     def _prepare_limited(self, limiter: LimiterHooks, now: int) -> Sequence[Op]:
         prefetch = self._prefetch is not None
         fresh, others, self._order = limiter.take(self._limit, now, prefetch=prefetch)
-        ops = self._start_deliveries(fresh, self._drop_exhausted(others, now), now)
+        ops = self._deliver(fresh, others, now)
         self.needs_refill = limiter.needs_refill
         self.should_retry |= limiter.should_retry
         self._index_state = _index_state(self._group)
-        if self._start is None:
+        if self._start is None and not self._blocked:
             return ops
         self._group.waiters.wake()  # the limits may allow more than this claim has taken
-        return [*ops, *limiter.usage_ops(now)]
+        return [*ops, *limiter.usage_ops(now), *limiter.refund(self._blocked)]
 
     def _start_deliveries(
         self, fresh: list[int], others: list[tuple[int, Entry]], now: int
     ) -> Sequence[Op]:
-        self.should_retry = bool(fresh or others or self._dead_letters)
+        self.should_retry = bool(fresh or others or self._dead_letters or self._blocked)
         if not fresh and not others:
             return [op for op, _ in self._dead_letters]
         group, engine = self._group, self._engine
@@ -283,6 +299,8 @@ class ClaimTask(Task):
             if entry.suspect:
                 group.suspect_ended()
             record_dead_letter(self._engine, group, op, entry.key)
+        for task in self._blocked.values():
+            task.apply()
         start = self._start
         if start is None:
             waiter = self.waiter  # read once: `abandon_claim` clears it without the lock

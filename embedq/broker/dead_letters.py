@@ -550,7 +550,7 @@ def redrive_dead_letters(
 
 def unique_key_held(skipped: int, redriven: int, id: str, holder: str) -> UniqueKeyHeld:
     """Return the error of a redrive that skipped jobs. `id` is the first of them."""
-    message = f"job {id} was not redriven, because the unfinished call {holder} has its unique key"
+    message = f"job {id} was not redriven, because the call {holder} has its unique key"
     if skipped + redriven > 1:
         message += f"; in total, {pluralize(redriven, 'dead letter')} moved and {skipped} skipped"
     return UniqueKeyHeld(message, skipped=skipped, redriven=redriven, id=id, holder=holder)
@@ -638,6 +638,7 @@ def record_dead_letter(
         _emit_dead(engine, group, op, logged=logged)
         engine.job_waiters.wake((op.seq,))
         group.count_settled(1, op.removed)
+        group.unblock((op.seq,))
     if key is not None:
         advance_key(engine, group, key, op.seq)
 

@@ -1,7 +1,10 @@
-"""The host's memory during a debounced put. All functions require the writer lock.
+"""The host's memory during puts and claims of debounced calls. Requires the writer lock.
 
 The store replaces a call only if it has no delivery and no lease. Any other call keeps its
 arguments and gets a successor, so no race with a claim can lose the newest arguments.
+
+A successor starts only when no older call of its key is unfinished. A claim that finds one blocks
+the successor. If the older call only waits for a retry, the claim also deletes it.
 """
 
 from __future__ import annotations
@@ -11,10 +14,13 @@ from functools import partial
 
 from embedq.broker.acks import ReleaseUnstartedTask
 from embedq.broker.core import Core
+from embedq.broker.purge import CancelTask
 from embedq.broker.ready import Entry
-from embedq.broker.state import Lease, QueueState
-from embedq.storage.ops import PutRows
-from embedq.storage.read.jobs import unique_keys
+from embedq.broker.state import GroupState, Lease, QueueState
+from embedq.storage.ops import Op, PutRows
+from embedq.storage.ops.debounce import can_supersede
+from embedq.storage.ops.jobs import Supersede
+from embedq.storage.read.jobs import JOB_GROUP, has_unique_keys, predecessors, unique_keys
 from embedq.storage.rows import Row
 from embedq.storage.writer import Task
 
@@ -61,3 +67,42 @@ def apply(
                 entry = Entry(row.priority, key=row.key, max_attempts=row.max_attempts)
                 group.index.reschedule(row.due or 0, seq, entry)
     queue.joiners.wake_all()  # a join does not wait for delayed calls
+
+
+def block_successors(
+    engine: Core, group: GroupState, taken: Mapping[int, Entry]
+) -> dict[int, int]:
+    """Block those of a claim's messages that have an unfinished older call, and map them to it."""
+    queue, index, query = group.queue, group.index, engine.store.query
+    if queue.has_unique_keys is None:
+        queue.has_unique_keys = query(partial(has_unique_keys, queue=queue.id))
+    if not queue.has_unique_keys or group.name != JOB_GROUP:
+        return {}
+    unstarted = [seq for seq, entry in taken.items() if not entry.attempt]
+    blocked = query(partial(predecessors, seqs=unstarted)) if unstarted else {}
+    for seq, older in blocked.items():
+        index.entries[seq] = index.blocked.setdefault(older, {})[seq] = taken[seq]
+    return blocked
+
+
+class SupersedeTask(CancelTask):
+    """Delete the call `older` if `can_supersede` allows it. Its id then refers to `newer`."""
+
+    def __init__(self, engine: Core, queue: QueueState, newer: int, older: int) -> None:
+        super().__init__(engine, queue, [older])
+        self._supersede = Supersede(older, newer, engine.now_ms())
+
+    def prepare(self) -> Sequence[Op]:
+        """Return the operations. Another consumer group may still need the message."""
+        op, is_sole = self._supersede, len(self._queue.groups) == 1
+        if not (
+            is_sole and self._engine.store.query(lambda db: can_supersede(db, op.old, op.now))
+        ):
+            self._seqs = []
+        deletion = super().prepare()
+        return (op, *deletion) if deletion else ()
+
+    def apply(self) -> None:
+        """Unblock the newer call, and let the callers of `result` wait for that one."""
+        super().apply()
+        self._engine.job_waiters.wake(self.removed)

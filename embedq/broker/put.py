@@ -268,6 +268,12 @@ class RowsPut(PutTask):
         op.prefetched = self._engine.prefetched.has_finished(queue)
         if all(row.max_delay_ms is None for row in op.rows):
             return []
+        queue.has_unique_keys = True
+        # A due time prevents a direct handoff and gives the call an entry that claims check.
+        op.rows = [
+            row if row.due or row.max_delay_ms is None else row._replace(due=op.put_at)
+            for row in op.rows
+        ]
         op.is_leased = partial(debounce.is_leased, queue)
         self._releases = debounce.recall_holders(self._engine, queue, op)
         return [each for task in self._releases for each in task.prepare()]

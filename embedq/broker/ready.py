@@ -4,8 +4,8 @@ Messages are ordered by priority, then seq. Only a bounded prefix of the backlog
 and `refill` loads the rest in chunks, so memory use does not grow with the backlog. A plain, fresh
 message is represented by its seq alone; other messages also have an `Entry`.
 
-A message is in at most one place: a stream, `requeued`, `suspects`, a timeline, a backlog of the
-limiter or a lease. All access requires the writer lock.
+A message is in at most one place: a stream, `requeued`, `suspects`, a timeline, `blocked`, a
+backlog of the limiter or a lease. All access requires the writer lock.
 """
 
 from __future__ import annotations
@@ -277,6 +277,8 @@ class ReadyIndex:
         self.keys: dict[str, int] = {}  # ordering key -> seq of its one deliverable message
         #: The ordering keys that suspended jobs block, by seq. Other such jobs are not in memory.
         self.suspended_keys: dict[int, str] = {}
+        #: Due debounced calls, by the seq of the older call that each waits for.
+        self.blocked: dict[int, dict[int, Entry]] = {}
         self.suspects: list[int] = []  # a heap; suspects are delivered one at a time
         self.suspect_leased = False
         self.leases_recovered = False  # see `refill.recover_leases`

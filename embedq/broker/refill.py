@@ -205,6 +205,7 @@ def discard_messages(engine: Core, group: GroupState, seqs: Sequence[int]) -> No
         group.waiters.wake_all()  # claims may be waiting for a suspect to run alone
     for seq, key in group.index.discard_many(seqs).items():
         advance_key(engine, group, key, seq)
+    group.unblock(seqs)
 
 
 def rebuild_index(engine: Core, group: GroupState) -> None:

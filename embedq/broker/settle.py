@@ -218,6 +218,7 @@ class SettleByIdTask(Task):
         elif self._ack is not None:
             group.acked += 1
             group.count_settled(1, self._ack.removed)
+            group.unblock((seq,))
             if key is not None:
                 advance_key(engine, group, key, seq)
 

@@ -118,5 +118,6 @@ class AckOneTask(AckTask):
             group = self._group
             group.acked += 1
             group.count_settled(1, self._op.removed)
+            group.unblock(self._op.seqs)
             if group.index.suspects:
                 group.waiters.wake()  # a suspect may be waiting for the last lease to end

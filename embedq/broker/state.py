@@ -301,6 +301,7 @@ class QueueState:
         "gaps",
         "groups",
         "has_large_bodies",
+        "has_unique_keys",
         "has_waiters",
         "id",
         "joiners",
@@ -330,6 +331,8 @@ class QueueState:
         self.gaps: list[ranges.Range] = []
         #: If true, claims read bodies outside the writer lock so that other calls are not delayed.
         self.has_large_bodies = False
+        #: If true, claims look for older calls of debounced ones. None until a claim needs it.
+        self.has_unique_keys: bool | None = None
         self.groups: list[GroupState] = []
         self.overdue_cursor = Cursor()  # used while the queue has no groups
         self.puts = 0  # messages stored since the host opened
@@ -586,12 +589,22 @@ class GroupState(AttemptLimits):
     def remove_lease(self, lease: Lease) -> None:
         """Unregister a lease."""
         self.leases.pop(lease.seq, None)
+        self.unblock((lease.seq,))
         if self.is_watched:
             self._notify_watchers()
         if lease.is_suspect:
             self.suspect_ended()
         elif self.index.suspects:
             self.waiters.wake()  # a suspect may be waiting for the last lease to end
+
+    def unblock(self, seqs: Sequence[int]) -> None:
+        """Let a claim check the debounced calls again that wait for one of `seqs`."""
+        index = self.index
+        for older in seqs if index.blocked else ():
+            for seq, entry in index.blocked.pop(older, {}).items():
+                if index.entries.get(seq) is entry:  # not removed or rescheduled since
+                    index.requeue(seq, entry)
+                    self.waiters.wake()
 
     def suspect_ended(self) -> None:
         """Allow the next suspect to be delivered."""

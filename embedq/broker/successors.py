@@ -109,6 +109,7 @@ class _SettleSuccessorsTask(Task):
     def apply(self) -> None:
         self._group.acked += len(self._ack.seqs)
         self._group.count_settled(len(self._ack.seqs), self._ack.removed)
+        self._group.unblock(self._ack.seqs)
 
     @property
     def stale(self) -> list[int]:

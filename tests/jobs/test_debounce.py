@@ -23,6 +23,7 @@ def app(sandbox_storage):
             runs.append((revision, round((sandbox.now - started).total_seconds())))
             if revision < 0 and current_job().attempt == 1:
                 raise OSError
+            return revision
 
         started = sandbox.now
         yield sandbox, reindex.using(unique_key="doc", debounce="5s"), runs
@@ -49,14 +50,130 @@ def test_max_delay_counts_from_the_first_call(app):
     assert runs == [(3, 10), (7, 22)]
 
 
-def test_retrying_call_keeps_its_arguments_and_gets_one_successor(app):
+def test_call_in_backoff_is_superseded_when_its_successor_is_due(app):
     sandbox, reindex, runs = app
     first = reindex.enqueue(-1)
     sandbox.advance("10s")
     second, third = reindex.enqueue(2), reindex.enqueue(3)
     assert first.id != second.id == third.id
     sandbox.advance("2m")
-    assert runs == [(-1, 5), (3, 15), (-1, 65)]
+    assert runs == [(-1, 5), (3, 15)]
+    assert first.result() == second.result() == 3
+    assert [failure.error.type for failure in first.status().failures] == ["OSError"]
+
+
+def test_retry_runs_if_its_successor_is_cancelled(app):
+    sandbox, reindex, runs = app
+    first = reindex.enqueue(-1)
+    sandbox.advance("10s")
+    assert reindex.enqueue(2).cancel()
+    assert first.result() == -1
+    assert runs == [(-1, 5), (-1, 65)]
+
+
+def test_successor_with_the_same_ordering_key_waits_for_the_retries(app):
+    sandbox, reindex, runs = app
+    for revision in (-1, 2):
+        reindex.using(ordering_key="doc").enqueue(revision)
+        sandbox.advance("10s")
+    sandbox.advance("2m")
+    assert runs == [(-1, 5), (-1, 65), (2, 65)]
+
+
+@pytest.mark.parametrize("ending", ["signal", "cancel", "retry"])
+def test_successor_waits_for_a_call_with_steps(sandbox_storage, ending):
+    with Sandbox() as sandbox:
+        broker, runs = Broker("app.db"), []
+
+        @broker.job(retry=RetryPolicy(base=60, jitter="none"))
+        def publish(revision: int):
+            if revision == 1:
+                embedq.wait_for("approval")
+                if ending == "retry" and current_job().attempt == 1:
+                    raise OSError
+            runs.append(revision)
+
+        debounced = publish.using(unique_key="doc", debounce="5s")
+        first = debounced.enqueue(1)
+        sandbox.advance("6s")
+        second = debounced.enqueue(2)
+        sandbox.advance("30d")
+        assert not broker.jobs.run_now([second.id])
+        assert first.id in second.why_waiting()
+        assert debounced.enqueue(3).id == second.id
+        sandbox.advance("6s")
+        assert runs == []
+        assert first.cancel() if ending == "cancel" else first.signal("approval")
+        second.result()
+        assert runs == ([3] if ending == "cancel" else [1, 3])
+
+
+def test_order_outlasts_the_record_of_a_successor_that_expired():
+    with Sandbox() as sandbox:
+        broker = Broker("app.db")
+        job = broker.job(lambda n: n or embedq.wait_for("approval"), name="job")
+        debounced = job.using(unique_key="doc", debounce=1)
+        first = debounced.enqueue(0)
+        sandbox.advance("2s")
+        debounced.using(ttl="1m").enqueue(1)
+        sandbox.advance("1h")
+        assert broker.queue("job").dead.purge() == 1
+        sandbox.advance("30d")
+        third = debounced.enqueue(2)
+        sandbox.advance("1h")
+        assert first.id in third.why_waiting()
+
+
+def test_dead_letter_is_redriven_after_its_successor_was_cancelled(app):
+    sandbox, reindex, _ = app
+    first = reindex.using(max_attempts=1).enqueue(-1)
+    sandbox.advance("6s")
+    assert reindex.enqueue(2).cancel()
+    assert reindex.producer.redrive([first.id])
+
+
+def test_dead_letter_is_not_redriven_after_a_newer_call(app):
+    sandbox, reindex, runs = app
+    first = reindex.using(max_attempts=1).enqueue(-1)
+    sandbox.advance("6s")
+    reindex.enqueue(2)
+    for wait in ("1s", "1m", "30d"):  # the newer call waits, has succeeded, and has expired
+        sandbox.advance(wait)
+        assert not reindex.producer.redrive([first.id])
+    assert first.status().state == "failed"
+    assert runs == [(-1, 5), (2, 11)]
+
+
+def test_waiting_successor_uses_none_of_the_rate():
+    with Sandbox() as sandbox:
+        job = Broker("app.db").job(lambda n: n and embedq.sleep("nap", 60), name="job", rate="3/h")
+        debounced = job.using(unique_key="doc", debounce=1)
+        for argument in (1, 0):
+            handle = debounced.enqueue(argument)
+            sandbox.advance("2s")
+        sandbox.advance("2m")
+        assert handle.status().state == "succeeded"
+
+
+@pytest.mark.parametrize("debounce", [0, 0.01])
+def test_result_of_a_call_that_always_fails_is_that_of_its_successor(location, debounce):
+    started, finish = threading.Event(), threading.Event()
+
+    def reindex(revision):
+        if revision == 1:
+            started.set()
+            finish.wait(TIMEOUT_S)
+            raise embedq.Retry("1h")
+        return finish.is_set()
+
+    with Broker(location, durability="normal") as broker:
+        job = broker.job(reindex, name="job", concurrency=2)
+        first = job.using(unique_key="doc", debounce=debounce).enqueue(1)
+        assert started.wait(TIMEOUT_S)
+        second = job.using(unique_key="doc", debounce=0).enqueue(2)
+        job.enqueue(0).result(TIMEOUT_S)  # the idle thread has passed the successor
+        finish.set()
+        assert first.result(TIMEOUT_S) is second.result(TIMEOUT_S) is True
 
 
 def test_calls_of_one_batch_replace_each_other(app):
@@ -138,7 +255,7 @@ def test_last_arguments_of_concurrent_producers_always_run(location):
 
         def produce(key):
             for revision in range(40):
-                job.using(unique_key=key, ordering_key=key, debounce=0).enqueue(key, revision)
+                job.using(unique_key=key, debounce=0).enqueue(key, revision)
 
         threads = [threading.Thread(target=produce, args=[key]) for key in "abc"]
         [thread.start() for thread in threads]

@@ -17,8 +17,9 @@ from embedq.broker.jobs.tasks import observe_job
 from embedq.broker.limits.limiter import Limiter
 from embedq.broker.limits.options import JOB_HEADER, DeliveryLimit, Rate
 from embedq.broker.state import GroupState
+from embedq.storage.ops.debounce import can_supersede
 from embedq.storage.read import blockers as queries, limits as limit_queries
-from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, JobRecord
+from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, JobRecord, predecessors
 from embedq.storage.read.reader import DatabaseReader
 
 _CHILDREN_EXAMINED: Final = 20
@@ -47,12 +48,15 @@ class Blocker(msgspec.Struct, frozen=True):
         until: When it ends, in milliseconds, if that is known.
         holder: The seq and name of a job that must finish first.
         limit: The rate or concurrency that is reached.
+        is_debounce: The `holder` of an "ordering_key" is an older call of a debounced one.
+            Released clients would refuse a further kind.
     """
 
     kind: BlockerKind
     until: int | None = None
     holder: tuple[int, str] | None = None
     limit: Rate | int | None = None
+    is_debounce: bool = False
 
 
 class Blockers(msgspec.Struct, frozen=True):
@@ -158,8 +162,12 @@ def _reasons(reader: DatabaseReader, record: JobRecord, view: _GroupView) -> lis
         holder = read(queries.first_of_key, message)
     if message.paused:
         reasons.append(Blocker("paused"))
+    older = read(predecessors, [record.seq]).get(record.seq)
     if holder is not None and holder != record.seq:
         reasons.append(Blocker("ordering_key", holder=read(queries.with_name, holder)))
+    elif older and (is_due or not read(can_supersede, older, now)):
+        named = read(queries.with_name, older)
+        reasons.append(Blocker("ordering_key", holder=named, is_debounce=True))
     if is_due and message.limits:
         reasons += _limit_blockers(
             reader, record, _Limits(message.group, message.limits), view, now

@@ -1,4 +1,4 @@
-"""The replacement of a waiting call by a debounced one with the same unique key."""
+"""The effects of a debounced call on the older calls with its unique key."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ from typing import Final
 
 from embedq.headers import decode_headers
 from embedq.ids import OUTBOX_ID_HEADER
+from embedq.storage.database import Connection
 from embedq.storage.dialect import lookup
 from embedq.storage.ops.base import Transaction
-from embedq.storage.read.jobs import JOB_GROUP
+from embedq.storage.read.jobs import JOB_GROUP, NEWER, is_pending
 from embedq.storage.rows import Row
 from embedq.storage.statements import is_in
 
@@ -27,6 +28,12 @@ WHERE m.seq>coalesce(g.floor,0) AND NOT {_STARTED}
 _REPLACE: Final = (
     "UPDATE msg SET crc=?,priority=?,due=?,expires=?,max_attempts=?,headers=?,body=? WHERE seq=?"
 )
+_WITH_KEY: Final = "SELECT seq FROM job_key WHERE queue=? AND key=? ORDER BY seq"
+_SET_KEY: Final = "UPDATE job_key SET key=? WHERE seq=?"
+_HAS_STATE: Final = is_in(
+    ("job_step", "job_step_error", "job_wait", "job_state", "job_signal"), "d.seq"
+)
+_IN_BACKOFF: Final = f"SELECT 1 FROM delivery d WHERE seq=? AND +due>? AND NOT {_HAS_STATE}"
 
 
 def replace_waiting(
@@ -49,6 +56,27 @@ def replace_waiting(
     options = (row.priority, due, row.expires, row.max_attempts, row.headers)
     tx.execute(_REPLACE, (row.crc, *options, row.body, seq))
     return seq, row._replace(due=due)
+
+
+def link_older_calls(tx: Transaction, queue: int, key: str, seq: int) -> None:
+    """Record that the calls with `key` and their unfinished predecessors are older than `seq`."""
+    for (older,) in tx.execute(_WITH_KEY, (queue, key)).fetchall():
+        linked = tx.execute(_WITH_KEY, (queue, f"{NEWER}{older}")).fetchall()
+        for each in [older, *(each for (each,) in linked if is_pending(tx.connection, each))]:
+            tx.execute(_SET_KEY, (f"{NEWER}{seq}", each))
+
+
+def unlink_older_calls(tx: Transaction, seq: int) -> None:
+    """Give the place of a call that is removed before its start back to the previous call."""
+    for queue, key in tx.execute("SELECT queue,key FROM job_key WHERE seq=?", (seq,)).fetchall():
+        linked = [each for (each,) in tx.execute(_WITH_KEY, (queue, f"{NEWER}{seq}"))]
+        for each in linked:
+            tx.execute(_SET_KEY, (key if each == linked[-1] else f"{NEWER}{linked[-1]}", each))
+
+
+def can_supersede(db: Connection, seq: int, now: int) -> bool:
+    """Return whether a call waits for a retry and has stored nothing that the retry would use."""
+    return db.execute(_IN_BACKOFF, (seq, now)).fetchone() is not None
 
 
 def _is_from_outbox(headers: bytes | None) -> bool:

@@ -24,6 +24,7 @@ from embedq.storage.dialect import (
     replace,
 )
 from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.ops.debounce import unlink_older_calls
 from embedq.storage.ops.job_failures import delete_orphaned_failures, keep_failed_calls
 from embedq.storage.ops.job_logs import SaveLogs
 from embedq.storage.ops.step_runs import EndStep, delete_orphaned_step_runs
@@ -139,6 +140,22 @@ class SaveCancellation(Op, msgspec.Struct):
             _SAVE_CANCELLATION,
             (self.now, self.started, self.now + RECORD_TTL_MS, self.attempts, self.seq),
         )
+        if not self.attempts:
+            unlink_older_calls(tx, self.seq)
+
+
+class Supersede(Op, msgspec.Struct):
+    """Point the id of a call, which is deleted later in the same commit, at a newer call."""
+
+    old: int
+    new: int
+    now: int
+
+    def execute(self, tx: Transaction) -> None:
+        old, new = self.old, self.new
+        if tx.execute(_SAVE_REDRIVE, (self.now, old, self.now + RECORD_TTL_MS, new, old)).rowcount:
+            for table in ("job_child", "job_failure", "job_log"):
+                tx.execute(f"UPDATE {table} SET seq=? WHERE seq=?", (new, old))
 
 
 class SaveStep(Op, msgspec.Struct):
@@ -203,6 +220,8 @@ class DeleteJobs(Op, msgspec.Struct):
     def execute(self, tx: Transaction) -> None:
         descendants.pass_to_parents(tx.connection, self.seqs)
         keep_failed_calls(tx, self.seqs)
+        for seq in job_queries.predecessors(tx.connection, self.seqs):
+            unlink_older_calls(tx, seq)
         _keep_schedule_outcomes(tx, among("seq"), str(self.seqs))
         for size, part in sql.in_chunks(self.seqs):
             tx.execute(_DELETE_CHILDREN.format(f"seq IN ({sql.placeholders(size)})"), part)

@@ -13,7 +13,7 @@ from embedq.storage import statements as sql
 from embedq.storage.database import Cursor
 from embedq.storage.dialect import json_list, listed, lookup
 from embedq.storage.ops.base import Op, Transaction
-from embedq.storage.ops.debounce import replace_waiting
+from embedq.storage.ops.debounce import link_older_calls, replace_waiting
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.rows import Row
 from embedq.storage.statements import UNSETTLED, placeholders
@@ -124,6 +124,8 @@ class PutRows(Op):
             if row.dedup_key is not None:
                 tx.execute(DEDUP_SET, (self.queue, row.dedup_key, seq, row.dedup_until))
             if row.unique_key is not None:
+                if row.max_delay_ms is not None:
+                    link_older_calls(tx, self.queue, row.unique_key, seq)
                 unique[row.unique_key] = seq
                 tx.execute(
                     "INSERT INTO job_key(seq,queue,key,until_start) VALUES (?,?,?,?)",

@@ -15,6 +15,7 @@ from zlib import crc32
 import msgspec
 
 from embedq.errors import InvalidOption, InvalidPayload, short_repr
+from embedq.ids import OUTBOX_ID_HEADER
 from embedq.lifecycle import Outcome
 from embedq.message import AttemptRecord, Draft, ErrorInfo
 from embedq.storage.database import Connection
@@ -31,7 +32,7 @@ from embedq.storage.dialect import (
 )
 from embedq.storage.read import journal, ranges, workflows
 from embedq.storage.read.job_failures import FailureRecord, failures_of
-from embedq.storage.rows import SUSPENDED
+from embedq.storage.rows import REDRIVEN_FROM, SUSPENDED
 from embedq.storage.statements import is_in
 from embedq.support.serializable import Serializable
 
@@ -137,6 +138,14 @@ SELECT m.seq, k.until_start,
 FROM (SELECT seq,until_start FROM job_key WHERE queue=? AND key=? ORDER BY seq DESC LIMIT 1) k
 {lookup("msg m", "m.seq=k.seq")} {_JOIN_GROUP} WHERE {_UNSETTLED}
 """
+#: A debounced call replaces the `job_key.key` of its older calls with this prefix and its seq.
+NEWER: Final = ">"
+_SIBLINGS: Final = f"CASE WHEN substr(k.key,1,1)='{NEWER}' THEN k.key ELSE '{NEWER}'||k.seq END"
+_PREDECESSORS: Final = f"""
+SELECT k.seq,min(m.seq) FROM {listed()} {lookup("job_key k", "k.seq=j.value")}
+{lookup("job_key p", f"p.queue=k.queue AND p.key={_SIBLINGS} AND p.seq<k.seq")}
+{lookup("msg m", "m.seq=p.seq")} {_JOIN_GROUP} WHERE {_UNSETTLED} GROUP BY k.seq
+"""
 
 
 class JobProgress(Serializable, msgspec.Struct, frozen=True):
@@ -192,6 +201,8 @@ class JobRecord(msgspec.Struct):
     winners: dict[int, str | int] = {}
     #: See `WorkflowState.warnings`.
     warnings: dict[str, bool] = {}
+    #: The id from an outbox, or else the seq before any redrive. Releases up to 0.5.0 omit it.
+    origin: str | int | None = None
 
     def __post_init__(self) -> None:
         if self.wait is not None:  # see `ipc.rpc`, which sends this state as "delayed"
@@ -313,15 +324,30 @@ def unique_holder(
     return None if (prefetched or {}).get(seq, is_free) else int(seq)
 
 
+def has_unique_keys(db: Connection, queue: int) -> bool:
+    """Return whether any stored job of a queue has a unique key."""
+    return bool(db.execute("SELECT 1 FROM job_key WHERE queue=? LIMIT 1", (queue,)).fetchone())
+
+
 def unique_keys(db: Connection, seqs: list[int]) -> dict[int, str]:
     """Return the unique keys of those jobs that have one."""
     return dict(db.execute(f"SELECT seq,key FROM job_key WHERE {among('seq')}", (str(seqs),)))
 
 
 def holder_of_same_key(db: Connection, seq: int, prefetched: dict[int, bool]) -> int | None:
-    """Return the unfinished job that holds the unique key of the failed job `seq`, if any."""
+    """Return the job whose unique key prevents a redrive of the failed job `seq`, if any."""
     row = db.execute("SELECT queue,key FROM job_key WHERE seq=?", (seq,)).fetchone()
-    return None if row is None else unique_holder(db, row[0], row[1], prefetched)
+    if row is None:
+        return None
+    queue, key = row
+    if key.startswith(NEWER):
+        return int(key.removeprefix(NEWER))
+    return unique_holder(db, queue, key, prefetched) or predecessors(db, [seq]).get(seq)
+
+
+def predecessors(db: Connection, seqs: list[int]) -> dict[int, int]:
+    """Map each debounced call that has unfinished older calls to the oldest of them."""
+    return dict(db.execute(_PREDECESSORS, (str(seqs),)).fetchall())
 
 
 def get_job(db: Connection, seq: int, now: int) -> JobRecord | None:
@@ -497,6 +523,7 @@ def to_record(
 ) -> JobRecord:
     """Convert a row of one of the job queries. See `_HAS_DETAILS`."""
     record, errors, progress = JobRecord(*row[:-1]), row[-1], None
+    record.origin = _origin(db, record, has_details=has_details)
     if has_details:
         record.parent = workflows.parent_of(db, record.seq)
         record.children = workflows.child_counts(db, record.seq)
@@ -522,6 +549,17 @@ def to_record(
         if progress is not None:
             record.progress = msgspec.json.decode(progress[0], type=JobProgress)
     return record
+
+
+def _origin(db: Connection, record: JobRecord, *, has_details: bool) -> str | int:
+    """Return `JobRecord.origin`. Headers only avoid queries, because a caller can copy them."""
+    headers = record.headers if isinstance(record.headers, bytes) else b""
+    if OUTBOX_ID_HEADER.encode() in headers:
+        keys = db.execute("SELECT key FROM outbox_key WHERE seq=?", (record.seq,)).fetchall()
+        if own := [str(key) for (key,) in keys if key.encode() in headers]:
+            return own[0]
+    may_be_redriven = has_details or REDRIVEN_FROM.encode() in headers
+    return (may_be_redriven and journal.get_state(db, record.seq).origin) or record.seq
 
 
 def finished_worker(db: Connection, seq: int) -> str | None:
