@@ -102,7 +102,7 @@ def _structure_differences(
                     reason = "the excluded field would arrive with its default"
                     errors = iter([ExcludedFieldError("", reason)])
             else:
-                errors = iter([LostFieldError("", "the field or key would be lost")])
+                errors = iter([_missing(received, step)])
             for error in errors:
                 reported = True
                 error.path = step + error.path
@@ -114,6 +114,13 @@ def _structure_differences(
         yield RoundTripError("", f"{name} would arrive as {type(received).__qualname__}")
     elif not _is_equivalent(sent, received):
         yield RoundTripError("", f"the {name} would arrive with a different value")
+
+
+def _missing(received: object, step: str) -> RoundTripError:
+    if isinstance(received, dict) and not step.startswith(("['", '["')):
+        reason = "the key would arrive as a string without an annotation such as dict[int, str]"
+        return RoundTripError("", reason)
+    return LostFieldError("", "the field or key would be lost")
 
 
 def _is_excluded(model: object, step: str) -> bool:

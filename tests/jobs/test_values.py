@@ -250,3 +250,15 @@ def test_plain_arguments_keep_their_positions_and_keywords(broker):
     for call, name in [(b'[1,"2"],"kwargs":{"c":true}', "b"), (b'[1,2],"kwargs":{"c":3}', "c")]:
         with pytest.raises(InvalidPayload, match=f"argument '{name}' of job 'mixed'"):
             mixed.codec.decode(parse_call(b'{"job":"mixed","args":%b}' % call))
+
+
+@pytest.mark.parametrize("value", [{7: "blue"}, {"a": [{date(2020, 1, 2): 1}]}, {1.5: 1}])
+@pytest.mark.parametrize("annotation", [dict, object])
+def test_hint_for_a_key_that_is_not_a_string(idle, annotation, value):
+    def update(values): ...
+
+    update.__annotations__["values"] = annotation
+    with pytest.raises(InvalidPayload, match=r"as a string.*dict\[int, str\]") as caught:
+        idle.job(update).enqueue(value)
+    assert "annotate" in caught.value.hint
+    assert "field" not in caught.value.hint
