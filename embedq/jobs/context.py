@@ -18,6 +18,7 @@ from embedq.broker.features import Feature
 from embedq.broker.jobs.schedules import TICK_HEADER
 from embedq.clock import SystemClock
 from embedq.errors import InvalidOption, StaleLease, short_repr
+from embedq.ids import OUTBOX_ID_HEADER
 from embedq.jobs.attempt import call_store, write_fenced
 from embedq.jobs.cleanup_poll import CleanupPoll
 from embedq.jobs.encoding.values import step_codec
@@ -163,6 +164,15 @@ class JobContext:
                 seq = call_store(delivery, backend.admin.job_first_seq, seq)
             self._id = backend.ids.encode(seq)
         return self._id
+
+    @property
+    def original_id(self) -> str | None:
+        """The id that `enqueue` returned. It differs from `id` for a call from an outbox."""
+        if (delivery := self._delivery) is None or OUTBOX_ID_HEADER not in delivery.headers:
+            return self.id
+        key = delivery.headers[OUTBOX_ID_HEADER]  # the caller may have copied it from another job
+        seq = call_store(delivery, delivery.backend.admin.outbox_job, key)
+        return key if seq == delivery.seq else self.id
 
     @property
     def name(self) -> str | None:
@@ -357,8 +367,8 @@ def current_body() -> bytes | None:
 def current_job() -> JobContext:
     """Return the running job, also in an `around_handler` hook.
 
-    It has `id`, `name`, `headers`, `attempt`, `scheduled_at`, `cancelled` and `progress()`.
-    Outside a job, as when a job function is called directly, `id` is None and nothing is stored.
+    It has `id`, `original_id`, `name`, `headers`, `attempt`, `scheduled_at`, `cancelled` and
+    `progress()`. Outside a job, as in a direct call, `id` is None and nothing is stored.
     """
     return CURRENT_JOB.get() or ENCLOSING_JOB.get() or JobContext(None)
 

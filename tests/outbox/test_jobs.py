@@ -55,6 +55,31 @@ def test_debounced_calls_keep_the_newest_arguments_and_their_context(brokers, da
         assert [each.result(TIMEOUT_S) for each in handles] == [[3, "tenant 3"]] * 4
 
 
+@pytest.mark.slow
+def test_every_status_has_the_id_of_the_handle(brokers, database):
+    broker, failed, running = brokers(), [], []
+    other = broker.job(lambda: embedq.current_job().original_id, name="other")
+
+    @broker.job(name="job")
+    def job():
+        running.append(embedq.current_job().original_id)
+        if len(running) < 3:
+            raise embedq.Reject("no")
+        return other.using(headers=embedq.current_job().headers).enqueue().id
+
+    job.on_failure(broker.job(lambda status: failed.append(status), name="handler"))  # noqa: PLW0108
+    handle = enqueue(database, job)
+    statuses = [handle.status()]
+    with broker:
+        for count in (1, 2):
+            wait_until(lambda: len(failed) == count)  # noqa: B023
+            broker.jobs.redrive([handle.id])
+        copy = broker.get_job(handle.result(TIMEOUT_S))
+        assert copy.result(TIMEOUT_S) == copy.status().original_id == copy.id
+        statuses += [*failed, handle.status(), *broker.jobs.list(name="job")]
+    assert [each.original_id for each in statuses] + running == [handle.id] * 8
+
+
 def test_relayed_row_does_not_replace_a_newer_direct_call(brokers, database):
     broker = brokers()
     job = broker.job(lambda n: n, name="job").using(unique_key="doc", debounce="1h")

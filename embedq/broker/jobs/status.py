@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, overload
 import msgspec
 
 from embedq.clock import from_ms
-from embedq.ids import MessageIds
+from embedq.ids import OUTBOX_ID_HEADER, MessageIds
 from embedq.message import ErrorInfo
 from embedq.storage.read.jobs import (
     FINAL_STATES,
@@ -18,6 +18,7 @@ from embedq.storage.read.jobs import (
     JobState,
 )
 from embedq.storage.read.workflows import SignalRecord, WaitKind, WaitRecord
+from embedq.storage.rows import REDRIVEN_FROM
 from embedq.support.lazy_modules import lazy_module
 from embedq.support.serializable import Serializable
 
@@ -92,7 +93,8 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     """A snapshot of a job.
 
     Attributes:
-        id: The job id, which is the id of its message.
+        id: The id of the job's message. A redrive or the relay of an outbox changes it.
+        original_id: The id that `enqueue` returned.
         name: The name of the job function.
         queue: The queue name.
         state: "delayed", "queued", "running", "suspended", "retrying", "succeeded", "failed" or
@@ -156,6 +158,12 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     signals: list[SignalStatus] = []
     waits: list[WaitStatus] = []
     warnings: list[str] = []
+    original_id: str = ""
+
+    def __post_init__(self) -> None:
+        if not self.original_id:  # the call is in an outbox, or the host runs 0.5.0 or earlier
+            earlier = self.headers.get(OUTBOX_ID_HEADER) or self.headers.get(REDRIVEN_FROM)
+            msgspec.structs.force_setattr(self, "original_id", earlier or self.id)
 
     @property
     def finished(self) -> bool:
@@ -187,9 +195,10 @@ def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
         with suppress(ValueError, RecursionError):  # any producer can put a malformed body
             headers = msgspec.msgpack.decode(record.headers) if record.headers else {}
             call = msgspec.json.decode(record.body or b"{}", type=Arguments)
-    waits = [_wait_status(each) for each in record.waits]
+    waits, origin = [_wait_status(each) for each in record.waits], record.origin
     return JobStatus(
         id=ids.encode(record.seq),
+        original_id=ids.encode(origin) if isinstance(origin, int) else origin or "",
         name=record.name,
         queue=record.queue,
         state=record.state,
