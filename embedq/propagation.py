@@ -14,6 +14,7 @@ from embedq.names import check_header_name
 HEADER_PREFIX: Final = "embedq-context-"
 
 Variables: TypeAlias = Sequence[ContextVar[Any]]
+Captured: TypeAlias = tuple[tuple[str, str | None], ...]
 
 
 def with_variables(known: Variables, added: Sequence[object]) -> tuple[ContextVar[Any], ...]:
@@ -52,12 +53,27 @@ def current_headers(variables: Variables) -> dict[str, str]:
     return headers
 
 
-def with_headers(options: Mapping[str, Any], headers: Mapping[str, str]) -> Any:  # noqa: ANN401
-    """Return put options with further headers. The caller's own headers take precedence."""
+def capture(variables: Variables) -> Captured:
+    """Like `current_headers`, but with None for each variable that is set to None."""
+    cleared = {HEADER_PREFIX + each.name: None for each in variables if each.get("") is None}
+    return (*current_headers(variables).items(), *cleared.items())
+
+
+class _Headers(dict[str, str]):
+    """Message headers. `given` also has those that are None, so that they remain absent."""
+
+    given: Mapping[str, str | None]
+
+
+def with_headers(options: Mapping[str, Any], headers: Mapping[str, str | None]) -> Any:  # noqa: ANN401
+    """Return put options with further headers. Those that were given earlier take precedence."""
     own = options.get("headers")
     if not headers or not isinstance(own, Mapping | None):  # the put reports invalid headers
         return options
-    return {**options, "headers": {**headers, **(own or {})}}
+    given = {**headers, **getattr(own, "given", {})}
+    merged = _Headers({name: x for name, x in given.items() if x is not None} | {**(own or {})})
+    merged.given = given
+    return {**options, "headers": merged}
 
 
 def common_headers(stored: Sequence[bytes | None]) -> dict[str, str]:

@@ -15,10 +15,11 @@ from embedq.jobs.encoding.values import ValueCodec
 from embedq.jobs.handle import JobHandle
 from embedq.limits import Limits
 from embedq.message import Draft
+from embedq.propagation import Captured, with_headers
 
 R = TypeVar("R")
 T = TypeVar("T")
-_job, _body, _options = map(attrgetter, ("job", "body", "options"))
+_job, _body, _options, _context = map(attrgetter, ("job", "body", "options", "context"))
 
 
 class Producer(Protocol):
@@ -59,31 +60,38 @@ class CalledJob(Protocol):
 class JobCall(msgspec.Struct, Generic[R], frozen=True, eq=False):
     """A job with its arguments and options, returned by `Job.call`.
 
-    The arguments are already encoded, so later changes to them have no effect. A `delay` or `ttl`
-    is measured from the time at which the call is enqueued.
+    Later changes to the arguments or to the propagated variables have no effect. A variable that
+    was unset is read at the enqueue, from which a `delay` or `ttl` is also measured.
 
     Attributes:
         job: The job.
         body: The message body.
         options: The options of `Queue.put`.
+        context: The header name and the value of each propagated variable that was set.
     """
 
     job: CalledJob
     body: bytes
     options: Mapping[str, Any]
+    context: Captured = ()
 
     def enqueue(self) -> JobHandle[R]:
         """Store the call and return its `JobHandle` once the call is durable."""
         job, body = self.job, msgspec.Raw(self.body)
-        return job.producer.put(job.queue, body, self.options, job.transaction)
+        return job.producer.put(job.queue, body, put_options(self), job.transaction)
 
     async def aenqueue(self) -> JobHandle[R]:
         """Async variant of `enqueue`."""
         job, body = self.job, msgspec.Raw(self.body)
-        return await job.producer.aput(job.queue, body, self.options, job.transaction)
+        return await job.producer.aput(job.queue, body, put_options(self), job.transaction)
 
     def __repr__(self) -> str:
         return f"<JobCall of {self.job.name!r} on queue {self.job.queue!r}>"
+
+
+def put_options(call: JobCall[Any]) -> Mapping[str, Any]:
+    """Return the options of a call, with the headers of its context."""
+    return with_headers(call.options, dict(call.context))  # type: ignore[no-any-return]
 
 
 class CallBatch:
@@ -112,6 +120,10 @@ class CallBatch:
                 hint="split the calls into several batches; each batch is one transaction",
             )
         self.options = options = list(map(_options, found))
+        if any(map(_context, found)):  # calls with the same options and context share a draft
+            examples = {(id(call.options), call.context): call for call in found}
+            merged = {key: put_options(call) for key, call in examples.items()}
+            options[:] = [merged[id(call.options), call.context] for call in found]
         self._positions: dict[str, list[int]] = {job.queue: [] for job in jobs}
         self.by_queue = dict.fromkeys(self._positions, (bodies, options))
         if len(self._positions) > 1:

@@ -18,7 +18,7 @@ from embedq.errors import (
     short_repr,
 )
 from embedq.jobs.attempt import call_store
-from embedq.jobs.call import JobCall, Producer
+from embedq.jobs.call import JobCall, Producer, put_options
 from embedq.jobs.encoding.values import ValueCodec
 from embedq.jobs.failures import job_error, redrive_command
 from embedq.jobs.handle import JobHandle
@@ -72,18 +72,19 @@ def checked_calls(waits: Waits, calls: object, function: str) -> list[JobCall[An
 def stored_children(waits: Waits, name: str, calls: list[JobCall[Any]]) -> Children:
     """Return the calls in the form in which the host stores them."""
     backend = waits.delivery.backend
-    indexes: dict[tuple[int, int], int] = {}
+    indexes: dict[object, int] = {}
     by_queue: dict[tuple[Producer, str], list[JobCall[Any]]] = {}
-    for call in {(id(call.job), id(call.options)): call for call in calls}.values():
+    keys = [(id(call.job), id(call.options), call.context) for call in calls]
+    for call in dict(zip(keys, calls, strict=True)).values():
         by_queue.setdefault((call.job.producer, call.job.queue), []).append(call)
     children = Children(bodies=[call.body for call in calls])
     for (producer, queue), examples in by_queue.items():
-        options = [call.options for call in examples]
+        options = list(map(put_options, examples))
         drafts = call_store(waits.delivery, producer.child_drafts, backend, queue, options)
         for call, draft in zip(examples, drafts, strict=True):
-            indexes[id(call.job), id(call.options)] = len(children.templates)
+            indexes[id(call.job), id(call.options), call.context] = len(children.templates)
             children.templates.append((queue, draft))
-    children.template_of.extend([indexes[id(call.job), id(call.options)] for call in calls])
+    children.template_of.extend([indexes[key] for key in keys])
     limit = backend.limits.batch_bytes
     if sum(map(len, children.bodies)) > limit or len(msgspec.msgpack.encode(children)) > limit:
         error = LimitExceeded(
