@@ -2,24 +2,29 @@
 
 Any process adds new handlers, and only a worker changes or restores one. A starting worker removes
 those from a module whose jobs it has imported, so one that lacks the module does not disable them.
+The host keeps a handler while a running worker declares it, so a worker repeats its removals.
 """
 
 from __future__ import annotations
 
 import builtins
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from embedq.broker.backend import Backend
+from embedq.broker.features import Feature
 from embedq.broker.limits.options import JOB_HEADER
 from embedq.errors import EmbedqError, InvalidOption
 from embedq.jobs.job import AnyJob
 from embedq.jobs.naming import module_name
+from embedq.jobs.status import JobStatus
 from embedq.message import draft
 from embedq.payload import JSON
 from embedq.storage.read.failure_handlers import FailureHandler
 
+#: How long the workers have to renew their handlers with a new host, before a removal is repeated.
+_RENEWAL_GRACE_S: Final = 10.0
 _SIGNATURE_HINT: Final = (
     "write `def handler(job: JobStatus)`; job.args and job.kwargs have the arguments of the "
     "failed call, and job.error has its error"
@@ -64,6 +69,18 @@ def _first_annotation(handler: AnyJob) -> object:
     return getattr(builtins, first, None) if isinstance(first, str) else first
 
 
+def arguments_by_name(
+    job: JobStatus, positional: Sequence[str], defaults: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Implement `Jobs.arguments`. The last of the `positional` names can be variadic."""
+    named = {
+        name.lstrip("*"): job.args[index:] if name.startswith("*") else job.args[index]
+        for index, name in enumerate(positional)
+        if index < len(job.args) or name.startswith("*")
+    }
+    return {**defaults, **job.kwargs, **named}
+
+
 class FailureHandlers:
     """The declarations of one broker. `script_names` returns the other names of a job."""
 
@@ -77,6 +94,9 @@ class FailureHandlers:
         self._stored: list[FailureHandler] = []
         #: The backend and its number of handshakes when they were stored.
         self._host: object = None
+        #: The handlers that this worker lacked at its start, and that another one has kept.
+        self._dropped: list[FailureHandler] = []
+        self._remove_after = 0.0
 
     def add(self, job: str, handler: AnyJob) -> None:
         """Declare a handler for the job with a name, or for `EVERY_JOB`."""
@@ -92,6 +112,15 @@ class FailureHandlers:
             backend.admin.job_save_failure_handlers(new, [] if is_worker else None)
         if host != self._host and len(new) < len(declared):
             backend.admin.job_save_failure_handlers(declared, None)
+        if host != self._host:
+            self._remove_after = backend.monotonic() + _RENEWAL_GRACE_S
+        if is_worker and not backend.supports(Feature.LIVE_FAILURE_HANDLERS):
+            if declared:  # a host of 0.5.0 lets any starting worker remove them
+                backend.admin.job_save_failure_handlers(declared, [])
+        elif is_worker and (new or self._dropped or (declared and host != self._host)):
+            due = self._dropped if backend.monotonic() >= self._remove_after else []
+            kept = backend.admin.job_renew_failure_handlers(declared, due)
+            self._dropped = [each for each in self._dropped if each in kept]
         self._stored, self._host = declared, host
 
     def synchronize(self, backend: Backend) -> None:
@@ -101,6 +130,9 @@ class FailureHandlers:
         # Without handlers, a worker also starts with an older host or a full disk.
         with suppress(*() if declared else (EmbedqError,)):
             backend.admin.job_save_failure_handlers(declared, sorted(modules))
+            if backend.supports(Feature.LIVE_FAILURE_HANDLERS):
+                kept = backend.admin.job_renew_failure_handlers(declared, [])
+                self._dropped = [x for x in kept if x.module in modules and x not in declared]
         self._stored, self._host = declared, host
 
     def _declared(self) -> list[FailureHandler]:

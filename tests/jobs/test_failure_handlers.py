@@ -4,13 +4,13 @@ import sqlite3
 from contextlib import ExitStack, closing
 from unittest import mock
 
+import msgspec
 import pytest
 
 import embedq
 from embedq import Broker, InvalidOption, JobStatus, Reject, RetryPolicy, StoreFull
 from embedq.storage.ops import PutRows
 from embedq.storage.read import queries
-from embedq.storage.read.failure_handlers import failure_handlers
 from embedq.support.log_entries import LogEntry
 from embedq.testing import Crash, Sandbox
 from tests.cli.conftest import Command
@@ -185,45 +185,92 @@ def test_only_a_worker_with_the_module_of_a_handler_removes_it(location):
     assert count_after_a_failure() == 3
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("change", "priorities"), [("lost", [1]), ("replaced", [2]), ("removed", [])]
-)
-def test_worker_adds_only_missing_handlers_after_a_change_of_host(path, change, priorities):
-    def open_broker(role):
-        broker = Broker(path, role=role, durability="normal")
-        stack.callback(broker.stop)
+class Deployment:
+    """A host without jobs, and workers whose handler has a priority. With None, they have none."""
+
+    def __init__(self, location, stack):
+        self.location, self._stack = location, stack
+        self.host = self._open("host")
+        self.host.start()
+
+    def _open(self, role):
+        broker = Broker(self.location, role=role, durability="normal")
+        self._stack.callback(broker.stop)
         return broker
 
-    def start_worker(priority):
-        broker = open_broker("client")
+    def start_worker(self, priority):
+        broker = self._open("client")
         job = broker.job(charge, name="charge")
         if priority:
             job.on_failure(broker.job(recorder("handler", []), name="handler", priority=priority))
         broker.start()
         return broker
 
-    def stored():
-        handlers = host.backend.reader.read(failure_handlers)
+    def restart_host(self, workers, meanwhile=lambda: None):
+        handshakes = {each: each.backend.handshakes for each in workers}
+        self.host.stop()
+        meanwhile()
+        self.host.start()  # with the same process id
+        wait_until(lambda: all(each.backend.handshakes > n for each, n in handshakes.items()))
+        for each in workers:
+            each.jobs.scheduler.run_due()
+
+    def stored(self):
+        handlers = self.host.backend.admin.job_renew_failure_handlers([], [])
         return [each.message.priority for each in handlers if each.handler == "handler"]
 
+
+@pytest.fixture
+def deployment(location):
     with ExitStack() as stack:
-        host = open_broker("host")
-        host.start()
-        worker = start_worker(1)
-        if change != "lost":
-            start_worker(2 if change == "replaced" else None).stop()
-        handshakes = worker.backend.handshakes
-        host.stop()
-        if change == "lost":
-            with closing(sqlite3.connect(path)) as db, db:
-                assert db.execute("DELETE FROM failure_handler").rowcount == 1
-        host.start()  # with the same process id
-        wait_until(lambda: worker.backend.handshakes > handshakes)
-        worker.jobs.scheduler.run_due()
-        assert stored() == priorities
+        yield Deployment(location, stack)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("change", "priority"), [("removed", 1), ("lost", 1), ("replaced", 2)])
+def test_worker_adds_only_missing_handlers_after_a_change_of_host(path, change, priority):
+    def edit():
+        with closing(sqlite3.connect(path)) as db, db:
+            if change == "lost":
+                db.execute("DELETE FROM failure_handler")
+            elif change == "removed":  # by a worker that has reached the new host first
+                db.execute("UPDATE failure_handler SET removed=1")
+
+    with ExitStack() as stack:
+        deployment = Deployment(path, stack)
+        worker = deployment.start_worker(1)
+        if change == "replaced":
+            deployment.start_worker(2).stop()
+        deployment.restart_host([worker], edit)
+        assert deployment.stored() == [priority]
         worker.on_failure(worker.job(print, name="later"))
-        assert stored() == priorities
+        assert deployment.stored() == [priority]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_new_host", [True, False])
+def test_handler_of_a_running_worker_is_not_removed(deployment, has_new_host, caplog):
+    current = deployment.start_worker(1)
+    if has_new_host:
+        deployment.restart_host([current])
+    deployment.start_worker(None).stop()
+    assert deployment.stored() == [1]
+    current.stop()
+    assert deployment.stored() == [1]
+    assert "removed failure handler" not in caplog.text
+    deployment.start_worker(None)
+    wait_until(lambda: "removed failure handler 'handler' of job 'charge'" in caplog.text)
+    assert deployment.stored() == []
+
+
+@pytest.mark.slow
+def test_worker_that_started_before_a_handler_existed_never_removes_it(deployment, monkeypatch):
+    monkeypatch.setattr("embedq.jobs.failure_handlers._RENEWAL_GRACE_S", 0)
+    earlier = deployment.start_worker(None)
+    deployment.start_worker(1).stop()
+    deployment.restart_host([earlier])
+    earlier.jobs.scheduler.run_due()
+    assert deployment.stored() == [1]
 
 
 def test_decorators_accept_empty_parentheses(sandbox):
@@ -349,3 +396,43 @@ def test_invalid_handlers(idle):
         with pytest.raises(InvalidOption, match=text):
             job.on_failure(handler)
     assert {spec.queue for spec in idle.consumers} == {job.queue, "print"}
+
+
+@pytest.mark.parametrize("how", ["rejected", "expired", "edited"])
+def test_every_status_keeps_the_original_id_through_redrives(sandbox, how):
+    broker, failed, running = Broker("app.db"), [], []
+
+    @broker.job(name="job")
+    def job(order):
+        running.append(embedq.current_job().original_id)
+        if len(failed) < 3:
+            raise Reject("no")
+
+    job.on_failure(broker.job(lambda status: failed.append(status), name="handler"))  # noqa: PLW0108
+    if how == "expired":  # no attempt has failed before the first redrive
+        broker.queue("job").pause()
+    handle = job.using(ttl=1).enqueue(7)
+    sandbox.advance("1m")
+    broker.queue("job").resume()
+    for _ in range(3):
+        assert handle.status().original_id == handle.id
+        if how == "edited":
+            dead = broker.queue("job").dead
+            dead.redrive_edited(failed[-1].id, b'{"job": "job", "args": [8]}')
+        else:
+            broker.jobs.redrive([handle.id])
+        sandbox.advance("1m")
+    final = [handle.status(), *broker.jobs.list(name="job"), *broker.jobs.search("job").jobs[:1]]
+    assert [each.state for each in final] == ["succeeded"] * 3
+    assert {each.to_dict()["original_id"] for each in failed + final} == {*running} == {handle.id}
+    assert len({each.id for each in failed + final}) == 4
+
+
+@pytest.mark.parametrize(
+    ("headers", "expected"),
+    [({}, "a"), ({"redriven-from": "b"}, "b"), ({"redriven-from": "b", "outbox-id": "c"}, "c")],
+)
+def test_status_from_release_0_5_0_gains_the_original_id(idle, headers, expected):
+    stored = idle.job(print).enqueue().status().to_dict() | {"id": "a", "headers": headers}
+    del stored["original_id"]
+    assert msgspec.convert(stored, JobStatus).original_id == expected

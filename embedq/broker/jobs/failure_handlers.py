@@ -6,7 +6,9 @@ does not apply to a call that has it in its chain, so failing handlers cannot fo
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Mapping, Sequence
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -15,6 +17,7 @@ from msgspec.structs import replace
 from embedq.broker.core import Core, StoreOnlyTask
 from embedq.broker.encoding import row_from_draft
 from embedq.broker.jobs.calls import job_name
+from embedq.broker.jobs.declarations import Client, caller
 from embedq.broker.put import RowsPut
 from embedq.headers import decode_headers
 from embedq.message import Draft
@@ -25,22 +28,54 @@ from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.failure_handlers import EVERY_JOB, FailureHandler, failure_handlers
 from embedq.storage.read.jobs import JobRecord
 from embedq.storage.rows import Row
+from embedq.support.locks import new_lock
 
 #: The chain as a JSON list.
 CHAIN_HEADER: Final = "embedq-failure-chain"
 _decode_call = msgspec.json.Decoder(dict[str, object]).decode
+_key = attrgetter("job", "handler")
+_log = logging.getLogger("embedq.jobs")
 
 
-def save_handlers(engine: Core, declared: list[FailureHandler], modules: list[str] | None) -> None:
-    """Implement `Admin.job_save_failure_handlers`."""
-    stored = engine.reader.read(failure_handlers)
-    keys = {(each.job, each.handler) for each in declared}
-    removed = [x for x in stored if x.module in (modules or ()) and (x.job, x.handler) not in keys]
-    changed = [each for each in declared if each not in stored]
-    if changed or removed:
-        engine.writer.run(
-            StoreOnlyTask(SaveFailureHandlers(changed, removed, modules is not None))
-        )
+class StoredHandlers:
+    """Stores failure handlers, and keeps those that a connected worker declares. Thread-safe."""
+
+    def __init__(self, engine: Core) -> None:
+        self._engine = engine
+        self._lock = new_lock()  # precedes the writer lock
+        self._by_worker: dict[Client | None, list[FailureHandler]] = {}
+
+    def save(self, declared: list[FailureHandler], modules: list[str] | None) -> None:
+        """Implement `Admin.job_save_failure_handlers`."""
+        stored = self._engine.reader.read(failure_handlers)
+        if changed := [each for each in declared if each not in stored]:
+            operation = SaveFailureHandlers(changed, [], overwrite=modules is not None)
+            self._engine.writer.run(StoreOnlyTask(operation))
+        if modules:
+            self.renew(declared, [each for each in stored if each.module in modules])
+
+    def renew(
+        self, declared: list[FailureHandler], dropped: list[FailureHandler]
+    ) -> list[FailureHandler]:
+        """Implement `Admin.job_renew_failure_handlers`."""
+        with self._lock:
+            workers = {**self._by_worker, caller.get(): declared}
+            self._by_worker = {w: own for w, own in workers.items() if w is None or not w.ended}
+            needed = {_key(each) for own in self._by_worker.values() for each in own}
+            stored = {_key(each): each for each in self._engine.reader.read(failure_handlers)}
+            missing = [each for each in declared if _key(each) not in stored]
+            unneeded = (stored.keys() & map(_key, dropped)) - needed
+            removed = [stored.pop(key) for key in sorted(unneeded)]
+            if missing or removed:
+                operation = SaveFailureHandlers(missing, removed, overwrite=True)
+                self._engine.writer.run(StoreOnlyTask(operation))
+        for each in removed:
+            _log.warning(
+                "removed failure handler %r of %s, because no running worker declares it",
+                each.handler,
+                f"job {each.job!r}" if each.job else "all jobs",
+            )
+        return [*stored.values()]
 
 
 def inherited_headers(headers: Mapping[str, str]) -> dict[str, str]:

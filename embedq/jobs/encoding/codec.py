@@ -170,6 +170,15 @@ class CallCodec:
         decoders = [each for key in keys_in_order if (each := codecs[key][0].plain_decoder)]
         return _Plan(codecs, set(), decoders if len(decoders) == len(keys_in_order) else None)
 
+    def defaults(self) -> dict[str, Any]:
+        """Return the default of each parameter that has one, as a JSON value if possible."""
+        parameters = self.signature.parameters.values()
+        found = {each.name: each.default for each in parameters if each.default is not each.empty}
+        for name, value in found.items():
+            with suppress(InvalidPayload):
+                found[name] = msgspec.json.decode(UNTYPED.encode(value, name, exact=False))
+        return found
+
     def encode_failure_call(self) -> bytes:
         """Return the body to which the host adds a `JobStatus`. Raises TypeError."""
         self.signature.bind(None)
