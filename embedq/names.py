@@ -13,6 +13,8 @@ _PREVIEW_CHARS: Final = 60
 _TO_ESCAPE: Final = re.compile("[\x00-\x1f%\x7f-\x9f\udc80-\udcff]")
 _ESCAPED: Final = re.compile(b"%([0-9A-F]{2})")
 _ZERO: Final = "%00"
+#: The queues in which protocols store their settings. Their messages are not a backlog.
+SETTINGS_QUEUES: Final = frozenset({"@tmq", "@zbus"})
 
 
 def check_queue_name(name: str) -> str:

@@ -17,9 +17,10 @@ from embedq.broker.core import Core
 from embedq.broker.dispositions import AckWithResult
 from embedq.broker.jobs.calls import job_name
 from embedq.broker.monitoring.durations import bucket_of
-from embedq.broker.state import GroupState, Lease
+from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.errors import StorageError
 from embedq.limits import LIMITS
+from embedq.names import SETTINGS_QUEUES
 from embedq.storage.ops import AddHistory, Op
 from embedq.storage.read import history
 from embedq.storage.read.history import (
@@ -40,6 +41,11 @@ SAVE_EVERY_S: Final = 10.0
 _STEP_MS, _UNSAVED_MAX = history.PERIODS["hour"]
 
 
+def backlogs_of(queues: Iterable[QueueState]) -> dict[int, int]:
+    """Return the number of unsettled messages by queue id."""
+    return {queue.id: queue.length for queue in queues if queue.name not in SETTINGS_QUEUES}
+
+
 class HistoryRecorder:
     """Counts the activity of one engine. The `record_` methods require the writer lock."""
 
@@ -51,7 +57,7 @@ class HistoryRecorder:
         #: Failed attempts since the last sample, by queue id.
         self._failed: dict[int, int] = {}
         #: The last sample: backlog and puts by queue id, and acks by group id.
-        self._backlogs = {queue.id: queue.length for queue in engine.queues.values()}
+        self._backlogs = backlogs_of(engine.queues.values())
         self._puts: dict[int, int] = {}
         self._acks: dict[int, int] = {}
         #: The last sample of the consecutive failures, by group id.
@@ -132,7 +138,7 @@ class HistoryRecorder:
         engine = self._engine
         queues = list(engine.queues.values())
         # After a crash, the previous backlog is the best estimate until the recount.
-        backlogs = {q.id: q.length for q in queues} if engine.counts_exact else self._backlogs
+        backlogs = backlogs_of(queues) if engine.counts_exact else self._backlogs
         changed: dict[int, QueueActivity] = {}
         for queue in queues:
             put = queue.puts - self._puts.get(queue.id, 0)

@@ -14,6 +14,7 @@ from embedq.broker.prefetched import GroupCounts
 from embedq.broker.put import queue_length
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import StoreCorrupt, StoreFailed
+from embedq.names import SETTINGS_QUEUES
 from embedq.storage.read import ranges
 from embedq.storage.read.history import is_failing
 from embedq.storage.read.overdue import Cursor, earliest_due
@@ -96,6 +97,9 @@ class QueueStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         if self.overdue_s == _NOT_REPORTED:
             force_setattr(self, "overdue_s", self.oldest_s)
+        if self.name in SETTINGS_QUEUES:  # also corrects the figures of an earlier host
+            for name, value in (("length", 0), ("oldest_s", None), ("overdue_s", None)):
+                force_setattr(self, name, value)
 
     def group(self, name: str) -> GroupStats | None:
         """Return the statistics for the named group, or None if it does not exist."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple
 
+from embedq.names import SETTINGS_QUEUES
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
 from embedq.storage.database import Connection
@@ -239,7 +240,9 @@ def _queue(
     if any(group.hold_ms is None for group in groups) and min(settled) > 0:
         lowest: int = min(each.floor for each in groups)
         found.stranded = _stranded(store, row.id, lowest)
-    if groups:
+    if row.name in SETTINGS_QUEUES:
+        found.length = 0
+    elif groups:
         ages = [group.oldest_at for group in found.groups if group.oldest_at is not None]
         found.oldest_at = min(ages, default=None)
         due = [group.due_at for group in found.groups if group.due_at is not None]
