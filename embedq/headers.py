@@ -1,6 +1,7 @@
 """Validation and decoding of message headers."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 
 import msgspec
 
@@ -10,6 +11,21 @@ from embedq.names import check_header_name
 
 #: Decodes the stored form of headers.
 decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
+#: HTTP headers that zbus does not store, in lowercase.
+CREDENTIAL_HEADERS = frozenset({"authorization", "cookie", "proxy-authorization"})
+
+
+def without_credentials(headers: Mapping[str, str]) -> dict[str, str]:
+    """Omit the credentials that the zbus listener of 0.5.0 or earlier has stored in a message."""
+    if "zbus" not in headers:
+        return dict(headers)
+    kept = {name: each for name, each in headers.items() if name.lower() not in CREDENTIAL_HEADERS}
+    with suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        fields = msgspec.json.decode(kept["zbus"])  # It has the values that are not strings.
+        for name in [name for name in fields["headers"] if name.lower() in CREDENTIAL_HEADERS]:
+            del fields["headers"][name]
+            kept["zbus"] = msgspec.json.encode(fields).decode()
+    return kept
 
 
 def checked_headers(headers: object, limits: Limits) -> dict[str, str] | None:

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from embedq.broker.redaction import HIDDEN, Patterns, Redact, safe_redactor
 from embedq.broker.redaction_rules import Literals, Rule, parse_position, position_rules
 from embedq.errors import InvalidOption, UnsupportedOption
+from embedq.headers import decode_headers, without_credentials
 from embedq.message import DeadLetter, ErrorInfo
 from embedq.storage.read.job_failures import redacted_names
 from embedq.storage.read.jobs import JobRecord, ScheduleRecord
@@ -144,7 +145,7 @@ class Redactor:
         """Redact message headers."""
         return {
             self(name): HIDDEN if name.casefold() in self._names else self.text(value)
-            for name, value in headers.items()
+            for name, value in without_credentials(headers).items()
         }
 
     def arguments(self, body: bytes) -> bytes:
@@ -180,6 +181,7 @@ class Redactor:
 
     def job(self, record: JobRecord) -> JobRecord:
         """Return a job as it may be displayed or searched."""
+        record = replace(record, headers=_omit_credentials(record.headers))
         if not self:
             return record
         hide, progress = self.for_body(record.body), record.progress
@@ -233,6 +235,7 @@ class Redactor:
 
     def message(self, row: Stored) -> Stored:
         """Return a message as it may be displayed."""
+        row = row._replace(headers=_omit_credentials(row.headers))
         if not self:
             return row
         hide = self.for_body(row.body)
@@ -372,6 +375,13 @@ class Redactor:
         return any(self(text) != text for text in texts)
 
 
+def _omit_credentials(data: bytes | None) -> bytes | None:
+    with suppress(ValueError):
+        if data and b"zbus" in data:
+            return msgspec.msgpack.encode(without_credentials(decode_headers(data)))
+    return data
+
+
 def _is_call(value: object) -> bool:
     return (
         isinstance(value, dict)
@@ -401,7 +411,7 @@ class ErrorRedactor(Redactor):
 
     def headers(self, headers: Mapping[str, str]) -> dict[str, str]:
         """Redact the header values of a dead letter."""
-        return {name: self._redact(value) for name, value in headers.items()}
+        return {name: self._redact(each) for name, each in without_credentials(headers).items()}
 
     def _stored_headers(self, data: bytes | None) -> bytes | None:
         return data

@@ -36,9 +36,10 @@ def normalize(message: Any) -> Any:
 
 
 def parts(data: bytes) -> tuple[list[str], object]:
-    """Return a response's header lines without Content-Length, and its decoded body."""
+    """Return a response's header lines without Content-Length and message-id, and its body."""
     head, _, body = data.partition(b"\r\n\r\n")
-    lines = [line for line in head.decode().split("\r\n") if not line.startswith("Content-Length")]
+    ignored = ("Content-Length", "message-id")
+    lines = [line for line in head.decode().split("\r\n") if not line.startswith(ignored)]
     lines = [re.sub(r"^id: .{36}$", "id: <uuid>", line) for line in lines]
     if b"application/json" in head:
         return lines, normalize(json.loads(body))

@@ -176,7 +176,8 @@ class CommandHandler:
             return
         session, queue = self._session, _queue(mq)
         ack = request.message.flag("ack", default=True)
-        draft = to_draft(request.message, request.wire_id, session.source, session.peer)
+        hold = None if ack else self._registry.hold_credentials  # RPC clients send `ack: false`.
+        draft = to_draft(request.message, request.wire_id, session.source, session.peer, hold)
         put = _PutCallback(
             session, self._registry, self.subscriptions, request, queue, mq, ack=ack
         )
@@ -417,7 +418,7 @@ class _PutCallback:
             request.complete(error_response(result, request))
         else:
             self._registry.queue(self._queue).last_pub_ms = session.connection.broker.now_ms()
-            request.reply(200, f"OK, PUB (mq={self._mq})", ack=self._ack)
+            request.reply(200, f"OK, PUB (mq={self._mq})", ack=self._ack, receipt=result)
         if self._may_echo:
             self._subscriptions.put_confirmed(request.wire_id)
 

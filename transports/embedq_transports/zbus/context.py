@@ -17,10 +17,16 @@ from embedq.errors import (
     StoreFull,
     UsageError,
 )
+from embedq.message import Receipt
 from embedq.net import Connection
 from embedq_transports.pending_puts import PendingPuts
 from embedq_transports.zbus.codec.message import Message
-from embedq_transports.zbus.codec.responses import Response, encode_http_text, text_response
+from embedq_transports.zbus.codec.responses import (
+    MESSAGE_ID,
+    Response,
+    encode_http_text,
+    text_response,
+)
 from embedq_transports.zbus.options import ListenerConfig
 
 FlushCallback = Callable[[bool], object]
@@ -203,14 +209,25 @@ class RequestContext:
         self._session.responses.fill(self._slot, data, on_flushed)
         self.detach()
 
-    def reply(self, status: int, text: str, *, ack: bool = True) -> None:
-        """Complete the request with a text response, or silently if `ack` is false."""
-        if not ack or self._as_frame or self.head_only or self._origin:
+    def reply(
+        self, status: int, text: str, *, ack: bool = True, receipt: Receipt | None = None
+    ) -> None:
+        """Complete the request with a text response, or silently if `ack` is false.
+
+        An HTTP response has the id of `receipt` in a header.
+        """
+        if not ack or self._as_frame:
             self.complete(text_response(status, text, self.wire_id) if ack else None)
+        elif self.head_only or self._origin:
+            response = text_response(status, text, self.wire_id)
+            if receipt is not None:
+                response.headers[MESSAGE_ID] = receipt.id
+                response.headers["access-control-expose-headers"] = MESSAGE_ID
+            self.complete(response)
         elif not self.is_done:
-            self._fill(
-                encode_http_text(status, text, self.wire_id, keep_alive=not self._slot.last)
-            )
+            extra = "" if receipt is None else f"{MESSAGE_ID}: {receipt.id}\r\n"
+            keep_alive = not self._slot.last
+            self._fill(encode_http_text(status, text, self.wire_id, extra, keep_alive=keep_alive))
 
 
 def error_response(error: EmbedqError, request: RequestContext) -> Response:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
 
-from embedq.errors import InvalidName
+from embedq.errors import InvalidName, LimitExceeded
+from embedq.headers import CREDENTIAL_HEADERS
+from embedq.limits import LIMITS
 from embedq.message import Draft, draft
 from embedq.names import to_wire
 from embedq.net import Delivery
@@ -35,10 +38,15 @@ _NOT_STORED: Final = TRANSPORT_HEADERS | {
     "target",
     "window",
 }
+#: Releases up to 0.5.0 stored the credentials of zbus publishers.
+_NOT_DELIVERED: Final = _NOT_STORED | CREDENTIAL_HEADERS
 
 
 class ZbusFields(msgspec.Struct, omit_defaults=True):
-    """The JSON value of the `zbus` header. `source` identifies the session for replies."""
+    """The JSON value of the `zbus` header. `source` identifies the session for replies.
+
+    `credentials` is the key under which the listener holds the credentials of a call in memory.
+    """
 
     source: str = ""
     peer: str = ""
@@ -46,23 +54,40 @@ class ZbusFields(msgspec.Struct, omit_defaults=True):
     method: str | None = None
     status: int | None = None
     headers: dict[str, Any] = {}
+    credentials: str = ""
 
 
 _decode: Final = msgspec.json.Decoder(ZbusFields).decode
 
 
-def to_draft(message: Message, wire_id: str, source: str, peer: str) -> Draft:
-    """Convert a message to a draft. Raises LimitExceeded or InvalidName for bad headers."""
-    headers, others = {}, {}
+def to_draft(
+    message: Message,
+    wire_id: str,
+    source: str,
+    peer: str,
+    hold: Callable[[dict[str, Any]], str] | None = None,
+) -> Draft:
+    """Convert a message to a draft. Raises LimitExceeded or InvalidName for bad headers.
+
+    Credentials are passed to `hold`, which returns their key, or else are discarded.
+    """
+    headers, others, credentials = {}, {}, {}
     for name, value in message.headers.items():
         lower = name.lower()
         if lower in _NOT_STORED:
             continue
-        if isinstance(value, str) and name and lower not in (WIRE_ID, ZBUS_HEADER):
+        if lower in CREDENTIAL_HEADERS:
+            credentials[name] = value
+        elif isinstance(value, str) and name and lower not in (WIRE_ID, ZBUS_HEADER):
             headers[name] = value
         else:
             others[name] = value
     fields = ZbusFields(source, peer, message.url, message.method, message.status, others)
+    if credentials and hold is not None:
+        if len(msgspec.json.encode(credentials)) > LIMITS.headers_bytes:
+            text = f"credential headers exceed the limit of {LIMITS.headers_bytes} bytes"
+            raise LimitExceeded(text, limit="headers_bytes")
+        fields.credentials = hold(credentials)
     headers[WIRE_ID] = wire_id
     headers[ZBUS_HEADER] = msgspec.json.encode(fields).decode()
     return draft(message.body, message.kind, headers)
@@ -81,15 +106,23 @@ def stored_headers(delivery: Delivery) -> tuple[dict[str, Any], ZbusFields]:
 
 
 def to_message(
-    delivery: Delivery, mq: str, channel: str | None = None, window: int | None = None
+    delivery: Delivery,
+    mq: str,
+    channel: str | None = None,
+    window: int | None = None,
+    *,
+    credentials: Mapping[str, bytes],
 ) -> Response:
     """Convert a delivery to the message that a consumer receives.
 
     `offset` and `window` are strings because the JavaScript and .NET clients mishandle numbers.
     """
     headers, fields = stored_headers(delivery)
-    for name in [name for name in headers if name.lower() in _NOT_STORED]:
+    omitted = _NOT_DELIVERED if fields.source else _NOT_STORED
+    for name in [name for name in headers if name.lower() in omitted]:
         del headers[name]
+    if fields.credentials in credentials:
+        headers.update(msgspec.json.decode(credentials[fields.credentials]))
     wire_id = headers.pop(WIRE_ID, None)
     headers["id"] = delivery.id if wire_id is None else header_text(wire_id)
     headers["mq"] = mq

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from collections import deque
+import secrets
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
+import msgspec
+
+from embedq.limits import MIB
 from embedq.names import from_wire
 from embedq.net import Connection, Delivery, Subscription, Timer
 from embedq_transports.metadata_log import Callback, Interest
@@ -16,6 +20,8 @@ from embedq_transports.zbus.metadata import METADATA_QUEUE, Entry, ZbusMetadata
 
 DELETE_ON_EXIT: Final = 1
 EXCLUSIVE: Final = 2
+#: The memory for the credentials of calls, and what each entry needs besides its headers.
+_CREDENTIALS_BYTES, _ENTRY_BYTES = 32 * MIB, 256
 
 
 class SubscriberOwner(Protocol):
@@ -124,6 +130,18 @@ class Registry:
         #: Queue names by URL prefix, without outer slashes. Services bind on every connect.
         self.bindings: dict[str, str] = {}
         self.metadata = ZbusMetadata(METADATA_QUEUE, Entry, self._restore, self._interests)
+        #: The credential headers of the newest RPC calls as JSON, by their messages' keys.
+        self.credentials: OrderedDict[str, bytes] = OrderedDict()
+        self._credentials_bytes = 0
+
+    def hold_credentials(self, headers: dict[str, Any]) -> str:
+        """Keep a call's credentials in memory, evicting the oldest, and return their key."""
+        key, data = secrets.token_hex(16), msgspec.json.encode(headers)
+        self.credentials[key] = data
+        self._credentials_bytes += len(data) + _ENTRY_BYTES
+        while self._credentials_bytes > _CREDENTIALS_BYTES:
+            self._credentials_bytes -= len(self.credentials.popitem(last=False)[1]) + _ENTRY_BYTES
+        return key
 
     def _interests(self) -> Iterator[Interest]:
         for state in self._queues.values():

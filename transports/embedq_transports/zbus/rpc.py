@@ -135,7 +135,13 @@ class RpcHandler:
         headers = {name: value for name, value in message.headers.items() if name.lower() != "ack"}
         message = msgspec.structs.replace(message, headers={**headers, "ack": False})
         try:
-            draft = to_draft(message, request.wire_id, session.source, session.peer)
+            draft = to_draft(
+                message,
+                request.wire_id,
+                session.source,
+                session.peer,
+                self._registry.hold_credentials,
+            )
         except EmbedqError as error:
             request.complete(error_response(error, request))
             return

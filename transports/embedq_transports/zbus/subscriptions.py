@@ -170,7 +170,13 @@ class Subscriptions:
                 self._deferred.append((subscriber, delivery))
                 return
         window = subscriber.subscription.credit if subscriber.subscription is not None else None
-        response = to_message(delivery, subscriber.mq, subscriber.channel, window)
+        response = to_message(
+            delivery,
+            subscriber.mq,
+            subscriber.channel,
+            window,
+            credentials=self._registry.credentials,
+        )
         if subscriber.acknowledges:
             response.headers["attempt"] = str(delivery.attempt)
             self.hold(*subscriber.key, delivery)
@@ -446,7 +452,9 @@ class TakeCommand:
                     delivery.auto_ack(flushed and not self._head_only)
 
         names = {"mq": self._mq, "channel": self._channel}
-        messages = [to_message(each, self._mq) for each in claimed]
+        messages = [
+            to_message(each, self._mq, credentials=self._registry.credentials) for each in claimed
+        ]
         if self._acknowledges:
             for response, delivery in zip(messages, claimed, strict=True):
                 response.headers["attempt"] = str(delivery.attempt)

@@ -19,6 +19,8 @@ from embedq_transports.zbus.codec.websocket import text_frame
 #: Content types of server-generated bodies.
 TEXT_TYPE: Final = "text/plain; charset=utf8"
 JSON_TYPE: Final = "application/json; charset=utf8"
+#: The response header with the broker's id of a published message.
+MESSAGE_ID: Final = "message-id"
 #: Status of a `take` from an empty channel.
 NO_MESSAGES: Final = 604
 #: HTTP connection and framing headers, which are never part of a message.
@@ -147,12 +149,14 @@ def _http_status(status: int | None, body: bytes) -> int:
     return status
 
 
-def encode_http_text(status: int, text: str, wire_id: str, *, keep_alive: bool) -> bytes:
-    """Encode a plain text HTTP response. A fast path for encode_http(text_response(...))."""
+def encode_http_text(
+    status: int, text: str, wire_id: str, lines: str = "", *, keep_alive: bool
+) -> bytes:
+    """Encode a text response with additional header `lines`. A fast path for encode_http()."""
     body = text.encode("utf-8", "replace")
     safe_id = wire_id if wire_id.isprintable() else _CONTROL.sub(" ", wire_id)
     head = (
-        f"{_status_line(status)}\r\nid: {safe_id}\r\n"
+        f"{_status_line(status)}\r\nid: {safe_id}\r\n{lines}"
         f"Connection: {'Keep-Alive' if keep_alive else 'close'}\r\n"
         f"Content-Type: {TEXT_TYPE}\r\nContent-Length: {len(body)}\r\n\r\n"
     )
