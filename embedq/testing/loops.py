@@ -5,7 +5,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from contextvars import ContextVar, copy_context
 from threading import current_thread
-from typing import Final, TypeVar, cast
+from typing import Final, TypeVar
 
 from embedq.support.imports import imported_module
 from embedq.support.wakeup import wait_for_result
@@ -42,6 +42,12 @@ def call_sync(function: Callable[[], T]) -> T:
     outer = asgiref and getattr(asgiref.AsyncToSync.executors, "current", None)
     if not outer or getattr(outer, "_work_thread", None) is current_thread():
         return call_outside_loop(function)
-    return cast(
-        "T", call_outside_loop(lambda: wait_for_result(outer.submit(copy_context().run, function)))
-    )
+
+    def delegate() -> T:
+        context = copy_context()
+        result: T = wait_for_result(outer.submit(context.run, function))
+        for variable, value in context.items():  # handlers inherit what a start hook has set
+            variable.set(value)
+        return result
+
+    return call_outside_loop(delegate)
