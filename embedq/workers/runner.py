@@ -70,6 +70,7 @@ class Runner:
         self.metrics = ConsumerMetrics(spec.queue, spec.group)
         #: When any thread of the consumer may next report that there is no host.
         self.report_no_host_at = float("-inf")
+        self.is_group_deleted = False
         self._queue_id = group.queue.id  # the handle changes when the queue is created again
         self._restore_lock = new_lock()
         self._rng = rng
@@ -417,6 +418,7 @@ class Runner:
         text = info[:_TEXT_CHARS] or repr(error)[:_TEXT_CHARS]
         self.emit("consumer_error", error=f"{type(error).__name__}: {text}")
         if isinstance(error, GroupNotFound):
+            self.is_group_deleted = True
             return True
         return isinstance(error, StorageError) and not error.retryable
 

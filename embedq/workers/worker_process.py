@@ -27,12 +27,12 @@ from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
-from embedq.broker.admin import GroupInfo
+from embedq.broker.admin import GroupInfo, QueueInfo
 from embedq.broker.dispositions import RELEASED, Ack
 from embedq.broker.state import Lease, Waiter
-from embedq.errors import EmbedqError, GroupNotFound
+from embedq.errors import EmbedqError, GroupNotFound, QueueNotFound
 from embedq.ipc.client.engine import Fetch, RemoteEngine
-from embedq.ipc.client.handles import RemoteGroup
+from embedq.ipc.client.handles import RemoteGroup, RemoteQueue
 from embedq.ipc.keys import client_keys
 from embedq.limits import raised_only
 from embedq.platform.pipes import PipeEnd, descriptor_of
@@ -226,16 +226,23 @@ class Worker:
 
     def _open_group(self, spec: ConsumerSpec, backend: RemoteEngine) -> RemoteGroup:
         """Return the consumer's group, and restore it if it was lost before this worker began."""
-        queue, known = backend.declare(spec.queue, {}), self._config.group
-        if known is not None and all(each.id != known.id for each in queue.groups):
+        if (known := self._config.group) is None:
+            return backend.group(backend.declare(spec.queue, {}), spec.group)
+        try:
+            queue = backend.existing_queue(spec.queue)
+        except QueueNotFound:
+            queue = RemoteQueue(QueueInfo(known.queue_id, spec.queue, known.policy, False, ()))
+        group = next((each for each in queue.groups if each.id == known.id), None)
+        if group is None:
+            group = RemoteGroup(GroupInfo(known.id, spec.group), queue)
             if any(each.name == spec.group for each in queue.groups):
                 known = known._replace(queue_id=queue.id)  # already restored, so keep its settings
             try:  # only the error tells a lost group from a deleted one
-                backend.wait_claim(RemoteGroup(GroupInfo(known.id, spec.group), queue), 1, 0.0)
+                backend.wait_claim(group, 1, 0.0)
             except GroupNotFound as error:
                 if is_lost(error):
                     return cast("RemoteGroup", restore_group(backend, spec, known))
-        return backend.group(queue, spec.group)
+        return group  # if it was deleted, the first claim stops the consumer
 
     def _make_executor(self, spec: ConsumerSpec, backend: RemoteEngine) -> SerialExecutor:
         group = self._open_group(spec, backend)
@@ -269,6 +276,8 @@ class Worker:
         finally:
             with suppress(OSError):  # The application has exited.
                 self._executor.runner.attempt_log.flush()
+                if self._executor.runner.is_group_deleted:
+                    self._sender.send_now(Notification("deleted"))
             metrics.stop()
             self._hooks.run_stop()
             self._backend.close()

@@ -533,3 +533,36 @@ def test_pool_runs_in_a_client_process(tmp_path: Path) -> None:
 def test_recycled_worker_has_the_grace_period_of_its_broker(tmp_path: Path) -> None:
     with App(tmp_path, 'broker = Broker(FOLDER / "app.db", grace="5m")\n' + FAILING) as app:
         assert app.pools[0]._exit_grace_s == 300
+
+
+DELETED = """
+jobs = broker.queue("jobs")
+
+@jobs.consumer(pool="process", concurrency=2)
+def work(n: int) -> None:
+    note("end", n)
+"""
+
+
+@pytest.mark.parametrize("when", ["serving", "starting"])
+@pytest.mark.parametrize("deleted", ["queue", "group"])
+def test_pool_stops_when_its_queue_or_group_is_deleted(
+    tmp_path: Path, deleted: str, when: str
+) -> None:
+    gate = 'while not (FOLDER / "open").exists(): time.sleep(0.01)'
+    with App(tmp_path, DELETED, gate) as app:
+        queue, admin = app.module.jobs, app.broker.backend.admin
+        if when == "serving":
+            (tmp_path / "open").touch()
+            queue.put(1)
+            queue.join(60)
+        (queue.delete if deleted == "queue" else queue.group("default").remove)()
+        (tmp_path / "open").touch()
+        until(lambda: app.pools[0].ended, timeout=15)
+        assert "GroupNotFound" in app.events("consumer_error")[0]["error"]
+        if deleted == "queue":
+            assert "jobs" not in admin.queues()
+        else:
+            assert not admin.info("jobs").groups
+        app.broker.backend.events.flush()
+        app.notices[:] = [each for each in app.notices if each.name != "purged"]
