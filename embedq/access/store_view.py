@@ -70,6 +70,7 @@ class StoreView(StoreQueries):
     ) -> None:
         super().__init__(store.read, store.ids, store.clock, store.identity[1])
         self.read_status = store.read_status  # type: ignore[method-assign]
+        self.path = store.path if isinstance(store, StandaloneReader) else None
         self._store = store
         self._connect = connect
         self._redact = redact

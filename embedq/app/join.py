@@ -140,9 +140,11 @@ class Join:
                 names.append(f"queue {queue.name!r}")
             for name in names:
                 _log.warning(
-                    "join() is waiting for %s, which has no running consumer; start the consumers "
-                    "with `with broker:` or `embedq run MODULE`, or remove an unused group",
+                    "join() is waiting for %s, which has no running consumer in %s; start the "
+                    "consumers with `with broker:` or `embedq run MODULE`, or remove an unused "
+                    "group",
                     name,
+                    backend.path,
                 )
 
 

@@ -130,6 +130,7 @@ class Lifecycle:
                     self._consumers.prepare_start(node.backend)
                     manager.start()
                     manager.add_service(ProcessReporter(node, manager, self._listener_stats))
+                    self._check_unknown_calls(manager)
                     self._state, started = State.RUNNING, True
                     return manager
             manager.run_stop_hooks()
@@ -137,6 +138,15 @@ class Lifecycle:
         finally:
             if is_mine and not started:
                 self._undo_start(manager)
+
+    def _check_unknown_calls(self, manager: ConsumerManager) -> None:
+        """Start the check in a worker without jobs. Otherwise the first job has registered it."""
+        from embedq.jobs.inspection.unknown import UnknownCallCheck  # noqa: PLC0415
+
+        consumers, only_runs = self._consumers, self._signals and self.listeners is None
+        has_check = any(isinstance(each, UnknownCallCheck) for each in consumers.services)
+        if not has_check and (len(consumers) or consumers.is_worker or only_runs):
+            manager.add_service(UnknownCallCheck((), {}))
 
     def _check_stopped(self) -> None:
         if self.manager is not None:

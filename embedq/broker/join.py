@@ -45,7 +45,7 @@ def join(
         state = backend.admin.wait_idle(names, deadline.request_timeout(), retries)
         if state.busy is None:
             return state
-        deadline.check(state.busy)
+        deadline.check(state.busy, backend.path)
 
 
 async def ajoin(
@@ -64,7 +64,7 @@ async def ajoin(
         )
         if state.busy is None:
             return state
-        deadline.check(state.busy)
+        deadline.check(state.busy, backend.path)
 
 
 class _Deadline:
@@ -75,11 +75,11 @@ class _Deadline:
     def request_timeout(self) -> float:
         return max(0.0, min(REQUEST_TIMEOUT_S, self._at - SystemClock.monotonic()))
 
-    def check(self, busy: Backlog) -> None:
+    def check(self, busy: Backlog, path: str) -> None:
         if self.request_timeout():
             return
         group = "" if busy.group is None else f"group {busy.group!r} of "
-        advice = "" if busy.running else ", or check that a consumer is running"
+        advice = "" if busy.running else f", or check that a consumer is running on {path}"
         raise TimeoutError(
             f"{group}queue {busy.queue!r} still has {busy.waiting} waiting and {busy.running} "
             f"running messages after {self._timeout:g} s; increase the timeout{advice}"

@@ -362,15 +362,16 @@ class JobHandle(Serializable, Generic[R]):
         return self._record().state in FINAL_STATES
 
     def _remaining(self, record: JobRecord, deadline: float) -> float:
-        seconds = deadline - _monotonic()
+        seconds, path = deadline - _monotonic(), self._broker.holder.path
         if seconds <= 0 and not record.seq:
             raise TimeoutError(
                 f"job {record.name!r} ({self.id}) is still in the outbox; start a broker that "
-                "declares the outbox; if one is running, `embedq doctor` shows its relay's error"
+                f"declares the outbox; if one is running on {path}, `embedq doctor` shows its "
+                "relay's error"
             )
         if seconds <= 0:
             hint = (
-                f"; check that a worker is running for queue {record.queue!r}, or call "
+                f"; check that a worker is running for queue {record.queue!r} in {path}, or call "
                 "why_waiting() for the reason"
             )
             raise TimeoutError(

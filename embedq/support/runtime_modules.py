@@ -29,6 +29,7 @@ JOB_MODULES: Final = (
     "embedq.ipc.published_host",
     "embedq.jobs.context",
     "embedq.jobs.inspection.explanation",
+    "embedq.jobs.inspection.unknown",
     "embedq.jobs.registry",
     "embedq.jobs.step_errors.http_bodies",
     "embedq.jobs.workflow",

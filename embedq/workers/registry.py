@@ -54,6 +54,8 @@ class Consumers:
         self.services: list[Service | ServiceFactory] = []
         #: Called with the backend before a run starts its consumers. It can refuse the start.
         self.prepare_start: Callable[[Backend], object] = lambda _: None
+        #: Whether the process was started to be a worker, even if it has no consumers.
+        self.is_worker = False
         self.hooks = Hooks()
         #: In a worker process under `Broker.run`, asks the application to stop.
         self.stop_application: Callable[[], None] | None = None

@@ -27,6 +27,7 @@ from tests.app import test_preforking_servers as preforking
 from tests.app.harness import LONG, all_messages
 from tests.app.postgres_cluster import on_another_machine
 from tests.app.web_server import run_server
+from tests.cli.conftest import Command
 from tests.interop.adapters import ADAPTERS, QUEUE
 from tests.polling import wait_until
 from tests.postgres_passwords import SECRET, command_lines, protected_url
@@ -102,6 +103,21 @@ def command(*arguments, cwd=None, **variables):
             assert SECRET not in output
         finally:
             kill(process)
+
+
+@pytest.mark.slow
+def test_messages_about_a_missing_worker_name_the_store_without_its_password(url, caplog):
+    producer = Broker(url)
+    handle = producer.job(lambda: None, name="work").enqueue()
+    with pytest.raises(TimeoutError) as caught:
+        handle.result(0)
+    texts = [str(caught.value), handle.why_waiting()]
+    producer.stop()
+    Broker(url).run(burst=True)
+    texts += [handle.why_waiting(), caplog.text, Command(url).ok("workers")]
+    for text in texts:
+        assert hide_password(url) in text
+        assert SECRET not in text
 
 
 def end_host(url):

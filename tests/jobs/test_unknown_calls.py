@@ -62,3 +62,53 @@ def test_worker_and_doctor_name_the_calls_that_no_process_knows(path, caplog):
     finally:
         second.stop()
         first.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("stored")
+@pytest.mark.parametrize("kind", ["burst", "consumer", "producer"])
+def test_worker_without_jobs_names_the_calls_and_a_producer_does_not(path, caplog, kind):
+    broker = Broker(path)
+    if kind == "consumer":
+        broker.queue("plain").consumer(lambda body: None)
+    if kind == "burst":
+        broker.run(burst=True)
+    else:
+        start(broker, caplog)
+        broker.stop()
+    warnings = [text for text in caplog.messages if "no running worker" in text]
+    assert len(warnings) == (0 if kind == "producer" else 3)
+    assert all(str(path) in text and "imports the module" in text for text in warnings)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("stored")
+def test_worker_without_jobs_is_silent_about_the_jobs_of_another_worker(path, caplog):
+    first = Broker(path)
+    for name, queue in (("old", "old"), ("other", "shared"), ("kept", "shared")):
+        first.job(send, name=name, queue=queue)
+    with first:
+        first.wait_until_served()
+        Broker(path).run(burst=True)
+    assert "no running worker" not in caplog.text
+
+
+@pytest.mark.slow
+def test_messages_about_a_missing_worker_name_the_absolute_path(path, monkeypatch):
+    monkeypatch.chdir(path.parent)
+    broker, run = Broker(path.name), Command(path.name)
+    handle = broker.job(send, name="send").enqueue()
+    texts = [handle.why_waiting()]
+    for wait in (handle.result, broker.join):
+        with pytest.raises(TimeoutError) as caught:
+            wait(0)
+        texts.append(str(caught.value))
+    broker.stop()
+    texts += [
+        handle.why_waiting(),
+        run.ok("workers"),
+        run.error("jobs", "enqueue", "other")[1]["message"],
+    ]
+    texts += [x["what"] for x in run.json("doctor")["findings"] if "no running" in x["what"]]
+    assert len(texts) == 7
+    assert [text for text in texts if str(path) not in text] == []

@@ -138,7 +138,7 @@ def test_missing_worker_unknown_name_and_stopped_application(path):
     broker, run = Broker(path, durability="normal"), Command(path)
     job = broker.job(lambda: None, name="work", queue="q")
     handle = job.enqueue()
-    assert handle.why_waiting() == "No worker consumes queue 'q'."
+    assert handle.why_waiting() == f"No worker consumes queue 'q' in {path}."
     with broker:
         handle.result(TIMEOUT_S)
         unknown = broker.get_job(broker.queue("q").put({"job": "renamed"}).id)
@@ -146,13 +146,14 @@ def test_missing_worker_unknown_name_and_stopped_application(path):
         assert "knows a job named 'renamed'" in unknown.why_waiting()
         broker.queue("q").pause()
         handle = job.enqueue()
-    expected = "Queue 'q' is paused; the application is not running."
+    expected = f"Queue 'q' is paused; the application is not running on {path}."
     assert handle.why_waiting() == run.json("jobs", "show", handle.id)["why_waiting"] == expected
     assert broker.workers() == run.json("workers")["workers"] == []
     assert "no workers" in run.ok("workers")
     with Broker(path) as other:  # the stopped broker asks this host
         other.wait_until_served()
-        assert handle.why_waiting() == "Queue 'q' is paused; no worker consumes queue 'q'."
+        expected = f"Queue 'q' is paused; no worker consumes queue 'q' in {path}."
+        assert handle.why_waiting() == expected
 
 
 def test_parent_names_the_reason_of_a_descendant(path):

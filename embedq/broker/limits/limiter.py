@@ -243,9 +243,10 @@ class Limiter:
         elif self._keys_deadline is not None and self._keys_deadline <= SystemClock.monotonic():
             _log.warning(
                 "no worker has computed the limit keys of queue %r for %g s, so the calls without "
-                "a key share one; start a worker whose job declares limit_key",
+                "a key share one; start a worker on %s whose job declares limit_key",
                 self._group.queue.name,
                 KEY_TIMEOUT_S,
+                self._engine.path,
             )
             self._keys_deadline, self._keys_timed_out = None, True
             while seqs := self.key_requests():

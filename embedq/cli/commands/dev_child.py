@@ -111,6 +111,7 @@ def _load_and_run(
 
 def _run(parent: Parent, broker: Broker) -> None:
     signal.signal(signal.SIGTERM, _exit_on_sigterm)
+    broker.consumers.is_worker = True
     try:
         broker.start()
     except EmbedqError as error:

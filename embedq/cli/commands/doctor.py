@@ -421,7 +421,7 @@ def _check_jobs(view: StoreView, *, alive: bool) -> Iterator[Finding]:
         return
     yield from check_workers(processes)
     for calls in unknown_calls(view.job_backlog(_CALLS_CHECKED), processes):
-        text, hint = describe_unknown(calls)
+        text, hint = describe_unknown(calls, view.store.path)
         if not alive:
             hint = "no host is running; start the application, as with `embedq run MODULE:broker`"
         yield Finding(Severity.WARNING if alive else Severity.NOTE, text, hint)

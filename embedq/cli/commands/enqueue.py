@@ -206,7 +206,7 @@ def find_job_queue(backend: Backend, name: str) -> str:
     similar = get_close_matches(name, [*declared, *queues], 1)
     raise QueueNotFound(
         f"cannot find the queue of job {name!r}: no running worker declares the job, and the "
-        "database has no call or schedule of it",
+        f"database {backend.path} has no call or schedule of it",
         hint=(f"did you mean {similar[0]}? Otherwise " if similar else "check the name, or ")
         + "pass --queue; by default, a job's queue has the name of the job",
     )

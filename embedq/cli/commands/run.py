@@ -141,6 +141,7 @@ def _run(
         options = ConsoleOptions(log_level, as_json=common.json)
         ConsoleHandler.install(options, broker.consumers.redact_line)
     name_jobs_in_last_resort()
+    broker.consumers.is_worker = True
     broker.add_service(OnStart(lambda: _print_consumers(broker, as_json=common.json)))
     restore_sigterm()
     with flush_printed_lines(), prefer_sidecar(broker.settings.path, broker.consumers):

@@ -37,8 +37,10 @@ def workers(common: GlobalOptions) -> None:
     elif found:
         output.echo("\n\n".join("\n".join(_lines(each)) for each in found))
     else:
-        output.echo("no workers are running")
-        output.note("start one with `embedq run MODULE:broker`", as_json=False)
+        path = database.load_settings(common).with_absolute_paths().path
+        output.echo(f"no workers are running on {escape_controls(path)}")
+        note = "after a change of host, running workers take a few seconds to be listed again"
+        output.note(f"start one with `embedq run MODULE:broker`; {note}", as_json=False)
 
 
 def _lines(worker: WorkerInfo) -> Iterator[str]:

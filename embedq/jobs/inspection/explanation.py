@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from embedq.access import older_hosts
 from embedq.access.observer import NO_RESPONSE
-from embedq.access.view import View
+from embedq.access.view import StoreView, View
 from embedq.broker.features import Feature
 from embedq.broker.jobs.blockers import Blocker, Blockers, is_waiting
 from embedq.broker.limits.options import Rate
@@ -22,7 +22,6 @@ from embedq.support.humanize import age, iso, pluralize
 
 if TYPE_CHECKING:
     from embedq.broker.backend import Backend
-    from embedq.broker.monitoring.processes import ProcessInfo
 
 IN_OUTBOX: Final = "The call is in the application's outbox, and no relay has moved it yet."
 _TIMED: Final = frozenset({"due", "retry", "step_retry", "wait"})
@@ -75,6 +74,8 @@ def explain(
             if host is not None:
                 ask = partial(_ask_host, host, is_sandbox=is_sandbox)
                 clauses = _with_child(record, ask, hide)
+            elif isinstance(view, StoreView) and view.path:
+                last = [f"the application is not running on {view.path}"]
     except NO_RESPONSE:
         last = ["the process that hosts the database is not responding"]
     except Exception as error:  # noqa: BLE001 - the job must remain readable without its host
@@ -145,7 +146,7 @@ def _host_clauses(
         return
     is_current = host.supports(Feature.JOB_INSPECTION)
     needs_worker = not found.claims and _TIMED.isdisjoint(each.kind for each in found.reasons)
-    if problem := _worker_problem(record, older_hosts.processes(host), found):
+    if problem := _worker_problem(record, host, found):
         yield [problem]
     elif needs_worker and is_current and (cancelled := _cancelled_job(host, record.queue)):
         yield [f"all workers of {queue} are busy"]
@@ -170,16 +171,17 @@ def _cancelled_job(host: Backend, queue: str) -> OtherJob | None:
     return next((OtherJob(job.seq, job.job or "") for job in found), None)
 
 
-def _worker_problem(record: JobRecord, processes: list[ProcessInfo], found: Blockers) -> str:
+def _worker_problem(record: JobRecord, host: Backend, found: Blockers) -> str:
     """Return the clause for a job that no running process can run, or ""."""
-    wanted = (record.queue, JOB_GROUP)
+    wanted, processes = (record.queue, JOB_GROUP), older_hosts.processes(host)
     consumers = [c for each in processes for c in each.consumers if (c.queue, c.group) == wanted]
     if not consumers:
         # A worker can claim before the host has its first report.
-        return "" if found.leases or found.claims else f"no worker consumes queue {record.queue!r}"
+        problem = f"no worker consumes queue {record.queue!r} in {host.path}"
+        return "" if found.leases or found.claims else problem
     if unknown_calls([Backlog(record.queue, record.name, 1)], processes):
         name = short_repr(record.name, _NAME_CHARS)
-        return f"no worker of queue {record.queue!r} knows a job named {name}"
+        return f"no worker of queue {record.queue!r} in {host.path} knows a job named {name}"
     if not found.claims and (failed := [each for each in consumers if each.failed_workers]):
         error = failed[0].start_error.removesuffix(".")
         problem = f"worker processes of queue {record.queue!r} cannot start ({error})"

@@ -44,16 +44,16 @@ def _without(
     return [each for each in backlog if each.queue not in queues or each.name not in names]
 
 
-def describe_unknown(calls: Backlog) -> tuple[str, str]:
+def describe_unknown(calls: Backlog, path: str) -> tuple[str, str]:
     """Return the text of a warning and its hint."""
     name = short_repr(calls.name, 255)
     count = "1 call" if calls.calls == 1 else f"{calls.calls:,} calls"
     text = f"queue {calls.queue!r} has {count} of job {name} that no running worker knows"
     hint = (
-        "start a worker that declares the job; if it was renamed or moved, also declare it with "
-        f"name={name}, queue={calls.queue!r}"
+        "start a worker that imports the module that declares the job; if the job was renamed or "
+        f"moved, also declare it with name={name}, queue={calls.queue!r}"
     )
-    return text, hint
+    return f"{text} (database: {path})", hint
 
 
 class UnknownCallCheck(ServiceFactory):
@@ -76,4 +76,4 @@ class UnknownCallCheck(ServiceFactory):
             backlog = backend.admin.job_backlog(_CALLS_CHECKED)
             if others := _without(backlog, self._queues, self._jobs):
                 for calls in unknown_calls(others, backend.admin.processes())[:_WARNINGS_MAX]:
-                    _log.warning("%s; %s", *describe_unknown(calls))
+                    _log.warning("%s; %s", *describe_unknown(calls, backend.path))
