@@ -12,7 +12,7 @@ import inspect
 import math
 import re
 from asyncio import AbstractEventLoop, Future, Task
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future as ExecutorFuture
 from contextvars import Context
 from functools import partial
@@ -107,19 +107,47 @@ def continues_by_itself(task: Task[Any]) -> bool:
     return is_known and awaited_futures(task) == [waiter(task)]
 
 
+def is_sleeping(task: Task[Any]) -> bool:
+    """Return whether a task awaits `asyncio.sleep`."""
+    return any((_module(f), f.f_code.co_name) == (_TASKS, "sleep") for f in frames(task)[-1:])
+
+
 def next_timer(task: Task[Any]) -> Timer | None:
     """Return the next sleep or timeout of asyncio that wakes a task."""
-    timers = [state.get("timeout_handle") for state in _as_completed(task)]
+    return min(timers(task), key=due, default=None)
+
+
+def timers(task: Task[Any]) -> list[Timer]:
+    """Return the sleeps and timeouts of asyncio that can wake a task."""
+    found = [state.get("timeout_handle") for state in _as_completed(task)]
     for coroutine, frame in _coroutines(task):
         if _module(frame) == _TASKS:
             name = "h" if frame.f_code.co_name == "sleep" else "timeout_handle"
-            timers.append(frame.f_locals.get(name))
+            found.append(frame.f_locals.get(name))
         # A coroutine in an `async with` block refers to its object, or to a method of that.
         for each in gc.get_referents(coroutine):
             owner = each.__self__ if type(each) is MethodType else each
             if type(owner) is asyncio.Timeout and re.search("active|expiring", repr(owner)):
-                timers.append(owner)
-    return min((each for each in timers if each and each.when()), key=due, default=None)
+                found.append(owner)
+    return [each for each in found if hasattr(each, "when") and each.when()]
+
+
+def stop(timer: Timer) -> Callable[[], None] | None:
+    """Stop a timer, and return a function that lets it expire. Return None if it has ended."""
+    handle: Any = getattr(timer, "_timeout_handler", timer)
+    parts = gc.get_referents(handle)  # the handles of uvloop have no attributes
+    callbacks = [each for each in parts if type(each) in {FunctionType, MethodType}]
+    if handle is None or len(callbacks) != 1 or handle.cancelled():
+        return None
+    count = callbacks[0].__code__.co_argcount if type(callbacks[0]) is FunctionType else 0
+    args = next((each[:count] for each in parts if type(each) is tuple), ())
+    handle.cancel()
+
+    def expire() -> None:
+        if getattr(timer, "_timeout_handler", timer) is handle:  # a timeout can end or be moved
+            callbacks[0](*args)
+
+    return expire
 
 
 def due(timer: Timer) -> float:

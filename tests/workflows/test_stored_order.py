@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
@@ -261,24 +262,116 @@ def test_strict_replay_counts_the_timers_of_a_task_that_nothing_awaits(app, box,
 
 
 @pytest.mark.slow
-def test_strict_replay_does_not_count_the_loading_of_the_journal_towards_a_timer(
-    app, box, monkeypatch
-):
-    seen, load = [], Journal.__init__
+async def by_cancelling(task, seconds):
+    with contextlib.suppress(TimeoutError):
+        await asyncio.wait_for(task, seconds)
+    return not task.cancelled()
+
+
+async def by_as_completed(task, seconds):
+    with contextlib.suppress(TimeoutError):
+        for each in asyncio.as_completed([task], timeout=seconds):
+            await each
+    return task.done()
+
+
+@pytest.fixture
+def slow_loads(monkeypatch):
+    """A list of the seconds that the next loads of a journal take."""
+    seconds, load = [], Journal.__init__
 
     def load_slowly(*args, **kwargs):
         load(*args, **kwargs)
-        threading.Event().wait(3 * len(seen))
+        threading.Event().wait(seconds.pop(0) if seconds else 0)
 
     monkeypatch.setattr(Journal, "__init__", load_slowly)
+    return seconds
 
-    @app.job(strict_replay=True)
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("is_on_time", "outcome", "delay"),
+    [
+        (by_wait, "step", "load"),
+        (by_cancelling, "step", "loop"),
+        *itertools.product([by_sleep, by_timeout, by_as_completed], ["step"], ["load", "loop"]),
+        (by_wait, "step", "loop"),
+        (by_wait, "signal", "load"),
+        (by_cancelling, "signal", "loop"),
+        (by_cancelling, "step", "load"),
+        (by_cancelling, "thread", "load"),
+    ],
+)
+def test_outcome_that_was_on_time_is_on_time_in_a_slow_replay(
+    app, box, slow_loads, is_on_time, outcome, delay
+):
+    seen = []
+    slow_loads += [0, 1.2 * (delay == "load")]
+    outcomes = {
+        "step": lambda: astep("quote", int),
+        "thread": lambda: asyncio.to_thread(step, "quote", int),
+        "signal": lambda: await_for("quote"),
+    }
+
+    async def quote():
+        if seen and delay == "loop":  # another job blocks the event loop
+            loop = asyncio.get_running_loop()
+            loop.call_soon(loop.call_soon, threading.Event().wait, 1.2)
+        await outcomes[outcome]()
+
+    @app.job
     async def job():
-        seen.append(await by_wait(asyncio.create_task(astep("quote", int)), 2))
+        seen.append(await is_on_time(asyncio.create_task(quote()), 1))
+        await asleep("pause", 1)
+
+    handle = job.enqueue()
+    handle.signal("quote")
+    handle.result()
+    assert (seen, handle.status().warnings) == ([True, True], [])
+
+
+@pytest.mark.parametrize("loads", [[0.1, 0], [0, 0.1]])
+def test_step_within_a_timeout_has_the_same_outcome_after_a_slow_load(app, box, slow_loads, loads):
+    seen = []
+    slow_loads += loads
+
+    @app.job
+    async def job():
+        try:
+            await within(astep("quote", int), 0.05)
+            seen.append("on time")
+        except TimeoutError:
+            seen.append("late")
         await asleep("pause", 1)
 
     job.enqueue().result()
-    assert seen == [True, True]
+    assert seen == [seen[0]] * 2
+
+
+def test_timer_that_waits_too_long_for_the_journal_is_reported(app, box, monkeypatch):
+    has_expired, load = threading.Event(), Journal.__init__
+    has_expired.set()
+
+    def load_late(*args, **kwargs):
+        load(*args, **kwargs)
+        assert has_expired.wait(TIMEOUT_S)
+
+    @app.job
+    async def job():
+        if not await by_wait(asyncio.create_task(astep("quote", int)), seconds):
+            has_expired.set()
+            return
+        await await_for("paid")
+
+    monkeypatch.setattr(Journal, "__init__", load_late)
+    seconds, handle = TIMEOUT_S, job.enqueue()
+    box.run_until_idle()
+    monkeypatch.setattr(turns, "UNREACHED_S", 0.01)
+    seconds = 0.05
+    has_expired.clear()
+    handle.signal("paid")
+    handle.result()
+    assert "an asyncio timer has expired while the job waited" in handle.status().warnings[0]
 
 
 async def within(awaitable, seconds):
@@ -307,6 +400,54 @@ def test_wait_that_is_awaited_again_after_a_timeout_times_out_in_a_replay(
     handle.signal("paid")
     handle.result()
     assert seen == ["late"] * 2
+
+
+async def by_deadline_task(call, seconds):
+    task = asyncio.create_task(call)
+    await by_sleep(task, seconds)
+    task.cancel()
+
+
+async def within_gather(call, seconds):
+    await within(asyncio.gather(call), seconds)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("limit", "is_strict"),
+    [(within, False), (by_deadline_task, True), (asyncio.wait_for, False), (within_gather, True)],
+)
+def test_timer_that_interrupts_a_sleep_between_steps_is_reported(app, box, limit, is_strict):
+    async def poll():
+        await astep("check", int)
+        await work_for(TIMEOUT_S)  # whether it ends in time depends on the duration of the step
+
+    @app.job(strict_replay=is_strict)
+    async def job():
+        with contextlib.suppress(TimeoutError):
+            await limit(poll(), 1)
+        await await_for("paid")
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    status = handle.status()
+    report = status.error.message if is_strict else status.warnings[0]
+    assert "has interrupted an asyncio.sleep outside a step" in report
+
+
+def test_sleep_that_an_outcome_interrupts_is_not_reported(app, box):
+    @app.job(strict_replay=True)
+    async def job():
+        await work_for(0.001)
+        sleeper = asyncio.create_task(work_for(TIMEOUT_S))
+        await by_polling(asyncio.create_task(astep("first", int)), 0.003)
+        await astep("quote", int)
+        sleeper.cancel()
+        await asleep("pause", 1)
+
+    handle = job.enqueue()
+    handle.result()
+    assert handle.status().warnings == []
 
 
 def test_replay_continues_when_a_step_starts_after_the_last_timer(app, box):

@@ -24,6 +24,11 @@ class IdleDetector:
         self._remaining = 0
         self._counting = _counting.setdefault(loop, set())
 
+    @property
+    def is_counting(self) -> bool:
+        """Whether `on_idle` is about to be called."""
+        return self._remaining > 0
+
     def restart(self) -> None:
         """Start counting the iterations again."""
         if not self._remaining:

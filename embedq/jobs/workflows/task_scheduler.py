@@ -24,13 +24,14 @@ from embedq.jobs.workflows import concurrency, turns
 from embedq.jobs.workflows.compensation import Compensation
 from embedq.jobs.workflows.concurrency import RunningStep, call_in_thread, enclosing_steps
 from embedq.jobs.workflows.idle_loop import IdleDetector
-from embedq.jobs.workflows.job_tasks import Busy, find_busy, tasks_of
+from embedq.jobs.workflows.job_tasks import Busy, find_busy, tasks_of, with_awaited
 from embedq.jobs.workflows.journal import Journal
 from embedq.jobs.workflows.mismatches import mismatch
 from embedq.jobs.workflows.parked_waits import LONGEST_POLL_S, Parked, WaitPoller, check_new_waits
 from embedq.jobs.workflows.run_end import is_ending
 from embedq.jobs.workflows.task_groups import CancelGuard
 from embedq.jobs.workflows.thread_steps import ThreadCalls
+from embedq.jobs.workflows.timer_gate import TimerGate
 from embedq.jobs.workflows.timers import Timers
 from embedq.jobs.workflows.turns import Key
 from embedq.jobs.workflows.unwinding import Unwinding, retrieve_suspension
@@ -45,6 +46,8 @@ _SANDBOX_S: Final = 1.0
 _LONGEST_REPLAY_S: Final = 600.0
 #: The part of a job's timeout that waiting for its busy tasks does not use.
 _TIMEOUT_MARGIN: Final = 0.2
+#: How long a timer waits for a thread to return the stored outcome of a step.
+_THREAD_RETURN_S: Final = 0.1
 _WARNINGS_PER_SUSPENSION: Final = 3
 
 
@@ -82,9 +85,8 @@ class TaskScheduler:
         self._calls = 0
         self._timer: asyncio.TimerHandle | None = None
         self._poller = WaitPoller(waits, self.loop, self._receive)
-        self._timers = Timers(
-            main, self._steps, self._wake, lambda: tasks_of(job, main) if waits.is_strict else ()
-        )
+        self._gate = TimerGate(self.loop, self._idle.restart)
+        self._timers = Timers(main, self._steps, self._wake, self._other_tasks, self._gate)
         self.threads = ThreadCalls(
             waits, main, job, self._timers, self._awaited, self._note_progress
         )
@@ -102,6 +104,14 @@ class TaskScheduler:
         self._earlier_cancellations = 0
         self._has_interruption = False
         waits.on_change = self._wake_threadsafe
+        self.loop.call_soon_threadsafe(self._hold_timers)  # the caller can be a thread
+
+    def _other_tasks(self) -> Iterable[Task[Any]]:
+        return tasks_of(self._job, self._main) if self._waits.is_strict else ()
+
+    def _hold_timers(self) -> None:
+        for task, _ in with_awaited([self._main]):
+            self._gate.watch(task)
 
     # The interface for steps and waits
 
@@ -158,6 +168,7 @@ class TaskScheduler:
             del self._active[task]
             self._steps.pop(task, None)
         self._timers.note_running(task)
+        self._timers.note_end()
         self._note_activity(task)
         self._note_progress()
 
@@ -181,6 +192,8 @@ class TaskScheduler:
     async def call(self, function: Callable[[], T]) -> T:
         """Call a short function in a thread. No outcome is delivered in the meantime."""
         self._calls += 1
+        if self._gate.is_active:
+            self.loop.call_soon(self._gate.watch, asyncio.current_task())
         try:
             return await call_in_thread(function)
         finally:
@@ -376,7 +389,7 @@ class TaskScheduler:
         )
 
     def _wake(self) -> None:
-        if self._is_awaited or self._compensation.has_started:
+        if self._is_awaited or self._compensation.has_started or self._gate.is_active:
             self._idle.restart()
 
     def _note_progress(self) -> None:
@@ -413,9 +426,35 @@ class TaskScheduler:
             self.threads.close()
         elif not (self._calls or self._is_loading):
             self._compensation.note_idle()
-            if self._is_awaited:
-                with suppress(JobSuspended):
+            with suppress(JobSuspended):
+                if not self._releases_all_timers() and self._is_awaited:
                     self._act()
+            if self._gate.held and not (self._idle.is_counting or self._may_thread_return()):
+                self._gate.release_first()
+
+    def _releases_all_timers(self) -> bool:
+        """Close the gate after the replay. Return whether that has released a timer."""
+        gate, journal = self._gate, self._waits.loaded
+        if journal is None or not gate.is_active:
+            return False
+        if gate.has_overrun:
+            gate.has_overrun = False
+            self._waits.report_disorder(
+                f"an asyncio timer has expired while the job waited over {turns.UNREACHED_S:g} s "
+                "for its stored steps",
+                "use embedq.asleep for a deadline that chooses a branch",
+            )
+        if journal.replay.is_active(self._waits.used) or self._may_thread_return():
+            return False
+        has_held = bool(gate.held)
+        gate.close()
+        return has_held
+
+    def _may_thread_return(self) -> bool:
+        """Return whether a thread has only just started a step, whose outcome can be stored."""
+        if self._waits.loaded is None:
+            self.threads.started_at = self.loop.time()
+        return self._is_before(self.threads.started_at + _THREAD_RETURN_S)
 
     def _act(self) -> None:
         waits, parked, now = self._waits, list(self._parked.values()), self.loop.time()
@@ -561,6 +600,14 @@ class TaskScheduler:
         suspending = durable or [each for each in parked if not each.outer]
         if self._poller.is_busy:
             return
+        if self._timers.has_interrupted_sleep:
+            self._timers.has_interrupted_sleep = False
+            waits.report_disorder(
+                "an asyncio timer has interrupted an asyncio.sleep outside a step, which a replay "
+                "may not repeat because its steps take no time",
+                "for new jobs, move both into one step, or use embedq.asleep for both",
+                can_repair=False,
+            )
         seconds = _SANDBOX_S if waits.has_virtual_clock else turns.UNREACHED_S
         busy = self._busy_tasks(seconds) if journal.has_turns and not steps else []
         journal.is_concurrent |= any(each.until for each in busy)
@@ -657,6 +704,7 @@ class TaskScheduler:
             self._waits.journal.note_timers((name, 0), self._timers.expired_during(name))
         self._waits.parked = [each.to_open(self._waits) for each in parked]
         self._is_stopped = True
+        self._gate.close()
         self._guard.discard(self._main)
         self._guard.close()
         if self._waits.ending is not None:
@@ -701,10 +749,14 @@ class TaskScheduler:
             is_own = isinstance(error, CancelledError) and requests <= self._earlier_cancellations
         try:
             is_orderly = error is None or is_own or is_ending(waits, error)
+            if error is None and self._gate.has_overrun:
+                await self._load()
+                self._releases_all_timers()
             if is_orderly and (waits.ending is not None or waits.cancellation is not None):
                 await self._finish_tasks()
         finally:
             self._is_stopped, self._finishing, self._timers.is_closed = True, None, True
+            self._gate.close()
             self._guard.close()
             self._decide()
         if is_orderly and not isinstance(waits.ending, Opening | Exception) and waits.loaded:

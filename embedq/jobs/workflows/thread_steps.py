@@ -6,6 +6,7 @@ The future through which a task awaits the thread is completed at the turn of it
 
 from __future__ import annotations
 
+import math
 import time
 from asyncio import CancelledError, Future, Task
 from collections.abc import Callable
@@ -62,6 +63,8 @@ class ThreadCalls:
         #: False once a thread has had no future.
         self._are_awaited = True
         self._is_closed = False
+        #: The loop's time at which a thread has last reached a stored step.
+        self.started_at = -math.inf
         #: By their futures, until they return. A cancelled one remains.
         self.calls: dict[Future[Any], ThreadCall] = {}
         #: The futures that await their turn, and the functions that complete them.
@@ -80,6 +83,8 @@ class ThreadCalls:
     def enter(self, name: str) -> ThreadCall | None:
         """Return the call in which this thread starts a step, or None if that has no order."""
         journal = self._waits.journal
+        if name in journal.results or journal.errors.get(name):
+            self.started_at = self._main.get_loop().time()
         if (future := self._current_future()) is None:
             is_first, self._are_awaited = self._are_awaited, False
             if is_first and len(tasks_of(self._job, self._main)) > 1:

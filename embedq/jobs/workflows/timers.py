@@ -5,6 +5,7 @@ Such a timer can choose a branch, so a replay delivers the outcome only after as
 
 from __future__ import annotations
 
+import math
 import time
 from asyncio import Future, Task, Timeout
 from collections.abc import Callable, Container, Iterable
@@ -12,11 +13,16 @@ from functools import partial
 from typing import Any, Final
 from weakref import WeakSet
 
+from embedq.jobs.workflows.timer_gate import TimerGate
 from embedq.support import awaiting
 from embedq.support.awaiting import Timer, due
 
 #: An event loop can run a timer this much too early.
 _RESOLUTION_S: Final = time.get_clock_info("monotonic").resolution + 0.001
+#: How often the only task of a job is examined while it runs steps.
+_INTERVAL_S: Final = 0.005
+#: A cancellation within this time of a timer counts as its effect.
+_REACTION_S: Final = 0.1
 
 
 class Timers:
@@ -31,7 +37,9 @@ class Timers:
         in_steps: Container[Future[Any]],
         on_change: Callable[[], None],
         other_tasks: Callable[[], Iterable[Future[Any]]],
+        gate: TimerGate,
     ) -> None:
+        self._gate = gate
         self._other_tasks = other_tasks
         self._has_new_start = False
         self._loop = main.get_loop()
@@ -47,6 +55,11 @@ class Timers:
         self._watched: dict[Future[Any], tuple[Future[Any] | None, Timer | None]] = {}
         self._counted: WeakSet[Timeout] = WeakSet()
         self._is_updating = False
+        self._next_update = -math.inf
+        #: The task that a timer has woken since the latest step or wait has ended, and when.
+        self._latest_expiry: tuple[Future[Any], float] | None = None
+        #: Whether a timer has cancelled a sleep. Their order depends on how long steps have taken.
+        self.has_interrupted_sleep = False
         self.is_closed = False
 
     def note_start(self, name: str, *, is_wait: bool = False) -> None:
@@ -54,6 +67,13 @@ class Timers:
         self._has_new_start = True
         if not (is_wait and name in self._at_start):
             self._at_start[name] = self._expired
+
+    def note_end(self) -> None:
+        """Record the end of a step or wait, and see shortly what its task awaits next."""
+        self._latest_expiry, now = None, self._loop.time()
+        if now >= self._next_update:
+            self._next_update = now + _INTERVAL_S
+            self._loop.call_at(self._next_update, self.update_soon)
 
     def expired_during(self, name: str) -> int:
         """Return how many timers have expired since a step or wait started."""
@@ -66,15 +86,25 @@ class Timers:
     def note_running(self, task: Future[Any]) -> None:
         """Record that a task has been woken."""
         _, timer = self._watched.pop(task, (None, None))
-        if isinstance(timer, Timeout):  # it can outlast several awaits
-            if timer.expired() and timer not in self._counted:
+        if timer is not None and self._is_new_expiry(timer):
+            self._expired, self._latest_expiry = self._expired + 1, (task, self._loop.time())
+            if isinstance(timer, Timeout):  # it can outlast several awaits
                 self._counted.add(timer)
-                self._expired += 1
-        elif timer is not None:
-            self._expired += due(timer) <= self._loop.time() + _RESOLUTION_S
         self._changed.add(task)
         if timer is not None:  # an outcome may have been waiting for it
             self._on_change()
+
+    def _is_new_expiry(self, timer: Timer) -> bool:
+        if isinstance(timer, Timeout):
+            return timer.expired() and timer not in self._counted
+        return id(timer) not in self._gate.held and due(timer) <= self._loop.time() + _RESOLUTION_S
+
+    def _note_end_of_sleep(self, task: Future[Any], waiter: Future[Any]) -> None:
+        if waiter.cancelled() and not self.has_interrupted_sleep:
+            other, at = self._latest_expiry or (task, 0)
+            is_reaction = other is not task and self._loop.time() < at + _REACTION_S
+            timeouts = (each for _, each in self._watched.values() if isinstance(each, Timeout))
+            self.has_interrupted_sleep |= is_reaction or any(map(self._is_new_expiry, timeouts))
 
     def update_soon(self) -> None:
         """Examine the tasks that have run, before any of their new timers can wake them."""
@@ -91,6 +121,7 @@ class Timers:
             future = self._changed.pop()
             if future.done() or not isinstance(future, Task):
                 self._seen.discard(future)  # its result may be large
+            self._gate.watch(future)
             if future.done() or future in self._in_steps:  # a step's timers are part of it
                 continue
             self._watch(awaiting.awaited_futures(future) or ())
@@ -99,8 +130,10 @@ class Timers:
                 self._watched[future] = (waiter, awaiting.next_timer(future))
                 if waiter is None:
                     ready.append(future)
-                else:
-                    waiter.add_done_callback(partial(self._wake, future))
+                    continue
+                if awaiting.is_sleeping(future):
+                    waiter.add_done_callback(partial(self._note_end_of_sleep, future))
+                waiter.add_done_callback(partial(self._wake, future))
         for task in ready:
             self.note_running(task)
         self.update_soon()
