@@ -2,10 +2,11 @@
 
 import binascii
 from collections.abc import Mapping
-from types import TracebackType
+from types import MappingProxyType, TracebackType
 from typing import Any, Final, Self
 
 import msgspec
+from msgspec.structs import replace
 
 from embedq.errors import InvalidOption, InvalidPayload, LimitExceeded, short_repr
 from embedq.headers import checked_headers
@@ -24,6 +25,12 @@ _ERROR_FLOOR: Final = 64
 _ERROR_OVERHEAD: Final = 16
 _ELLIPSIS: Final = "…".encode()
 _FRAMES, _CAUSES, _MEMBERS = 20, 3, 5
+
+#: The headers of a message whose attempts are unlimited unless the application sets a limit.
+UNLIMITED_BY_DEFAULT: Final[Mapping[str, str]] = MappingProxyType({})
+#: Their stored form, since no column has this flag: an empty map with a 16-bit length. Every
+#: release decodes it, and encodes other empty headers in one byte.
+UNLIMITED_HEADERS: Final = b"\xde\x00\x00"
 
 
 class Draft(msgspec.Struct, frozen=True, gc=False):
@@ -82,25 +89,13 @@ def draft(
     If `now_ms` is given, times more than `delay_max_s` ahead are rejected. Raises InvalidPayload,
     InvalidOption, InvalidName or LimitExceeded.
     """
-    if type(body) is not bytes or len(body) > limits.body_bytes:
-        body = _checked_body(body, limits)
     _check_int(kind, "kind", 0, _KIND_MAX)
-    if headers is not None:
-        headers = checked_headers(headers, limits)
-    if priority != 0 or priority is False:
-        _check_int(priority, "priority", 0, limits.priority_max)
     if available_at_ms is not None or expires_at_ms is not None:
         _check_times(available_at_ms, expires_at_ms, now_ms, limits)
-    if dedup_key is not None:
-        check_key(dedup_key, "dedup_key")
-        longest_s = max(limits.delay_max_s, LIMITS.delay_max_s)
-        _check_int(dedup_window_ms, "dedup_window_ms", 0, round(longest_s * 1000))
-    if ordering_key is not None:
-        check_key(ordering_key, "ordering_key")
     if max_attempts is not None:
         _check_int(max_attempts, "max_attempts", 0, limits.attempts_max)
-    return Draft(
-        body,
+    unchecked = Draft(
+        body,  # type: ignore[arg-type]
         kind,
         headers,
         priority,
@@ -111,6 +106,24 @@ def draft(
         ordering_key,
         max_attempts,
     )
+    return checked_draft(unchecked, limits)
+
+
+def checked_draft(draft: Draft, limits: Limits) -> Draft:
+    """Like `draft`, for a Draft whose kind, times and attempt limit are known to be valid."""
+    if type(draft.body) is not bytes or len(draft.body) > limits.body_bytes:
+        draft = replace(draft, body=_checked_body(draft.body, limits))
+    if draft.headers is not None:
+        draft = replace(draft, headers=checked_headers(draft.headers, limits))
+    if draft.priority != 0 or draft.priority is False:
+        _check_int(draft.priority, "priority", 0, limits.priority_max)
+    if draft.dedup_key is not None:
+        check_key(draft.dedup_key, "dedup_key")
+        longest_s = max(limits.delay_max_s, LIMITS.delay_max_s)
+        _check_int(draft.dedup_window_ms, "dedup_window_ms", 0, round(longest_s * 1000))
+    if draft.ordering_key is not None:
+        check_key(draft.ordering_key, "ordering_key")
+    return draft
 
 
 def _checked_body(body: object, limits: Limits) -> bytes:

@@ -16,7 +16,7 @@ from embedq.clock import parse_duration
 from embedq.errors import InvalidOption, InvalidPayload, LimitExceeded, short_repr
 from embedq.ids import SEQ_MAX
 from embedq.limits import LIMITS, Limits, delay_limit_hint, raised_only
-from embedq.message import Draft, UniqueKey, draft
+from embedq.message import Draft, UniqueKey, checked_draft
 from embedq.payload import UNSUPPORTED_TYPE_HINT, encode, unsupported_type
 from embedq.policy import Duration, QueuePolicy, RetryPolicy, WhenFull
 from embedq.support.unknown_names import check_known
@@ -142,9 +142,9 @@ def _to_ms(value: object, argument: str) -> int:
     return round(parse_duration(value, argument) * 1000)  # type: ignore[arg-type]
 
 
-def _deadline_ms(value: object, argument: str, now_ms: int, limits: Limits) -> int:
+def _deadline_ms(value: Duration, argument: str, now_ms: int, limits: Limits) -> int:
     """Return `now_ms` plus the duration `value`, which is limited to `delay_max_s`."""
-    ahead = _to_ms(value, argument)
+    ahead = round(parse_duration(value, argument) * 1000)
     if ahead > limits.delay_max_s * 1000:
         raise _too_far(argument, value, limits)
     return now_ms + ahead
@@ -299,7 +299,13 @@ def make_draft(
         )
     check_known("put", options, PutOptions)
     ttl, limits = options.get("ttl"), raised_only(limits)
-    available = _available_at_ms(options.get("delay"), options.get("at"), now_ms, limits)
+    delay, at = options.get("delay"), options.get("at")
+    if delay is not None and at is not None:
+        message = "delay and at cannot be used together"
+        raise InvalidOption(message, hint="pass only one", argument="at")
+    available = None if at is None else _at_ms(at, now_ms, limits)
+    if delay is not None:
+        available = _deadline_ms(delay, "delay", now_ms, limits)
     expires = None if ttl is None else _deadline_ms(ttl, "ttl", now_ms, limits)
     if expires == now_ms:
         raise invalid_value(
@@ -311,35 +317,16 @@ def make_draft(
             hint="ttl is measured from the put, so it must be longer than the delay",
             argument="ttl",
         )
-    return draft(
-        body,
-        kind,
-        options.get("headers"),
-        priority=options.get("priority", 0),
-        available_at_ms=available,
-        expires_at_ms=expires,
-        dedup_key=options.get("dedup_key"),
-        dedup_window_ms=window_ms,
-        ordering_key=options.get("ordering_key"),
-        max_attempts=_stored_attempts(options["max_attempts"])
-        if "max_attempts" in options
-        else None,
-        now_ms=now_ms,
-        limits=limits,
+    attempts = _stored_attempts(options["max_attempts"]) if "max_attempts" in options else None
+    headers, priority = options.get("headers"), options.get("priority", 0)
+    dedup, order = options.get("dedup_key"), options.get("ordering_key")
+    unchecked = Draft(
+        body, kind, headers, priority, available, expires, dedup, window_ms, order, attempts
     )
+    return checked_draft(unchecked, limits)
 
 
-def _available_at_ms(
-    delay: Duration | None, at: At | None, now_ms: int, limits: Limits
-) -> int | None:
-    if delay is not None:
-        if at is not None:
-            raise InvalidOption(
-                "delay and at cannot be used together", hint="pass only one", argument="at"
-            )
-        return _deadline_ms(delay, "delay", now_ms, limits)
-    if at is None:
-        return None
+def _at_ms(at: At, now_ms: int, limits: Limits) -> int:
     if isinstance(at, datetime):
         if at.tzinfo is None:
             raise InvalidOption(

@@ -21,6 +21,7 @@ from embedq.app.options import (
     check_after,
     check_count,
     check_flag,
+    make_draft,
     make_drafts,
     timeout_seconds,
 )
@@ -160,11 +161,18 @@ class Queue(Generic[T]):
             options = self._with_context(options)
         if transaction is not None or self._holder.outboxes is not None:
             transaction = self._holder.transaction_for(transaction)
-        if options or timeout is not None or transaction is not None or tracing.tracer:
+        if timeout is not None or transaction is not None or tracing.tracer:
             transaction = False if transaction is None else transaction
             return self.put_many([body], timeout=timeout, transaction=transaction, **options)[0]
         backend, state = self._state()
         kind, data = self._encode(body)
+        if options:
+            now, window = backend.now_ms(), state.policy.dedup_window_ms
+            drafts = [make_draft(kind, data, now, window, options, backend.limits)]
+            try:
+                return backend.put_drafts(state, drafts, None)[0]
+            except QueueNotFound:
+                return backend.put_drafts(self._recreate(), drafts, None)[0]
         try:
             return Receipt(backend.ids, backend.put(state, data, kind))
         except QueueNotFound:

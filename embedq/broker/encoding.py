@@ -10,7 +10,7 @@ import msgspec
 
 from embedq.errors import LimitExceeded
 from embedq.limits import LIMITS, Limits
-from embedq.message import Draft
+from embedq.message import UNLIMITED_BY_DEFAULT, UNLIMITED_HEADERS, Draft
 from embedq.storage.rows import Row
 
 _encode_headers = msgspec.msgpack.Encoder().encode
@@ -32,25 +32,29 @@ def checksum(headers: bytes | None, body: bytes) -> int:
 
 def row_from_draft(draft: Draft, now: int) -> Row:
     """Return the storage row for a draft that is put at `now` (ms)."""
-    headers = None if draft.headers is None else _encode_headers(dict(draft.headers))
+    headers = None
+    if (given := draft.headers) is not None:
+        is_flag = given is UNLIMITED_BY_DEFAULT
+        headers = UNLIMITED_HEADERS if is_flag else _encode_headers(dict(given))
     until = 0 if draft.dedup_key is None else now + draft.dedup_window_ms
     due = draft.available_at_ms
-    return Row(
-        kind=draft.kind,
-        crc=checksum(headers, draft.body),
-        priority=draft.priority,
-        due=due if due is not None and due > now else None,
-        expires=draft.expires_at_ms,
-        key=draft.ordering_key,
-        max_attempts=draft.max_attempts,
-        headers=headers,
-        body=draft.body,
-        dedup_key=draft.dedup_key,
-        dedup_until=until,
-        unique_key=draft.unique_key,
-        unique_until_start=draft.unique_until_start,
-        max_delay_ms=draft.max_delay_ms,
+    values = (
+        draft.kind,
+        crc32(draft.body, crc32(headers or b"")),
+        draft.priority,
+        due if due is not None and due > now else None,
+        draft.expires_at_ms,
+        draft.ordering_key,
+        draft.max_attempts,
+        headers,
+        draft.body,
+        draft.dedup_key,
+        until,
+        draft.unique_key,
+        draft.unique_until_start,
+        draft.max_delay_ms,
     )
+    return tuple.__new__(Row, values)  # a third of the cost of `Row(...)`
 
 
 def plain_row(kind: int, body: bytes) -> Row:

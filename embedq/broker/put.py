@@ -124,7 +124,8 @@ class PutTask(Task):
     __slots__ = ("_engine", "_handoffs", "_queue")
 
     def __init__(self, engine: Core, queue: QueueState, size: int) -> None:
-        super().__init__(size)
+        self.size = size
+        self.gate = self.error = self.done = None  # `Task.__init__`, inlined for the hot path
         self._engine = engine
         self._queue = queue
         self._handoffs: list[Handoff] = []
@@ -232,13 +233,13 @@ class PlainPut(PutTask):
 class RowsPut(PutTask):
     """Store messages that may have headers or options."""
 
-    __slots__ = ("_expires", "_has_unique_keys", "_priority", "_releases", "op")
+    __slots__ = ("_expires", "_priority", "_releases", "has_unique_keys", "op")
 
     def __init__(self, engine: Core, queue: QueueState, rows: Sequence[Row], now: int) -> None:
         size = 0
         self._priority = 0  # the highest
         self._expires: int | None = None  # the earliest
-        self._has_unique_keys = False
+        self.has_unique_keys = False
         for row in rows:
             size += len(row.body)
             if row.priority > self._priority:  # noqa: PLR1730  # faster than `max`
@@ -246,14 +247,14 @@ class RowsPut(PutTask):
             if row.expires is not None and (self._expires is None or row.expires < self._expires):
                 self._expires = row.expires
             if row.unique_key is not None:
-                self._has_unique_keys = True
+                self.has_unique_keys = True
         super().__init__(engine, queue, size)
         self.op = PutRows(queue.id, now, rows)
         self._releases: Sequence[Task] = ()
 
     def prepare(self) -> Sequence[Op]:
         """Return the put and its handoffs."""
-        if self._has_unique_keys:
+        if self.has_unique_keys:
             ops: Sequence[Op] = [*self._prepare_keys(), *self._with_handoffs(self.op)]
         else:
             ops = self._with_handoffs(self.op)
@@ -325,7 +326,6 @@ class RowsPut(PutTask):
     def apply(self) -> None:  # noqa: C901 - calls cost time here
         """Complete the handoffs, index the other messages and update the counts."""
         op, queue = self.op, self._queue
-        now = self._engine.now_ms()
         handed: dict[GroupState, frozenset[int]] = {}
         if self._handoffs:
             handed = {group: frozenset(each) for group, each in self._deliver_handoffs().items()}
@@ -341,7 +341,7 @@ class RowsPut(PutTask):
                 if position in handed.get(group, ()):
                     continue
                 index = group.index
-                index.put_row(seq, row.priority, row.due, row.key, row.max_attempts, now)
+                index.put_row(seq, row.priority, row.due, row.key, row.max_attempts, op.put_at)
         if op.replaced or self._releases:
             debounce.apply(self._engine, queue, self._releases, op.replaced)
         for group in queue.groups:

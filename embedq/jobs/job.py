@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import functools
 import inspect
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
@@ -210,7 +209,7 @@ class Job(Generic[P, C, R]):
                 transaction commits; see `Broker.outbox`.
         """
         check_known("job.using", options, EnqueueOptions)
-        changed = copy.copy(self)
+        changed = self.__copy__()
         changed.transaction = options.pop("transaction", self.transaction)
         if (limit_key := options.pop("limit_key", None)) is not None:
             changed._limit_key = lambda *_, **__: limit_key  # noqa: SLF001
@@ -324,7 +323,7 @@ class Job(Generic[P, C, R]):
 
     def __copy__(self) -> Self:
         clone = object.__new__(type(self))
-        clone.__dict__.update(self.__dict__)
+        clone.__dict__ = self.__dict__.copy()
         return clone
 
     def __reduce__(self) -> str:

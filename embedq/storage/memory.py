@@ -11,7 +11,7 @@ from embedq.errors import InvalidOption, StoreClosed
 from embedq.storage import schema
 from embedq.storage.connection import open_memory
 from embedq.storage.database import Connection
-from embedq.storage.ops import Op, PutPlain
+from embedq.storage.ops import Op, PutPlain, PutRows
 from embedq.storage.read import queries
 from embedq.storage.rows import Tally
 from embedq.storage.sql_store import SqlStore
@@ -53,8 +53,8 @@ class MemoryStore(SqlStore):
                 self._roll_back()  # before a reader can see the partial transaction
                 raise
 
-    def put(self, op: PutPlain) -> bool:
-        """Commit one plain put."""
+    def put(self, op: PutPlain | PutRows) -> bool:
+        """Commit one put."""
         self.commit((op,))
         return False
 

@@ -54,6 +54,7 @@ from embedq.storage.ops import (
     PUT_OPS,
     Op,
     PutPlain,
+    PutRows,
 )
 from embedq.storage.read import queries
 from embedq.storage.rows import (
@@ -76,6 +77,7 @@ CRASH_REPORTS_KEPT = 100
 _CRASH_KEY = "death:"
 
 #: Statements by message count, for puts that fit in one autocommit statement.
+_INSERT_ROW = sql.insert_rows(1)
 _INSERT_PLAIN = {size: sql.insert_plain(size) for size in sql.ROW_COUNTS}
 
 #: Pages between checkpoints while the disk is nearly full.
@@ -209,11 +211,13 @@ class SqliteStore(SqlStore):
         """Write the host's local and TCP endpoints to the lock file. Empty strings clear them."""
         self._owner.mark(socket=endpoint, tcp=tcp)
 
-    def put(self, op: PutPlain) -> bool:
+    def put(self, op: PutPlain | PutRows) -> bool:
         """Implement `Store.put` as one autocommit statement where possible.
 
         BEGIN and COMMIT would release the GIL twice more and cost about 10% more CPU.
         """
+        if isinstance(op, PutRows):
+            return self._put_rows(op)
         first = self.last_seq + 1
         last = self.last_seq + op.count
         statement = _INSERT_PLAIN.get(op.count)
@@ -229,6 +233,23 @@ class SqliteStore(SqlStore):
         wal = self._wal
         wal.commits += 1
         wal.written += 1 + (len(op.items[1]) * op.count >> PAGE_SHIFT)  # type: ignore[arg-type]
+        return wal.written >= wal.next
+
+    def _put_rows(self, op: PutRows) -> bool:
+        row = op.rows[0] if len(op.rows) == 1 else None
+        needs_lookup = row is not None and (row.dedup_key, row.unique_key) != (None, None)
+        if row is None or needs_lookup or self.last_seq >= self._ceiling or self.space.low:
+            self.commit((op,))
+            return True
+        self.last_seq = seq = self.last_seq + 1
+        try:
+            self._execute(_INSERT_ROW, (seq, op.queue, op.put_at, *row[:9]))
+        except Exception as error:  # noqa: BLE001  # `_fail` raises
+            self._fail(error, (op,))
+        op.seqs, op.stored = [seq], [0]
+        wal = self._wal
+        wal.commits += 1
+        wal.written += 2 + (len(row.body) >> PAGE_SHIFT)
         return wal.written >= wal.next
 
     def commit(self, batch: Sequence[Op]) -> None:

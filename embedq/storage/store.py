@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Protocol, TypeVar, runtime_checkable
 
 from embedq.errors import EmbedqError, StorageError
 from embedq.storage.database import Connection
-from embedq.storage.ops import Op, PutPlain
+from embedq.storage.ops import Op, PutPlain, PutRows
 from embedq.storage.ops.base import DeadJobs
 from embedq.storage.read import expiry
 from embedq.storage.rows import (
@@ -91,8 +91,8 @@ class Store(Protocol):
         """
         ...
 
-    def put(self, op: PutPlain) -> bool:
-        """Commit one plain put, and return whether `after_commit` needs to be called."""
+    def put(self, op: PutPlain | PutRows) -> bool:
+        """Commit one put, and return whether `after_commit` needs to be called."""
         ...
 
     def after_commit(self) -> None:

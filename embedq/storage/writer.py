@@ -24,7 +24,7 @@ from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError, StoreClosed, StoreFailed
 from embedq.storage import reentry
 from embedq.storage.inherited import INHERITED
-from embedq.storage.ops import Op, PutPlain
+from embedq.storage.ops import Op, PutPlain, PutRows
 from embedq.storage.store import Store
 from embedq.support.fork import detect_fork, was_held_at_fork
 from embedq.support.locks import new_lock
@@ -82,6 +82,7 @@ def split_batch(batch: list[Task]) -> list[list[Task]]:
 
 
 T = TypeVar("T")
+P = TypeVar("P", PutPlain, PutRows)
 
 _log = logging.getLogger("embedq.storage")
 
@@ -139,8 +140,8 @@ class Writer:
 
     # ---------------------------------------------------------------------- callers
 
-    def put(self, op: PutPlain, applied: Callable[[PutPlain], object]) -> bool:
-        """Commit a plain put inline and call `applied`. This is the fast path for puts.
+    def put(self, op: P, applied: Callable[[P], object]) -> bool:
+        """Commit a put inline and call `applied`. This is the fast path for puts.
 
         Return False without committing if the writer is contended; the caller must then use `run`.
         """

@@ -33,8 +33,8 @@ FOREIGN_ATTRIBUTES: Final = {
 def check_known(call: str, options: Mapping[str, object], known: type) -> None:
     """Raise InvalidOption if `options` has a key that the TypedDict `known` does not declare."""
     names = known.__annotations__
-    if unknown := options.keys() - names.keys():
-        name = min(unknown)
+    if not options.keys() <= names.keys():
+        name = min(options.keys() - names.keys())
         hint = _option_hint(call, name, names)
         raise InvalidOption(f"{call} has no option {name!r}", hint=hint, argument=name)
 

@@ -71,6 +71,40 @@ def test_fast_paths_have_the_effect_of_the_general_ones(tmp_path, monkeypatch, s
     assert fast == list(run_workload(tmp_path / "general.db", seed, fast=False))
 
 
+def run_puts(path, seed, *, inline):
+    """Put messages with random options, and yield what is stored and delivered."""
+    rng, clock = random.Random(seed), VirtualClock()
+    with open_test_engine(path, clock) as engine:
+        queue = engine.queue("q")
+        group = engine.group(queue)
+        if not inline:
+            engine.writer.put = lambda *_: False
+        for _ in range(100):
+            options = {
+                "available_at_ms": engine.now_ms() + 2000,
+                "expires_at_ms": engine.now_ms() + 5000,
+                "priority": 3,
+                "ordering_key": rng.choice("ab"),
+                "dedup_key": rng.choice("ab"),
+                "headers": {"name": "value"},
+                "max_attempts": 2,
+            }
+            draft = Draft(b"body", **dict(rng.sample(list(options.items()), rng.randrange(4))))
+            receipts = engine.put_drafts(queue, [draft] * rng.choice([1, 1, 2]))
+            yield [(receipt.seq, receipt.duplicate) for receipt in receipts]
+            yield engine.store.range(queue.id, 0, 1000)
+            clock.advance(rng.randrange(2))
+            for lease in engine.claim(group, rng.choice([1, 2])):
+                yield lease.seq
+                engine.ack(lease)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_inline_put_with_options_has_the_effect_of_its_task(tmp_path, seed):
+    inline = list(run_puts(tmp_path / "inline.db", seed, inline=True))
+    assert inline == list(run_puts(tmp_path / "task.db", seed, inline=False))
+
+
 def test_second_ack_in_one_commit_is_stale(engine, loaded):
     (lease,) = claim_one(engine, loaded)
     first, second = AckOneTask(engine, lease), AckOneTask(engine, lease)

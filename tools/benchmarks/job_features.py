@@ -1,4 +1,4 @@
-"""The cost of stored logs and of debounce. The first two cases also run on older checkouts."""
+"""The cost of stored logs and of options. The first two cases also run on older checkouts."""
 
 import logging
 import re
@@ -8,6 +8,8 @@ from collections.abc import Callable
 from functools import partial
 from itertools import count
 from pathlib import Path
+from statistics import median
+from time import process_time
 from typing import Any
 
 from benchmarks.measure import Case, Run, drain_rate, rate
@@ -93,6 +95,28 @@ def enqueue(call: Callable[[Any, int], object], run: Run) -> float:
         broker.stop()
 
 
+def enqueue_cpu(run: Run) -> dict[str, float]:
+    """Return the CPU time of one enqueue. Short turns expose all variants to the same load."""
+    broker, size = Broker(run.path, durability="normal"), run.count(200)
+    job = broker.job(three_records, name="add")
+    variants: dict[str, Callable[[], object]] = {
+        "CPU µs, no options": partial(job.enqueue, 1, 2),
+        "CPU µs, delay": partial(job.using(delay="1h").enqueue, 1, 2),
+        "CPU µs, delay and using()": lambda: job.using(delay="1h").enqueue(1, 2),
+    }
+    samples: dict[str, list[float]] = {name: [] for name in variants}
+    try:
+        for _ in range(run.count(40)):
+            for name, call in variants.items():
+                started = process_time()
+                for _ in range(size):
+                    call()
+                samples[name].append(1e6 * (process_time() - started) / size)
+    finally:
+        broker.stop()
+    return {name: median(times) for name, times in samples.items()}
+
+
 CASES: dict[str, Case] = {
     "jobs per million instructions": partial(instructions, "run"),
     "enqueues per million instructions": partial(instructions, "enqueue"),
@@ -102,6 +126,7 @@ CASES: dict[str, Case] = {
     "3 records, stored": partial(drain, three_records, {"job_logs": "info"}),
     "enqueue": partial(enqueue, lambda job, n: job.enqueue(n, 2)),
     "delayed enqueue": partial(enqueue, lambda job, n: job.using(delay="1h").enqueue(n, 2)),
+    "CPU time of an enqueue": enqueue_cpu,
     "debounced enqueue": partial(  # the calls replace each other under 100 keys
         enqueue, lambda job, n: job.using(unique_key=str(n % 100), debounce="1h").enqueue(n, 2)
     ),
@@ -110,6 +135,8 @@ RATIOS = [
     ("3 records, stored", "jobs without records"),
     ("3 records, stored", "3 records, discarded"),
     ("3 records, stored", "3 records, to a file"),
+    ("CPU µs, delay", "CPU µs, no options"),
+    ("CPU µs, delay and using()", "CPU µs, no options"),
     ("debounced enqueue", "enqueue"),
     ("debounced enqueue", "delayed enqueue"),
 ]

@@ -36,6 +36,7 @@ from embedq.storage.ops import (
     MoveToDead,
     Op,
     PutPlain,
+    PutRows,
     Transaction,
 )
 from embedq.storage.postgres import connection_errors, election, lost_ids, schema
@@ -243,8 +244,8 @@ class PostgresStore(SqlStore):
             raise self._reload_error  # its deletion may have been rolled back
         return super()._group(group)
 
-    def put(self, op: PutPlain) -> bool:
-        """Commit one plain put."""
+    def put(self, op: PutPlain | PutRows) -> bool:
+        """Commit one put."""
         self.commit((op,))
         return False
 
