@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -28,7 +29,7 @@ from embedq.ipc.progress.table import RECORD_SUFFIXES, SUFFIX, Progress, owner_p
 from embedq.ipc.protocol import KILLED_FOR_TIMEOUT, REPORTED_SLOT, WorkerExit
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
-from embedq.storage.ops import CloseSession, StopAwaiting
+from embedq.storage.ops import CloseSession, OpenSession, StopAwaiting
 from embedq.storage.rows import CrashReport, DeliveryRow
 
 if TYPE_CHECKING:
@@ -357,6 +358,29 @@ class SessionCleanup:
             _log.error("cannot open or clean up an IPC session", exc_info=task.exception())
 
 
+async def record_claimant(
+    engine: Engine, session: Session, group: int, *, for_listener: bool
+) -> None:
+    """Record once that a session claims from a group for a listener, and whether also otherwise.
+
+    If this host and the client both die, the next host may be unable to read the progress table.
+    """
+    if (group, for_listener) in session.claimants:
+        return
+    session.claimants.add((group, for_listener))
+    if (group, True) in session.claimants:
+        tokens = _claimant_tokens(engine.store.epoch, session.id, group)
+        used = tokens if (group, False) in session.claimants else tokens[:1]
+        ops = [OpenSession("listeners", engine.now_ms(), token) for token in used]
+        with suppress(EmbedqError):  # a full disk must not prevent deliveries
+            await engine.arun(ExclusiveOpsTask(ops))
+
+
+def _claimant_tokens(epoch: int, session: int, group: int) -> list[bytes]:
+    """Return the session tokens that record claims for a listener, and other claims."""
+    return [f"{kind}:{epoch}:{session}:{group}".encode() for kind in ("listener", "handler")]
+
+
 class RecoveredSessions:
     """Assigns the leases issued by previous hosts to their sessions.
 
@@ -369,6 +393,7 @@ class RecoveredSessions:
         self._cleanup = cleanup
         self._loop = asyncio.get_running_loop()
         self._by_id: dict[int, Session] = {}
+        self._is_for_listener = cache(self._read_is_for_listener)
 
     def load(self) -> list[Session]:
         """Return a disconnected session for each client of a previous host."""
@@ -414,12 +439,22 @@ class RecoveredSessions:
         session = self._by_id.get(loaded.session)
         if session is None or not loaded.lease.is_held or loaded.lease.counter in session.leases:
             return
-        session.add_recovered(loaded.lease, loaded.epoch, loaded.counter)
+        for_listener = self._is_for_listener(loaded.epoch, session.id, loaded.lease.group.id)
+        session.add_recovered(
+            loaded.lease, loaded.epoch, loaded.counter, for_listener=for_listener
+        )
         if session.ended:
             self._cleanup.spawn(self._cleanup.settle_late(session))
         elif not session.recovering:
             # The client has reconnected without presenting this lease.
             self._cleanup.spawn(self._cleanup.release(session, [loaded.lease.counter]))
+
+    def _read_is_for_listener(self, epoch: int, session: int, group: int) -> bool:
+        """Return whether all claims of a session from a group were for a listener."""
+        tokens = _claimant_tokens(epoch, session, group)
+        with suppress(EmbedqError):  # the lease must reach its session in any case
+            return list(self._engine.store.find_sessions(tokens)) == tokens[:1]
+        return False
 
     async def reissue(self, session: Session, hello: protocol.Hello) -> None:
         """Reissue, in the current epoch, the valid leases that a reconnecting client presents."""
@@ -429,6 +464,8 @@ class RecoveredSessions:
             if engine.recovered_leases is None:
                 engine.recovered_leases = RecoveredLeases({})
                 self.subscribe()
+            for each in hello.held:
+                await record_claimant(engine, session, each.group, for_listener=each.outside)
             presented = [
                 PresentedLease(
                     each.group, each.seq, each.counter, session.is_alive if each.keep else None

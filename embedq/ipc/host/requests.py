@@ -35,6 +35,7 @@ from embedq.ipc.host.calls import CallHandler, OnWorkerExit
 from embedq.ipc.host.combined_claims import ClaimCombiner
 from embedq.ipc.host.leases import deliver, settle_pairs, stale_positions
 from embedq.ipc.host.permits import RemotePrefetching
+from embedq.ipc.host.recovery import record_claimant
 from embedq.ipc.host.session import Session, SessionLease
 from embedq.ipc.protocol import check_put, check_row, error_to_wire
 from embedq.ipc.rows import rows_from_wire, rows_to_wire
@@ -569,6 +570,7 @@ class RequestHandler:
         limit = min(request.most, engine.limits.batch_messages)
         if group.queue.has_large_bodies:
             limit = min(limit, _MAX_LARGE_CLAIM)
+        await record_claimant(engine, session, group.id, for_listener=request.outside)
         return await engine.asettle_and_claim(
             group,
             pairs,

@@ -129,6 +129,8 @@ class Session:
         self.busy_report = 0
         #: The queues that the client has registered as job queues.
         self.job_queues: set[str] = set()
+        #: The (group id, is for a listener) pairs of the client's claims. See `record_claimant`.
+        self.claimants: set[tuple[int, bool]] = set()
         self._outbox: deque[tuple[Response, int]] = deque()
         self.unsent_bytes = 0
         self._writable: asyncio.Event | None = None
@@ -164,9 +166,11 @@ class Session:
         self.slots = slots
         self._free_slots = list(range(slots - 1, -1, -1))
 
-    def add_recovered(self, lease: Lease, epoch: int, counter: int) -> None:
+    def add_recovered(
+        self, lease: Lease, epoch: int, counter: int, *, for_listener: bool = False
+    ) -> None:
         """Add a lease that the host of `epoch` issued as `counter`."""
-        self.leases[lease.counter] = SessionLease(lease, -1)
+        self.leases[lease.counter] = SessionLease(lease, -1, for_listener)
         self.recovered[lease.counter] = (epoch, counter)
 
     def add_reissued(self, lease: Lease, presented: protocol.HeldLease) -> None:
