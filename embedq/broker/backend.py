@@ -6,7 +6,8 @@ Queues and groups are handles. Pass a handle only to the backend that returned i
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from embedq.broker.claim import ClaimResult
 from embedq.broker.core import Core
@@ -21,6 +22,10 @@ from embedq.policy import QueuePolicy
 
 if TYPE_CHECKING:
     from embedq.broker.admin import Admin
+
+#: Whether a client's async requests wait for a host without a timeout. The next host recognizes a
+#: put that is still pending, but would store a repeated one again.
+waits_for_host: Final = ContextVar("waits_for_host", default=False)
 
 
 class QueueHandle(Protocol):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -11,7 +12,7 @@ from typing import Any, Protocol, TypeVar
 from embedq.broker.admin import Admin
 from embedq.broker.backend import GroupHandle, QueueHandle
 from embedq.broker.dispositions import ACK, Disposition, Rejected, Released
-from embedq.errors import EmbedqError, LimitExceeded, NotAllowed
+from embedq.errors import EmbedqError, HostGone, LimitExceeded, NotAllowed
 from embedq.message import Draft, Receipt
 from embedq.net.auth import Identity
 from embedq.net.compat import AliasOverrides
@@ -26,7 +27,7 @@ from embedq.net.dispatch import (
 )
 from embedq.net.limits import NET_LIMITS, NetLimits
 from embedq.net.network import Network
-from embedq.net.puts import PendingPut, PutCallback
+from embedq.net.puts import RETRY_DELAYS_S, PendingPut, PutCallback
 from embedq.net.queues import QueueCreator
 
 
@@ -113,8 +114,13 @@ class Access(AliasOverrides):
         self.pending = self.pending_puts = self.pending_bytes = 0
         self._max_body_bytes = min(owner.limits.message_bytes, network.backend.limits.body_bytes)
         self._counts = owner.counts
-        #: Once set, no callbacks run and puts no longer wait for queue capacity.
+        #: Once set, no callbacks run, and puts wait for queue capacity only with `retries_puts`.
         self.is_closed = False
+        #: Set this if the client cannot learn that a put has failed. Its puts are then retried
+        #: after transient errors, also after a disconnect, until the listener stops.
+        self.retries_puts = False
+        #: The puts whose queue is being looked up, by queue name.
+        self._unresolved: dict[str, list[tuple[Draft, PendingPut]]] = {}
 
     @property
     def admin(self) -> Admin:
@@ -166,21 +172,42 @@ class Access(AliasOverrides):
             self._network.soon(lambda: stored(refusal))
             return
         network = self._network
-        known = network.names.known(queue)
-        if known is not None:
+        if queue in self._unresolved:
+            self._unresolved[queue].append((draft, stored))
+        elif (known := network.names.known(queue)) is not None:
             network.puts.add(known, draft, stored, self)
-            return
-        placeholder = network.puts.expect()
+        else:
+            self._unresolved[queue] = [(draft, stored)]
+            self._resolve(queue, self._queue_creator if create else None, network.puts.expect())
+
+    def _resolve(
+        self, queue: str, creator: QueueCreator | None, placeholder: asyncio.Future[None]
+    ) -> None:
+        """Look up a queue, and then add or fail the puts that wait for it."""
+        network = self._network
 
         def found(handle: QueueHandle | EmbedqError) -> None:
-            if isinstance(handle, EmbedqError):
-                stored(handle)
-            else:
-                network.puts.add(handle, draft, stored, self)
+            if isinstance(handle, EmbedqError) and handle.retryable and self.retries_puts:
+                retry = partial(self._resolve, queue, creator, placeholder)
+                network.loop.call_later(RETRY_DELAYS_S[1], retry)
+                return
+            for draft, stored in self._unresolved.pop(queue):
+                if isinstance(handle, EmbedqError):
+                    stored(handle)
+                else:
+                    network.puts.add(handle, draft, stored, self)
             if not placeholder.done():
                 placeholder.set_result(None)
 
-        network.names.queue(queue, found, create=self._queue_creator if create else None)
+        network.names.queue(queue, found, create=creator)
+
+    def should_retry(self, error: EmbedqError) -> bool:
+        """Return whether to retry a failed put, and count it if so."""
+        # After HostGone, the message may have been stored.
+        retries = self.retries_puts and error.retryable and not isinstance(error, HostGone)
+        if retries:
+            self._counts["put_failed", error.code] += 1
+        return retries
 
     def put_done(self, then: PutCallback | None, result: Receipt | EmbedqError, size: int) -> None:
         """Remove a finished put from the pending counts and report its result."""
@@ -513,7 +540,7 @@ class Access(AliasOverrides):
             subscription.close()
 
     def close(self) -> None:
-        """Close all subscriptions, release held deliveries and cancel blocked puts."""
+        """Close all subscriptions, release held deliveries and cancel puts unless retried."""
         self.is_closed = True
         for subscription in list(self.subscriptions):
             subscription.close()
@@ -522,7 +549,8 @@ class Access(AliasOverrides):
             delivery.release()
         # Break the reference cycle, so that the connection is freed without a GC run.
         self._owner = _ClosedOwner(self._network.null_creator)
-        self._network.puts.cancel_blocked(self)
+        if not self.retries_puts:
+            self._network.puts.cancel_blocked(self)
 
     office = admin  # Compatibility alias (0.1.0).
     room = capacity  # Compatibility alias (0.1.0).

@@ -6,9 +6,9 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
-from embedq.broker.backend import Backend, QueueHandle
+from embedq.broker.backend import Backend, QueueHandle, waits_for_host
 from embedq.errors import EmbedqError, QueueFull
 from embedq.message import Draft, Receipt
 from embedq.net.errors import as_error, log_callback_error
@@ -16,12 +16,18 @@ from embedq.net.pacing import Pacer, ReadyGroups
 from embedq.net.queues import QueueResolver
 
 PutCallback = Callable[[Receipt | EmbedqError], object]
+#: The initial and maximum delay before a failed put is retried.
+RETRY_DELAYS_S: Final = (0.02, 0.5)
 
 
 class Producer(Protocol):
-    """The part of `Access` that puts use. A closed producer does not wait for capacity."""
+    """The part of `Access` that puts use."""
 
     is_closed: bool
+    retries_puts: bool
+
+    def should_retry(self, error: EmbedqError) -> bool:
+        """Return whether to retry a put that has failed."""
 
     def put_done(self, then: PutCallback | None, result: Receipt | EmbedqError, size: int) -> None:
         """Complete a put."""
@@ -62,7 +68,7 @@ class PutBatcher:
     ) -> None:
         """Queue a put. `callback` gets the receipt once the message is durable, or the error.
 
-        A put of a closed `owner` is stored only if the queue has capacity.
+        A put of a closed `owner` does not wait for capacity, unless the owner retries its puts.
         """
         if not self._buffered:
             self._loop.call_soon(self._flush)
@@ -121,7 +127,7 @@ class PutBatcher:
                 return
             # With "reject", commit singly so that only the excess puts fail.
             limit = min(limit, policy.max_length) if policy.when_full == "drop_oldest" else 1
-        if self._backlogs:
+        if self._backlogs or _rejects(queue):
             puts = self._divert_to_backlogs(queue, puts)
         while puts:
             try:
@@ -162,18 +168,20 @@ class PutBatcher:
         return task
 
     async def _store(self, queue: QueueHandle, puts: Sequence[_Put]) -> None:
-        """Commit without blocking. If the queue turns out to be full, use the backlogs."""
+        """Commit without blocking. Puts that must wait or be retried move to the backlogs."""
         single_bounded = len(puts) == 1 and queue.policy.max_length is not None
         result = await self._commit(queue, puts, 0)
-        if isinstance(result, QueueFull):
-            if single_bounded:
-                self._report(puts, result)
-            else:
-                for put in puts:
-                    self._add_to_backlog(queue, put)
-            await self._refresh_policy(queue)
-        else:
+        if not isinstance(result, EmbedqError):
             self._report(puts, result)
+            return
+        is_full = isinstance(result, QueueFull)
+        for put in puts:
+            if (is_full and not single_bounded) or put[2].should_retry(result):
+                self._add_to_backlog(queue, put)
+            else:
+                self._report([put], result)
+        if is_full:
+            await self._refresh_policy(queue)
 
     async def _refresh_policy(self, queue: QueueHandle) -> None:
         """In a client process, reload the queue's policy, which the host may have changed."""
@@ -190,17 +198,22 @@ class PutBatcher:
     async def _commit(
         self, queue: QueueHandle, puts: Sequence[_Put], timeout: float | None
     ) -> Sequence[Receipt] | EmbedqError:
+        token = waits_for_host.set(any(owner.retries_puts for _, _, owner in puts))
         try:
             drafts = [draft for draft, _, _ in puts]
             return await self._backend.aput_drafts(queue, drafts, timeout)
         except Exception as error:  # noqa: BLE001  # passed to the callbacks
             return as_error(error)
+        finally:
+            waits_for_host.reset(token)
 
     def _divert_to_backlogs(self, queue: QueueHandle, puts: Sequence[_Put]) -> Sequence[_Put]:
-        """Append puts to their producer's backlog if it has one, and return the others."""
+        """Move the puts that could overtake an earlier one to backlogs, and return the others."""
         rest: list[_Put] = []
         for put in puts:
-            if queue in self._backlogs.get(put[2], ()):
+            if queue in self._backlogs.get(put[2], ()) or (
+                put[2].retries_puts and _rejects(queue)
+            ):
                 self._add_to_backlog(queue, put)
             else:
                 rest.append(put)
@@ -229,7 +242,8 @@ class PutBatcher:
         A put blocks only after a non-blocking attempt has failed. That way `cancel_blocked` can
         tell a waiting put from an ordinary commit, which must not be cancelled.
         """
-        puts, step = backlog.puts, self._max_messages
+        puts, owner, step = backlog.puts, backlog.owner, self._max_messages
+        delay = RETRY_DELAYS_S[0]
         while puts:
             policy = queue.policy
             limit = min(step, policy.max_length or step)
@@ -239,12 +253,17 @@ class PutBatcher:
             if is_full and queue.policy != policy:
                 continue
             if is_full and not backlog.is_blocked and (len(batch) > 1 or _blocks(queue)):
-                step, backlog.is_blocked = 1, not backlog.owner.is_closed
+                step, backlog.is_blocked = 1, owner.retries_puts or not owner.is_closed
                 if backlog.is_blocked or len(batch) > 1:
                     continue
                 batch = list(puts)  # the producer has disconnected: fail all of them
+            elif isinstance(result, EmbedqError) and owner.should_retry(result):
+                backlog.is_blocked = True
+                await asyncio.sleep(delay)
+                backlog.is_blocked, delay = False, min(2 * delay, RETRY_DELAYS_S[1])
+                continue
             step = 1 if is_full else min(2 * step, self._max_messages)
-            backlog.is_blocked = False
+            backlog.is_blocked, delay = False, RETRY_DELAYS_S[0]
             del puts[: len(batch)]
             self._report(batch, result)
         self._remove_backlog(queue, backlog)
@@ -267,9 +286,9 @@ class PutBatcher:
 
 
 class _Backlog:
-    """One producer's pending puts to a bounded queue, oldest first.
+    """One producer's pending puts to a queue, oldest first.
 
-    `is_blocked` is true while the first put waits for capacity.
+    `is_blocked` is true while the first put waits for capacity or for its retry.
     """
 
     __slots__ = ("is_blocked", "owner", "puts", "task")
@@ -284,6 +303,10 @@ class _Backlog:
 
 def _blocks(queue: QueueHandle) -> bool:
     return queue.policy.when_full == "block"
+
+
+def _rejects(queue: QueueHandle) -> bool:
+    return queue.policy.max_length is not None and queue.policy.when_full == "reject"
 
 
 def _drops(queue: QueueHandle) -> bool:

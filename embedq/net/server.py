@@ -16,6 +16,7 @@ from collections.abc import Callable
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final, Protocol, TypeVar, cast
+from weakref import WeakSet
 
 from embedq.errors import EmbedqError
 from embedq.net import sockets
@@ -378,6 +379,8 @@ class Connection(AliasOverrides):
             self._guard(lambda: keep_open.append(bool(session.ended())))
             if not any(keep_open) and not self._closing:
                 self.finish("end")
+            if self.broker.retries_puts and self.broker.pending_puts and self.site.is_congested:
+                self.close("end")  # the puts continue, and reconnecting needs free descriptors
 
     def on_tls_error(self, why: str) -> None:
         """Abort after invalid TLS data or a rejected client certificate."""
@@ -507,6 +510,7 @@ _TIMEOUT_CHECK_INTERVAL_S: Final = 0.5
 #: Setting up a connection is slow enough that accepting a whole burst at once would delay
 #: established connections.
 _MAX_ACCEPTS_PER_ITERATION: Final = 2
+_MAX_HALF_CLOSED: Final = 64
 
 
 class Site(AliasOverrides):
@@ -566,6 +570,8 @@ class Site(AliasOverrides):
         self._timeout_timer: Timer | None = None
         self._empty: asyncio.Future[None] | None = None
         self._grace_ended = asyncio.Event()
+        #: Closed connections whose puts are still retried. Only those puts refer to them.
+        self._retrying: WeakSet[Access] = WeakSet()
 
     @property
     def protocol(self) -> str:
@@ -581,6 +587,11 @@ class Site(AliasOverrides):
     def requires_auth(self) -> bool:
         """Whether the listener has an authenticator."""
         return self.auth is not None
+
+    @property
+    def is_congested(self) -> bool:
+        """Whether many half-closed connections are waiting for their operations."""
+        return len(self.connections) - self.per_host.total() > _MAX_HALF_CLOSED
 
     def share(self, make: Callable[[], S]) -> S:
         """Return state shared by the broker's listeners of this protocol, calling `make` once."""
@@ -734,8 +745,21 @@ class Site(AliasOverrides):
                 await asyncio.wait([self._empty], timeout=1.0)
         if self._timeout_timer is not None:
             self._timeout_timer.cancel()
+        self._stop_retrying()
         self.broker.close()
         return aborted
+
+    def _stop_retrying(self) -> None:
+        if unstored := sum(each.pending_puts for each in self._retrying):
+            _log.warning(
+                "listener %s stopped before it had stored %d received message(s), which may be "
+                "lost. Their senders got no error; check whether they must be sent again",
+                self.url,
+                unstored,
+            )
+        for access in list(self._retrying):
+            access.retries_puts = False
+            self.network.puts.cancel_blocked(access)
 
     def end_grace_period(self) -> None:
         """End the grace period of the current or next drain."""
@@ -744,13 +768,17 @@ class Site(AliasOverrides):
     def add_connection(self, connection: Connection) -> str | None:
         """Register a connection, or return the reason for refusing it."""
         limits, host = self.limits, connection.host
+        count = len(self.connections) + len(self._retrying)
         refusal = None
         if self.is_draining:
             refusal = "draining"
         elif self.allow is not None and not self.allow.has(host):
             refusal = "address"
-        elif len(self.connections) >= limits.connections or self.network.free_sockets <= 0:
+        elif count >= limits.connections or self.network.free_sockets <= 0:
             refusal = "connections"
+            if self._retrying and not self.counts["refused", refusal] % limits.connections:
+                text = "listener %s refuses connections until the messages of %d others are stored"
+                _log.warning(text, self.url, len(self._retrying))
         elif host and self.per_host[host] >= limits.connections_per_peer:
             refusal = "connections_per_peer"
         if refusal is not None:
@@ -781,6 +809,8 @@ class Site(AliasOverrides):
     def remove_connection(self, connection: Connection, cause: str) -> None:
         """Unregister a closed connection and update the statistics."""
         self.connections.pop(connection, None)
+        if connection.broker.retries_puts and connection.broker.pending_puts:
+            self._retrying.add(connection.broker)
         self.network.free_sockets += 1
         if not connection.stream.has_ended:
             self.mark_half_closed(connection)

@@ -86,11 +86,11 @@ class PendingPuts:
 
 
 def _full_queues(admin: Admin, queues: list[str]) -> set[str]:
-    """Return the queues that are full and block producers. Runs in a worker thread."""
+    """Return the queues that are full and make puts wait. Runs in a worker thread."""
     found = set()
     for queue in queues:
         try:
-            if admin.info(queue).policy.when_full == "block":
+            if admin.info(queue).policy.when_full != "drop_oldest":
                 stats = admin.queue_stats(queue)
                 if stats.max_length is not None and stats.length >= stats.max_length:
                     found.add(queue)

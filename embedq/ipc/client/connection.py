@@ -633,7 +633,7 @@ class Connection:
             is_waiting = len(self._requests) or self._requests.outbox
             if is_waiting:  # the explanation can take a query
                 explain = self._no_host if wait is None else partial(wait.explain, self._no_host)
-                self._fail_all(self._refusal or explain())
+                self._fail_all(self._refusal or explain(), timed_out=True)
         self._wakeup.wait(_RECONNECT_INTERVAL_S if wait is None else wait.pause_s(waited_s))
 
     def _handshake(self, dealer: _Socket) -> bool:
@@ -851,8 +851,8 @@ class Connection:
                 self._requests.mark_unsent()
         self._fail(self._requests.pop_non_idempotent, _host_gone)
 
-    def _fail_all(self, error: Exception) -> None:
-        self._fail(self._requests.pop_all, lambda _: error)
+    def _fail_all(self, error: Exception, *, timed_out: bool = False) -> None:
+        self._fail(partial(self._requests.pop_all, timed_out=timed_out), lambda _: error)
 
     def _fail(
         self,

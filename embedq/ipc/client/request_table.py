@@ -7,6 +7,7 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Final
 
+from embedq.broker.backend import waits_for_host
 from embedq.ipc import protocol
 from embedq.ipc.protocol import Request, Response
 from embedq.ipc.rpc import OnProgress
@@ -40,6 +41,7 @@ class PendingRequest:
         "response",
         "sent",
         "unchecked_bytes",
+        "waits_for_host",
     )
 
     def __init__(
@@ -60,6 +62,7 @@ class PendingRequest:
         self.error: Exception | None = None
         self.sent = False
         self.cancelled = False
+        self.waits_for_host = waits_for_host.get()
         #: The size of its message, if the host may have a lower limit that it does not state.
         self.unchecked_bytes = 0
         self.disconnects = 0
@@ -229,15 +232,15 @@ class RequestTable:
             if pending.cancelled:
                 self.outbox.append(protocol.Cancel(pending.n))
 
-    def pop_all(self) -> list[PendingRequest]:
-        """Remove and return all requests."""
+    def pop_all(self, *, timed_out: bool = False) -> list[PendingRequest]:
+        """Remove and return all requests, except those that wait for a host if `timed_out`."""
         self.outbox.clear()
-        everything = list(self._pending.values())
-        self._pending.clear()
-        for pending in everything:
+        removed = [p for p in self._pending.values() if not (timed_out and p.waits_for_host)]
+        for pending in removed:
+            del self._pending[pending.n]
             if pending.sent:
                 self._abandon(pending)
-        return everything
+        return removed
 
 
 def _may_wait(pending: PendingRequest) -> bool:

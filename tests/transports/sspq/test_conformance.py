@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from embedq.app.listeners import BrokerListener
-from tests.conformance.transport_suite import Dialect, TransportSuite
+from tests.conformance.transport_suite import DeploymentSuite, Dialect
 from tests.interop.sspq_client import SEND, Whole, packet
 
 
@@ -29,6 +29,7 @@ class SspqCaller(Whole):
 class SspqDialect(Dialect):
     url = "sspq://127.0.0.1:0?queue=q"
     confirms = False
+    attempts = 4
     fragment = packet(SEND, 3, b"hello")[:-3]
 
     def connect(self, listener: BrokerListener) -> SspqCaller:
@@ -37,7 +38,7 @@ class SspqDialect(Dialect):
         return SspqCaller(address)
 
 
-class TestConformance(TransportSuite):
+class TestConformance(DeploymentSuite):
     @pytest.fixture
     def dialect(self) -> Dialect:
         return SspqDialect()

@@ -1,4 +1,4 @@
-"""A SEND that cannot be stored is retried in order, or counted as lost."""
+"""A SEND that cannot be stored is retried in order."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from embedq.errors import QueueFull
 from embedq.net import server
 from embedq.net.auth import Identity
 from embedq.net.puts import PutBatcher
-from embedq_transports.sspq import session
 from tests.interop.sspq_client import (
     DEAD_RECEIVE,
     NO_RECEIVE,
@@ -17,7 +16,6 @@ from tests.interop.sspq_client import (
     ServerState,
     packet,
 )
-from tests.platforms import needs_reset
 from tests.polling import wait_until
 from tests.transports.sspq.disconnects import URL, reset
 
@@ -66,36 +64,6 @@ def test_rejected_messages_are_retried_after_a_reset(broker, connect):
         with orders.get(timeout=60) as delivery:
             got.append(delivery.body)
     assert got == [b"%d" % number for number in range(9)]
-
-
-@needs_reset
-def test_blocked_messages_of_a_reset_client_are_counted(broker, connect):
-    orders = broker.queue("orders", bytes, max_length=1)
-    listener = broker.listen(URL)
-    client = connect(listener)
-    client.socket.sendall(sends(9))
-    (one,) = connections(listener)
-    wait_until(lambda: orders.stats().stored == 1 and one.broker.pending_puts == 8)
-    reset(client)
-    wait_until(lambda: listener.stats.connections == 0)
-    wait_until(lambda: listener.stats.counts.get("put_failed gone") == 8)
-    assert orders.stats().stored == 1
-
-
-def test_messages_still_rejected_at_shutdown_are_counted(broker, connect, monkeypatch):
-    monkeypatch.setattr(session, "_RETRY_DELAYS_S", (3_600.0, 3_600.0))
-    broker.queue("orders", bytes, max_length=1, when_full="reject")
-    listener = broker.listen(URL)
-    connect(listener).socket.sendall(sends(9))
-    counts = listener.inner._site.counts
-    wait_until(lambda: counts["put_failed", "queue_full"] == 1)
-    listener.close()
-    assert counts["put_failed", "gone"] == 8
-
-
-def connections(listener):
-    wait_until(lambda: listener.inner._site.connections)
-    return listener.inner._site.connections
 
 
 def test_rights_are_enforced(broker, connect, monkeypatch):

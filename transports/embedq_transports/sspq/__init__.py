@@ -31,9 +31,7 @@ class SspqTransport:
             hold_s=options.seconds("hold", 0.0),
         )
 
-        # Also cache the queue, because `OrderedPuts` needs its policy from the first message on.
         site.before_accept(partial(site.broker.declare, queue))
-        site.before_accept(partial(site.network.names.queue, queue, create=None))
         return lambda connection: SspqSession(connection, config)
 
 

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
-from heapq import heappop, heappush
-from typing import Final
 
 from embedq.errors import EmbedqError
-from embedq.message import Draft, Receipt, draft
+from embedq.message import Receipt, draft
 from embedq.net import Connection, Delivery, Released, Session, Subscription
 from embedq.net.dead_letters import DeadLetterRequest, HeldDeadLetter, dead_letter_dispatcher
 from embedq_transports.sspq.wire import (
@@ -28,105 +24,6 @@ from embedq_transports.sspq.wire import (
     encode,
     retries_left,
 )
-
-#: The initial and maximum delay before a failed put is retried.
-_RETRY_DELAYS_S: Final = (0.02, 0.5)
-_PAUSE_KEY: Final = "put"
-
-
-class OrderedPuts:
-    """Stores a connection's messages in order, retrying transient failures.
-
-    SSPQ cannot report a failed SEND, so the client would never retry it. `failed` is called with
-    every error, and `attempted` after every attempt.
-    """
-
-    def __init__(
-        self,
-        connection: Connection,
-        queue: str,
-        failed: Callable[[EmbedqError], object],
-        attempted: Callable[[], object],
-    ) -> None:
-        self._connection = connection
-        self._queue = queue
-        self._failed = failed
-        self._attempted = attempted
-        self._waiting: list[tuple[int, Draft]] = []  # a heap ordered by arrival
-        self._count = self._in_flight = 0
-        self._delay_s = _RETRY_DELAYS_S[0]
-        self._backing_off = False
-
-    @property
-    def is_busy(self) -> bool:
-        """Whether any message has not been stored yet."""
-        return bool(self._waiting or self._in_flight)
-
-    def put(self, message: Draft) -> None:
-        """Store a message after all earlier ones."""
-        self._count += 1
-        if self._waiting or self._must_wait:
-            heappush(self._waiting, (self._count, message))
-            self._flush()
-        else:
-            self._send(self._count, message)
-
-    def lost(self) -> int:
-        """Drop the waiting messages of a closed connection and return their number."""
-        count = len(self._waiting)
-        self._waiting.clear()
-        self._failed = self._attempted = _ignore  # break the reference cycle with the session
-        return count
-
-    @property
-    def _must_wait(self) -> bool:
-        """Whether the next put must wait for the previous one.
-
-        A queue that rejects puts when full could reject one and accept the next.
-        """
-        if not self._in_flight:
-            return False
-        known = self._connection.site.network.names.known(self._queue)
-        return known is not None and known.policy.when_full == "reject"
-
-    def _flush(self) -> None:
-        while self._waiting and not self._backing_off and not self._must_wait:
-            self._send(*heappop(self._waiting))
-        if self._waiting:
-            self._connection.pause_reading(_PAUSE_KEY)
-
-    def _send(self, number: int, message: Draft) -> None:
-        # A partial avoids the reference cycles that closures would create.
-        self._in_flight += 1
-        then = partial(self._done, number, message)
-        self._connection.broker.put(self._queue, message, then)
-
-    def _done(self, number: int, message: Draft, result: Receipt | EmbedqError) -> None:
-        self._in_flight -= 1
-        if not isinstance(result, EmbedqError):
-            self._delay_s = _RETRY_DELAYS_S[0]
-        elif result.retryable:
-            heappush(self._waiting, (number, message))
-            if not self._backing_off:
-                self._backing_off = True
-                self._connection.later(self._delay_s, self._retry)
-                self._delay_s = min(2 * self._delay_s, _RETRY_DELAYS_S[1])
-        if isinstance(result, EmbedqError):
-            self._failed(result)
-        if self._waiting:
-            self._flush()
-        elif not self._in_flight:
-            # Not earlier: reading could reveal a reset, which would cancel the retries.
-            self._connection.resume_reading(_PAUSE_KEY)
-        self._attempted()
-
-    def _retry(self) -> None:
-        self._backing_off = False
-        self._flush()
-
-
-def _ignore(*_: object) -> None:
-    pass
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,8 +50,8 @@ class SspqSession(Session):
         self._wire = ServerWire(config.limits)
         self._held: Delivery | HeldDeadLetter | None = None
         self._waiting: Subscription | DeadLetterRequest | None = None
-        self._puts = OrderedPuts(connection, config.queue, self._put_failed, self._finish_if_done)
         self._has_ended = False
+        connection.broker.retries_puts = True
 
     def received(self, data: bytes) -> None:
         """Decode and apply packets in order."""
@@ -177,8 +74,6 @@ class SspqSession(Session):
     def lost(self, cause: str) -> None:
         """Requeue an unconfirmed message at the tail. Counts an attempt except at shutdown."""
         self._stop_waiting()
-        for _ in range(self._puts.lost()):
-            self._count("put_failed", "gone")
         self._requeue_held(cause)
 
     def _requeue_held(self, cause: str) -> None:
@@ -216,18 +111,20 @@ class SspqSession(Session):
     def _put(self, packet: Send) -> None:
         forced = self._config.retries
         limit = attempts_allowed(packet.retries if forced is None else forced)
-        self._puts.put(draft(packet.payload, max_attempts=limit or 0))
+        message = draft(packet.payload, max_attempts=limit or 0)
+        self._connection.broker.put(self._config.queue, message, self._stored)
 
-    def _put_failed(self, error: EmbedqError) -> None:
-        self._count("put_failed", error.code)
-        if not error.retryable:
-            self._connection.fault("refused", error.message)
+    def _stored(self, result: Receipt | EmbedqError) -> None:
+        if isinstance(result, EmbedqError):
+            self._count("put_failed", result.code)
+            self._connection.fault("refused", result.message)
+        self._finish_if_done()
 
     def _finish_if_done(self) -> None:
         """After EOF, wait for the puts, give a pending request a last try, then close."""
         if not self._has_ended or self._connection.is_closing:
             return
-        if self._puts.is_busy:
+        if self._connection.broker.pending_puts:
             # No CONFIRM can follow, and a blocked put may need the message to be consumed.
             self._requeue_held("end")
         elif self._waiting is None:
