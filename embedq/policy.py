@@ -260,6 +260,11 @@ class QueueDefaults(msgspec.Struct, frozen=True):
     policy: QueuePolicy = msgspec.field(default_factory=QueuePolicy)
     pinned: dict[int, frozenset[str]] = msgspec.field(default_factory=dict)
 
+    def applies(self, queue: int, policy: QueuePolicy, setting: str) -> bool:
+        """Return whether the queue with this id and policy has no value of its own."""
+        is_default = getattr(policy, setting) == getattr(self.policy, setting)
+        return is_default and setting not in self.pinned.get(queue, ())
+
 
 def _invalid(
     argument: str, value: object, expected: str, hint: str | None = None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Protocol
 
 from embedq.broker.jobs.calls import job_name
@@ -21,7 +21,7 @@ class AttemptLimits:
     Consumers set the limits when they start and after a failover; they are not persisted.
     """
 
-    __slots__ = ("_lowest_job_limit", "job_attempts", "max_attempts_override")
+    __slots__ = ("_lowest_job_limit", "is_unlimited", "job_attempts", "max_attempts_override")
 
     queue: _Queue
 
@@ -31,6 +31,8 @@ class AttemptLimits:
         #: The limit of each job by name. None selects the queue's default.
         self.job_attempts: Mapping[str, int | None] = {}
         self._lowest_job_limit = 0
+        #: Whether the queue's limit does not apply to the message with a seq. The host sets it.
+        self.is_unlimited: Callable[[int], bool] = lambda _: False
 
     def update_job_attempts(self, limits: Mapping[str, int | None]) -> None:
         """Set the limits of some jobs. Those of other jobs remain, for other workers."""
@@ -53,11 +55,12 @@ class AttemptLimits:
 
     def max_attempts_for(self, seq: int, body: bytes = b"") -> int:
         """Return the limit of a message. `body` is empty if the caller does not have it."""
-        if not self.job_attempts:
-            return self.max_attempts
-        name = job_name(body or self._read_body(seq))
-        limit = self.job_attempts.get(name, self.max_attempts)
-        return self.queue.policy.max_attempts if limit is None else limit
+        limit = self.max_attempts_override
+        if self.job_attempts:
+            limit = self.job_attempts.get(job_name(body or self._read_body(seq)), limit)
+        if limit is not None:
+            return limit
+        return 0 if self.is_unlimited(seq) else self.queue.policy.max_attempts
 
     def _read_body(self, seq: int) -> bytes:  # noqa: ARG002
         """Return a stored body. Only the host can read it."""

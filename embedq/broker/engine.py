@@ -104,7 +104,7 @@ class Engine:
         self.ids = MessageIds(store.key)
         self.events = Events(self.clock)
         self.events.add_source(self._event_counts)
-        self.queues = registry.load_queues(store, limits)
+        self.queues = registry.load_queues(self)
         self.queue_defaults = queue_defaults.load_defaults(store)
         store.keep_attempts(limits.attempts_kept)
         self.counts_exact = store.clean
@@ -305,12 +305,16 @@ class Engine:
             LimitExceeded: The batch or one of its bodies is too large.
             QueueFull: The queue is full and does not block, or the timeout expired.
         """
-        check_batch(queue, [len(draft.body) for draft in drafts], self.limits)
+        limits = self.limits
+        if len(drafts) != 1 or len(drafts[0].body) > min(limits.body_bytes, limits.batch_bytes):
+            check_batch(queue, [len(draft.body) for draft in drafts], limits)
         if queue.policy.max_length is not None:
             return put_bounded(self, queue, drafts, timeout)
-        now = self.now_ms()
+        now = int(self._time() * 1000)
         task = RowsPut(self, queue, [row_from_draft(draft, now) for draft in drafts], now)
-        self.writer.run(task)
+        must_prepare = queue.has_waiters or task.has_unique_keys
+        if must_prepare or not self.writer.put(task.op, lambda _: task.apply()):
+            self.writer.run(task)
         return task.receipts()
 
     def aput(self, queue: QueueState, body: bytes, kind: int = 0) -> Awaitable[int]:

@@ -27,6 +27,8 @@ from embedq.storage.writer import Task
 
 #: The `QueuePolicy` fields whose defaults can be changed.
 SETTINGS: Final = frozenset({"max_crashes", "lease_ms", "dedup_window_ms"})
+#: A queue's own `max_attempts` also limits the messages that are unlimited by default.
+_PINNABLE: Final = SETTINGS | {"max_attempts"}
 
 
 def load_defaults(store: Store) -> QueueDefaults:
@@ -58,16 +60,10 @@ def declare(engine: Core, name: str, changes: Mapping[str, object]) -> QueueStat
     """Like `declare_queue`, but also pin the given settings that equal their default."""
     is_applied = current_call.get().record is not None and name in engine.queues
     queue = declare_queue(engine, name, {} if is_applied else changes)
-    given = frozenset(() if changes.get("protocol_defaults") else SETTINGS & changes.keys())
-    if any(_follows(engine.queue_defaults, queue, setting) for setting in given):
+    given = frozenset(() if changes.get("protocol_defaults") else _PINNABLE & changes.keys())
+    if any(engine.queue_defaults.applies(queue.id, queue.policy, each) for each in given):
         engine.writer.run(_UpdateTask(engine, {}, {queue.id: given}))
     return queue
-
-
-def _follows(defaults: QueueDefaults, queue: QueueState, setting: str) -> bool:
-    """Return whether a queue has no value of its own for a setting."""
-    is_default = getattr(queue.policy, setting) == getattr(defaults.policy, setting)
-    return is_default and setting not in defaults.pinned.get(queue.id, ())
 
 
 class _UpdateTask(Task):
@@ -88,7 +84,7 @@ class _UpdateTask(Task):
         old, pinned = self._engine.queue_defaults, {}
         self._ops: list[DeclareQueue] = []
         for queue in self._engine.queues.values():
-            own = {setting for setting in SETTINGS if not _follows(old, queue, setting)}
+            own = {each for each in _PINNABLE if not old.applies(queue.id, queue.policy, each)}
             own |= self._pins.get(queue.id, frozenset())
             if own:
                 pinned[queue.id] = frozenset(own)

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
+from functools import partial
 
 from embedq.broker.call_records import commit_recorded
 from embedq.broker.core import Core, ExclusiveOpsTask
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import GroupNotFound, InvalidOption, QueueNotFound, short_repr
-from embedq.limits import Limits
+from embedq.message import UNLIMITED_HEADERS
 from embedq.names import check_group_name, check_queue_name
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import DeclareGroup, DeclareQueue, Op, Pause
 from embedq.storage.read.ranges import stored_gaps
-from embedq.storage.rows import QueueRow
-from embedq.storage.store import Store
+from embedq.storage.rows import GroupRow, QueueRow
 from embedq.storage.writer import Task
 
 
@@ -73,19 +73,35 @@ class DeclareGroupTask(Task):
         row = self._op.row
         queue = self._queue
         if row is not None and all(known.id != row.id for known in queue.groups):
-            store, head_max = self._engine.store, self._engine.limits.head_max
             # Messages that an offset group skips remain for the first consumer group.
             if row.floor and queue.stored and not queue.groups and row.hold_ms is None:
                 events, count = self._engine.events, queue.stored
                 events.emit("stranded", queue=queue.name, group=row.name, count=count)
-            queue.groups.append(GroupState(row, queue, store, head_max))
+            add_group(self._engine, queue, row)
             if not row.floor and (queue.stored or not self._engine.counts_exact):
                 self._engine.maintenance.expiry.rescan()
             queue.joiners.wake_all()
 
 
-def load_queues(store: Store, limits: Limits) -> dict[str, QueueState]:
+def add_group(engine: Core, queue: QueueState, row: GroupRow) -> None:
+    """Add a stored group to its queue in memory."""
+    group = GroupState(row, queue, engine.store, engine.limits.head_max)
+    group.is_unlimited = partial(_is_unlimited, engine, group)
+    queue.groups.append(group)
+
+
+def _is_unlimited(engine: Core, group: GroupState, seq: int) -> bool:
+    """Return whether a message is unlimited by default, and its queue has no limit of its own."""
+    if not engine.queue_defaults.applies(group.queue.id, group.queue.policy, "max_attempts"):
+        return False
+    held = getattr(group.leases.get(seq), "message", None)
+    found = engine.store.messages([seq]) if held is None else [held]
+    return bool(found) and found[0].headers == UNLIMITED_HEADERS
+
+
+def load_queues(engine: Core) -> dict[str, QueueState]:
     """Read all queues and their groups from the store."""
+    store = engine.store
     queues, groups = store.catalogue()
     gaps = store.query(lambda db: {row.id: stored_gaps(db, row.id) for row in queues})
     by_id: dict[int, QueueState] = {}
@@ -96,8 +112,7 @@ def load_queues(store: Store, limits: Limits) -> dict[str, QueueState]:
         for low, high in gaps[row.id]:
             queue.add_gap(low, min(high, store.last_seq))
     for group in groups:
-        queue = by_id[group.queue]
-        queue.groups.append(GroupState(group, queue, store, limits.head_max))
+        add_group(engine, by_id[group.queue], group)
     return {queue.name: queue for queue in by_id.values()}
 
 

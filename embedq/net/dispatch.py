@@ -19,7 +19,7 @@ from embedq.broker.dispositions import ACK, RELEASED, Ack, Disposition, Nack, Re
 from embedq.broker.state import Lease
 from embedq.broker.successors import KeyHead
 from embedq.errors import EmbedqError, GroupNotFound, NoHost, StaleLease
-from embedq.message import ErrorInfo
+from embedq.message import UNLIMITED_HEADERS, ErrorInfo
 from embedq.net.compat import AliasOverrides
 from embedq.net.errors import as_error, log_callback_error
 from embedq.net.pacing import WaitBudget
@@ -167,7 +167,9 @@ class Delivery(AliasOverrides):
 
     def forget_content(self) -> None:
         """Drop the body and headers to save memory. The delivery can still be settled."""
-        self.lease.message = self.lease.message._replace(body=b"", headers=None)
+        message = self.lease.message
+        flag = message.headers if message.headers == UNLIMITED_HEADERS else None
+        self.lease.message = message._replace(body=b"", headers=flag)
 
     def detach(self) -> None:
         """Remove the delivery from its holder and subscription, freeing their capacity."""

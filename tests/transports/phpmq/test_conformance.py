@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from embedq.app.listeners import BrokerListener
-from tests.conformance.transport_suite import Dialect, TransportSuite
+from tests.conformance.transport_suite import DeploymentSuite, Dialect
 from tests.interop.phpmq_client import Message, PhpmqClient
 
 
@@ -40,7 +40,7 @@ class PhpmqDialect(Dialect):
         return PhpmqCaller(listener.address)
 
 
-class TestConformance(TransportSuite):
+class TestConformance(DeploymentSuite):
     @pytest.fixture
     def dialect(self) -> Dialect:
         return PhpmqDialect()

@@ -36,6 +36,7 @@ class PhpmqTransport:
 def read_config(options: Options, site: Site) -> PhpmqConfig:
     """Read the options of a listener. Raises InvalidOption."""
     form = options.choice("form", "auto", ["auto", *FORMS])
+    attempts = options.number("attempts", -1, 0, LIMITS.attempts_max)
     return PhpmqConfig(
         limits=replace(
             WIRE_LIMITS,
@@ -44,7 +45,7 @@ def read_config(options: Options, site: Site) -> PhpmqConfig:
         ),
         form=FORMS.get(form),
         group=options.text("group") or "default",
-        attempts=options.number("attempts", 0, 0, LIMITS.attempts_max),
+        attempts=None if attempts < 0 else attempts,
         receipts=options.flag("receipts", default=False),
         ttl=options.choice("ttl", "auto", TTLS),
         per_queue=options.choice("windows", "one", ("one", "per-queue")) == "per-queue",

@@ -15,7 +15,7 @@ from embedq.errors import (
     StaleLease,
     UnknownMessage,
 )
-from embedq.message import Draft, Receipt as PutReceipt
+from embedq.message import UNLIMITED_BY_DEFAULT, Draft, Receipt as PutReceipt
 from embedq.names import from_wire
 from embedq.net import (
     ACK,
@@ -62,7 +62,7 @@ class PhpmqConfig:
     limits: WireLimits
     form: Form | None
     group: str
-    attempts: int
+    attempts: int | None
     receipts: bool
     ttl: str
     per_queue: bool
@@ -75,6 +75,7 @@ class PhpmqSession(Session):
     def __init__(self, connection: Connection, config: PhpmqConfig) -> None:
         self._connection = connection
         self._broker = connection.broker
+        self._broker.retries_puts = not config.receipts
         self._config = config
         self._wire = ServerWire(form=config.form, limits=config.limits)
         # Subscriptions by wire queue name. There is at most one unless `per_queue` is set.
@@ -198,7 +199,9 @@ class PhpmqSession(Session):
 
     def _publish(self, event: Publish) -> None:
         expires = self._broker.now_ms() + event.ttl * 1000 if event.ttl else None
-        draft = Draft(event.content, expires_at_ms=expires, max_attempts=self._config.attempts)
+        attempts = self._config.attempts
+        headers = UNLIMITED_BY_DEFAULT if attempts is None else None
+        draft = Draft(event.content, headers=headers, expires_at_ms=expires, max_attempts=attempts)
         name = from_wire(event.queue)
         self._pending_puts.add(name)
         then = partial(self._published, event.queue, name)
