@@ -7,25 +7,32 @@ provide the `dialect` fixture:
         @pytest.fixture
         def dialect(self):
             return MyDialect()
+
+`DeploymentSuite` runs the same tests on both stores, and adds tests with a second process and an
+outage. It needs the fixtures of `tests/conftest.py`.
 """
 
 from __future__ import annotations
 
+import json
 import socket
 import struct
 import weakref
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, ClassVar, Protocol
 
 import pytest
 
-from embedq import Broker, InvalidOption
+from embedq import Broker, InvalidOption, JobStatus, NoHost, RetryPolicy
 from embedq.app.listeners import BrokerListener
 from embedq.net import Connection, NetLimits, Session, Site
+from tests.interop.host import hosting
 from tests.platforms import needs, needs_reset
 from tests.polling import wait_until
+from tests.postgres_tools import outage
 from tests.transports.wire_checks import no_collector
 
 TIMEOUT_S = 30.0
@@ -71,6 +78,8 @@ class Dialect:
     acks = True
     #: Whether the server confirms puts.
     confirms = True
+    #: The attempt limit that the caller sends with each message, if any.
+    attempts: int | None = None
     #: Bytes that cannot start a valid frame.
     garbage: bytes | None = b"\x00\xff\x00\xff" * 64
     #: An incomplete frame.
@@ -131,8 +140,12 @@ class TransportSuite:
         raise NotImplementedError
 
     @pytest.fixture
-    def broker(self, tmp_path) -> Iterator[Broker]:
-        with Broker(tmp_path / "q.db", durability="normal") as broker:
+    def database(self, tmp_path) -> Path | str:
+        return tmp_path / "q.db"
+
+    @pytest.fixture
+    def broker(self, database) -> Iterator[Broker]:
+        with Broker(database, durability="normal") as broker:
             yield broker
 
     @pytest.fixture
@@ -178,9 +191,8 @@ class TransportSuite:
         caller.settle()
         caller.close()
 
-    def test_confirmed_put_survives_a_restart(self, tmp_path, dialect):
-        path = tmp_path / "again.db"
-        with Broker(path) as broker:
+    def test_confirmed_put_survives_a_restart(self, database, dialect):
+        with Broker(database) as broker:
             broker.queue(dialect.queue)
             caller = dialect.connect(broker.listen(dialect.url, **dialect.options))
             caller.put(b"kept")
@@ -188,7 +200,7 @@ class TransportSuite:
             if not dialect.confirms:
                 queue = broker.queue(dialect.queue)
                 wait_until(lambda: queue.stats().stored == 1)
-        with Broker(path) as broker:
+        with Broker(database) as broker:
             assert broker.queue(dialect.queue).stats().stored == 1
 
     def test_requests_may_arrive_byte_by_byte(self, listen, dialect, monkeypatch):
@@ -212,6 +224,25 @@ class TransportSuite:
         queue = broker.queue(dialect.queue, bytes)
         wait_until(lambda: not listener.stats.connections and queue.stats().stored)
         assert [len(message.body) for message in queue.peek(9)] == [_SHORT]
+
+    def test_job_runs_within_its_attempt_limit(self, database, dialect):
+        broker, runs, failed = Broker(database, durability="normal"), [], []
+
+        @broker.job(name="divide", queue=dialect.queue, retry=RetryPolicy(2, base=0))
+        def divide(divisor: int) -> float:
+            runs.append(divisor)
+            return 1 / divisor
+
+        @divide.on_failure
+        def record(job: JobStatus) -> None:
+            failed.append(job.args[0])
+
+        listener = broker.listen(dialect.url, **dialect.options)
+        with broker, closing(dialect.connect(listener)) as caller:
+            for divisor in (0, 1):
+                caller.put(json.dumps({"job": "divide", "args": [divisor]}).encode())
+            wait_until(lambda: failed and 1 in runs)
+        assert (runs.count(0), runs.count(1), failed) == (dialect.attempts or 2, 1, [0])
 
     # ------------------------------------------------------------------ connections
 
@@ -360,8 +391,8 @@ class TransportSuite:
         wait_until(lambda: listener.stats.connections == 0)
         dialect.connect(listener).close()
 
-    def test_stop_with_connected_clients_loses_nothing(self, tmp_path, dialect):
-        with Broker(tmp_path / "again.db") as broker:
+    def test_stop_with_connected_clients_loses_nothing(self, database, dialect):
+        with Broker(database) as broker:
             queue = broker.queue(dialect.queue)
             options = {**dialect.options, "limits": NetLimits(linger_s=0.05)}
             callers = [dialect.connect(broker.listen(dialect.url, **options)) for _ in range(3)]
@@ -373,7 +404,7 @@ class TransportSuite:
         for caller in callers:
             assert is_disconnected(caller.socket)
             caller.socket.close()
-        with Broker(tmp_path / "again.db") as broker:
+        with Broker(database) as broker:
             stored = broker.queue(dialect.queue).stats().stored
             assert stored == 1 if dialect.acks else stored in (0, 1)
 
@@ -392,3 +423,84 @@ class TransportSuite:
 
         # Repeated, because the broker opens some files lazily. A real leak fails every round.
         wait_until(leaks_nothing)
+
+
+def has_no_host(broker: Broker) -> bool:
+    """Return whether calls have begun to fail, because the host has been missing for too long."""
+    try:
+        broker.backend.admin.queues()
+    except NoHost:
+        return True
+    return False
+
+
+def pending_puts(listener: BrokerListener) -> int:
+    """Return the number of puts that a listener's open connections have in flight."""
+    return sum(each.broker.pending_puts for each in list(listener.inner._site.connections))
+
+
+class DeploymentSuite(TransportSuite):
+    """For a transport with an entry point, which another process can load."""
+
+    @pytest.fixture
+    def database(self, location) -> Path | str:
+        return location
+
+    @pytest.mark.slow
+    def test_listeners_in_two_processes_share_a_queue(self, database, broker, listen, dialect):
+        queue, local = broker.queue(dialect.queue, bytes), listen()
+        with hosting(database, dialect.url) as process:
+            other = SimpleNamespace(address=process.addresses[0])
+            for source, target in ((other, local), (local, other)):
+                with closing(dialect.connect(target)) as consumer:
+                    consumer.put(b"subscribed")
+                    assert consumer.get() == b"subscribed"
+                    consumer.settle()
+                    with closing(dialect.connect(source)) as producer:
+                        for body in (b"1", b"2", b"3"):
+                            producer.put(body)
+                    for body in (b"1", b"2", b"3"):
+                        assert consumer.get() == body
+                        consumer.settle()
+                    wait_until(lambda: queue.stats().stored == 0)
+                    with suppress(OSError):  # closed if it has one connection per request
+                        consumer.socket.shutdown(socket.SHUT_WR)
+                    assert is_disconnected(consumer.socket)
+            with closing(dialect.connect(other)) as caller:
+                caller.put(b"kept")
+                wait_until(lambda: queue.stats().stored == 1)
+                if dialect.acks:
+                    assert caller.get() == b"kept"
+                process.kill()
+        with closing(dialect.connect(local)) as caller:
+            assert caller.get() == b"kept"
+            caller.settle()
+
+    def test_put_during_an_outage_is_refused_or_stored_once(
+        self, postgres, postgres_url, dialect, monkeypatch
+    ):
+        monkeypatch.setattr("embedq.app.client._POSTGRES_HOST_TIMEOUT_S", 0.2)
+        with Broker(postgres_url) as broker:
+            queue = broker.queue(dialect.queue, bytes)
+            listener = broker.listen(dialect.url, **dialect.options)
+            with closing(dialect.connect(listener)) as caller:
+                caller.put(b"before")
+                wait_until(lambda: queue.stats().stored == 1)
+                with outage(postgres):
+                    wait_until(lambda: has_no_host(broker))
+                    if dialect.confirms:
+                        with pytest.raises(AssertionError):
+                            caller.put(b"during")
+                    else:
+                        caller.put(b"during")
+                        caller.close()
+                        wait_until(lambda: pending_puts(listener))
+                        assert has_no_host(broker)
+            wait_until(lambda: not has_no_host(broker) and not pending_puts(listener))
+            accepted = [b"before"] if dialect.confirms else [b"before", b"during"]
+            with closing(dialect.connect(listener)) as caller:
+                caller.put(b"after")
+                for body in [*accepted, b"after"]:
+                    assert caller.get() == body
+                    caller.settle()
+                wait_until(lambda: queue.stats().stored == 0)

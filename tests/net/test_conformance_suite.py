@@ -60,7 +60,7 @@ def test_altered_body_is_detected(tmp_path):
 def test_confirmation_before_the_commit_is_detected(tmp_path):
     dialect = broken(EarlyConfirmSession)
     with pytest.raises(AssertionError):
-        TransportSuite().test_confirmed_put_survives_a_restart(tmp_path, dialect)
+        TransportSuite().test_confirmed_put_survives_a_restart(tmp_path / "q.db", dialect)
     dialect.callers[0].close()
 
 

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from embedq.app.listeners import BrokerListener
-from tests.conformance.transport_suite import TIMEOUT_S, Dialect, TransportSuite
+from tests.conformance.transport_suite import TIMEOUT_S, DeploymentSuite, Dialect
 from tests.interop.mmqp_client import Mack, Poller, messages
 
 
@@ -70,7 +70,7 @@ class MmqpDialect(Dialect):
         return MmqpCaller(listener.address)
 
 
-class TestConformance(TransportSuite):
+class TestConformance(DeploymentSuite):
     @pytest.fixture
     def dialect(self) -> Dialect:
         return MmqpDialect()

@@ -6,8 +6,8 @@ import pytest
 
 from embedq.app.listeners import BrokerListener
 from embedq_transports.tmq import TMQ
-from tests.conformance.transport_suite import Dialect, TransportSuite
-from tests.interop.tmq_client import Frame, TmqClient
+from tests.conformance.transport_suite import DeploymentSuite, Dialect
+from tests.interop.tmq_client import DELIVERY, RESPONSE, Frame, TmqClient
 
 
 class TmqCaller(TmqClient):
@@ -15,7 +15,9 @@ class TmqCaller(TmqClient):
     asked = False
 
     def put(self, body: bytes) -> None:  # type: ignore[override]
-        super().put("q", 1, body)
+        id = self.push("q", 1, body, wants_delivery=True)
+        kinds = (DELIVERY, RESPONSE)
+        assert self._wait(lambda frame: frame.id == id and frame.kind in kinds).kind == DELIVERY
 
     def ask(self) -> None:
         if not self.asked:
@@ -46,7 +48,7 @@ class TmqDialect(Dialect):
         return caller
 
 
-class TestConformance(TransportSuite):
+class TestConformance(DeploymentSuite):
     @pytest.fixture
     def dialect(self) -> Dialect:
         return TmqDialect()

@@ -9,7 +9,7 @@ import pytest
 
 from embedq.app.listeners import BrokerListener
 from embedq_transports.zbus import ZBUS
-from tests.conformance.transport_suite import Dialect, TransportSuite
+from tests.conformance.transport_suite import DeploymentSuite, Dialect, TransportSuite
 from tests.transports.zbus.clients import Http, Ws
 from tests.transports.zbus.websocket_frames import frame
 
@@ -85,7 +85,7 @@ class ZbusDialect(Dialect):
         return self.caller(listener)
 
 
-class TestWebSocket(TransportSuite):
+class TestWebSocket(DeploymentSuite):
     @pytest.fixture
     def dialect(self) -> Dialect:
         return ZbusDialect(WsCaller, frame('{"headers":{"cmd":"pub"}}')[:-3])

@@ -1,0 +1,151 @@
+"""A put whose failure the client cannot learn of is retried until the listener stops."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from contextlib import closing
+
+import pytest
+
+from embedq import Broker
+from embedq.errors import StoreBusy, StoreFull
+from embedq.ipc import protocol
+from embedq.ipc.host.requests import RequestHandler
+from embedq.net import NetLimits
+from embedq.net.puts import PutBatcher
+from embedq.net.queues import QueueResolver
+from tests.conformance.transport_suite import TIMEOUT_S, has_no_host, pending_puts, reset
+from tests.platforms import needs_reset
+from tests.polling import wait_until
+from tests.postgres_tools import outage
+from tests.transports.phpmq.test_conformance import PhpmqDialect
+from tests.transports.sspq.test_conformance import SspqDialect
+
+BODIES = [b"%d" % number for number in range(9)]
+
+
+@pytest.fixture(params=[PhpmqDialect, SspqDialect])
+def dialect(request, monkeypatch):
+    for module in ("puts", "access"):
+        monkeypatch.setattr(f"embedq.net.{module}.RETRY_DELAYS_S", (0.001, 0.002))
+    return request.param()
+
+
+def send_and_reset(dialect, listener):
+    caller = dialect.connect(listener)
+    for body in BODIES:
+        caller.put(body)
+    wait_until(lambda: pending_puts(listener) == len(BODIES))
+    reset(caller)
+    wait_until(lambda: not listener.stats.connections)
+
+
+def consume(queue, count):
+    bodies = []
+    for _ in range(count):
+        with queue.get(timeout=TIMEOUT_S) as delivery:
+            bodies.append(delivery.body)
+    return bodies
+
+
+@needs_reset
+@pytest.mark.parametrize("when_full", ["reject", "block"])
+def test_puts_wait_for_capacity_after_a_reset(broker, dialect, when_full):
+    queue = broker.queue("q", bytes, max_length=1, when_full=when_full)
+    queue.put(b"first")
+    send_and_reset(dialect, broker.listen(dialect.url))
+    assert consume(queue, 1 + len(BODIES)) == [b"first", *BODIES]
+
+
+@needs_reset
+def test_puts_are_retried_while_the_disk_is_full(broker, dialect, monkeypatch):
+    commit, has_space = PutBatcher._commit, threading.Event()
+
+    async def refuse(*args):
+        return await commit(*args) if has_space.is_set() else StoreFull("planted")
+
+    monkeypatch.setattr(PutBatcher, "_commit", refuse)
+    send_and_reset(dialect, broker.listen(dialect.url))
+    has_space.set()
+    assert consume(broker.queue("q", bytes), len(BODIES)) == BODIES
+
+
+@needs_reset
+def test_lookup_of_the_queue_is_retried(broker, dialect, monkeypatch):
+    look_up, is_up = QueueResolver._look_up, threading.Event()
+
+    def refuse(*args):
+        if not is_up.is_set():
+            raise StoreBusy("planted")
+        return look_up(*args)
+
+    monkeypatch.setattr(QueueResolver, "_look_up", refuse)
+    send_and_reset(dialect, broker.listen(dialect.url))
+    is_up.set()
+    assert consume(broker.queue("q", bytes), len(BODIES)) == BODIES
+
+
+@needs_reset
+def test_connection_counts_towards_the_limit_until_its_puts_are_stored(broker, dialect, caplog):
+    queue = broker.queue("q", bytes, max_length=1)
+    queue.put(b"first")
+    listener = broker.listen(dialect.url, limits=NetLimits(connections=1))
+    send_and_reset(dialect, listener)
+    socket.create_connection(listener.address).close()
+    wait_until(lambda: listener.stats.refused == {"connections": 1})
+    assert f"listener {listener.url} refuses connections" in caplog.text
+    consume(queue, 1 + len(BODIES))
+    wait_until(lambda: not listener.inner._site._retrying)
+
+
+@needs_reset
+@pytest.mark.parametrize("when_full", ["reject", "block"])
+def test_drop_at_shutdown_is_logged(broker, dialect, caplog, when_full):
+    broker.queue("q", bytes, max_length=1, when_full=when_full).put(b"first")
+    listener = broker.listen(dialect.url)
+    send_and_reset(dialect, listener)
+    with closing(dialect.connect(listener)) as caller:
+        caller.put(b"last")
+        wait_until(lambda: pending_puts(listener))
+        listener.close(0)
+    (record,) = [each for each in caplog.records if each.name == "embedq.net"]
+    assert (record.levelname, record.args) == ("WARNING", (listener.url, 10))
+    wait_until(lambda: listener.stats.counts.get("put_failed gone") == 10)
+
+
+def test_waiting_puts_keep_few_descriptors_open(broker, dialect, monkeypatch):
+    monkeypatch.setattr("embedq.net.server._MAX_HALF_CLOSED", 2)
+    queue = broker.queue("q", bytes, max_length=1)
+    queue.put(b"first")
+    listener = broker.listen(dialect.url)
+    for body in BODIES:
+        with closing(dialect.connect(listener)) as caller:
+            caller.put(body)
+    wait_until(lambda: listener.stats.accepted == len(BODIES) and listener.stats.connections <= 2)
+    assert sorted(consume(queue, 1 + len(BODIES))) == [*BODIES, b"first"]
+
+
+def test_put_committed_just_before_an_outage_is_not_repeated(postgres, postgres_url, monkeypatch):
+    monkeypatch.setattr("embedq.app.client._POSTGRES_HOST_TIMEOUT_S", 0.2)
+    respond, committed = RequestHandler.respond, threading.Event()
+
+    def lose_first_receipt(handler, session, response, *size):
+        if isinstance(response, protocol.PutRowsResult) and not committed.is_set():
+            committed.set()
+        else:
+            respond(handler, session, response, *size)
+
+    monkeypatch.setattr(RequestHandler, "respond", lose_first_receipt)
+    with Broker(postgres_url) as broker:
+        listener = broker.listen(PhpmqDialect.url)
+        with closing(PhpmqDialect().connect(listener)) as caller:
+            caller.put(b"once")
+            assert committed.wait(TIMEOUT_S)
+            with outage(postgres):
+                wait_until(lambda: has_no_host(broker))
+                caller.publish(b"new", b"once")
+                wait_until(lambda: pending_puts(listener) == 2)
+                assert has_no_host(broker)
+        wait_until(lambda: not listener.stats.connections and not has_no_host(broker))
+        assert [broker.queue(name).stats().stored for name in ("q", "new")] == [1, 1]
