@@ -29,13 +29,14 @@ from embedq.broker.expiry import set_expiry
 from embedq.broker.features import Feature
 from embedq.broker.idle import IdleState, IdleWait, Target
 from embedq.broker.jobs.declarations import Declarations
-from embedq.broker.jobs.failure_handlers import save_handlers
+from embedq.broker.jobs.failure_handlers import StoredHandlers
 from embedq.broker.jobs.run_now import run_now
 from embedq.broker.limits.limiter import limits_of, set_limits
 from embedq.broker.limits.options import DeliveryLimit
 from embedq.broker.monitoring import history
 from embedq.broker.monitoring.consumer_metrics import ConsumerMetrics
 from embedq.broker.monitoring.processes import ProcessInfo
+from embedq.broker.monitoring.recorder import backlogs_of
 from embedq.broker.monitoring.stats import (
     BrokerStats,
     GroupStats,
@@ -45,6 +46,7 @@ from embedq.broker.monitoring.stats import (
     group_stats,
     queue_stats,
 )
+from embedq.broker.monitoring.subscribers import Interest, SubscriberRegistry
 from embedq.broker.offsets import commit_offset, group_position, register_offset_group, seek_group
 from embedq.broker.purge import cancel_messages, purge_group, purge_queue, remove_group
 from embedq.broker.registry import ensure_group, get_group, get_queue, pause_queue
@@ -171,6 +173,8 @@ class Admin:
     def __init__(self, engine: Core) -> None:
         self._engine = engine
         self._declarations = Declarations(engine)
+        self._subscribers = SubscriberRegistry(engine)
+        self._failure_handlers = StoredHandlers(engine)
 
     def _queue(self, name: str) -> QueueState:
         return get_queue(self._engine, name)
@@ -363,6 +367,13 @@ class Admin:
         """Return the running brokers with their consumers and listeners."""
         return self._engine.process_registry.processes()
 
+    @requires(Feature.SUBSCRIBERS)
+    def exchange_subscribers(
+        self, protocol: str, session: int, listener: str, interests: list[Interest]
+    ) -> list[Interest] | None:
+        """Record a listener's subscribers. Return those of other processes, or None if unknown."""
+        return self._subscribers.exchange(protocol, session, listener, interests)
+
     @requires(Feature.CIPHERS)
     def legacy_cipher_clients(self) -> list[str]:
         """Return the names of the clients that use the encryption of 0.5.0."""
@@ -391,7 +402,7 @@ class Admin:
         queues = list(engine.queues.values()) if queue is None else [self._queue(queue)]
         ensure_exact_counts(engine)
         engine.history.save()
-        id_, backlog = None if queue is None else queues[0].id, sum(q.length for q in queues)
+        id_, backlog = None if queue is None else queues[0].id, sum(backlogs_of(queues).values())
         return history.queue_history(engine.reader, id_, period, lambda: backlog)
 
     @requires(Feature.HISTORY)
@@ -528,13 +539,20 @@ class Admin:
     def job_save_failure_handlers(
         self, declared: list[FailureHandler], modules: list[str] | None
     ) -> None:
-        """Store a worker's failure handlers, and remove the other handlers of `modules`.
+        """Store a worker's failure handlers, and remove those of `modules` that no worker has.
 
         With None, only add the handlers that the database has never had.
         """
         for queue in {each.queue for each in declared}.difference(self.job_queues()):
             self.job_register(queue)
-        save_handlers(self._engine, declared, modules)
+        self._failure_handlers.save(declared, modules)
+
+    @requires(Feature.LIVE_FAILURE_HANDLERS)
+    def job_renew_failure_handlers(
+        self, declared: list[FailureHandler], dropped: list[FailureHandler]
+    ) -> list[FailureHandler]:
+        """Keep a worker's handlers, remove the `dropped` that no worker has, and list the rest."""
+        return self._failure_handlers.renew(declared, dropped)
 
     @requires(Feature.JOB_LOGS)
     def job_logs(self, seq: int) -> list[AttemptLines]:

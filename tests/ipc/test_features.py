@@ -19,7 +19,12 @@ from tests.polling import wait_until
 from tests.processes import line_of
 
 #: Subtract each feature that is added later.
-FEATURES_OF_0_5_0 = set(Feature) - {Feature.CIPHERS, Feature.REPEATED_STEPS}
+FEATURES_OF_0_5_0 = set(Feature) - {
+    Feature.CIPHERS,
+    Feature.LIVE_FAILURE_HANDLERS,
+    Feature.REPEATED_STEPS,
+    Feature.SUBSCRIBERS,
+}
 FEATURES_OF_0_4_0 = FEATURES_OF_0_5_0 - {
     Feature.DEBOUNCE,
     Feature.FAILURE_HANDLERS,

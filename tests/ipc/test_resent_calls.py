@@ -43,7 +43,7 @@ READS = {
 #: These change the host's memory, so the next host must run them.
 IN_MEMORY = {
     "bound_attempts", "limit_keys_exchange", "report_metrics", "report_process",
-    "schedule_withdraw", "set_job_attempts",
+    "schedule_withdraw", "set_job_attempts", "job_renew_failure_handlers", "exchange_subscribers",
 }
 NEVER_RESENT = {
     "cancel", "delete_queue", "purge_dead", "redrive", "redrive_edited", "settle_by_id",
