@@ -70,6 +70,8 @@ class MetadataLog(Generic[E]):
         self._interests = interests
         #: parent -> child -> (seq, entry)
         self._current: dict[str, dict[object, tuple[int, E]]] = {}
+        #: The messages that were read, by seq. None stands for an invalid one.
+        self._rows: dict[int, E | None] = {}
         self._waiters: list[Callable[[], object]] = []
         #: Requests for the next refresh. The running one may have missed a change.
         self._requests: list[tuple[Callback, Interest | None]] = []
@@ -133,6 +135,10 @@ class MetadataLog(Generic[E]):
 
     def _apply(self, broker: Access, queues: list[str], records: list[tuple[int, E]]) -> None:
         """Replace the entries, except those whose writes may be newer than `records`."""
+        known = {seq for each in self._current.values() for seq, _ in each.values()}
+        if self.is_loaded and known == {seq for seq, _ in records}:
+            self._restore(queues, [], [])
+            return
         before, written = self._entries(), self._written
         self._current = {name: each for name, each in self._current.items() if name in written}
         records = [each for each in records if each[1].key[0] not in written]
@@ -166,16 +172,19 @@ class MetadataLog(Generic[E]):
 
     def _read(self, broker: Access) -> tuple[list[str], list[tuple[int, E]]]:
         """Return the queue names and all valid entries in order. This call blocks."""
-        queues = broker.admin.queues()
-        records: list[tuple[int, E]] = []
-        after = 0
-        while self._queue in queues and (
-            rows := broker.admin.peek(self._queue, _PAGE_SIZE, after)
-        ):
-            for row in rows:
-                with suppress(msgspec.MsgspecError, UnicodeDecodeError):
-                    records.append((row.seq, self._decode(row.body)))
-            after = rows[-1].seq
+        admin, rows = broker.admin, self._rows
+        queues = admin.queues()
+        stored = admin.queue_stats(self._queue).stored if self._queue in queues else 0
+        for _ in range(2):
+            while stored and (page := admin.peek(self._queue, _PAGE_SIZE, max(rows, default=0))):
+                for row in page:
+                    rows[row.seq] = None
+                    with suppress(msgspec.MsgspecError, UnicodeDecodeError):
+                        rows[row.seq] = self._decode(row.body)
+            records = [(seq, entry) for seq, entry in rows.items() if entry is not None]
+            if len(rows) == stored:
+                break
+            rows.clear()  # Some were deleted, so read all of them again.
         return queues, records
 
     def _index(self, seq: int, entry: E) -> list[int]:
