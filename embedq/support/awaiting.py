@@ -129,7 +129,7 @@ def timers(task: Task[Any]) -> list[Timer]:
             owner = each.__self__ if type(each) is MethodType else each
             if type(owner) is asyncio.Timeout and re.search("active|expiring", repr(owner)):
                 found.append(owner)
-    return [each for each in found if hasattr(each, "when") and each.when()]
+    return [each for each in found if each and hasattr(each, "when") and each.when()]
 
 
 def stop(timer: Timer) -> Callable[[], None] | None:
