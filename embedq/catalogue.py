@@ -126,7 +126,7 @@ CATALOGUE: Final[Mapping[str, EventSpec]] = {
     "redrive_skipped": _spec(
         WARNING,
         "queue count by",
-        "queue {queue!r}: {count} dead letters were not redriven by {by}, because unfinished "
+        "queue {queue!r}: {count} dead letters were not redriven by {by}, because other "
         "calls hold their unique keys",
         "failed jobs remain dead letters, because their unique keys are in use",
     ),

@@ -257,14 +257,14 @@ class UnknownJob(JobError):
 
 
 class UniqueKeyHeld(JobError):
-    """Failed jobs were not redriven, because unfinished calls hold their unique keys.
+    """Failed jobs were not redriven, because other calls hold their unique keys.
 
     They remain dead letters. `details` has the counts `skipped` and `redriven`, and the `id` and
     `holder` of the first skipped job.
     """
 
     code = "unique_key_held"
-    hint = "redrive again when that call has finished, or purge the dead letters it replaces"
+    hint = "purge the dead letters that call replaces, or redrive after it unless it is debounced"
 
 
 class ScheduleNotFound(JobError):

@@ -94,10 +94,8 @@ class SupersedeTask(CancelTask):
 
     def prepare(self) -> Sequence[Op]:
         """Return the operations. Another consumer group may still need the message."""
-        op, is_sole = self._supersede, len(self._queue.groups) == 1
-        if not (
-            is_sole and self._engine.store.query(lambda db: can_supersede(db, op.old, op.now))
-        ):
+        op, read = self._supersede, self._engine.reader.read
+        if len(self._queue.groups) > 1 or not read(can_supersede, op.new, op.old, op.now):
             self._seqs = []
         deletion = super().prepare()
         return (op, *deletion) if deletion else ()

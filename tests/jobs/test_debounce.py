@@ -8,6 +8,7 @@ import pytest
 
 import embedq
 from embedq import Broker, InvalidOption, JobFailed, RetryPolicy, current_job
+from embedq.ids import OUTBOX_ID_HEADER
 from embedq.testing import Sandbox
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
@@ -60,6 +61,15 @@ def test_call_in_backoff_is_superseded_when_its_successor_is_due(app):
     assert runs == [(-1, 5), (3, 15)]
     assert first.result() == second.result() == 3
     assert [failure.error.type for failure in first.status().failures] == ["OSError"]
+
+
+def test_relayed_call_does_not_supersede_a_direct_one_that_may_be_newer(app):
+    sandbox, reindex, runs = app
+    reindex.enqueue(-1)
+    sandbox.advance("10s")
+    reindex.using(headers={OUTBOX_ID_HEADER: "0" * 32}).enqueue(2)
+    sandbox.advance("2m")
+    assert runs == [(-1, 5), (-1, 65), (2, 65)]
 
 
 def test_retry_runs_if_its_successor_is_cancelled(app):

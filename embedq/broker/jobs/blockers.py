@@ -165,7 +165,7 @@ def _reasons(reader: DatabaseReader, record: JobRecord, view: _GroupView) -> lis
     older = read(predecessors, [record.seq]).get(record.seq)
     if holder is not None and holder != record.seq:
         reasons.append(Blocker("ordering_key", holder=read(queries.with_name, holder)))
-    elif older and (is_due or not read(can_supersede, older, now)):
+    elif older and (is_due or not read(can_supersede, record.seq, older, now)):
         named = read(queries.with_name, older)
         reasons.append(Blocker("ordering_key", holder=named, is_debounce=True))
     if is_due and message.limits:

@@ -364,8 +364,8 @@ def redrive(
                 break
     if skipped:
         output.note(
-            f"warning: skipped {pluralize(skipped, 'job')} whose unique key is held by an "
-            "unfinished call; redrive again when it has finished, or purge the dead letters",
+            f"warning: skipped {pluralize(skipped, 'job')} whose unique key is held by another "
+            "call; purge the dead letters, or redrive after that call unless it is debounced",
             as_json=common.json,
         )
     if common.json:

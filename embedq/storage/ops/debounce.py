@@ -33,7 +33,10 @@ _SET_KEY: Final = "UPDATE job_key SET key=? WHERE seq=?"
 _HAS_STATE: Final = is_in(
     ("job_step", "job_step_error", "job_wait", "job_state", "job_signal"), "d.seq"
 )
-_IN_BACKOFF: Final = f"SELECT 1 FROM delivery d WHERE seq=? AND +due>? AND NOT {_HAS_STATE}"
+_IN_BACKOFF: Final = f"""
+SELECT (SELECT headers FROM msg WHERE seq=?),(SELECT headers FROM msg WHERE seq=d.seq)
+FROM delivery d WHERE seq=? AND +due>? AND NOT {_HAS_STATE}
+"""
 
 
 def replace_waiting(
@@ -48,9 +51,7 @@ def replace_waiting(
         return None
     seq, first_put, key, priority, headers = found
     keeps_order = key == row.key and (key is None or priority == row.priority)
-    # A direct call can be newer than a row that is relayed after it.
-    is_newer = not _is_from_outbox(row.headers) or _is_from_outbox(headers)
-    if is_leased(seq) or not (keeps_order and is_newer):
+    if is_leased(seq) or not (keeps_order and _is_newer(row.headers, headers)):
         return None
     due = min(row.due or now, first_put + row.max_delay_ms)
     options = (row.priority, due, row.expires, row.max_attempts, row.headers)
@@ -74,9 +75,15 @@ def unlink_older_calls(tx: Transaction, seq: int) -> None:
             tx.execute(_SET_KEY, (key if each == linked[-1] else f"{NEWER}{linked[-1]}", each))
 
 
-def can_supersede(db: Connection, seq: int, now: int) -> bool:
-    """Return whether a call waits for a retry and has stored nothing that the retry would use."""
-    return db.execute(_IN_BACKOFF, (seq, now)).fetchone() is not None
+def can_supersede(db: Connection, newer: int, older: int, now: int) -> bool:
+    """Return whether `older` waits for a retry and has stored nothing that it would use."""
+    headers = db.execute(_IN_BACKOFF, (newer, older, now)).fetchone()
+    return headers is not None and _is_newer(*headers)
+
+
+def _is_newer(later: bytes | None, earlier: bytes | None) -> bool:
+    """Compare two calls by their headers. A direct call can be newer than one relayed after it."""
+    return not _is_from_outbox(later) or _is_from_outbox(earlier)
 
 
 def _is_from_outbox(headers: bytes | None) -> bool:
