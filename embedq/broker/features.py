@@ -55,6 +55,7 @@ class Feature(Enum):
     SUCCESSORS = "claiming several messages of an ordering key"
     SUPERVISION = "keeping the leases of a busy worker process for its supervisor"
     TURNS = "first(), several open waits and the order of outcomes"
+    UNLIMITED_DEFAULT = "messages whose attempts only the application limits"
     UNIQUE_UNTIL_START = "unique keys that are released when a job starts"
     WORKFLOWS = "gather(), wait_for(), sleep() and signals"
 

@@ -12,7 +12,8 @@ from typing import Any, Protocol, TypeVar
 from embedq.broker.admin import Admin
 from embedq.broker.backend import GroupHandle, QueueHandle
 from embedq.broker.dispositions import ACK, Disposition, Rejected, Released
-from embedq.errors import EmbedqError, HostGone, LimitExceeded, NotAllowed
+from embedq.broker.features import Feature
+from embedq.errors import EmbedqError, HostGone, LimitExceeded, NotAllowed, QueueFull
 from embedq.message import Draft, Receipt
 from embedq.net.auth import Identity
 from embedq.net.compat import AliasOverrides
@@ -119,6 +120,8 @@ class Access(AliasOverrides):
         #: Set this if the client cannot learn that a put has failed. Its puts are then retried
         #: after transient errors, also after a disconnect, until the listener stops.
         self.retries_puts = False
+        #: Whether that includes the puts which a full queue rejects.
+        self.retries_rejected = False
         #: The puts whose queue is being looked up, by queue name.
         self._unresolved: dict[str, list[tuple[Draft, PendingPut]]] = {}
 
@@ -201,10 +204,16 @@ class Access(AliasOverrides):
 
         network.names.queue(queue, found, create=creator)
 
+    @property
+    def has_unlimited_default(self) -> bool:
+        """Whether the host understands the headers `UNLIMITED_BY_DEFAULT`."""
+        return self._network.backend.supports(Feature.UNLIMITED_DEFAULT)
+
     def should_retry(self, error: EmbedqError) -> bool:
         """Return whether to retry a failed put, and count it if so."""
         # After HostGone, the message may have been stored.
         retries = self.retries_puts and error.retryable and not isinstance(error, HostGone)
+        retries &= self.retries_rejected or not isinstance(error, QueueFull)
         if retries:
             self._counts["put_failed", error.code] += 1
         return retries

@@ -24,6 +24,7 @@ FEATURES_OF_0_5_0 = set(Feature) - {
     Feature.LIVE_FAILURE_HANDLERS,
     Feature.REPEATED_STEPS,
     Feature.SUBSCRIBERS,
+    Feature.UNLIMITED_DEFAULT,
 }
 FEATURES_OF_0_4_0 = FEATURES_OF_0_5_0 - {
     Feature.DEBOUNCE,

@@ -21,8 +21,23 @@ from tests.polling import wait_until
 from tests.postgres_tools import outage
 from tests.transports.phpmq.test_conformance import PhpmqDialect
 from tests.transports.sspq.test_conformance import SspqDialect
+from tests.transports.tmq.test_conformance import TmqDialect
 
 BODIES = [b"%d" % number for number in range(9)]
+
+
+class TmqWithoutIds(TmqDialect):
+    def connect(self, listener):
+        caller = super().connect(listener)
+        caller.put = lambda body: caller.push("q", 1, body, id=b"")
+        return caller
+
+
+FULL_QUEUES = pytest.mark.parametrize(
+    ("dialect", "when_full"),
+    [(PhpmqDialect, "block"), (SspqDialect, "block"), (SspqDialect, "reject")],
+    indirect=["dialect"],
+)
 
 
 @pytest.fixture(params=[PhpmqDialect, SspqDialect])
@@ -50,7 +65,7 @@ def consume(queue, count):
 
 
 @needs_reset
-@pytest.mark.parametrize("when_full", ["reject", "block"])
+@FULL_QUEUES
 def test_puts_wait_for_capacity_after_a_reset(broker, dialect, when_full):
     queue = broker.queue("q", bytes, max_length=1, when_full=when_full)
     queue.put(b"first")
@@ -59,7 +74,10 @@ def test_puts_wait_for_capacity_after_a_reset(broker, dialect, when_full):
 
 
 @needs_reset
+@pytest.mark.parametrize("dialect", [PhpmqDialect, SspqDialect, TmqWithoutIds], indirect=True)
 def test_puts_are_retried_while_the_disk_is_full(broker, dialect, monkeypatch):
+    queue = broker.queue(dialect.queue, bytes)
+    queue.stats()
     commit, has_space = PutBatcher._commit, threading.Event()
 
     async def refuse(*args):
@@ -68,7 +86,7 @@ def test_puts_are_retried_while_the_disk_is_full(broker, dialect, monkeypatch):
     monkeypatch.setattr(PutBatcher, "_commit", refuse)
     send_and_reset(dialect, broker.listen(dialect.url))
     has_space.set()
-    assert consume(broker.queue("q", bytes), len(BODIES)) == BODIES
+    assert consume(queue, len(BODIES)) == BODIES
 
 
 @needs_reset
@@ -100,7 +118,7 @@ def test_connection_counts_towards_the_limit_until_its_puts_are_stored(broker, d
 
 
 @needs_reset
-@pytest.mark.parametrize("when_full", ["reject", "block"])
+@FULL_QUEUES
 def test_drop_at_shutdown_is_logged(broker, dialect, caplog, when_full):
     broker.queue("q", bytes, max_length=1, when_full=when_full).put(b"first")
     listener = broker.listen(dialect.url)

@@ -7,6 +7,8 @@ from contextlib import ExitStack, closing
 import pytest
 
 from embedq import Broker, RetryPolicy
+from embedq.broker.engine import Engine
+from embedq.broker.features import Feature
 from tests.interop.phpmq_client import PhpmqClient
 from tests.polling import wait_until
 
@@ -46,6 +48,13 @@ def test_stored_limit_of_the_queue_applies(path, application, limit):
             assert delivery.headers == {}
             delivery.nack(delay=0)
         assert queue.stats().dead == (limit is not None)
+
+
+def test_message_for_an_earlier_host_has_its_own_unlimited_attempts(path, monkeypatch):
+    monkeypatch.setattr(Engine, "supports", lambda _, each: each is not Feature.UNLIMITED_DEFAULT)
+    publish(path)
+    with Broker(path) as broker:
+        assert broker.queue("q", max_attempts=2).get(timeout=60).max_attempts is None
 
 
 def test_limit_of_a_later_consumer_applies(path, application):

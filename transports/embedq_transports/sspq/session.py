@@ -51,7 +51,7 @@ class SspqSession(Session):
         self._held: Delivery | HeldDeadLetter | None = None
         self._waiting: Subscription | DeadLetterRequest | None = None
         self._has_ended = False
-        connection.broker.retries_puts = True
+        connection.broker.retries_puts = connection.broker.retries_rejected = True
 
     def received(self, data: bytes) -> None:
         """Decode and apply packets in order."""

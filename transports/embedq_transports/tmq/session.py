@@ -500,6 +500,8 @@ class FrameHandler:
             self._registry.pending_requests.add(
                 channel_key(queue.channel.name), frame.message_id, frame.source
             )
+        # No status can refer to a push without an id.
+        self._broker.retries_puts = not (frame.message_id or queue.config.max_messages)
         self._session.pending_puts.add(queue.name)
         self._broker.put(queue.name, draft, stored)
 
