@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, overload
 import msgspec
 
 from embedq.clock import from_ms
+from embedq.headers import decode_headers, without_credentials
 from embedq.ids import OUTBOX_ID_HEADER, MessageIds
 from embedq.message import ErrorInfo
 from embedq.storage.read.jobs import (
@@ -193,7 +194,7 @@ def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
     headers: dict[str, str] = {}
     if not record.expired:
         with suppress(ValueError, RecursionError):  # any producer can put a malformed body
-            headers = msgspec.msgpack.decode(record.headers) if record.headers else {}
+            headers = without_credentials(decode_headers(record.headers or b"\x80"))
             call = msgspec.json.decode(record.body or b"{}", type=Arguments)
     waits, origin = [_wait_status(each) for each in record.waits], record.origin
     return JobStatus(
