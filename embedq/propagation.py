@@ -54,9 +54,9 @@ def current_headers(variables: Variables) -> dict[str, str]:
 
 
 def capture(variables: Variables) -> Captured:
-    """Like `current_headers`, but with None for each variable that is set to None."""
-    cleared = {HEADER_PREFIX + each.name: None for each in variables if each.get("") is None}
-    return (*current_headers(variables).items(), *cleared.items())
+    """Return the header of each variable that is a string or None. The enqueue checks others."""
+    values = ((HEADER_PREFIX + each.name, each.get(...)) for each in variables)
+    return tuple((name, value) for name, value in values if isinstance(value, str | None))
 
 
 class _Headers(dict[str, str]):

@@ -40,6 +40,9 @@ class Producer(Protocol):
     ) -> list[Draft]:
         """Return a draft without a body for each set of options, for a gather on `backend`."""
 
+    def capture_context(self) -> Captured:
+        """Return the current values of the propagated variables, for a `JobCall`."""
+
     def add_failure_handler(self, job: str, handler: Callable[..., Any]) -> Any:  # noqa: ANN401
         """Declare a failure handler for a job, and return the handler's job."""
 

@@ -26,7 +26,7 @@ from embedq.storage.read.failure_handlers import FailureHandler
 #: How long the workers have to renew their handlers with a new host, before a removal is repeated.
 _RENEWAL_GRACE_S: Final = 10.0
 _SIGNATURE_HINT: Final = (
-    "write `def handler(job: JobStatus)`; job.args and job.kwargs have the arguments of the "
+    "write `def handler(job: JobStatus)`; broker.jobs.arguments(job) has the arguments of the "
     "failed call, and job.error has its error"
 )
 

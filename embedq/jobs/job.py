@@ -193,7 +193,8 @@ class Job(Generic[P, C, R]):
             TypeError: The arguments do not match the function's parameters.
             InvalidPayload: An argument does not match its annotation or cannot be encoded.
         """
-        return JobCall(self, self.encode(args, kwargs), self.put_options(args, kwargs))
+        body, options = self.encode(args, kwargs), self.put_options(args, kwargs)
+        return JobCall(self, body, options, self.producer.capture_context())
 
     def using(self, **options: Unpack[EnqueueOptions]) -> Self:
         """Return a copy of the job that enqueues with the given options.

@@ -24,7 +24,7 @@ from embedq.jobs.aliases import ScriptAliases
 from embedq.jobs.call import CallBatch, JobCall
 from embedq.jobs.consumer import consumer_spec, queue_options
 from embedq.jobs.encoding.values import UNTYPED, ValueCodec
-from embedq.jobs.failure_handlers import FailureHandlers, check_handler
+from embedq.jobs.failure_handlers import FailureHandlers, arguments_by_name, check_handler
 from embedq.jobs.foreign import job_of
 from embedq.jobs.handle import JobHandle, display_redactor, handles_for, job_seq
 from embedq.jobs.host import BatchProducer, JobBroker
@@ -43,7 +43,7 @@ from embedq.jobs.status import (
 from embedq.message import Draft, Receipt
 from embedq.names import check_key
 from embedq.policy import Duration
-from embedq.propagation import current_headers, with_headers
+from embedq.propagation import Captured, capture, current_headers, with_headers
 from embedq.storage.read.jobs import JOB_GROUP, JobState, ScheduleDefinition, check_page_size
 from embedq.support.lazy_modules import lazy_module
 from embedq.support.locks import new_rlock
@@ -107,6 +107,17 @@ class Jobs:
     def status(self, id: str) -> JobStatus:
         """Return the status of a job, or raise JobNotFound."""
         return self._handle(id).status()
+
+    def arguments(self, job: JobStatus) -> dict[str, Any]:
+        """Return the arguments of a status by parameter name, as JSON values.
+
+        Defaults are included if this broker declares the job. Otherwise the names are read from
+        the database.
+        """
+        if (declared := self._jobs.get(job.name)) is not None:
+            return arguments_by_name(job, declared.positional_names(), declared.codec.defaults())
+        names = self._broker.holder.view.job_signatures().get(job.name, [])
+        return arguments_by_name(job, names, {})
 
     def list(
         self,
@@ -252,7 +263,7 @@ class Jobs:
     def redrive(self, ids: Iterable[str], *, reopen: Iterable[str] = ()) -> builtins.list[str]:
         """Redrive the failed jobs among `ids` and return those ids, which remain valid.
 
-        A job is skipped while an unfinished call holds its unique key.
+        A job is skipped while an unfinished call, or a newer debounced one, holds its unique key.
 
         Args:
             ids: The job ids.
@@ -678,6 +689,10 @@ class Jobs:
             self._other_queues[name] = self._broker.queue(name)
         return self._other_queues[name]
 
+    def capture_context(self) -> Captured:
+        """Return the current values of the propagated variables, for a `JobCall`."""
+        return capture(variables) if (variables := self._broker.holder.variables) else ()
+
     def _with_context(
         self, options: builtins.list[Mapping[str, Any]]
     ) -> builtins.list[Mapping[str, Any]]:
@@ -748,6 +763,7 @@ class Jobs:
                 self._aliases.declare_for(existing)
         for queue in tuple(self._queues):
             self._register(queue)
+        self._store_failure_handlers()
 
     def _handle(self, id: str) -> JobHandle[Any]:
         return JobHandle(self._broker, id, self._result_codec)

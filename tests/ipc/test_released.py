@@ -241,6 +241,21 @@ def test_debounce_logs_and_failure_handlers_work_with_a_host_of_the_other_versio
         assert process("[each.message for each in h.logs()]") == ["charging order 2"]
 
 
+@BOTH_WAYS
+@pytest.mark.parametrize("start", since("0.5.0"), indirect=True)
+def test_running_worker_keeps_its_failure_handler(start, first, second):
+    host, worker, earlier = start(first, "host"), start(second, "client"), start(first, "client")
+    worker(f"exec({CHARGE!r}), broker.start()")
+    without_handler = CHARGE.replace("@charge.on_failure", "")
+    earlier(f"exec({without_handler!r}), broker.start(), broker.stop()")
+
+    def is_handled():
+        worker("charge.enqueue(1).signal('decline')")
+        return host("[each.id for each in broker.jobs.list(name='mark_unpaid')]")
+
+    wait_until(is_handled)
+
+
 def await_refused_takeover(process, host, number=signal.SIGKILL):
     """Kill the host, and wait until the released process has tried to replace it."""
     process("broker.on('not_hosted', events.put)")

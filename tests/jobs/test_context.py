@@ -1,6 +1,8 @@
 """`Broker.propagate`, and `current_job` in hooks. `test_pools` covers the real pools."""
 
 import asyncio
+import copy
+import pickle
 from contextvars import ContextVar, copy_context
 
 import pytest
@@ -109,3 +111,69 @@ def test_invalid_variables_and_values(app):
     with pytest.raises(InvalidOption, match="headers must be a mapping"):
         within("r1", app.queue("q").put, b"", headers=5)
     assert app.jobs.list() == []
+
+
+@pytest.mark.parametrize("how", ["many", "gather", "one", "amany", "aone", "agather", "first"])
+def test_call_keeps_the_variables_that_were_set(app, how):
+    job = app.job(lambda: [request_id.get(None), tenant.get()], name="job")
+
+    def prepare():
+        calls = [*(within(each, job.call) for each in ("a", "b", None, "a")), job.call()]
+        request_id.set("last"), tenant.set("acme")
+        return calls
+
+    async def agather():
+        return await embedq.agather("all", prepare())
+
+    def first():
+        return [embedq.first(f"f{n}", calls=[call])[1] for n, call in enumerate(prepare())]
+
+    def run():
+        parents = {"gather": lambda: embedq.gather("all", prepare()), "agather": agather}
+        if parent := {**parents, "first": first}.get(how):
+            return app.job(parent, name="parent").enqueue().result()
+        send = {
+            "many": app.jobs.enqueue_many,
+            "amany": lambda calls: asyncio.run(app.jobs.aenqueue_many(calls)),
+            "one": lambda calls: [call.enqueue() for call in calls],
+            "aone": lambda calls: [asyncio.run(call.aenqueue()) for call in calls],
+        }[how]
+        return [handle.result() for handle in send(prepare())]
+
+    assert copy_context().run(run) == [[each, "acme"] for each in ("a", "b", None, "a", "last")]
+
+
+def test_context_does_not_make_a_replayed_gather_differ(app):
+    child, runs = app.job(lambda: request_id.get(), name="child"), []  # noqa: PLW0108
+
+    @app.job
+    def parent():
+        runs.append(f"run {len(runs)}")
+        return embedq.gather("children", [within(runs[-1], child.call)])
+
+    assert parent.enqueue().result() == ["run 0"]
+    assert len(runs) == 2
+
+
+def test_children_with_one_context_store_it_once(embedq_sandbox):
+    broker = Broker("app.db", limits=embedq.Limits(batch_bytes=1 << 20, body_bytes=1 << 19))
+    broker.propagate(request_id)
+    child = broker.job(print, name="child")
+    broker.queue("child").pause()
+    parent = broker.job(lambda: embedq.gather("all", [child.call() for _ in range(200)]), name="p")
+    handle = within("x" * 8000, parent.enqueue)
+    embedq_sandbox.advance(1)
+    assert handle.status().children.total == 200
+
+
+def report():
+    return request_id.get(None)
+
+
+@pytest.mark.parametrize(
+    "clone", [copy.copy, copy.deepcopy, lambda x: pickle.loads(pickle.dumps(x))]
+)
+def test_copy_of_a_call_has_its_context(app, monkeypatch, clone):
+    monkeypatch.setitem(globals(), "report", app.job(report))
+    calls = [within("b", clone, call) for call in (within("a", report.call), report.call())]
+    assert [call.enqueue().result() for call in calls] == ["a", None]

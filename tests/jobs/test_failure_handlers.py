@@ -2,6 +2,7 @@
 
 import sqlite3
 from contextlib import ExitStack, closing
+from datetime import date
 from unittest import mock
 
 import msgspec
@@ -271,6 +272,55 @@ def test_worker_that_started_before_a_handler_existed_never_removes_it(deploymen
     deployment.restart_host([earlier])
     earlier.jobs.scheduler.run_due()
     assert deployment.stored() == [1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_new_host", [True, False])
+def test_dropped_handler_is_removed_when_its_last_worker_exits(
+    deployment, monkeypatch, has_new_host
+):
+    monkeypatch.setattr("embedq.jobs.failure_handlers._RENEWAL_GRACE_S", 0)
+    previous, following = deployment.start_worker(1), deployment.start_worker(None)
+    following.jobs.scheduler.run_due()
+    assert deployment.stored() == [1]
+    if has_new_host:
+        deployment.restart_host([following], lambda: previous.stop(0))
+    previous.stop()
+    wait_until(lambda: not deployment.stored())
+
+
+@pytest.mark.parametrize(
+    ("args", "kwargs", "expected"),
+    [
+        ((7,), {}, {}),
+        ((), {"order": 7}, {}),
+        ((7, date(2021, 3, 4), 1, 2), {}, {"day": "2021-03-04", "rest": [1, 2]}),
+        ((7,), {"tags": ["b"], "note": 1}, {"tags": ["b"], "note": 1}),
+    ],
+)
+def test_handler_reads_arguments_by_name(sandbox, args, kwargs, expected):
+    broker, found, marker = Broker("app.db"), [], object()
+
+    @broker.job
+    def job(order, day: date = date(2020, 1, 2), *rest, tags=("a",), other=marker, **options):
+        raise Reject("no")
+
+    @job.on_failure
+    def handler(status):
+        found.append(broker.jobs.arguments(status))
+
+    job.enqueue(*args, **kwargs)
+    sandbox.advance("1m")
+    defaults = {"order": 7, "day": "2020-01-02", "rest": [], "tags": ["a"], "other": marker}
+    assert found == [defaults | expected]
+
+
+def test_arguments_of_a_job_that_is_not_declared(path):
+    producer, reader = Broker(path), Broker(path)
+    status = producer.job(charge).enqueue(7, how="reject").status()
+    producer.stop()
+    assert reader.jobs.arguments(status) == {"order": 7, "how": "reject"}
+    reader.stop()
 
 
 def test_decorators_accept_empty_parentheses(sandbox):

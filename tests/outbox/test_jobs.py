@@ -80,6 +80,21 @@ def test_every_status_has_the_id_of_the_handle(brokers, database):
     assert [each.original_id for each in statuses] + running == [handle.id] * 8
 
 
+def test_prepared_calls_keep_their_contexts(brokers, database):
+    broker, tenant = brokers(), ContextVar("tenant")
+    broker.propagate(tenant)
+    job = broker.job(lambda: tenant.get(None), name="job")
+
+    def send():
+        calls = [tenant.set(name) and job.call() for name in ("a", None, "b")]
+        with database.transaction() as connection:
+            return broker.jobs.enqueue_many(calls, transaction=connection)
+
+    handles = copy_context().run(send)
+    with broker:
+        assert [each.result(TIMEOUT_S) for each in handles] == ["a", None, "b"]
+
+
 def test_relayed_row_does_not_replace_a_newer_direct_call(brokers, database):
     broker = brokers()
     job = broker.job(lambda n: n, name="job").using(unique_key="doc", debounce="1h")
