@@ -264,7 +264,7 @@ class UniqueKeyHeld(JobError):
     """
 
     code = "unique_key_held"
-    hint = "purge the dead letters that call replaces, or redrive after it unless it is debounced"
+    hint = "purge the dead letter, or redrive it after the other call unless that is debounced"
 
 
 class ScheduleNotFound(JobError):

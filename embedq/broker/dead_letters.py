@@ -377,7 +377,7 @@ class DeadLetters(DeadLetterReader):
         Each batch is one transaction. If the call is interrupted, repeat it to move the rest.
         Messages that are dead-lettered during the call are not moved.
 
-        A failed job remains a dead letter while an unfinished call holds its unique key. The event
+        A failed job remains a dead letter while another call holds its unique key. The event
         `redrive_skipped` reports that.
 
         Args:
@@ -425,7 +425,7 @@ class DeadLetters(DeadLetterReader):
         Raises:
             InvalidPayload: The body is not valid for the content type.
             UnknownMessage: There is no such dead letter.
-            UniqueKeyHeld: An unfinished call holds the job's unique key. Nothing was changed.
+            UniqueKeyHeld: Another call holds the job's unique key. Nothing was changed.
         """
         seq = self._admin.redrive_edited(self._queue.name, message_id, group, body, by)
         return Receipt(self._ids, seq)

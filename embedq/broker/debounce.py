@@ -4,7 +4,8 @@ The store replaces a call only if it has no delivery and no lease. Any other cal
 arguments and gets a successor, so no race with a claim can lose the newest arguments.
 
 A successor starts only when no older call of its key is unfinished. A claim that finds one blocks
-the successor. If the older call only waits for a retry, the claim also deletes it.
+the successor. If the older call only waits for a retry, the claim also deletes it. A call that
+awaits only signals without a timeout blocks nothing, because it may never end.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.storage.ops import Op, PutRows
 from embedq.storage.ops.debounce import can_supersede
 from embedq.storage.ops.jobs import Supersede
-from embedq.storage.read.jobs import JOB_GROUP, has_unique_keys, predecessors, unique_keys
+from embedq.storage.read.jobs import JOB_GROUP, blocking_predecessors, has_unique_keys, unique_keys
 from embedq.storage.rows import Row
 from embedq.storage.writer import Task
 
@@ -79,7 +80,7 @@ def block_successors(
     if not queue.has_unique_keys or group.name != JOB_GROUP:
         return {}
     unstarted = [seq for seq, entry in taken.items() if not entry.attempt]
-    blocked = query(partial(predecessors, seqs=unstarted)) if unstarted else {}
+    blocked = query(partial(blocking_predecessors, seqs=unstarted)) if unstarted else {}
     for seq, older in blocked.items():
         index.entries[seq] = index.blocked.setdefault(older, {})[seq] = taken[seq]
     return blocked

@@ -98,7 +98,7 @@ def test_successor_waits_for_a_call_with_steps(sandbox_storage, ending):
         @broker.job(retry=RetryPolicy(base=60, jitter="none"))
         def publish(revision: int):
             if revision == 1:
-                embedq.wait_for("approval")
+                embedq.wait_for("approval", timeout="90d")
                 if ending == "retry" and current_job().attempt == 1:
                     raise OSError
             runs.append(revision)
@@ -118,10 +118,37 @@ def test_successor_waits_for_a_call_with_steps(sandbox_storage, ending):
         assert runs == ([3] if ending == "cancel" else [1, 3])
 
 
+@pytest.mark.parametrize("ordering_key", [None, "doc"])
+@pytest.mark.parametrize("wait", [embedq.wait_for, lambda name: embedq.first("f", signals=[name])])
+def test_call_that_may_wait_forever_blocks_only_with_an_ordering_key(location, wait, ordering_key):
+    started, finish = threading.Event(), threading.Event()
+
+    def review(revision):
+        if revision == 1:
+            started.set()
+            finish.wait(TIMEOUT_S)
+            wait("approval")
+        return finish.is_set()
+
+    with Broker(location, durability="normal") as broker:
+        job = broker.job(review, name="job", concurrency=2)
+        debounced = job.using(unique_key="doc", debounce=0, ordering_key=ordering_key)
+        first = debounced.enqueue(1)
+        assert started.wait(TIMEOUT_S)
+        second = debounced.enqueue(2)
+        job.enqueue(0).result(TIMEOUT_S)  # the idle thread has passed the successor
+        finish.set()
+        if ordering_key:
+            wait_until(lambda: first.status().state == "suspended")
+            assert first.id in second.why_waiting()
+            first.signal("approval")
+        assert second.result(TIMEOUT_S)
+
+
 def test_order_outlasts_the_record_of_a_successor_that_expired():
     with Sandbox() as sandbox:
         broker = Broker("app.db")
-        job = broker.job(lambda n: n or embedq.wait_for("approval"), name="job")
+        job = broker.job(lambda n: n or embedq.wait_for("approval", timeout="90d"), name="job")
         debounced = job.using(unique_key="doc", debounce=1)
         first = debounced.enqueue(0)
         sandbox.advance("2s")

@@ -19,7 +19,7 @@ from embedq.broker.limits.options import JOB_HEADER, DeliveryLimit, Rate
 from embedq.broker.state import GroupState
 from embedq.storage.ops.debounce import can_supersede
 from embedq.storage.read import blockers as queries, limits as limit_queries
-from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, JobRecord, predecessors
+from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, JobRecord, blocking_predecessors
 from embedq.storage.read.reader import DatabaseReader
 
 _CHILDREN_EXAMINED: Final = 20
@@ -162,7 +162,7 @@ def _reasons(reader: DatabaseReader, record: JobRecord, view: _GroupView) -> lis
         holder = read(queries.first_of_key, message)
     if message.paused:
         reasons.append(Blocker("paused"))
-    older = read(predecessors, [record.seq]).get(record.seq)
+    older = read(blocking_predecessors, [record.seq]).get(record.seq)
     if holder is not None and holder != record.seq:
         reasons.append(Blocker("ordering_key", holder=read(queries.with_name, holder)))
     elif older and (is_due or not read(can_supersede, record.seq, older, now)):

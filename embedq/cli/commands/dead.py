@@ -334,7 +334,7 @@ def redrive(
 
     Each new message has a redriven-from header. Dead letters are moved in atomic batches; after an
     interruption, run the same command again to move the rest. A failed job is skipped while an
-    unfinished call holds its unique key, and the command prints a warning.
+    unfinished call or a newer debounced one holds its unique key, with a warning.
     """
     from embedq.broker.dead_letters import DeadLetters  # noqa: PLC0415
 

@@ -195,11 +195,12 @@ def _clause(blocker: Blocker, record: JobRecord) -> Parts:
         return _join([_waits_clause(record.waits), *current], "; ")
     until, holder = Time(blocker.until or 0), OtherJob(*blocker.holder or (0, ""))
     limit = _rate(blocker.limit) if isinstance(blocker.limit, Rate) else blocker.limit
+    key = "unique" if blocker.is_debounce else "ordering"
     clauses: dict[str, Parts] = {
         "due": ["the job is not due until ", until],
         "retry": [f"attempt {record.attempts} has failed, and the retry is due at ", until],
         "paused": [f"queue {record.queue!r} is paused"],
-        "ordering_key": ["job ", holder, " has the same ordering key and must finish first"],
+        "ordering_key": ["job ", holder, f" has the same {key} key and must finish first"],
         "rate": [f"the rate limit of {limit} is reached until ", until],
         "rate_per_key": [f"the job's key has reached its rate limit of {limit} until ", until],
         "concurrency_per_key": [

@@ -144,7 +144,13 @@ _SIBLINGS: Final = f"CASE WHEN substr(k.key,1,1)='{NEWER}' THEN k.key ELSE '{NEW
 _PREDECESSORS: Final = f"""
 SELECT k.seq,min(m.seq) FROM {listed()} {lookup("job_key k", "k.seq=j.value")}
 {lookup("job_key p", f"p.queue=k.queue AND p.key={_SIBLINGS} AND p.seq<k.seq")}
-{lookup("msg m", "m.seq=p.seq")} {_JOIN_GROUP} WHERE {_UNSETTLED} GROUP BY k.seq
+{lookup("msg m", "m.seq=p.seq")} {_JOIN_GROUP} WHERE {_UNSETTLED} AND {{}} GROUP BY k.seq
+"""
+#: A job continues by itself unless it is suspended, and awaits only signals without a timeout.
+_WILL_CONTINUE: Final = f"""
+(NOT EXISTS (SELECT 1 FROM delivery d WHERE d.seq=m.seq AND +d.due={SUSPENDED})
+ OR EXISTS (SELECT 1 FROM job_wait w WHERE w.seq=m.seq AND w.state='open' AND w.abandoned=0
+            AND (w.deadline IS NOT NULL OR w.total>0)))
 """
 
 
@@ -347,7 +353,12 @@ def holder_of_same_key(db: Connection, seq: int, prefetched: dict[int, bool]) ->
 
 def predecessors(db: Connection, seqs: list[int]) -> dict[int, int]:
     """Map each debounced call that has unfinished older calls to the oldest of them."""
-    return dict(db.execute(_PREDECESSORS, (str(seqs),)).fetchall())
+    return dict(db.execute(_PREDECESSORS.format("TRUE"), (str(seqs),)).fetchall())
+
+
+def blocking_predecessors(db: Connection, seqs: list[int]) -> dict[int, int]:
+    """Like `predecessors`, but without those that may wait for a signal forever."""
+    return dict(db.execute(_PREDECESSORS.format(_WILL_CONTINUE), (str(seqs),)).fetchall())
 
 
 def get_job(db: Connection, seq: int, now: int) -> JobRecord | None:
