@@ -426,6 +426,7 @@ def test_timer_that_interrupts_a_sleep_between_steps_is_reported(app, box, limit
     async def job():
         with contextlib.suppress(TimeoutError):
             await limit(poll(), 1)
+        await astep("notify", int)
         await await_for("paid")
 
     handle = job.enqueue()
@@ -433,6 +434,26 @@ def test_timer_that_interrupts_a_sleep_between_steps_is_reported(app, box, limit
     status = handle.status()
     report = status.error.message if is_strict else status.warnings[0]
     assert "has interrupted an asyncio.sleep outside a step" in report
+
+
+@pytest.mark.slow
+def test_polling_that_has_timed_out_times_out_again(app, box):
+    async def poll():
+        await astep("first check", work_for, 1)
+        await work_for(1.5)
+        await astep("second check", int)
+
+    @app.job
+    async def job():
+        outcome = "ready"
+        try:
+            await within(poll(), 2)
+        except TimeoutError:
+            outcome = "timeout"
+        await asleep("pause", 1)
+        return outcome
+
+    assert job.enqueue().result() == "timeout"
 
 
 def test_sleep_that_an_outcome_interrupts_is_not_reported(app, box):

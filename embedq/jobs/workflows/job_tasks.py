@@ -34,7 +34,7 @@ class Busy(NamedTuple):
         if self.has_timeout:
             return (
                 f"the asyncio timeout of task {name} does not expire while the job is suspended; "
-                f"race the wait against embedq.asleep, {resume}"
+                f"race the code that it limits against embedq.asleep, {resume}"
             )
         return (
             f"task {name} was awaiting something other than a step or wait, and does not continue "

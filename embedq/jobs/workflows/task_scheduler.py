@@ -602,6 +602,7 @@ class TaskScheduler:
             return
         if self._timers.has_interrupted_sleep:
             self._timers.has_interrupted_sleep = False
+            journal.is_concurrent = True  # a step that only a replay starts then waits its turn
             waits.report_disorder(
                 "an asyncio timer has interrupted an asyncio.sleep outside a step, which a replay "
                 "may not repeat because its steps take no time",

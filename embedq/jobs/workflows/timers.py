@@ -99,12 +99,16 @@ class Timers:
             return timer.expired() and timer not in self._counted
         return id(timer) not in self._gate.held and due(timer) <= self._loop.time() + _RESOLUTION_S
 
-    def _note_end_of_sleep(self, task: Future[Any], waiter: Future[Any]) -> None:
+    def _note_end_of_sleep(self, task: Task[Any], own: Timer | None, waiter: Future[Any]) -> None:
+        """Record whether a timer has cancelled a sleep. The task has already continued."""
         if waiter.cancelled() and not self.has_interrupted_sleep:
             other, at = self._latest_expiry or (task, 0)
             is_reaction = other is not task and self._loop.time() < at + _REACTION_S
             timeouts = (each for _, each in self._watched.values() if isinstance(each, Timeout))
-            self.has_interrupted_sleep |= is_reaction or any(map(self._is_new_expiry, timeouts))
+            is_own = isinstance(own, Timeout) and own.expired()
+            self.has_interrupted_sleep = (
+                is_own or is_reaction or any(map(self._is_new_expiry, timeouts))
+            )
 
     def update_soon(self) -> None:
         """Examine the tasks that have run, before any of their new timers can wake them."""
@@ -126,13 +130,13 @@ class Timers:
                 continue
             self._watch(awaiting.awaited_futures(future) or ())
             if isinstance(future, Task):
-                waiter = awaiting.waiter(future)
-                self._watched[future] = (waiter, awaiting.next_timer(future))
+                waiter, timer = awaiting.waiter(future), awaiting.next_timer(future)
+                self._watched[future] = (waiter, timer)
                 if waiter is None:
                     ready.append(future)
                     continue
                 if awaiting.is_sleeping(future):
-                    waiter.add_done_callback(partial(self._note_end_of_sleep, future))
+                    waiter.add_done_callback(partial(self._note_end_of_sleep, future, timer))
                 waiter.add_done_callback(partial(self._wake, future))
         for task in ready:
             self.note_running(task)
