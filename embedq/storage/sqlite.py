@@ -76,8 +76,8 @@ CRASH_REPORTS_KEPT = 100
 
 _CRASH_KEY = "death:"
 
-#: Statements by message count, for puts that fit in one autocommit statement.
 _INSERT_ROW = sql.insert_rows(1)
+#: Statements by message count, for puts that fit in one autocommit statement.
 _INSERT_PLAIN = {size: sql.insert_plain(size) for size in sql.ROW_COUNTS}
 
 #: Pages between checkpoints while the disk is nearly full.
@@ -217,7 +217,8 @@ class SqliteStore(SqlStore):
         BEGIN and COMMIT would release the GIL twice more and cost about 10% more CPU.
         """
         if isinstance(op, PutRows):
-            return self._put_rows(op)
+            self.commit((op,))
+            return True
         first = self.last_seq + 1
         last = self.last_seq + op.count
         statement = _INSERT_PLAIN.get(op.count)
@@ -235,22 +236,16 @@ class SqliteStore(SqlStore):
         wal.written += 1 + (len(op.items[1]) * op.count >> PAGE_SHIFT)  # type: ignore[arg-type]
         return wal.written >= wal.next
 
-    def _put_rows(self, op: PutRows) -> bool:
-        row = op.rows[0] if len(op.rows) == 1 else None
-        needs_lookup = row is not None and (row.dedup_key, row.unique_key) != (None, None)
-        if row is None or needs_lookup or self.last_seq >= self._ceiling or self.space.low:
-            self.commit((op,))
-            return True
+    def _commit_row(self, op: Op) -> int:
+        """Insert a single row that needs no lookup in autocommit mode. Return its pages, or 0."""
+        if not isinstance(op, PutRows) or len(op.rows) != 1 or self.last_seq >= self._ceiling:
+            return 0
+        if (row := op.rows[0]).dedup_key is not None or row.unique_key is not None:
+            return 0
         self.last_seq = seq = self.last_seq + 1
-        try:
-            self._execute(_INSERT_ROW, (seq, op.queue, op.put_at, *row[:9]))
-        except Exception as error:  # noqa: BLE001  # `_fail` raises
-            self._fail(error, (op,))
+        self._execute(_INSERT_ROW, (seq, op.queue, op.put_at, *row[:9]))
         op.seqs, op.stored = [seq], [0]
-        wal = self._wal
-        wal.commits += 1
-        wal.written += 2 + (len(row.body) >> PAGE_SHIFT)
-        return wal.written >= wal.next
+        return 2 + (len(row.body) >> PAGE_SHIFT)
 
     def commit(self, batch: Sequence[Op]) -> None:
         """Apply all operations in one transaction; see `Store.commit`."""
@@ -260,7 +255,8 @@ class SqliteStore(SqlStore):
         if self.space.low:
             self._refuse_puts(batch)
         try:
-            self._wal.add_commit(self._commit_group(batch))
+            pages = self._commit_row(batch[0]) if len(batch) == 1 else 0
+            self._wal.add_commit(pages or self._commit_group(batch))
         except Exception as error:  # noqa: BLE001  # `_fail` raises
             self._fail(error, batch)
 

@@ -230,7 +230,6 @@ def test_failed_put_is_not_indexed(
 ) -> None:
     engine.claim(group)
     fail_once(engine, monkeypatch)
-    monkeypatch.setattr(engine.store, "put", lambda op: engine.store.commit((op,)))
     with pytest.raises(StoreBusy):
         engine.put_drafts(queue, [draft(b"lost", priority=3)])
     assert (queue.stored, engine.claim(group)) == (0, [])
