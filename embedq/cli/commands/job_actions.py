@@ -78,8 +78,9 @@ def redrive(
 ) -> None:
     """Enqueue failed jobs again, given by id or by filter. Their finished steps are kept."""
     expected = (
-        "a job can be redriven if it has failed and no other call holds its unique key; "
-        "use `embedq jobs run-now` for delayed and retrying ones"
+        "a job can be redriven if it has failed, unless an unfinished call holds its unique key "
+        "or a newer debounced call has replaced it; use `embedq jobs run-now` for delayed and "
+        "retrying ones"
     )
     selected = _select(common, job_ids, filters, ("failed",), expected)
     unchanged: dict[int, list[str]] = {}

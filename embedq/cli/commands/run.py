@@ -208,7 +208,7 @@ def _print_consumers(broker: Broker, *, as_json: bool) -> None:
 def consumer_lines(consumers: list[ConsumerSpec]) -> list[str]:
     """Return a line for each consumer."""
     if not consumers:
-        return ["consumers none registered"]
+        return ["consumers none registered; the target module must import those that declare them"]
     width = max(len(_subscription(spec)) for spec in consumers)
     return [
         f"consumer  {_subscription(spec):{width}}  {escape_controls(spec.name)}  "
