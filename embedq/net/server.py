@@ -776,9 +776,8 @@ class Site(AliasOverrides):
             refusal = "address"
         elif count >= limits.connections or self.network.free_sockets <= 0:
             refusal = "connections"
-            if self._retrying and not self.counts["refused", refusal] % limits.connections:
-                text = "listener %s refuses connections until the messages of %d others are stored"
-                _log.warning(text, self.url, len(self._retrying))
+            if not self.counts["refused", refusal] % limits.connections:
+                self._warn_about_waiting_puts()
         elif host and self.per_host[host] >= limits.connections_per_peer:
             refusal = "connections_per_peer"
         if refusal is not None:
@@ -790,6 +789,16 @@ class Site(AliasOverrides):
         self.per_host[host] += 1
         self.count("accepted")
         return None
+
+    def _warn_about_waiting_puts(self) -> None:
+        senders = [*self._retrying, *(each.broker for each in self.connections)]
+        if waiting := sum(each.pending_puts for each in senders if each.retries_puts):
+            _log.warning(
+                "listener %s refuses connections while %d messages wait to be stored. A refused "
+                "client may not notice that its message is lost; raise the limit `connections`",
+                self.url,
+                waiting,
+            )
 
     def make_session(self, connection: Connection) -> Session:
         """Create the session for a new connection."""

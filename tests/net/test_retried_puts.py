@@ -117,6 +117,19 @@ def test_connection_counts_towards_the_limit_until_its_puts_are_stored(broker, d
     wait_until(lambda: not listener.inner._site._retrying)
 
 
+def test_refusal_is_logged_while_an_open_connection_has_waiting_puts(broker, dialect, caplog):
+    queue = broker.queue("q", bytes, max_length=1)
+    queue.put(b"first")
+    listener = broker.listen(dialect.url, limits=NetLimits(connections=1))
+    with closing(dialect.connect(listener)) as caller:
+        caller.put(b"second")
+        wait_until(lambda: pending_puts(listener))
+        socket.create_connection(listener.address).close()
+        wait_until(lambda: listener.stats.refused == {"connections": 1})
+        assert "raise the limit `connections`" in caplog.text
+        assert consume(queue, 2) == [b"first", b"second"]
+
+
 @needs_reset
 @FULL_QUEUES
 def test_drop_at_shutdown_is_logged(broker, dialect, caplog, when_full):
