@@ -65,6 +65,18 @@ def test_removed_queue_stays_removed_until_recreated(path):
     assert (found["body"]["type"], found["body"]["channels"][0]["filter"]) == ("disk", None)
 
 
+def test_removed_queue_returns_when_the_application_consumes_from_it(path):
+    pub = {"cmd": "pub", "mq": "q", "body": "x"}
+    restarted(path, create(channel="c"), {"cmd": "remove", "mq": "q"})
+    assert [each["status"] for each in restarted(path, pub)] == [404]
+    broker = Broker(path, durability="normal")
+    broker.job(print, name="job", queue="q")
+    with broker:
+        assert broker.queue("q").stats().groups
+    stored, everything = restarted(path, pub, {"cmd": "query"})
+    assert (stored["status"], [each["name"] for each in everything["body"]]) == (200, ["q"])
+
+
 def test_queue_removed_with_subscribers_stays_removed(path):
     with Broker(path, durability="normal") as broker:
         listener = broker.listen(URL)

@@ -99,17 +99,26 @@ class CommandHandler:
         if not site.is_draining:
             registry.metadata.refresh(site, on_refreshed)
 
-    def _refresh(self, request: RequestContext) -> None:
-        """Read the current settings, then execute the request again."""
+    def _refresh(self, request: RequestContext, removed: str | None = None) -> None:
+        """Read the current settings, then execute the request again.
+
+        The queue `removed` is restored if the application has given it a consumer group since.
+        """
         session = self._session
         request.block()
         request.is_refreshed = True
 
-        def on_refreshed(error: EmbedqError | None) -> None:
+        def resume(error: EmbedqError | None) -> None:
             if error is None:
                 session.run(request)
             else:
                 request.complete(error_response(error, request))
+
+        def on_refreshed(error: EmbedqError | None) -> None:
+            if error is None and removed is not None:
+                self._registry.restore_if_consumed(connection, removed, resume)
+            else:
+                resume(error)
 
         connection = session.connection
         self._registry.metadata.refresh(
@@ -150,7 +159,7 @@ class CommandHandler:
             if request.is_refreshed:
                 request.complete(error_response(QueueNotFound(mq), request))
             else:
-                self._refresh(request)  # Another process may have created it again.
+                self._refresh(request, _queue(mq))  # It may have been created again.
             return None
         return mq
 

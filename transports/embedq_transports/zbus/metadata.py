@@ -44,6 +44,11 @@ class ZbusMetadata(MetadataLog[Entry]):
         else:
             super().write(broker, entry, callback)
 
+    def is_removed(self, queue: str) -> bool:
+        """Return whether the removal of a queue is complete, and no change has started since."""
+        _, entry = self._current.get(queue, {}).get(None, (0, Entry(queue)))
+        return entry.removed and not self._pending[queue]
+
     def _is_redundant(self, entry: Entry) -> bool:
         current = self._current.get(entry.queue, {}).get(entry.channel)
         if current is not None:

@@ -195,6 +195,20 @@ class Registry:
             lambda error: connection.run_callback(lambda: callback(error)),
         )
 
+    def restore_if_consumed(self, connection: Connection, queue: str, callback: Callback) -> None:
+        """Let clients see a removed queue again if it has a group, of which removal left none."""
+
+        def on_read(has_groups: bool | EmbedqError) -> None:  # noqa: FBT001
+            if has_groups is True and self.metadata.is_removed(queue):
+                self.removed.discard(queue)
+                self.queue(queue)
+                self.persist(connection, queue, None, callback)
+            else:
+                connection.run_callback(lambda: callback(None))
+
+        broker = connection.site.broker
+        broker.call(lambda: bool(broker.admin.info(queue).groups), on_read)
+
     def queue(self, queue: str) -> QueueState:
         """Get or create a queue's state."""
         state = self._queues.get(queue)
