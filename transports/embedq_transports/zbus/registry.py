@@ -198,7 +198,7 @@ class Registry:
     def restore_if_consumed(self, connection: Connection, queue: str, callback: Callback) -> None:
         """Let clients see a removed queue again if it has a group, of which removal left none."""
 
-        def on_read(has_groups: bool | EmbedqError) -> None:  # noqa: FBT001
+        def on_read(has_groups: object) -> None:
             if has_groups is True and self.metadata.is_removed(queue):
                 self.removed.discard(queue)
                 self.queue(queue)
