@@ -163,7 +163,7 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if not self.original_id:  # the call is in an outbox, or the host runs 0.5.0 or earlier
-            headers = self.headers if isinstance(self.headers, dict) else {}  # it is not checked
+            headers = self.headers if type(self.headers) is dict else {}  # it is not checked
             earlier = headers.get(OUTBOX_ID_HEADER) or headers.get(REDRIVEN_FROM)
             msgspec.structs.force_setattr(self, "original_id", earlier or self.id)
 

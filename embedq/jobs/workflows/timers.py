@@ -135,7 +135,7 @@ class Timers:
                 if waiter is None:
                     ready.append(future)
                     continue
-                if awaiting.is_sleeping(future):
+                if timer is not None and awaiting.is_sleeping(future):
                     waiter.add_done_callback(partial(self._note_end_of_sleep, future, timer))
                 waiter.add_done_callback(partial(self._wake, future))
         for task in ready:
