@@ -49,6 +49,11 @@ class Location(NamedTuple):
         return without_credentials(self.path) + f"?schema={schema}" * (schema != DEFAULT_SCHEMA)
 
     @property
+    def full_name(self) -> str:
+        """Like `name`, but with the absolute path of a file."""
+        return self.identity if self.is_file else self.name
+
+    @property
     def stem(self) -> str:
         """The file name without its suffix, or the name of the PostgreSQL database."""
         return PurePath(without_credentials(self.path) if self.is_postgres else self.path).stem

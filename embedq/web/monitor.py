@@ -201,7 +201,8 @@ class Monitor:
         groups = [g.name for g in queue.groups if self.lacks_consumer(snapshot, queue.name, g)]
         if not queue.paused and (groups or (queue.length and not queue.groups)):
             where = f" in group {', '.join(groups)}" if len(queue.groups) > 1 else ""
-            text = f"Messages are waiting{where}, but no consumer is running."
+            database = self._source.location.full_name
+            text = f"Messages are waiting{where}, but no consumer is running on {database}."
             alerts.append(Alert("danger", "No consumer", text))
         alerts += _worker_alerts(snapshot, queue.name)
         if queue.max_length is not None and queue.length >= queue.max_length:

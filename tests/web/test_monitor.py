@@ -51,6 +51,13 @@ def test_polling_with_get_counts_as_a_consumer_until_it_stops(orders, labels_aft
     assert labels_after(20) == ["No consumer"]
 
 
+def test_missing_consumer_names_the_database(broker, monitor, orders):
+    orders.put(1)
+    snapshot = monitor.snapshot()
+    [alert] = monitor.alerts(snapshot, snapshot.stats.queues[0])
+    assert os.path.realpath(broker.settings.path) in str(alert)
+
+
 def test_steady_growth_is_flagged_but_one_burst_is_not(orders, labels_after):
     labels_after(0)
     orders.put_many(range(100))
