@@ -51,11 +51,14 @@ def test_polling_with_get_counts_as_a_consumer_until_it_stops(orders, labels_aft
     assert labels_after(20) == ["No consumer"]
 
 
-def test_missing_consumer_names_the_database(broker, monitor, orders):
-    orders.put(1)
-    snapshot = monitor.snapshot()
-    [alert] = monitor.alerts(snapshot, snapshot.stats.queues[0])
-    assert os.path.realpath(broker.settings.path) in str(alert)
+def test_missing_consumer_names_the_absolute_path(tmp_path, monkeypatch, clock):
+    monkeypatch.chdir(tmp_path)
+    with Broker("app.db", durability="normal") as broker:
+        broker.queue("q").put(1)
+        monitor = Monitor(BrokerSource(broker), clock.monotonic)
+        snapshot = monitor.snapshot()
+        [alert] = monitor.alerts(snapshot, snapshot.stats.queues[0])
+    assert os.path.realpath("app.db") in alert.explanation
 
 
 def test_steady_growth_is_flagged_but_one_burst_is_not(orders, labels_after):
