@@ -371,7 +371,7 @@ class Admin:
     def exchange_subscribers(
         self, protocol: str, session: int, listener: str, interests: list[Interest]
     ) -> list[Interest] | None:
-        """Record a listener's subscribers. Return those of other processes, or None if unknown."""
+        """Record a listener's subscribers. Return those of other listeners, or None if unknown."""
         return self._subscribers.exchange(protocol, session, listener, interests)
 
     @requires(Feature.CIPHERS)

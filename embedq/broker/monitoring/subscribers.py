@@ -29,11 +29,11 @@ class SubscriberRegistry:
         with self._lock:
             self._reports = {key: each for key, each in self._reports.items() if each[0] > now}
             self._reports[protocol, session, listener] = now + REPORT_TTL_S, interests
-            reports = [
-                (sender, reported)
-                for (name, sender, _), (_, reported) in self._reports.items()
-                if name == protocol and sender in live
-            ]
+            reports = {
+                (sender, name): reported
+                for (served, sender, name), (_, reported) in self._reports.items()
+                if served == protocol and sender in live
+            }
         listening = {
             each.session or engine.session
             for each in processes.processes()
@@ -44,4 +44,5 @@ class SubscriberRegistry:
         is_taking_over = has_survivors and now < engine.opened_at + REPORT_TTL_S
         if is_taking_over or listening - {sender for sender, _ in reports}:
             return None
-        return [each for sender, reported in reports if sender != session for each in reported]
+        reports.pop((session, listener), None)
+        return [each for reported in reports.values() for each in reported]

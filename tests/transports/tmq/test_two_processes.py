@@ -38,6 +38,14 @@ def test_route_queue_drops_only_if_no_process_has_a_member(clients):
     assert consumer.message().body == b"delivered"
 
 
+def test_route_queue_keeps_messages_for_another_listener_of_the_process(broker):
+    first, second = (broker.listen("tmq://127.0.0.1:0").address for _ in range(2))
+    with closing(TmqClient(first, "a")) as producer, closing(TmqClient(second, "b")) as consumer:
+        producer.accepted()
+        consumer.accepted()
+        test_route_queue_drops_only_if_no_process_has_a_member((producer, consumer))
+
+
 def test_outdated_route_status_drops_nothing(clients):
     producer, other = clients
     assert producer.create("ch", 1, queue_status="route") == OK

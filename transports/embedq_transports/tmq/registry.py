@@ -45,7 +45,7 @@ class Registry:
         return [interest(each.name) for each in self.channels.values() if each.members]
 
     def has_remote_members(self, channel: Channel) -> bool:
-        """Return whether another process may have had a member at the last refresh."""
+        """Return whether another listener may have had a member at the last refresh."""
         return self.metadata.remote is None or interest(channel.name) in self.metadata.remote
 
     def _restore(self, queues: list[str], changed: list[Entry], _deleted: list[Entry]) -> None:
