@@ -73,7 +73,8 @@ class ProcessReporter(ServiceFactory):
                 with suppress(EmbedqError):  # a failover is in progress
                     backend.admin.report_process(key, info)
                     reported = True
-            thread.sleep(REPORT_INTERVAL_S)
+            if info.route == self._node.route:  # otherwise the report has waited for a new host
+                thread.sleep(REPORT_INTERVAL_S)
         if reported:
             with suppress(EmbedqError):
                 backend.admin.report_process(key, None)

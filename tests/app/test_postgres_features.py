@@ -177,7 +177,8 @@ def test_pools_survive_a_change_of_host(url, other_machine, tmp_path, route):
         with pytest.raises(JobFailed, match="SIGKILL"):
             shop.CRASH.enqueue().result(TIMEOUT_S)
         assert all(job.enqueue("").result(TIMEOUT_S) for job in shop.JOBS)
-        assert {each.pid: each.route for each in shop.broker.workers()}[worker.pid] == route
+        workers = shop.broker.workers  # each reports its route periodically
+        wait_until(lambda: (worker.pid, route) in [(x.pid, x.route) for x in workers()])
 
 
 DRAINING = """
