@@ -97,6 +97,7 @@ def tick():
 
 def plant_faults():
     """Break each guarantee in the host, to show that the test detects it."""
+    from embedq.broker import debounce
     from embedq.broker.admin import Admin
     from embedq.storage.ops import SaveResults, SaveSchedule, SaveStep, Transaction, messages
 
@@ -106,6 +107,7 @@ def plant_faults():
     SaveStep.execute = lambda op, db: None
     Transaction.note_dead = lambda *_: None
     messages.replace_waiting = lambda tx, queue, row, *_: None
+    debounce.blocking_predecessors = lambda *_, **__: {}
 
     def set_limits(self, queue: str, group: str, limits: list) -> None:
         pass

@@ -354,7 +354,7 @@ FAULTS = {
         "_UNSTARTED_HOLDER",
         debounce_ops._UNSTARTED_HOLDER.replace("AND NOT", "AND TRUE OR NOT"),
     ),
-    "older call ignored": (debounce, "predecessors", lambda *_, **__: {}),
+    "older call ignored": (debounce, "blocking_predecessors", lambda *_, **__: {}),
     "successor stays blocked": (GroupState, "unblock", lambda *_: None),
     "retry not superseded": (debounce, "can_supersede", lambda *_: False),
     "older dead letter redriven": (
