@@ -5,6 +5,7 @@ import threading
 import pytest
 
 from embedq import Broker
+from embedq.jobs.inspection import unknown
 from tests.cli.conftest import Command
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
@@ -112,3 +113,25 @@ def test_messages_about_a_missing_worker_name_the_absolute_path(path, monkeypatc
     texts += [x["what"] for x in run.json("doctor")["findings"] if "no running" in x["what"]]
     assert len(texts) == 7
     assert [text for text in texts if str(path) not in text] == []
+
+
+def test_no_warning_about_a_running_worker_whose_report_is_late(path, caplog, monkeypatch):
+    started, finish, listed = threading.Event(), threading.Event(), []
+    find = unknown.unknown_calls
+
+    def omit_first_report(backlog, processes):  # as just after a change of host
+        listed.append(find(backlog, processes if listed else []))
+        return listed[-1]
+
+    running, starting = Broker(path), Broker(path)
+    job = running.job(lambda: started.set() or finish.wait(TIMEOUT_S), name="job")
+    starting.queue("plain").consumer(lambda message: None)
+    with running:
+        job.enqueue()
+        assert started.wait(TIMEOUT_S)
+        monkeypatch.setattr(unknown, "unknown_calls", omit_first_report)
+        monkeypatch.setattr(unknown, "REPORT_INTERVAL_S", 0.001)
+        with starting:
+            wait_until(lambda: len(listed) == 2)
+        finish.set()
+    assert "no running worker knows" not in caplog.text

@@ -5,11 +5,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from embedq.broker.backend import Backend
 from embedq.broker.features import Feature
-from embedq.broker.monitoring.processes import ProcessInfo
+from embedq.broker.monitoring.processes import REPORT_INTERVAL_S, ProcessInfo
 from embedq.errors import EmbedqError, short_repr
 from embedq.storage.read.jobs import JOB_GROUP, Backlog
 from embedq.workers.services import ServiceFactory, ServiceThread
@@ -65,15 +66,21 @@ class UnknownCallCheck(ServiceFactory):
 
     def create_service(self, backend: Backend) -> ServiceThread:
         """Return the thread that makes the check."""
-        return ServiceThread(
-            "embedq-job-check", lambda _: self._run(backend), stop_timeout_s=_STOP_TIMEOUT_S
-        )
+        run = partial(self._run, backend)
+        return ServiceThread("embedq-job-check", run, stop_timeout_s=_STOP_TIMEOUT_S)
 
-    def _run(self, backend: Backend) -> None:
+    def _run(self, backend: Backend, thread: ServiceThread) -> None:
         if not backend.supports(Feature.JOB_DISCOVERY):
             return
         with suppress(EmbedqError):  # the broker has stopped, or has no host
-            backlog = backend.admin.job_backlog(_CALLS_CHECKED)
-            if others := _without(backlog, self._queues, self._jobs):
-                for calls in unknown_calls(others, backend.admin.processes())[:_WARNINGS_MAX]:
-                    _log.warning("%s; %s", *describe_unknown(calls, backend.path))
+            found, epoch = self._find(backend), -1
+            # Without jobs of its own, it depends on reports, which a new host does not have yet.
+            while found and not self._queues and epoch != (epoch := getattr(backend, "epoch", 0)):
+                thread.sleep(1.5 * REPORT_INTERVAL_S)
+                found = self._find(backend)
+            for calls in found:
+                _log.warning("%s; %s", *describe_unknown(calls, backend.path))
+
+    def _find(self, backend: Backend) -> list[Backlog]:
+        others = _without(backend.admin.job_backlog(_CALLS_CHECKED), self._queues, self._jobs)
+        return others and unknown_calls(others, backend.admin.processes())[:_WARNINGS_MAX]
