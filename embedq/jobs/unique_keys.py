@@ -100,7 +100,8 @@ def _check_debounced(key: UniqueKey, options: Mapping[str, Any]) -> None:
         raise InvalidOption(
             "debounce cannot be used with unique_until='finish', which would discard the "
             "arguments of a call that arrives during a run",
-            hint="remove unique_until; the debounced calls of a key never run concurrently",
+            hint="remove unique_until; to prevent concurrent runs, also pass the key as "
+            "ordering_key=",
             argument="unique_until",
         )
     ttl, delay_s = options.get("ttl"), (key.debounce_ms or 0) / 1000
