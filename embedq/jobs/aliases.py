@@ -46,7 +46,7 @@ class ScriptAliases:
 
     def names_of(self, job: str) -> list[str]:
         """Return the names that a job has in a script."""
-        return [name for name, targets in list(self._targets.items()) if targets == [job]]
+        return [name for name, targets in self._targets.copy().items() if targets == [job]]
 
     def declare_for(self, queues: Iterable[str]) -> None:
         """Declare the aliases whose queues exist."""

@@ -122,7 +122,7 @@ def immortalise(obj: object) -> None:
 
 def _release_locks() -> None:
     _held_at_fork.clear()
-    for key, reference in list(_locks.items()):
+    for key, reference in _locks.copy().items():  # a garbage collection can remove entries
         lock = reference()
         if lock is None:
             continue

@@ -442,7 +442,7 @@ class TaskPool:
         self._call_on_loop(self._cancel)
 
     def _cancel(self) -> None:
-        for invocation, task in list(self._tasks.items()):
+        for invocation, task in self._tasks.copy().items():
             if invocation.cancel_reason is None:
                 invocation.cancel("drain")
                 task.cancel()

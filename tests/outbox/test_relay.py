@@ -5,6 +5,7 @@ import os
 import shutil
 import sqlite3
 import threading
+import traceback
 import warnings
 from contextlib import closing
 
@@ -413,6 +414,9 @@ def test_child_of_a_fork_inherits_no_connection_and_can_relay(database, path):
                     commit(database, queue, b"child")
                     wait_until(lambda: connections and database.rows() == 0)
                 code = 0
+            except BaseException:
+                traceback.print_exc()
+                raise
             finally:
                 os._exit(code)
         assert os.waitpid(pid, 0)[1] == 0

@@ -113,6 +113,28 @@ with own:
     assert output == 0
 
 
+def test_hooks_run_although_the_child_collects_unused_locks():
+    output, errors = run("""
+from embedq.support.locks import new_lock
+one = Aware()
+fork.on_fork(one)
+gc.disable()
+garbage = [new_lock() for _ in range(10_000)]
+garbage.append(garbage)
+del garbage
+release_locks = fork._release_locks
+
+def release_with_collections():
+    gc.set_threshold(gc.get_count()[0] + 100)
+    gc.enable()
+    release_locks()
+
+fork._release_locks = release_with_collections
+print(json.dumps(in_child(lambda: sys.exit(one.calls != 1))))
+""")
+    assert output == 0, errors
+
+
 def test_no_hook_is_installed_without_fork():
     output, _ = lock_contenders.run("""
 import json, logging, os, random, threading

@@ -825,7 +825,7 @@ class Connection:
 
     def _complete_deferred(self) -> None:
         """Fail the deferred requests that were cancelled or have waited long enough."""
-        for n, (deadline, response) in list(self._deferred.items()):
+        for n, (deadline, response) in self._deferred.copy().items():
             pending = self._requests.get(n)
             if pending is None or pending.cancelled or self._monotonic() >= deadline:
                 del self._deferred[n]
