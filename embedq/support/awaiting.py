@@ -107,9 +107,13 @@ def continues_by_itself(task: Task[Any]) -> bool:
     return is_known and awaited_futures(task) == [waiter(task)]
 
 
-def is_sleeping(task: Task[Any]) -> bool:
-    """Return whether a task awaits `asyncio.sleep`."""
-    return any((_module(f), f.f_code.co_name) == (_TASKS, "sleep") for f in frames(task)[-1:])
+def duration(task: Task[Any], timer: Timer) -> float | None:
+    """Return the argument of the `sleep` or `wait` that has started a task's timer, or None."""
+    variables = frames(task)[-1].f_locals
+    for handle, argument in (("h", "delay"), ("timeout_handle", "timeout")):
+        if variables.get(handle) is timer:
+            return variables.get(argument)
+    return None
 
 
 def next_timer(task: Task[Any]) -> Timer | None:

@@ -412,28 +412,87 @@ async def within_gather(call, seconds):
     await within(asyncio.gather(call), seconds)
 
 
+async def without_cancelling(call, seconds):
+    task = asyncio.create_task(call)
+    await asyncio.wait([task], timeout=seconds)
+    await task
+
+
+async def against_sleeper(call, seconds):
+    tasks = [asyncio.create_task(call), asyncio.create_task(asyncio.sleep(seconds))]
+    await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+
+
+async def by_asking(call, seconds):
+    await by_sleep(asyncio.create_task(call), seconds)
+
+
+LIMITS = [
+    without_cancelling,
+    within_gather,
+    within,
+    by_deadline_task,
+    asyncio.wait_for,
+    against_sleeper,
+    by_asking,
+]
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("limit", "is_strict"),
-    [(within, False), (by_deadline_task, True), (asyncio.wait_for, False), (within_gather, True)],
-)
-def test_timer_that_interrupts_a_sleep_between_steps_is_reported(app, box, limit, is_strict):
+@pytest.mark.parametrize("limit", LIMITS)
+@pytest.mark.parametrize("is_strict", [False, True])
+def test_sleep_that_is_late_only_because_of_a_step_is_reported(app, box, limit, is_strict):
     async def poll():
-        await astep("check", int)
-        await work_for(TIMEOUT_S)  # whether it ends in time depends on the duration of the step
+        await astep("check", work_for, 0.5)
+        await work_for(1.8)
 
     @app.job(strict_replay=is_strict)
     async def job():
         with contextlib.suppress(TimeoutError):
-            await limit(poll(), 1)
+            await limit(poll(), 2)
         await astep("notify", int)
-        await await_for("paid")
+        if not is_strict:  # a strict job does not need a wait, because a retry is a replay too
+            await await_for("paid")
 
     handle = job.enqueue()
     box.run_until_idle()
     status = handle.status()
-    report = status.error.message if is_strict else status.warnings[0]
-    assert "has interrupted an asyncio.sleep outside a step" in report
+    report = status.error.message if is_strict else " ".join(status.warnings)
+    assert "have expired in another order than in a replay" in report
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", [asyncio.wait_for, within, by_deadline_task, within_gather])
+def test_sleep_that_is_late_in_every_run_is_not_reported(app, box, limit):
+    async def poll():
+        await astep("check", int)
+        await work_for(TIMEOUT_S)
+
+    @app.job(strict_replay=True)
+    async def job():
+        with contextlib.suppress(TimeoutError):
+            await limit(poll(), 0.5)
+        await asleep("pause", 1)
+
+    handle = job.enqueue()
+    handle.result()
+    assert handle.status().warnings == []
+
+
+def test_tasks_that_pause_equally_between_steps_are_not_reported(app, box):
+    async def fetch(site):
+        for page in range(3):
+            await astep(f"{site}-{page}", work_for, site / 500)
+            await work_for(0.005)
+
+    @app.job(strict_replay=True)
+    async def job():
+        await asyncio.gather(*map(fetch, range(4)))
+        await asleep("pause", 1)
+
+    handle = job.enqueue()
+    handle.result()
+    assert handle.status().warnings == []
 
 
 @pytest.mark.slow

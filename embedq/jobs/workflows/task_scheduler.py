@@ -128,6 +128,7 @@ class TaskScheduler:
                 await self._load()
             if task is not self._main or self.threads.calls or waits.is_strict:
                 waits.journal.is_concurrent = True
+            self._report_reordered_timers(is_replay_certain=not is_step)
             yield
         except JobSuspended:
             if waits.loaded is None or not waits.loaded.is_concurrent:
@@ -600,15 +601,7 @@ class TaskScheduler:
         suspending = durable or [each for each in parked if not each.outer]
         if self._poller.is_busy:
             return
-        if self._timers.has_interrupted_sleep:
-            self._timers.has_interrupted_sleep = False
-            journal.is_concurrent = True  # a step that only a replay starts then waits its turn
-            waits.report_disorder(
-                "an asyncio timer has interrupted an asyncio.sleep outside a step, which a replay "
-                "may not repeat because its steps take no time",
-                "for new jobs, move both into one step, or use embedq.asleep for both",
-                can_repair=False,
-            )
+        self._report_reordered_timers()
         seconds = _SANDBOX_S if waits.has_virtual_clock else turns.UNREACHED_S
         busy = self._busy_tasks(seconds) if journal.has_turns and not steps else []
         journal.is_concurrent |= any(each.until for each in busy)
@@ -629,6 +622,17 @@ class TaskScheduler:
             self._wake_at(self._poller.next_at)
         else:
             self._poller.start(durable)
+
+    def _report_reordered_timers(self, *, is_replay_certain: bool = True) -> None:
+        if self._timers.is_reordered and (is_replay_certain or self._waits.is_strict):
+            self._timers.is_reordered = False
+            self._waits.journal.is_concurrent = True  # a step that only a replay starts must wait
+            self._waits.report_disorder(
+                "two asyncio timers outside steps have expired in another order than in a replay, "
+                "where steps take no time",
+                "for new jobs, move the asyncio.sleep into a step, or use embedq.asleep for both",
+                can_repair=False,
+            )
 
     def _should_suspend(
         self, durable: list[Parked], steps: set[RunningStep], busy: list[Busy]

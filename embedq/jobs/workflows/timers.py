@@ -1,6 +1,8 @@
 """Counts the sleeps and timeouts of asyncio that expire while a step or wait is in progress.
 
 Such a timer can choose a branch, so a replay delivers the outcome only after as many have expired.
+The order of two timers is not stored. It is compared with that of a run in which nothing else
+takes time, as in a replay.
 """
 
 from __future__ import annotations
@@ -21,8 +23,6 @@ from embedq.support.awaiting import Timer, due
 _RESOLUTION_S: Final = time.get_clock_info("monotonic").resolution + 0.001
 #: How often the only task of a job is examined while it runs steps.
 _INTERVAL_S: Final = 0.005
-#: A cancellation within this time of a timer counts as its effect.
-_REACTION_S: Final = 0.1
 
 
 class Timers:
@@ -56,10 +56,11 @@ class Timers:
         self._counted: WeakSet[Timeout] = WeakSet()
         self._is_updating = False
         self._next_update = -math.inf
-        #: The task that a timer has woken since the latest step or wait has ended, and when.
-        self._latest_expiry: tuple[Future[Any], float] | None = None
-        #: Whether a timer has cancelled a sleep. Their order depends on how long steps have taken.
-        self.has_interrupted_sleep = False
+        #: The time in a replay, and the earliest times at which each task's timers expire there.
+        self._replay_time = self._loop.time()
+        self._replay_dues: dict[Future[Any], list[tuple[Timer, float]]] = {}
+        #: Whether a timer has expired before another one that precedes it in a replay.
+        self.is_reordered = False
         self.is_closed = False
 
     def note_start(self, name: str, *, is_wait: bool = False) -> None:
@@ -70,8 +71,7 @@ class Timers:
 
     def note_end(self) -> None:
         """Record the end of a step or wait, and see shortly what its task awaits next."""
-        self._latest_expiry, now = None, self._loop.time()
-        if now >= self._next_update:
+        if (now := self._loop.time()) >= self._next_update:
             self._next_update = now + _INTERVAL_S
             self._loop.call_at(self._next_update, self.update_soon)
 
@@ -85,30 +85,42 @@ class Timers:
 
     def note_running(self, task: Future[Any]) -> None:
         """Record that a task has been woken."""
-        _, timer = self._watched.pop(task, (None, None))
-        if timer is not None and self._is_new_expiry(timer):
-            self._expired, self._latest_expiry = self._expired + 1, (task, self._loop.time())
+        waiter, timer = self._watched.pop(task, (None, None))
+        self._changed.add(task)
+        if timer is None:
+            return
+        if self._is_new_expiry(timer):
+            self._expired += 1
+            self._compare_order(task, timer)
             if isinstance(timer, Timeout):  # it can outlast several awaits
                 self._counted.add(timer)
-        self._changed.add(task)
-        if timer is not None:  # an outcome may have been waiting for it
-            self._on_change()
+        elif waiter is not None and waiter.cancelled():  # a timeout wakes its own task last
+            for other, (_, each) in self._watched.items():
+                if isinstance(each, Timeout) and self._is_new_expiry(each):
+                    self._compare_order(other, each)
+        del self._replay_dues[task]
+        self._on_change()  # an outcome may have been waiting for the timer
 
     def _is_new_expiry(self, timer: Timer) -> bool:
         if isinstance(timer, Timeout):
             return timer.expired() and timer not in self._counted
         return id(timer) not in self._gate.held and due(timer) <= self._loop.time() + _RESOLUTION_S
 
-    def _note_end_of_sleep(self, task: Task[Any], own: Timer | None, waiter: Future[Any]) -> None:
-        """Record whether a timer has cancelled a sleep. The task has already continued."""
-        if waiter.cancelled() and not self.has_interrupted_sleep:
-            other, at = self._latest_expiry or (task, 0)
-            is_reaction = other is not task and self._loop.time() < at + _REACTION_S
-            timeouts = (each for _, each in self._watched.values() if isinstance(each, Timeout))
-            is_own = isinstance(own, Timeout) and own.expired()
-            self.has_interrupted_sleep = (
-                is_own or is_reaction or any(map(self._is_new_expiry, timeouts))
-            )
+    def _replay_due(self, task: Task[Any], timer: Timer) -> float:
+        seconds = awaiting.duration(task, timer) or due(timer) - self._loop.time()
+        return min(due(timer), self._replay_time + seconds)
+
+    def _compare_order(self, task: Future[Any], expired: Timer) -> None:
+        """Record whether a pending timer precedes `expired` in a replay."""
+        at = next(at for timer, at in self._replay_dues[task] if timer is expired)
+        if isinstance(expired, Timeout):  # it may have started before any step
+            at = due(expired)
+        self._replay_time = max(self._replay_time, at)
+        self.is_reordered = self.is_reordered or any(
+            other_at < at and due(other) > due(expired)
+            for pending in self._replay_dues.values()
+            for other, other_at in pending
+        )
 
     def update_soon(self) -> None:
         """Examine the tasks that have run, before any of their new timers can wake them."""
@@ -130,13 +142,13 @@ class Timers:
                 continue
             self._watch(awaiting.awaited_futures(future) or ())
             if isinstance(future, Task):
-                waiter, timer = awaiting.waiter(future), awaiting.next_timer(future)
-                self._watched[future] = (waiter, timer)
+                waiter, timers = awaiting.waiter(future), awaiting.timers(future)
+                self._watched[future] = (waiter, min(timers, key=due, default=None))
+                if timers:
+                    self._replay_dues[future] = [(e, self._replay_due(future, e)) for e in timers]
                 if waiter is None:
                     ready.append(future)
                     continue
-                if timer is not None and awaiting.is_sleeping(future):
-                    waiter.add_done_callback(partial(self._note_end_of_sleep, future, timer))
                 waiter.add_done_callback(partial(self._wake, future))
         for task in ready:
             self.note_running(task)
