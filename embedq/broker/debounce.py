@@ -4,12 +4,13 @@ The store replaces a call only if it has no delivery and no lease. Any other cal
 arguments and gets a successor, so no race with a claim can lose the newest arguments.
 
 A successor starts only when no older call of its key is unfinished. A claim that finds one blocks
-the successor. If the older call only waits for a retry, the claim also deletes it. A call that
-awaits only signals without a timeout blocks nothing, because it may never end.
+the successor. If the older call only waits for a retry, the claim also deletes it. A workflow may
+never end, so it blocks its successor only for a limited time while it is suspended.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
 
@@ -21,9 +22,16 @@ from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.storage.ops import Op, PutRows
 from embedq.storage.ops.debounce import can_supersede
 from embedq.storage.ops.jobs import Supersede
-from embedq.storage.read.jobs import JOB_GROUP, blocking_predecessors, has_unique_keys, unique_keys
+from embedq.storage.read.jobs import (
+    JOB_GROUP,
+    blocking_predecessors,
+    has_unique_keys,
+    predecessors,
+    unique_keys,
+)
 from embedq.storage.rows import Row
 from embedq.storage.writer import Task
+from embedq.support.log_entries import LogEntry
 
 
 def is_leased(queue: QueueState, seq: int) -> bool:
@@ -80,10 +88,27 @@ def block_successors(
     if not queue.has_unique_keys or group.name != JOB_GROUP:
         return {}
     unstarted = [seq for seq, entry in taken.items() if not entry.attempt]
-    blocked = query(partial(blocking_predecessors, seqs=unstarted)) if unstarted else {}
+    if not (unfinished := unstarted and query(partial(predecessors, seqs=unstarted))):
+        return {}
+    blocked = query(partial(blocking_predecessors, seqs=list(unfinished), now=engine.now_ms()))
     for seq, older in blocked.items():
         index.entries[seq] = index.blocked.setdefault(older, {})[seq] = taken[seq]
+    for seq in unfinished.keys() - blocked.keys():
+        text = (
+            f"queue {queue.name!r}: the debounced call {engine.ids.encode(seq)} starts although "
+            f"the older call {engine.ids.encode(unfinished[seq])} is suspended and can continue "
+            "after it; cancel the older call, or pass the key as ordering_key to wait for it"
+        )
+        engine.events.log(LogEntry("embedq", logging.WARNING, text))
     return blocked
+
+
+def recheck_blocked(engine: Core) -> None:
+    """Let claims check all blocked calls again, because their time limit may have passed."""
+    with engine.writer.entry, engine.writer.lock:
+        engine.writer.settle()
+        for group in engine.groups():
+            engine.writer.change(partial(group.unblock, list(group.index.blocked)))
 
 
 class SupersedeTask(CancelTask):

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from embedq.broker.core import Core, ExclusiveOpsTask
+from embedq.broker.debounce import recheck_blocked
 from embedq.broker.expiry import ExpiryScanner
 from embedq.broker.gaps import GapScanner, gaps_to_save
 from embedq.broker.interruptions import Interruptions
@@ -284,6 +285,7 @@ class Maintenance:
         now = self._engine.monotonic()
         if now - self._swept_at >= _SAVE_EVERY_S:
             self._swept_at = now
+            self._run_step(recheck_blocked, self._engine)
             self._run_step(sweep_staged, self._engine)
             self._run_step(self._session_sweeper.sweep)
             self._run_step(self._job_cleanup.delete_orphans)

@@ -1,6 +1,7 @@
 """Debounced calls. `test_model` explores their races."""
 
 import asyncio
+import itertools
 import threading
 from unittest.mock import call
 
@@ -98,7 +99,7 @@ def test_successor_waits_for_a_call_with_steps(sandbox_storage, ending):
         @broker.job(retry=RetryPolicy(base=60, jitter="none"))
         def publish(revision: int):
             if revision == 1:
-                embedq.wait_for("approval", timeout="90d")
+                embedq.wait_for("approval", timeout="9m")
                 if ending == "retry" and current_job().attempt == 1:
                     raise OSError
             runs.append(revision)
@@ -107,7 +108,7 @@ def test_successor_waits_for_a_call_with_steps(sandbox_storage, ending):
         first = debounced.enqueue(1)
         sandbox.advance("6s")
         second = debounced.enqueue(2)
-        sandbox.advance("30d")
+        sandbox.advance("5m")
         assert not broker.jobs.run_now([second.id])
         assert first.id in second.why_waiting()
         assert debounced.enqueue(3).id == second.id
@@ -145,10 +146,46 @@ def test_call_that_may_wait_forever_blocks_only_with_an_ordering_key(location, w
         assert second.result(TIMEOUT_S)
 
 
+def watch_forever(_, seconds):
+    for number in itertools.count():
+        embedq.sleep(f"pause {number}", seconds)
+
+
+@pytest.mark.parametrize(
+    ("workflow", "minutes"),
+    [
+        (lambda child: watch_forever(child, 3600), 0),
+        (lambda child: watch_forever(child, 120), 10),
+        (lambda _: embedq.wait_for("approval", timeout="90d"), 0),
+        (lambda child: embedq.gather("children", [child.call()]), 10),
+    ],
+    ids=["long sleeps", "short sleeps", "signal", "gather"],
+)
+def test_suspended_call_delays_its_successor_for_a_limited_time(
+    sandbox_storage, caplog, workflow, minutes
+):
+    with Sandbox() as sandbox:
+        broker = Broker("app.db")
+        child = broker.job(lambda: embedq.wait_for("never"), name="child")
+        job = broker.job(lambda n: n or workflow(child), name="job")
+        debounced = job.using(unique_key="doc", debounce=1)
+        first = debounced.enqueue(0)
+        sandbox.advance("2s")
+        second = debounced.enqueue(1)
+        for _ in range(minutes - 1):
+            sandbox.advance("1m")
+        assert not minutes or first.id in second.why_waiting()
+        sandbox.advance("3m" if minutes else "2s")
+        assert (first.status().state, second.status().state) == ("suspended", "succeeded")
+        broker.backend.events.flush()
+        assert f"{second.id} starts although the older call {first.id} is" in caplog.text
+
+
 def test_order_outlasts_the_record_of_a_successor_that_expired():
     with Sandbox() as sandbox:
         broker = Broker("app.db")
-        job = broker.job(lambda n: n or embedq.wait_for("approval", timeout="90d"), name="job")
+        divide = embedq.step.using(retry=RetryPolicy(base="90d", cap="90d", jitter="none"))
+        job = broker.job(lambda n: divide("divide", lambda: 1 / n), name="job")
         debounced = job.using(unique_key="doc", debounce=1)
         first = debounced.enqueue(0)
         sandbox.advance("2s")

@@ -162,7 +162,7 @@ def _reasons(reader: DatabaseReader, record: JobRecord, view: _GroupView) -> lis
         holder = read(queries.first_of_key, message)
     if message.paused:
         reasons.append(Blocker("paused"))
-    older = read(blocking_predecessors, [record.seq]).get(record.seq)
+    older = read(blocking_predecessors, [record.seq], now).get(record.seq)
     if holder is not None and holder != record.seq:
         reasons.append(Blocker("ordering_key", holder=read(queries.with_name, holder)))
     elif older and (is_due or not read(can_supersede, record.seq, older, now)):

@@ -146,11 +146,13 @@ SELECT k.seq,min(m.seq) FROM {listed()} {lookup("job_key k", "k.seq=j.value")}
 {lookup("job_key p", f"p.queue=k.queue AND p.key={_SIBLINGS} AND p.seq<k.seq")}
 {lookup("msg m", "m.seq=p.seq")} {_JOIN_GROUP} WHERE {_UNSETTLED} AND {{}} GROUP BY k.seq
 """
-#: A job continues by itself unless it is suspended, and awaits only signals without a timeout.
-_WILL_CONTINUE: Final = f"""
+#: How long a due call waits for an older one that is suspended, because a workflow may never end.
+SUSPENSION_LIMIT_MS: Final = 600_000
+_LIMIT: Final = f"(SELECT coalesce(due,put_at)+{SUSPENSION_LIMIT_MS} FROM msg WHERE seq=k.seq)"
+_IS_BLOCKING: Final = f"""
 (NOT EXISTS (SELECT 1 FROM delivery d WHERE d.seq=m.seq AND +d.due={SUSPENDED})
  OR EXISTS (SELECT 1 FROM job_wait w WHERE w.seq=m.seq AND w.state='open' AND w.abandoned=0
-            AND (w.deadline IS NOT NULL OR w.total>0)))
+  AND (w.kind='backoff' OR ?<{_LIMIT} AND (w.deadline<={_LIMIT} OR w.total>0))))
 """
 
 
@@ -356,9 +358,9 @@ def predecessors(db: Connection, seqs: list[int]) -> dict[int, int]:
     return dict(db.execute(_PREDECESSORS.format("TRUE"), (str(seqs),)).fetchall())
 
 
-def blocking_predecessors(db: Connection, seqs: list[int]) -> dict[int, int]:
-    """Like `predecessors`, but without those that may wait for a signal forever."""
-    return dict(db.execute(_PREDECESSORS.format(_WILL_CONTINUE), (str(seqs),)).fetchall())
+def blocking_predecessors(db: Connection, seqs: list[int], now: int) -> dict[int, int]:
+    """Like `predecessors`, but without those that stay suspended beyond `SUSPENSION_LIMIT_MS`."""
+    return dict(db.execute(_PREDECESSORS.format(_IS_BLOCKING), (str(seqs), now)).fetchall())
 
 
 def get_job(db: Connection, seq: int, now: int) -> JobRecord | None:
