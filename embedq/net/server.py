@@ -14,6 +14,7 @@ import ssl
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
+from itertools import chain
 from operator import attrgetter
 from typing import Any, Final, Protocol, TypeVar, cast
 from weakref import WeakSet
@@ -507,6 +508,10 @@ class Connection(AliasOverrides):
 
 S = TypeVar("S")
 _TIMEOUT_CHECK_INTERVAL_S: Final = 0.5
+_PAUSE_S: Final = 0.1
+#: After a pause, the puts of the clients that have waited are expected for this long.
+_BACKLOG_S: Final = 5.0
+_WARNING_INTERVAL_S: Final = 60.0
 #: Setting up a connection is slow enough that accepting a whole burst at once would delay
 #: established connections.
 _MAX_ACCEPTS_PER_ITERATION: Final = 2
@@ -572,6 +577,9 @@ class Site(AliasOverrides):
         self._grace_ended = asyncio.Event()
         #: Closed connections whose puts are still retried. Only those puts refer to them.
         self._retrying: WeakSet[Access] = WeakSet()
+        self._pause: asyncio.Task[None] | None = None
+        self._is_paused = False
+        self._expects_puts_until = self._next_warning = self.now()
 
     @property
     def protocol(self) -> str:
@@ -685,24 +693,29 @@ class Site(AliasOverrides):
         on_fork(self)
         for sock in bound:
             self.network.accept_errors.register(sock, self.url)
-            self._servers.append(
-                await loop.create_server(
-                    lambda: Connection(self).stream, sock=sock, backlog=_MAX_ACCEPTS_PER_ITERATION
-                )
-            )
-            sock.listen(sockets.BACKLOG)  # asyncio uses `backlog` for both purposes
+        await self._accept()
         self.check_timeouts()
+
+    async def _accept(self) -> None:
+        serve = partial(asyncio.get_running_loop().create_server, lambda: Connection(self).stream)
+        self._servers = []
+        for sock in self._bound:
+            self._servers.append(await serve(sock=sock, backlog=_MAX_ACCEPTS_PER_ITERATION))
+            sock.listen(sockets.BACKLOG)  # asyncio uses `backlog` for both purposes
 
     def read_certificates(self) -> ssl.SSLContext | None:
         """Return a new TLS context, or None without TLS. Raises InvalidOption."""
         return None if self.tls is None else self.tls.context()
 
+    def _ignore_new_connections(self) -> None:
+        for sock in self._bound:
+            asyncio.get_running_loop().remove_reader(sock.fileno())
+
     async def stop_accepting(self) -> None:
         """Close the listening sockets."""
-        loop = asyncio.get_running_loop()
-        for server in self._servers:
-            for sock in server.sockets:
-                loop.remove_reader(sock.fileno())
+        if self._pause is not None:
+            self._pause.cancel()
+        self._ignore_new_connections()
         # Let sockets accepted in this iteration become connections first. asyncio leaks a socket
         # whose server closes in between.
         await asyncio.sleep(0)
@@ -711,8 +724,8 @@ class Site(AliasOverrides):
             self.network.accept_errors.unregister(sock)
         if self._servers and self.endpoint.path is not None and self._socket_file_id is not None:
             sockets.remove(self.endpoint.path, self._socket_file_id)
-        for server in self._servers:
-            server.close()
+        for each in (*self._servers, *self._bound):
+            each.close()
         self.network.free_sockets += len(self._bound)
         self._servers = []
         self._bound = []
@@ -768,16 +781,13 @@ class Site(AliasOverrides):
     def add_connection(self, connection: Connection) -> str | None:
         """Register a connection, or return the reason for refusing it."""
         limits, host = self.limits, connection.host
-        count = len(self.connections) + len(self._retrying)
         refusal = None
         if self.is_draining:
             refusal = "draining"
         elif self.allow is not None and not self.allow.has(host):
             refusal = "address"
-        elif count >= limits.connections or self.network.free_sockets <= 0:
+        elif self.network.free_sockets <= 0 or (self._excess >= 0 and not self._pause_for_puts()):
             refusal = "connections"
-            if not self.counts["refused", refusal] % limits.connections:
-                self._warn_about_waiting_puts()
         elif host and self.per_host[host] >= limits.connections_per_peer:
             refusal = "connections_per_peer"
         if refusal is not None:
@@ -790,15 +800,42 @@ class Site(AliasOverrides):
         self.count("accepted")
         return None
 
-    def _warn_about_waiting_puts(self) -> None:
-        senders = [*self._retrying, *(each.broker for each in self.connections)]
-        if waiting := sum(each.pending_puts for each in senders if each.retries_puts):
-            _log.warning(
-                "listener %s refuses connections while %d messages wait to be stored. A refused "
-                "client may not notice that its message is lost; raise the limit `connections`",
-                self.url,
-                waiting,
-            )
+    @property
+    def _excess(self) -> int:
+        return len(self.connections) + len(self._retrying) - self.limits.connections
+
+    def _has_waiting_puts(self) -> bool:
+        senders = chain(self._retrying, (each.broker for each in self.connections))
+        if any(each.pending_puts for each in senders if each.retries_puts):
+            self._expects_puts_until = self.now() + _BACKLOG_S
+        return self.now() < self._expects_puts_until
+
+    def _pause_for_puts(self) -> bool:
+        """Stop accepting while puts wait, because their senders would not notice a refusal.
+
+        Return whether to keep a connection that was accepted before the pause.
+        """
+        if not self._has_waiting_puts():
+            return False
+        self._ignore_new_connections()
+        self._is_paused = True
+        if self._pause is None or self._pause.done():
+            self._pause = asyncio.ensure_future(self._resume_accepting())
+        return self._excess < 8 * _MAX_ACCEPTS_PER_ITERATION
+
+    async def _resume_accepting(self) -> None:
+        while self._is_paused:
+            await asyncio.sleep(_PAUSE_S)
+            if self._excess < 0 or not self._has_waiting_puts():
+                self._is_paused = False
+                await self._accept()  # which can pause the listener again
+            elif self.now() >= self._next_warning:
+                self._next_warning = self.now() + _WARNING_INTERVAL_S
+                _log.warning(
+                    "listener %s accepts no connections until its waiting messages are stored, so "
+                    "new clients wait and can time out; raise the limit `connections`",
+                    self.url,
+                )
 
     def make_session(self, connection: Connection) -> Session:
         """Create the session for a new connection."""

@@ -105,29 +105,37 @@ def test_lookup_of_the_queue_is_retried(broker, dialect, monkeypatch):
 
 
 @needs_reset
-def test_connection_counts_towards_the_limit_until_its_puts_are_stored(broker, dialect, caplog):
+@pytest.mark.slow
+def test_sender_beyond_the_connection_limit_waits_until_puts_are_stored(broker, dialect, caplog):
     queue = broker.queue("q", bytes, max_length=1)
     queue.put(b"first")
     listener = broker.listen(dialect.url, limits=NetLimits(connections=1))
     send_and_reset(dialect, listener)
-    socket.create_connection(listener.address).close()
-    wait_until(lambda: listener.stats.refused == {"connections": 1})
-    assert f"listener {listener.url} refuses connections" in caplog.text
-    consume(queue, 1 + len(BODIES))
+    bodies = [b"%d" % number for number in range(20)]
+    for body in bodies:
+        with closing(dialect.connect(listener)) as caller:
+            caller.put(body)
+        wait_until(lambda: f"listener {listener.url} accepts no connections" in caplog.text)
+    assert listener.stats.accepted == 2
+    expected = [b"first", *BODIES, *bodies]
+    assert sorted(consume(queue, len(expected))) == sorted(expected)
+    assert listener.stats.refused == {}
     wait_until(lambda: not listener.inner._site._retrying)
 
 
-def test_refusal_is_logged_while_an_open_connection_has_waiting_puts(broker, dialect, caplog):
-    queue = broker.queue("q", bytes, max_length=1)
-    queue.put(b"first")
+@pytest.mark.slow
+def test_listener_that_accepts_no_connections_can_be_closed(broker, dialect, caplog):
+    broker.queue("q", bytes, max_length=1).put(b"first")
     listener = broker.listen(dialect.url, limits=NetLimits(connections=1))
+    address = listener.address
     with closing(dialect.connect(listener)) as caller:
         caller.put(b"second")
         wait_until(lambda: pending_puts(listener))
-        socket.create_connection(listener.address).close()
-        wait_until(lambda: listener.stats.refused == {"connections": 1})
-        assert "raise the limit `connections`" in caplog.text
-        assert consume(queue, 2) == [b"first", b"second"]
+        socket.create_connection(address).close()
+        wait_until(lambda: "raise the limit `connections`" in caplog.text)
+        listener.close(0)
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(address)
 
 
 @needs_reset
