@@ -78,8 +78,6 @@ class Dialect:
     acks = True
     #: Whether the server confirms puts.
     confirms = True
-    #: The attempt limit that the caller sends with each message, if any.
-    attempts: int | None = None
     #: Bytes that cannot start a valid frame.
     garbage: bytes | None = b"\x00\xff\x00\xff" * 64
     #: An incomplete frame.
@@ -242,7 +240,7 @@ class TransportSuite:
             for divisor in (0, 1):
                 caller.put(json.dumps({"job": "divide", "args": [divisor]}).encode())
             wait_until(lambda: failed and 1 in runs)
-        assert (runs.count(0), runs.count(1), failed) == (dialect.attempts or 2, 1, [0])
+        assert (runs.count(0), runs.count(1), failed) == (2, 1, [0])
 
     # ------------------------------------------------------------------ connections
 

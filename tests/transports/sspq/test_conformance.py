@@ -29,7 +29,6 @@ class SspqCaller(Whole):
 class SspqDialect(Dialect):
     url = "sspq://127.0.0.1:0?queue=q"
     confirms = False
-    attempts = 4
     fragment = packet(SEND, 3, b"hello")[:-3]
 
     def connect(self, listener: BrokerListener) -> SspqCaller:

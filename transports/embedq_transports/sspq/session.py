@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+import msgspec
+
 from embedq.errors import EmbedqError
 from embedq.message import Receipt, draft
 from embedq.net import Connection, Delivery, Released, Session, Subscription
 from embedq.net.dead_letters import DeadLetterRequest, HeldDeadLetter, dead_letter_dispatcher
 from embedq_transports.sspq.wire import (
+    USUAL_RETRIES,
     Confirm,
     DeadReceive,
     Event,
@@ -39,6 +42,19 @@ class SspqConfig:
     retries: int | None = None
     dead: bool = True
     hold_s: float = 0.0
+
+
+class _Call(msgspec.Struct, forbid_unknown_fields=True):
+    job: str
+    args: msgspec.Raw = msgspec.Raw()
+    kwargs: msgspec.Raw = msgspec.Raw()
+
+
+def _is_call(payload: bytes) -> bool:
+    try:
+        return b'"job"' in payload and bool(msgspec.json.decode(payload, type=_Call).job)
+    except (ValueError, RecursionError):
+        return False
 
 
 class SspqSession(Session):
@@ -111,7 +127,9 @@ class SspqSession(Session):
     def _put(self, packet: Send) -> None:
         forced = self._config.retries
         limit = attempts_allowed(packet.retries if forced is None else forced)
-        message = draft(packet.payload, max_attempts=limit or 0)
+        # A client that has chosen no limit sends the usual one, which must not replace a job's.
+        is_job = forced is None and packet.retries == USUAL_RETRIES and _is_call(packet.payload)
+        message = draft(packet.payload, max_attempts=None if is_job else limit or 0)
         self._connection.broker.put(self._config.queue, message, self._stored)
 
     def _stored(self, result: Receipt | EmbedqError) -> None:
