@@ -12,7 +12,7 @@ from embedq import Broker
 from embedq.errors import StoreBusy, StoreFull
 from embedq.ipc import protocol
 from embedq.ipc.host.requests import RequestHandler
-from embedq.net import NetLimits
+from embedq.net import NetLimits, access
 from embedq.net.puts import PutBatcher
 from embedq.net.queues import QueueResolver
 from tests.conformance.transport_suite import TIMEOUT_S, has_no_host, pending_puts, reset
@@ -102,6 +102,37 @@ def test_lookup_of_the_queue_is_retried(broker, dialect, monkeypatch):
     send_and_reset(dialect, broker.listen(dialect.url))
     is_up.set()
     assert consume(broker.queue("q", bytes), len(BODIES)) == BODIES
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("operation", ["ack", "consume"])
+def test_phpmq_publish_survives_an_operation_that_fails_in_an_outage(
+    broker, clock, monkeypatch, operation
+):
+    queue, calls = broker.queue("q", bytes), []
+    old = queue.put(b"old")
+    target = (access, "_settle_unheld") if operation == "ack" else (QueueResolver, "_look_up")
+    original = getattr(*target)
+
+    def fail_twice(*args):
+        calls.append(args)
+        if len(calls) <= 2:
+            raise StoreBusy("planted")
+        return original(*args)
+
+    monkeypatch.setattr(*target, fail_twice)
+    with closing(PhpmqDialect().connect(broker.listen(PhpmqDialect.url))) as caller:
+        if operation == "ack":
+            caller.ack(b"q", old.id.encode())
+        else:
+            caller.ask()
+        wait_until(lambda: calls)
+        caller.put(b"new")
+        wait_until(lambda: clock.advance(0.25) or len(calls) > 2)
+        if operation == "consume":
+            assert caller.get() == b"old"
+            caller.settle()
+        wait_until(lambda: [each.body for each in queue.peek(2)] == [b"new"])
 
 
 @needs_reset

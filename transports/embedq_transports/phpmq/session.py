@@ -51,6 +51,7 @@ RELEASED_TO_TAIL: Final = Released(tail=True)
 _UNKNOWN: Final = (UnknownMessage, StaleLease, QueueNotFound, GroupNotFound)
 #: The listener's size limit applies to publishes, not to deliveries.
 _ANY_BODY: Final = replace(WIRE_LIMITS, content_bytes=sys.maxsize)
+_RETRY_S: Final = 0.25
 #: The values of the `ttl` option, which controls the TTL package of a dispatch.
 TTLS: Final = ("auto", "always", "never")
 
@@ -70,7 +71,7 @@ class PhpmqConfig:
 
 
 class PhpmqSession(Session):
-    """Serves one PHPMQ connection. The protocol has no error reply, so errors close it."""
+    """Serves one PHPMQ connection. The protocol has no error reply, so lasting errors close it."""
 
     def __init__(self, connection: Connection, config: PhpmqConfig) -> None:
         self._connection = connection
@@ -80,8 +81,8 @@ class PhpmqSession(Session):
         self._wire = ServerWire(form=config.form, limits=config.limits)
         # Subscriptions by wire queue name. There is at most one unless `per_queue` is set.
         self._windows: dict[bytes, Subscription] = {}
-        # Settlements in flight, and the requeues among them.
-        self._unsettled = self._requeuing = 0
+        # Settlements in flight, and the requeues and pending retries among them.
+        self._unsettled = self._requeuing = self._retries = 0
         self._pending_puts = PendingPuts(connection)
         self._waiting: deque[Event] = deque()
         self._is_waiting = self._has_ended = self._has_failed = False
@@ -153,6 +154,8 @@ class PhpmqSession(Session):
     def _must_wait(self, event: Event) -> bool:
         """Return whether an event would overtake an earlier operation that is in flight."""
         match event:
+            case _ if self._retries:
+                return True
             case Consume() if self._unsettled:
                 # It could redeliver messages being settled. Stop refilling the old windows now.
                 self._close_windows(event)
@@ -169,14 +172,14 @@ class PhpmqSession(Session):
         match event:
             case Publish():
                 self._publish(event)
-            case Ack(queue, id):
-                self._settle(queue, id, ACK)
+            case Ack():
+                self._settle(event, ACK)
             case Consume():
                 self._consume(event)
             case Requeue():
                 self._requeue(event)
-            case DeadLetter(queue, id):
-                self._dead_letter(queue, id)
+            case DeadLetter():
+                self._dead_letter(event)
             case Fault():
                 self._fault(event)
             case Dispatch() | Receipt():
@@ -228,8 +231,30 @@ class PhpmqSession(Session):
                 group=self._config.group,
                 window=event.window,
                 create=self._config.create,
-                failed=self._refuse,
+                failed=partial(self._consume_failed, event),
             )
+
+    def _consume_failed(self, event: Consume, error: EmbedqError) -> None:
+        window = self._windows.get(event.queue)
+        if not error.retryable:
+            self._refuse(error)
+        elif window is not None and not window.is_open:  # no later consume has replaced it
+            self._unsettled += 1
+            self._retry(event, error)
+
+    def _retry(self, event: Event, error: EmbedqError | None) -> None:
+        """Repeat an operation after an outage. Closing would lose the publishes that follow it."""
+
+        def repeat() -> None:
+            self._retries -= 1
+            self._apply(event)
+            self._settled(None)
+
+        if error is not None and error.retryable:
+            self._retries += 1
+            self._connection.later(_RETRY_S, repeat)
+        else:
+            self._settled(error)
 
     def _close_windows(self, event: Consume) -> list[bytes]:
         """Close the subscriptions that `event` replaces and return their queues."""
@@ -251,11 +276,10 @@ class PhpmqSession(Session):
         form = self._wire.form or Form()
         self._connection.write(encode(message, form, _ANY_BODY))
 
-    def _settle(self, queue: bytes, id: bytes, disposition: Disposition) -> None:
+    def _settle(self, event: Ack | DeadLetter, disposition: Disposition) -> None:
         self._unsettled += 1
-        self._broker.settle_by_id(
-            from_wire(queue), _decode_id(id), disposition, self._settled, group=self._config.group
-        )
+        queue, id, then = from_wire(event.queue), _decode_id(event.id), partial(self._retry, event)
+        self._broker.settle_by_id(queue, id, disposition, then, group=self._config.group)
 
     def _settled(self, error: EmbedqError | None) -> None:
         self._unsettled -= 1
@@ -294,10 +318,10 @@ class PhpmqSession(Session):
         self._requeuing -= 1
         self._settled(error)
 
-    def _dead_letter(self, queue: bytes, id: bytes) -> None:
+    def _dead_letter(self, event: DeadLetter) -> None:
         by = self._broker.protocol
         detail = f"{by} {self._broker.peer}: dead letter (006)"
-        self._settle(queue, id, Rejected(detail=detail, by=by))
+        self._settle(event, Rejected(detail=detail, by=by))
 
 
 def _decode_id(id: bytes) -> str:
