@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from embedq.broker.admin import Admin
-from embedq.errors import StoreFull
+from embedq.errors import StoreCorrupt
 from embedq.net import NetLimits
 from embedq.platform.sockets import reset_at_close
 from embedq_transports.phpmq import PHPMQ
@@ -199,9 +199,9 @@ def test_many_failed_publishes_report_one_fault(broker, connect):
 
 
 @pytest.mark.parametrize("how", ["ack", "move_to_dead"])
-def test_a_settlement_that_fails_ends_the_connection(queue, connect, monkeypatch, how):
+def test_a_settlement_that_cannot_be_retried_ends_the_connection(queue, connect, monkeypatch, how):
     def fail(*_arguments) -> None:
-        raise StoreFull("no room on the disk")
+        raise StoreCorrupt("planted")
 
     first = queue.put(b"a")
     monkeypatch.setattr(Admin, "settle_by_id", fail)
