@@ -88,7 +88,8 @@ def block_successors(
     if not queue.has_unique_keys or group.name != JOB_GROUP:
         return {}
     unstarted = [seq for seq, entry in taken.items() if not entry.attempt]
-    if not (unfinished := unstarted and query(partial(predecessors, seqs=unstarted))):
+    unfinished = query(partial(predecessors, seqs=unstarted)) if unstarted else {}
+    if not unfinished:
         return {}
     blocked = query(partial(blocking_predecessors, seqs=list(unfinished), now=engine.now_ms()))
     for seq, older in blocked.items():

@@ -724,8 +724,10 @@ class Site(AliasOverrides):
             self.network.accept_errors.unregister(sock)
         if self._servers and self.endpoint.path is not None and self._socket_file_id is not None:
             sockets.remove(self.endpoint.path, self._socket_file_id)
-        for each in (*self._servers, *self._bound):
-            each.close()
+        for server in self._servers:
+            server.close()
+        for sock in self._bound:  # a pause can end before all of them have a server again
+            sock.close()
         self.network.free_sockets += len(self._bound)
         self._servers = []
         self._bound = []
