@@ -98,7 +98,8 @@ def block_successors(
         text = (
             f"queue {queue.name!r}: the debounced call {engine.ids.encode(seq)} starts although "
             f"the older call {engine.ids.encode(unfinished[seq])} is suspended and can continue "
-            "after it; cancel the older call, or pass the key as ordering_key to wait for it"
+            "after it; cancel the older call, or pass the key as ordering_key in every call, so "
+            "that each waits for the previous one"
         )
         engine.events.log(LogEntry("embedq", logging.WARNING, text))
     return blocked
