@@ -31,11 +31,9 @@ class Clock(Protocol):
 
     def time(self) -> float:
         """Return the Unix time in seconds. The value can jump in either direction."""
-        ...
 
     def monotonic(self) -> float:
         """Return seconds from a clock that never goes back. Leases use this clock."""
-        ...
 
 
 class SystemClock:

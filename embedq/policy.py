@@ -35,7 +35,6 @@ class Rng(Protocol):
 
     def random(self) -> float:
         """Return a number from 0 up to, not including, 1."""
-        ...
 
 
 @dataclass(frozen=True, slots=True, init=False)

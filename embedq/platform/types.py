@@ -60,11 +60,9 @@ class Poller(Protocol):
 
     def register(self, fd: int, events: int, /) -> None:
         """Add a socket."""
-        ...
 
     def poll(self, milliseconds: float | None = None, /) -> list[tuple[int, int]]:
         """Wait, and return the descriptor and the events of each socket that is ready."""
-        ...
 
 
 class PollSet(Protocol):
@@ -72,16 +70,12 @@ class PollSet(Protocol):
 
     def register(self, fd: int, events: int, /) -> None:
         """Add a socket."""
-        ...
 
     def modify(self, fd: int, events: int, /) -> None:
         """Change the events of a socket, without waking a thread that polls the set."""
-        ...
 
     def fileno(self) -> int:
         """Return the descriptor that is readable while a socket is ready."""
-        ...
 
     def close(self) -> None:
         """Close the descriptor."""
-        ...

@@ -27,7 +27,6 @@ class ForkAware(Protocol):
 
         The locks of `embedq.support.locks` have been released by then.
         """
-        ...
 
 
 # Keyed by id, because objects may define their own equality. Unlike iterating over a WeakSet,

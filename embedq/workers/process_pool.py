@@ -84,24 +84,19 @@ class Application(Protocol):
     @property
     def path(self) -> str:
         """The database path or TCP address."""
-        ...
 
     @property
     def token(self) -> bytes:
         """The session token of this process."""
-        ...
 
     def wait_until_served(self) -> None:
         """Wait until this process's server, if it has one, has started or failed to start."""
-        ...
 
     def supervise(self, busy_workers: BusyWorkers) -> None:
         """Have the host keep the leases of busy workers while they are disconnected."""
-        ...
 
     def report_worker_exit(self, worker_exit: WorkerExit) -> None:
         """Report a worker's exit or kill to the host."""
-        ...
 
 
 @dataclass(slots=True)

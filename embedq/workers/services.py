@@ -23,11 +23,9 @@ class Service(Protocol):
 
     def start(self) -> None:
         """Start in the background. Called after the consumers have started."""
-        ...
 
     def stop(self) -> None:
         """Stop. Called before the consumers are drained."""
-        ...
 
 
 class ServiceFactory(ABC):

@@ -41,48 +41,38 @@ class Pool(Protocol):
     @property
     def finished(self) -> int:
         """The number of messages whose handler has finished."""
-        ...
 
     @property
     def released(self) -> int:
         """The number of messages released unfinished."""
-        ...
 
     @property
     def stuck(self) -> int:
         """The number of abandoned handlers that are still running."""
-        ...
 
     @property
     def ended(self) -> bool:
         """Whether the pool has stopped, not counting stuck handlers."""
-        ...
 
     @property
     def running(self) -> int:
         """The number of messages being handled."""
-        ...
 
     @property
     def cancel_grace_s(self) -> float:
         """Seconds that handlers need after cancellation, or 0 for the default."""
-        ...
 
     def close(self) -> None:
         """Stop claiming messages."""
-        ...
 
     def cancel(self) -> None:
         """Ask the running handlers to stop."""
-        ...
 
     def abandon(self) -> None:
         """Stop waiting for the running handlers and release their messages."""
-        ...
 
     def release_remaining(self) -> None:
         """Settle, on the calling thread, anything that the pool has left unsettled."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -276,11 +266,9 @@ class Drainable(Protocol):
 
     def drain(self, grace_s: float, *, reason: str = "stop") -> Report:
         """Shut down, allowing `grace_s` seconds for work in progress."""
-        ...
 
     def end_grace_period(self) -> None:
         """End the grace period immediately."""
-        ...
 
 
 def drain_on_signal(consumers: Drainable, signals: Signals, grace_s: float) -> Report:

@@ -51,19 +51,15 @@ class Router(Protocol):
 
     def modules(self) -> dict[str, str]:
         """Return the module of each job, unless that is the main module."""
-        ...
 
     def route(self, body: bytes) -> Route | None:
         """Return a message's route, or None to use the consumer's handler. Must not raise."""
-        ...
 
     def route_of(self, name: str) -> Route | None:
         """Return the route of a job, or None if the job is unknown."""
-        ...
 
     def attempt_limits(self) -> dict[str, int | None]:
         """Return each job's attempt limit; 0 means unlimited, and None the queue's default."""
-        ...
 
 
 class ConsumerSpec(msgspec.Struct, eq=False, kw_only=True):
@@ -190,16 +186,13 @@ class Harness(Protocol):
 
     def adapt(self, function: Callable[..., object]) -> Callable[..., object]:
         """Return the function to call with the body and delivery in place of `function`."""
-        ...
 
     def call(self, runner: Any, invocation: Any, handler: Callable[[], object], /) -> list[Any]:  # noqa: ANN401
         """Call `handler` for a `Runner` and its `Invocation`, and return the settlements.
 
         Exceptions from the handler must not propagate.
         """
-        ...
 
     @property
     def cancel_grace_s(self) -> float:
         """Seconds that a handler has to stop after cancellation."""
-        ...

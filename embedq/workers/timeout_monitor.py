@@ -67,11 +67,9 @@ class Monitored(Protocol):
     @property
     def busy(self) -> bool:
         """Whether any handler is running."""
-        ...
 
     def check(self, now: float) -> None:
         """Check the running handlers at monotonic time `now`."""
-        ...
 
 
 class TimeoutMonitor:

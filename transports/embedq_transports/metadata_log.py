@@ -40,7 +40,6 @@ class Keyed(Protocol):
     @property
     def key(self) -> tuple[str, object]:
         """The (parent, child) that the entry describes. A child of None means the parent."""
-        ...
 
 
 E = TypeVar("E", bound=Keyed)

@@ -44,46 +44,36 @@ class Member(Protocol):
     @property
     def dialect(self) -> Dialect:
         """The connection's byte orders."""
-        ...
 
     @property
     def peer(self) -> str:
         """The client's address as text."""
-        ...
 
     @property
     def is_backpressured(self) -> bool:
         """Whether unsent data exceeds the listener's backpressure threshold."""
-        ...
 
     @property
     def is_full(self) -> bool:
         """Whether the send buffer is too full to accept more messages."""
-        ...
 
     def may_join(self, channel: Channel) -> bool:
         """Return whether joining the channel stays within the subscription limit."""
-        ...
 
     def may(self, right: str, queue: str | None) -> bool:
         """Return whether the client has a permission on `queue` (None: on any queue)."""
-        ...
 
     def encode(self, frame: Frame) -> bytes:
         """Encode a frame in the connection's byte order."""
-        ...
 
     def write(self, data: bytes, on_flushed: Callable[[bool], object] | None = None) -> None:
         """Send bytes; see Connection.write."""
-        ...
 
     def send(self, frame: Frame) -> None:
         """Send a frame."""
-        ...
 
     def evict(self) -> None:
         """Close the connection because another client has taken over its id."""
-        ...
 
 
 class InFlightMessage:

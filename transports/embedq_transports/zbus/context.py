@@ -101,29 +101,23 @@ class Client(Protocol):
 
     def run(self, request: RequestContext) -> None:
         """Execute a command and convert its errors to responses."""
-        ...
 
     def suspend(self) -> None:
         """Make later requests wait until resume() is called."""
-        ...
 
     def resume(self) -> None:
         """Resume processing after suspend()."""
-        ...
 
     def advance(self) -> None:
         """Continue after an operation completes."""
-        ...
 
     def encode(
         self, response: Response, *, as_frame: bool, keep_alive: bool, head_only: bool, origin: str
     ) -> bytes:
         """Encode a response as a WebSocket frame or an HTTP response."""
-        ...
 
     def push(self, response: Response, on_flushed: FlushCallback | None = None) -> None:
         """Send an unsolicited message."""
-        ...
 
 
 class RequestContext:

@@ -30,15 +30,12 @@ class SubscriberOwner(Protocol):
     @property
     def is_full(self) -> bool:
         """Whether the connection has reached its limit of unacknowledged messages."""
-        ...
 
     def push(self, subscriber: Subscriber, delivery: Delivery) -> None:
         """Send a message to one of the connection's subscribers."""
-        ...
 
     def removed(self, subscriber: Subscriber) -> None:
         """End a subscription whose channel or queue was removed."""
-        ...
 
 
 class Subscriber:
