@@ -90,6 +90,11 @@ def global_options(command: F) -> F:
     return db_option(json_option(command))
 
 
+def with_global_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add --db and --json, and pass the GlobalOptions to the command as its first argument."""
+    return global_options(pass_global_options(command))
+
+
 def parse_seconds(text: str, name: str) -> float:
     """Parse a duration such as "30s", "5m" or "1.5" into seconds, or raise InvalidOption."""
     from embedq.clock import parse_duration  # noqa: PLC0415

@@ -59,6 +59,11 @@ def print_json(value: object) -> None:
         click.echo(_json(value, indent=2))
 
 
+def print_result(data: object, text: str, *, as_json: bool) -> None:
+    """Print `data` with --json, and `text` otherwise."""
+    echo(_json(data, indent=2) if as_json else text)
+
+
 def print_json_line(value: object) -> None:
     """Print one JSON document on one line."""
     with _writing():

@@ -216,7 +216,6 @@ dead = LazyGroup(
     },
     name="dead",
     help="Inspect, redrive and delete failed messages (dead letters).",
-    no_args_is_help=True,
 )
 
 jobs = LazyGroup(
@@ -233,7 +232,6 @@ jobs = LazyGroup(
     },
     name="jobs",
     help="Enqueue, search, retry, cancel and signal background jobs.",
-    no_args_is_help=True,
 )
 
 schedules = LazyGroup(
@@ -247,7 +245,6 @@ schedules = LazyGroup(
     },
     name="schedules",
     help="List, set, run, pause and remove job schedules.",
-    no_args_is_help=True,
 )
 
 redaction = LazyGroup(
@@ -257,7 +254,6 @@ redaction = LazyGroup(
     },
     name="redaction",
     help="List and delete stored redaction rules.",
-    no_args_is_help=True,
 )
 
 keys = LazyGroup(
@@ -269,7 +265,6 @@ keys = LazyGroup(
     },
     name="keys",
     help="Manage keys for remote clients.",
-    no_args_is_help=True,
 )
 
 users = LazyGroup(
@@ -279,7 +274,6 @@ users = LazyGroup(
     },
     name="users",
     help="Manage user accounts for listeners.",
-    no_args_is_help=True,
 )
 
 pipeline = LazyGroup(
@@ -293,7 +287,6 @@ pipeline = LazyGroup(
     },
     name="pipeline",
     help="Run Spark pipelines on queue history.",
-    no_args_is_help=True,
 )
 
 #: The commands under their headings in `embedq --help`.

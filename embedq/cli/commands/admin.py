@@ -6,7 +6,7 @@ import click
 
 from embedq.cli import database, output
 from embedq.cli.formatting import pluralize
-from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.options import GlobalOptions, with_global_options
 from embedq.errors import GroupNotFound
 from embedq.platform.shell import quote
 from embedq.support.printable import escape_controls
@@ -14,8 +14,7 @@ from embedq.support.printable import escape_controls
 
 @click.command()
 @click.argument("queue")
-@global_options
-@pass_global_options
+@with_global_options
 def pause(common: GlobalOptions, queue: str) -> None:
     """Pause delivery from QUEUE until `embedq resume`.
 
@@ -26,8 +25,7 @@ def pause(common: GlobalOptions, queue: str) -> None:
 
 @click.command()
 @click.argument("queue")
-@global_options
-@pass_global_options
+@with_global_options
 def resume(common: GlobalOptions, queue: str) -> None:
     """Resume delivery from QUEUE."""
     _set_paused(common, queue, paused=False)
@@ -49,8 +47,7 @@ def _set_paused(common: GlobalOptions, queue: str, *, paused: bool) -> None:
 @click.argument("queue")
 @click.option("--group", help="Purge only this consumer group. Other groups keep their messages.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-@global_options
-@pass_global_options
+@with_global_options
 def purge(common: GlobalOptions, queue: str, group: str | None, *, yes: bool) -> None:
     """Delete all messages of QUEUE, or one group's unsettled messages. This cannot be undone.
 
@@ -74,8 +71,7 @@ def purge(common: GlobalOptions, queue: str, group: str | None, *, yes: bool) ->
 @click.argument("queue")
 @click.option("--group", help="Delete only this consumer group.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-@global_options
-@pass_global_options
+@with_global_options
 def delete(common: GlobalOptions, queue: str, group: str | None, *, yes: bool) -> None:
     """Delete QUEUE with its messages, dead letters, groups and settings. This cannot be undone.
 
@@ -114,10 +110,7 @@ def delete(common: GlobalOptions, queue: str, group: str | None, *, yes: bool) -
         else:
             backend.admin.remove_group(queue, group)
             text = f"deleted group {group!r} of queue {queue!r}"
-    if common.json:
-        output.print_json(result)
-    else:
-        output.echo(text)
+    output.print_result(result, text, as_json=common.json)
 
 
 def delete_group_command(queue: str, group: str) -> str:

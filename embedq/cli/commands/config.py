@@ -8,7 +8,7 @@ import click
 
 from embedq.cli import database, output
 from embedq.cli.formatting import ABSENT, table
-from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.options import GlobalOptions, with_global_options
 from embedq.cli.passwords import mask_passwords
 from embedq.errors import EmbedqError, InvalidOption
 from embedq.policy import QueuePolicy
@@ -17,8 +17,7 @@ _NOT_SET = "not set"
 
 
 @click.command()
-@global_options
-@pass_global_options
+@with_global_options
 def config(common: GlobalOptions) -> None:
     """Show the broker settings that apply in this directory, and the source of each.
 

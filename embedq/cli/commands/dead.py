@@ -22,12 +22,7 @@ from embedq.cli.formatting import (
     timestamp,
     truncate,
 )
-from embedq.cli.options import (
-    GlobalOptions,
-    global_options,
-    pass_global_options,
-    redaction_options,
-)
+from embedq.cli.options import GlobalOptions, redaction_options, with_global_options
 from embedq.cli.output import confirm
 from embedq.cli.values import parse_identifier, parse_past_time
 from embedq.errors import InvalidOption, UnknownMessage
@@ -89,8 +84,7 @@ def _reader(view: View, queue: str) -> DeadLetterReader:
 )
 @click.option("--after", metavar="ID|NO", default="0", help="Start after this dead letter.")
 @redaction_options
-@global_options
-@pass_global_options
+@with_global_options
 def list_letters(
     common: GlobalOptions, /, queue: str | None, limit: int, after: str, **filters: str | None
 ) -> None:
@@ -159,8 +153,7 @@ def _last_error(letter: DeadLetter) -> str:
 @click.option("--group", help="Select the dead letter of this consumer group.")
 @click.option("--raw", is_flag=True, help="Write only the body, unchanged.")
 @redaction_options
-@global_options
-@pass_global_options
+@with_global_options
 def show(common: GlobalOptions, queue: str, id: str, group: str | None, *, raw: bool) -> None:
     """Show the reason, headers, attempts and body of a dead letter in QUEUE.
 
@@ -317,8 +310,7 @@ def _ids_by_group(
 @click.argument("ids", metavar="[ID|NO]...", nargs=-1)
 @_selection_options
 @click.option("--strict", is_flag=True, help="Exit with code 4 if a job was skipped.")
-@global_options
-@pass_global_options
+@with_global_options
 def redrive(
     common: GlobalOptions,
     /,
@@ -382,8 +374,7 @@ def redrive(
 @click.argument("ids", metavar="[ID|NO]...", nargs=-1)
 @_selection_options
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-@global_options
-@pass_global_options
+@with_global_options
 def purge(
     common: GlobalOptions,
     /,
@@ -418,7 +409,5 @@ def purge(
             )
             if removed == limit:
                 break
-    if common.json:
-        output.print_json({"queue": queue, "removed": removed})
-    else:
-        output.echo(f"{pluralize(removed, 'dead letter')} removed")
+    text = f"{pluralize(removed, 'dead letter')} removed"
+    output.print_result({"queue": queue, "removed": removed}, text, as_json=common.json)

@@ -27,7 +27,7 @@ from embedq.app.broker import Broker
 from embedq.cli import output
 from embedq.cli.commands.dev_child import GRACE_S, URL_VARIABLE, console_options
 from embedq.cli.exits import restore_sigterm
-from embedq.cli.options import GlobalOptions, global_options, log_level_option, pass_global_options
+from embedq.cli.options import GlobalOptions, log_level_option, with_global_options
 from embedq.cli.output import restore_logging
 from embedq.cli.values import UserPath
 from embedq.clock import SystemClock
@@ -75,8 +75,7 @@ _LABELS: Final = {"refused": "error"}
     help='Also watch files that match this pattern, such as "*.yaml". Repeatable.',
 )
 @log_level_option("info")
-@global_options
-@pass_global_options
+@with_global_options
 def dev(
     common: GlobalOptions,
     application: str,

@@ -25,7 +25,7 @@ from embedq.cli.commands.recovery import finding_text, json_finding
 from embedq.cli.commands.stats import host_for_json, host_text
 from embedq.cli.exits import Exit
 from embedq.cli.formatting import age, fields, iso, number, pluralize, size
-from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.options import GlobalOptions, with_global_options
 from embedq.errors import (
     EmbedqError,
     NetworkFilesystem,
@@ -79,8 +79,7 @@ _LIMITS = (
 
 @click.command()
 @click.option("--skip-check", is_flag=True, help="Skip SQLite's quick_check.")
-@global_options
-@pass_global_options
+@with_global_options
 def doctor(common: GlobalOptions, *, skip_check: bool) -> int:
     """Diagnose problems with the database and its environment, and suggest fixes.
 

@@ -25,7 +25,7 @@ from embedq.broker.redactor import Redactor
 from embedq.cli import database, output
 from embedq.cli.export_input import needs_apostrophe
 from embedq.cli.formatting import iso, json_message, pluralize, stored_headers
-from embedq.cli.options import GlobalOptions, global_options, no_redact_option, pass_global_options
+from embedq.cli.options import GlobalOptions, no_redact_option, with_global_options
 from embedq.cli.values import UserPath, parse_past_time
 from embedq.errors import InvalidOption
 from embedq.lifecycle import Outcome
@@ -86,8 +86,7 @@ _APPLICATION_ID: Final = slice(68, 72)
 )
 @click.option("--overwrite", is_flag=True, help="Replace the output file if it exists.")
 @no_redact_option
-@global_options
-@pass_global_options
+@with_global_options
 def export(
     common: GlobalOptions,
     queues: tuple[str, ...],

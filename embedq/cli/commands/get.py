@@ -12,7 +12,7 @@ import click
 from embedq.cli import database, output
 from embedq.cli.commands.admin import delete_group_command
 from embedq.cli.formatting import body_text, json_message
-from embedq.cli.options import GlobalOptions, global_options, parse_seconds, pass_global_options
+from embedq.cli.options import GlobalOptions, parse_seconds, with_global_options
 from embedq.clock import Clock, SystemClock
 from embedq.errors import Empty, StorageError, StoreInUse
 from embedq.limits import LIMITS
@@ -73,8 +73,7 @@ class _LastSeen(NamedTuple):
     help="Release the messages after printing, without counting an attempt.",
 )
 @click.option("--raw", is_flag=True, help="Do not escape control characters on a terminal.")
-@global_options
-@pass_global_options
+@with_global_options
 def get(
     common: GlobalOptions,
     queue: str,

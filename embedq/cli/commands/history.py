@@ -11,7 +11,7 @@ from embedq.access.records import PERIODS
 from embedq.access.view import HostView, View
 from embedq.cli import database, output
 from embedq.cli.formatting import number, table
-from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.options import GlobalOptions, with_global_options
 from embedq.errors import NoHost, StoreInUse
 from embedq.jobs.inspection.suggestions import name_hint
 from embedq.names import check_key, check_queue_name
@@ -34,8 +34,7 @@ _period_option = click.option(
 @click.command()
 @click.argument("queue", required=False)
 @_period_option
-@global_options
-@pass_global_options
+@with_global_options
 def history(common: GlobalOptions, queue: str | None, period: str) -> None:
     """Show the recorded activity of QUEUE, or of all queues, for each interval.
 
@@ -64,8 +63,7 @@ def history(common: GlobalOptions, queue: str | None, period: str) -> None:
 @click.command("stats")
 @click.argument("name", required=False)
 @_period_option
-@global_options
-@pass_global_options
+@with_global_options
 def job_stats(common: GlobalOptions, name: str | None, period: str) -> None:
     """Show the attempts of each job, the slowest job first, or those of NAME for each interval.
 

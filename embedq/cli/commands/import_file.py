@@ -18,7 +18,7 @@ from embedq.cli.export_input import LINE_BYTES, ExportFile
 from embedq.cli.export_records import Record, parse_record
 from embedq.cli.formatting import pluralize
 from embedq.cli.line_input import BATCH_BYTES, BATCH_LINES, Input
-from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.options import GlobalOptions, with_global_options
 from embedq.cli.values import UserPath
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, InvalidPayload, UnknownMessage
@@ -55,8 +55,7 @@ _CONTINUE: Final = "run the same command again to continue without duplicates"
     type=click.IntRange(1),
     help="For CSV, the line that has the column names.",
 )
-@global_options
-@pass_global_options
+@with_global_options
 def import_file(common: GlobalOptions, /, file: str, **options: Any) -> None:  # noqa: ANN401
     """Restore the messages or dead letters in FILE, which `embedq export` wrote.
 

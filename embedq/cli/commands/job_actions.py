@@ -23,7 +23,7 @@ from embedq.cli.job_filters import (
     state_option,
     with_full_parent,
 )
-from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.options import GlobalOptions, with_global_options
 from embedq.errors import InvalidOption, JobError, LimitExceeded
 from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.inspection import actions
@@ -39,8 +39,7 @@ _ids_argument = click.argument("job_ids", metavar="[ID]...", nargs=-1)
 @_ids_argument
 @state_option
 @filter_options
-@global_options
-@pass_global_options
+@with_global_options
 def run_now(common: GlobalOptions, /, job_ids: tuple[str, ...], **filters: Any) -> None:  # noqa: ANN401
     """End the wait of delayed and retrying jobs, given by id or by filter.
 
@@ -67,8 +66,7 @@ def run_now(common: GlobalOptions, /, job_ids: tuple[str, ...], **filters: Any) 
     help="Repeat this finished step, or this failed wait or step even if the job has handled the "
     "failure. Later steps, such as a refund, are neither undone nor repeated. Repeatable.",
 )
-@global_options
-@pass_global_options
+@with_global_options
 def redrive(
     common: GlobalOptions,
     /,
@@ -110,8 +108,7 @@ def redrive(
     help="Let a job that has started compensate: its current or next wait raises JobCancelled.",
 )
 @click.option("--yes", is_flag=True, help="Do not ask before cancelling by filter.")
-@global_options
-@pass_global_options
+@with_global_options
 def cancel(
     common: GlobalOptions,
     /,
@@ -146,8 +143,7 @@ def cancel(
 @click.argument("job_id", metavar="ID")
 @click.argument("name")
 @click.argument("value", default="null")
-@global_options
-@pass_global_options
+@with_global_options
 def signal(common: GlobalOptions, job_id: str, name: str, value: str) -> None:
     r"""Send the signal NAME to a job. It is kept if the job is not waiting for it yet.
 
@@ -168,10 +164,8 @@ def signal(common: GlobalOptions, job_id: str, name: str, value: str) -> None:
             f"see `embedq jobs show {job_id}`",
             as_json=common.json,
         )
-    if common.json:
-        output.print_json({"id": job_id, "signal": name})
-    else:
-        output.echo(f"job {job_id} has received the signal {name!r}")
+    text = f"job {job_id} has received the signal {name!r}"
+    output.print_result({"id": job_id, "signal": name}, text, as_json=common.json)
 
 
 def _read_signal() -> bytes:

@@ -34,11 +34,10 @@ from embedq.cli.job_filters import (
 )
 from embedq.cli.options import (
     GlobalOptions,
-    global_options,
     no_redact_option,
     parse_seconds,
-    pass_global_options,
     redaction_options,
+    with_global_options,
 )
 from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.inspection.parameters import format_arguments
@@ -75,8 +74,7 @@ _ERROR_CHARS: Final = 500
     help="Stop searching after this time, and print where to continue. Default: no limit.",
 )
 @redaction_options
-@global_options
-@pass_global_options
+@with_global_options
 def list_jobs(
     common: GlobalOptions,
     /,
@@ -134,8 +132,7 @@ def list_jobs(
 @click.command()
 @filter_options
 @no_redact_option
-@global_options
-@pass_global_options
+@with_global_options
 def count(common: GlobalOptions, /, **filters: Any) -> None:  # noqa: ANN401
     """Count the jobs in each state, and under "errors" those with a failed attempt."""
     view = database.open_reader(common)
@@ -155,8 +152,7 @@ def count(common: GlobalOptions, /, **filters: Any) -> None:  # noqa: ANN401
 @click.command()
 @click.argument("job_id", metavar="ID")
 @redaction_options
-@global_options
-@pass_global_options
+@with_global_options
 def show(common: GlobalOptions, job_id: str) -> None:
     """Show a job's arguments, why it is waiting, its timeline, log, and result or errors.
 

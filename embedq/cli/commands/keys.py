@@ -11,7 +11,7 @@ import click
 from embedq.access.location import locate
 from embedq.cli import database, output
 from embedq.cli.formatting import table
-from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.options import GlobalOptions, with_global_options
 from embedq.errors import EmbedqError, InvalidOption, StoreFailed
 from embedq.support.printable import escape_controls
 from embedq.support.textfile import expand_path, read_text
@@ -73,8 +73,7 @@ def _parse_key(text: str) -> bytes:
 @click.argument("name")
 @click.option("--host", metavar="KEY", help="The host's public key, when creating a client key.")
 @_keys_option
-@global_options
-@pass_global_options
+@with_global_options
 def new(common: GlobalOptions, name: str, host: str | None, folder: str | None) -> None:
     """Create a key pair and print the public key. Use the NAME "host" for the host.
 
@@ -103,8 +102,7 @@ def new(common: GlobalOptions, name: str, host: str | None, folder: str | None) 
 @click.argument("name")
 @click.argument("key")
 @_keys_option
-@global_options
-@pass_global_options
+@with_global_options
 def allow(common: GlobalOptions, name: str, key: str, folder: str | None) -> None:
     """Authorize a client to connect to this host.
 
@@ -125,8 +123,7 @@ def allow(common: GlobalOptions, name: str, key: str, folder: str | None) -> Non
 
 @click.command("list")
 @_keys_option
-@global_options
-@pass_global_options
+@with_global_options
 def list_keys(common: GlobalOptions, folder: str | None) -> None:
     """List the clients that are authorized to connect to this host."""
     from embedq.ipc import keys  # noqa: PLC0415
@@ -143,8 +140,7 @@ def list_keys(common: GlobalOptions, folder: str | None) -> None:
 
 
 @click.command()
-@global_options
-@pass_global_options
+@with_global_options
 def rotate(common: GlobalOptions) -> None:
     """Replace the secret with which the processes of a PostgreSQL store connect to their host.
 

@@ -20,7 +20,7 @@ from embedq.cli import database, output
 from embedq.cli.export_input import is_export
 from embedq.cli.formatting import pluralize
 from embedq.cli.line_input import Batch, Input, Line, batched
-from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.options import GlobalOptions, with_global_options
 from embedq.cli.put_options import (
     CSV_OPTIONS,
     check_csv_options,
@@ -79,8 +79,7 @@ _STDIN: Final = "-"
         "text, json, bytes, or the equivalent MIME type. Default: text for UTF-8, otherwise bytes."
     ),
 )
-@global_options
-@pass_global_options
+@with_global_options
 def put(
     common: GlobalOptions,
     /,

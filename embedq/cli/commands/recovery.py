@@ -12,7 +12,7 @@ from embedq.access.location import locate
 from embedq.cli import database, output
 from embedq.cli.exits import Exit
 from embedq.cli.formatting import number, pluralize
-from embedq.cli.options import GlobalOptions, global_options, json_option, pass_global_options
+from embedq.cli.options import GlobalOptions, json_option, pass_global_options, with_global_options
 from embedq.cli.values import UserPath
 from embedq.errors import InvalidOption
 from embedq.platform.shell import quote
@@ -78,8 +78,7 @@ def json_finding(finding: Finding) -> dict[str, str]:
 
 
 @click.command()
-@global_options
-@pass_global_options
+@with_global_options
 def check(common: GlobalOptions) -> int:
     """Verify the database structure, the consistency between tables, and every checksum.
 
@@ -120,8 +119,7 @@ def check(common: GlobalOptions) -> int:
 @click.command()
 @click.argument("target", type=UserPath())
 @click.option("--overwrite", is_flag=True, help="Replace TARGET if it exists.")
-@global_options
-@pass_global_options
+@with_global_options
 def backup(common: GlobalOptions, target: str, *, overwrite: bool) -> None:
     """Write a consistent copy of the database to the file TARGET.
 

@@ -6,12 +6,11 @@ import click
 
 from embedq.cli import database, output
 from embedq.cli.formatting import table
-from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.options import GlobalOptions, with_global_options
 
 
 @click.command("list")
-@global_options
-@pass_global_options
+@with_global_options
 def list_rules(common: GlobalOptions) -> None:
     """List the redaction rules that applications have stored in the database."""
     rules = database.open_reader(common).redaction_rules()
@@ -22,8 +21,7 @@ def list_rules(common: GlobalOptions) -> None:
 
 
 @click.command()
-@global_options
-@pass_global_options
+@with_global_options
 def clear(common: GlobalOptions) -> None:
     """Delete the stored redaction rules, after a rule was removed from the application.
 
@@ -32,7 +30,5 @@ def clear(common: GlobalOptions) -> None:
     """
     with database.open_backend(common) as backend:
         backend.admin.redaction_clear()
-    if common.json:
-        output.print_json({"rules": []})
-    else:
-        output.echo("redaction rules deleted; restart the application to store its current rules")
+    text = "redaction rules deleted; restart the application to store its current rules"
+    output.print_result({"rules": []}, text, as_json=common.json)

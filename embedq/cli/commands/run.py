@@ -12,13 +12,7 @@ from embedq.app.host_preference import prefer_sidecar
 from embedq.cli import database, output
 from embedq.cli.application import NoApplication, load
 from embedq.cli.exits import restore_sigterm
-from embedq.cli.options import (
-    GlobalOptions,
-    global_options,
-    log_level_option,
-    parse_seconds,
-    pass_global_options,
-)
+from embedq.cli.options import GlobalOptions, log_level_option, parse_seconds, with_global_options
 from embedq.cli.output import restore_logging
 from embedq.errors import QueueNotFound
 from embedq.support.command_output import flush_printed_lines
@@ -64,8 +58,7 @@ def _run_options(command: F) -> F:
 
 @click.command()
 @_run_options
-@global_options
-@pass_global_options
+@with_global_options
 def run(common: GlobalOptions, /, application: str, **options: Any) -> None:  # noqa: ANN401
     """Run an application's jobs, schedules and consumers until Ctrl-C or SIGTERM.
 
@@ -83,8 +76,7 @@ def run(common: GlobalOptions, /, application: str, **options: Any) -> None:  # 
 
 @click.command()
 @_run_options
-@global_options
-@pass_global_options
+@with_global_options
 def worker(common: GlobalOptions, /, application: str, **options: Any) -> None:  # noqa: ANN401
     """Run an application like `embedq run`, but ignore its setting role="host".
 

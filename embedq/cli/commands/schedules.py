@@ -11,12 +11,7 @@ import msgspec
 from embedq.cli import database, output
 from embedq.cli.commands.enqueue import QUEUE_HELP, find_job_queue
 from embedq.cli.formatting import ABSENT, table, timestamp
-from embedq.cli.options import (
-    GlobalOptions,
-    global_options,
-    pass_global_options,
-    redaction_options,
-)
+from embedq.cli.options import GlobalOptions, redaction_options, with_global_options
 from embedq.errors import InvalidOption, short_repr
 from embedq.jobs.schedules.schedule_definition import make_definition
 from embedq.jobs.status import ScheduleStatus, schedule_status
@@ -26,8 +21,7 @@ from embedq.support.printable import escape_controls
 
 @click.command("list")
 @redaction_options
-@global_options
-@pass_global_options
+@with_global_options
 def list_schedules(common: GlobalOptions) -> None:
     """List the schedules with their next run and the outcome of their last one, in UTC.
 
@@ -88,8 +82,7 @@ def _state(status: ScheduleStatus) -> str:
     default="allow",
     help="Whether to enqueue a tick while the previous run is unfinished. Default: allow.",
 )
-@global_options
-@pass_global_options
+@with_global_options
 def set_schedule(common: GlobalOptions, /, name: str, job: str, **options: Any) -> None:  # noqa: ANN401
     """Create or replace schedule NAME, which enqueues JOB. It remains until it is removed.
 
@@ -137,22 +130,17 @@ def _parse_json(text: str, option: str, expected: type, name: str) -> object:
 
 @click.command()
 @click.argument("name")
-@global_options
-@pass_global_options
+@with_global_options
 def run(common: GlobalOptions, name: str) -> None:
     """Enqueue the job of schedule NAME now, and print its id. The next run is not affected."""
     with database.open_backend(common) as backend:
         job_id = backend.ids.encode(backend.admin.schedule_run(name, os.urandom(16).hex()))
-    if common.json:
-        output.print_json({"schedule": name, "id": job_id})
-    else:
-        output.echo(job_id)
+    output.print_result({"schedule": name, "id": job_id}, job_id, as_json=common.json)
 
 
 @click.command()
 @click.argument("name")
-@global_options
-@pass_global_options
+@with_global_options
 def pause(common: GlobalOptions, name: str) -> None:
     """Skip the runs of schedule NAME until it is resumed."""
     with database.open_backend(common) as backend:
@@ -162,8 +150,7 @@ def pause(common: GlobalOptions, name: str) -> None:
 
 @click.command()
 @click.argument("name")
-@global_options
-@pass_global_options
+@with_global_options
 def resume(common: GlobalOptions, name: str) -> None:
     """Resume the paused schedule NAME."""
     with database.open_backend(common) as backend:
@@ -173,8 +160,7 @@ def resume(common: GlobalOptions, name: str) -> None:
 
 @click.command()
 @click.argument("name")
-@global_options
-@pass_global_options
+@with_global_options
 def remove(common: GlobalOptions, name: str) -> None:
     """Remove schedule NAME, which stops it in all processes.
 
@@ -186,7 +172,5 @@ def remove(common: GlobalOptions, name: str) -> None:
 
 
 def _report(common: GlobalOptions, name: str, state: str) -> None:
-    if common.json:
-        output.print_json({"schedule": name, "state": state})
-    else:
-        output.echo(f"schedule {escape_controls(name)} is {state}")
+    text = f"schedule {escape_controls(name)} is {state}"
+    output.print_result({"schedule": name, "state": state}, text, as_json=common.json)

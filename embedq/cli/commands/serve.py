@@ -17,7 +17,7 @@ import click
 from embedq.cli import database, output
 from embedq.cli.commands.run import OnStart, json_report, print_banner
 from embedq.cli.exits import restore_sigterm
-from embedq.cli.options import GlobalOptions, global_options, parse_seconds, pass_global_options
+from embedq.cli.options import GlobalOptions, parse_seconds, with_global_options
 from embedq.cli.output import restore_logging
 from embedq.errors import EmbedqError, InsecureListener, InvalidOption
 from embedq.platform.signals import HANGUP
@@ -45,8 +45,7 @@ _INSECURE_HINT: Final = (
 @click.option(
     "--grace", metavar="DURATION", help="How long clients may take to finish at shutdown."
 )
-@global_options
-@pass_global_options
+@with_global_options
 def serve(
     common: GlobalOptions,
     path: str | None,

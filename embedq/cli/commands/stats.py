@@ -21,12 +21,7 @@ from embedq.cli.formatting import (
     timestamp,
     truncate,
 )
-from embedq.cli.options import (
-    GlobalOptions,
-    global_options,
-    pass_global_options,
-    redaction_options,
-)
+from embedq.cli.options import GlobalOptions, redaction_options, with_global_options
 from embedq.cli.values import parse_identifier
 from embedq.message import ErrorInfo
 from embedq.support.printable import escape_controls
@@ -53,8 +48,7 @@ _DeadCounts = dict[tuple[str, str], int]
 @click.option("--after", metavar="ID|NO", help="Show only messages put after this one.")
 @click.option("--full", is_flag=True, help="Do not truncate bodies and errors.")
 @redaction_options
-@global_options
-@pass_global_options
+@with_global_options
 def peek(common: GlobalOptions, queue: str, count: int, after: str | None, *, full: bool) -> None:
     """Print the messages of QUEUE in put order, without consuming them.
 
@@ -114,8 +108,7 @@ def _attempts(deliveries: list[DeliveryRow], redact: Redactor) -> tuple[int, str
 
 
 @click.command()
-@global_options
-@pass_global_options
+@with_global_options
 def queues(common: GlobalOptions) -> None:
     """List the queues with their message counts and the age of the oldest message.
 
@@ -153,8 +146,7 @@ def _status(queue: QueueCount, group: str | None = None) -> str:
 
 @click.command()
 @click.argument("queue", required=False)
-@global_options
-@pass_global_options
+@with_global_options
 def stats(common: GlobalOptions, queue: str | None) -> None:
     """Show message counts per consumer group, for QUEUE or for all queues.
 

@@ -7,7 +7,7 @@ import sys
 import click
 
 from embedq.cli import output
-from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.options import GlobalOptions, with_global_options
 from embedq.cli.values import UserPath
 from embedq.errors import InvalidOption, UsageError
 from embedq.platform.pipes import has_terminal
@@ -24,8 +24,7 @@ from embedq.support.textfile import decode_text
     help="Comma-separated rights: put, consume, manage. Default: all.",
 )
 @click.option("--stdin", is_flag=True, help="Read the password from standard input.")
-@global_options
-@pass_global_options
+@with_global_options
 def add(common: GlobalOptions, file: str, name: str, rights: str | None, *, stdin: bool) -> None:
     """Add the user NAME to FILE, or change the user's password.
 
@@ -51,8 +50,7 @@ def add(common: GlobalOptions, file: str, name: str, rights: str | None, *, stdi
 @click.command()
 @click.argument("file", type=UserPath(dir_okay=False))
 @click.argument("name")
-@global_options
-@pass_global_options
+@with_global_options
 def remove(common: GlobalOptions, file: str, name: str) -> None:
     """Remove the user NAME from FILE. Existing connections stay open."""
     from embedq.net.auth import change_user  # noqa: PLC0415
@@ -67,7 +65,5 @@ def remove(common: GlobalOptions, file: str, name: str) -> None:
 
 
 def _print_result(common: GlobalOptions, name: str, file: str, result: str) -> None:
-    if common.json:
-        output.print_json({"user": name, "file": file, "result": result})
-    else:
-        output.echo(f"{result}: {name}")
+    text = f"{result}: {name}"
+    output.print_result({"user": name, "file": file, "result": result}, text, as_json=common.json)

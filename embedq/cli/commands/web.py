@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 import click
 
 from embedq.cli import database, output
-from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.options import GlobalOptions, with_global_options
 from embedq.errors import EmbedqError, InvalidOption
 from embedq.web import require_extra
 
@@ -56,8 +56,7 @@ _MIN_NETWORK_TOKEN: Final = 16
     metavar="REGEX",
     help="Hide matching text, in addition to the configured redact patterns. Repeatable.",
 )
-@global_options
-@pass_global_options
+@with_global_options
 def web(
     common: GlobalOptions,
     *,
@@ -121,8 +120,6 @@ def _check_network_access(host: str, token: str) -> None:
 
 
 def _announce(common: GlobalOptions, url: str) -> None:
-    if common.json:
-        output.print_json({"url": url})
-    else:
-        output.echo(f"dashboard: {url}\npress Ctrl-C to stop")
+    text = f"dashboard: {url}\npress Ctrl-C to stop"
+    output.print_result({"url": url}, text, as_json=common.json)
     output.flush()

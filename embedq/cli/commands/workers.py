@@ -9,7 +9,7 @@ import click
 from embedq.app.worker_info import RunningJob, WorkerInfo, list_workers
 from embedq.cli import database, output
 from embedq.cli.formatting import ABSENT, age, number, table, truncate
-from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.options import GlobalOptions, with_global_options
 from embedq.support.printable import escape_controls
 
 _JOB_COLUMNS = ("ID", "JOB", "QUEUE", "ATTEMPT", "RUNNING", "WORKER", "PID")
@@ -22,8 +22,7 @@ _ROUTES = {
 
 
 @click.command()
-@global_options
-@pass_global_options
+@with_global_options
 def workers(common: GlobalOptions) -> None:
     """List the processes that run jobs or consumers, and what each is running.
 
