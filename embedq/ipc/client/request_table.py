@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass, field
 from operator import attrgetter
 from typing import Final
 
@@ -23,49 +24,27 @@ _MAX_ABANDONED: Final = 4_096
 _MAX_DISCONNECTS: Final = 3
 
 
+@dataclass(eq=False, repr=False, slots=True)
 class PendingRequest:
     """An in-flight request. `on_response` is called once, after `response` or `error` is set.
 
     An `idempotent` request is resent if the connection is lost before its response arrives.
     """
 
-    __slots__ = (
-        "cancelled",
-        "disconnects",
-        "error",
-        "frame",
-        "idempotent",
-        "n",
-        "on_response",
-        "progress",
-        "response",
-        "sent",
-        "unchecked_bytes",
-        "waits_for_host",
-    )
-
-    def __init__(
-        self,
-        n: int,
-        frame: Request,
-        on_response: OnResponse,
-        *,
-        idempotent: bool,
-        progress: OnProgress | None = None,
-    ) -> None:
-        self.n = n
-        self.frame = frame
-        self.on_response = on_response
-        self.idempotent = idempotent
-        self.progress = progress
-        self.response: Response | None = None
-        self.error: Exception | None = None
-        self.sent = False
-        self.cancelled = False
-        self.waits_for_host = waits_for_host.get()
-        #: The size of its message, if the host may have a lower limit that it does not state.
-        self.unchecked_bytes = 0
-        self.disconnects = 0
+    n: int
+    frame: Request
+    on_response: OnResponse
+    _: KW_ONLY
+    idempotent: bool
+    progress: OnProgress | None = None
+    response: Response | None = None
+    error: Exception | None = None
+    sent: bool = False
+    cancelled: bool = False
+    waits_for_host: bool = field(default_factory=waits_for_host.get)
+    #: The size of its message, if the host may have a lower limit that it does not state.
+    unchecked_bytes: int = 0
+    disconnects: int = 0
 
     def __repr__(self) -> str:
         return f"<request {self.n}: {type(self.frame).__name__}>"

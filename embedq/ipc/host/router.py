@@ -8,6 +8,7 @@ import os
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -300,6 +301,7 @@ def _create_socket(context: Context, max_bytes: int) -> zmq.Socket[bytes]:
     return socket
 
 
+@dataclass(eq=False, repr=False)
 class ZapAuthenticator:
     """Authenticates TCP clients by public key, using ZAP (rfc.zeromq.org/spec/27).
 
@@ -310,20 +312,13 @@ class ZapAuthenticator:
     since its previous call.
     """
 
-    def __init__(
-        self,
-        clients: Path | None,
-        on_refused: OnRefused,
-        monotonic: Callable[[], float],
-        shared: bytes | None = None,
-    ) -> None:
-        self._shared = shared
-        self._clients = clients
-        self._on_refused = on_refused
-        self._monotonic = monotonic
-        self._next_report_at = 0.0
-        self._unreported = 0
-        self.refused = 0
+    _clients: Path | None
+    _on_refused: OnRefused
+    _monotonic: Callable[[], float]
+    _shared: bytes | None = None
+    _next_report_at: float = 0.0
+    _unreported: int = 0
+    refused: int = 0
 
     def reply(self, parts: Sequence[bytes]) -> list[bytes]:
         """Return the reply to a ZAP request. Both include the routing envelope."""

@@ -52,25 +52,20 @@ def check_new_waits(waits: Waits, parked: list[Parked]) -> None:
             waits.journal.note_entries(request.kind != "backoff")
 
 
+@dataclass(eq=False, repr=False)
 class WaitPoller:
     """Opens parked waits without a suspension, and asks the host which of them have ended.
 
     `on_response` receives None if the request has failed.
     """
 
-    def __init__(
-        self,
-        waits: Waits,
-        loop: AbstractEventLoop,
-        on_response: Callable[[EndedWaits | None], None],
-    ) -> None:
-        self._waits = waits
-        self._loop = loop
-        self._on_response = on_response
-        self.is_busy = False
-        #: The time of the event loop before which no request starts.
-        self.next_at = 0.0
-        self._pause_s = _FIRST_POLL_S
+    _waits: Waits
+    _loop: AbstractEventLoop
+    _on_response: Callable[[EndedWaits | None], None]
+    is_busy: bool = False
+    #: The time of the event loop before which no request starts.
+    next_at: float = 0.0
+    _pause_s: float = _FIRST_POLL_S
 
     def reset(self) -> None:
         """Allow the next request at once, because there is a new wait."""

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 from asyncio import AbstractEventLoop, Task, TimerHandle
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
 from embedq.jobs.workflows import turns
 
 
+@dataclass(eq=False, repr=False)
 class CancelGuard:
     """Postpones the requests to cancel a task for which `postpones` returns true.
 
@@ -22,18 +24,12 @@ class CancelGuard:
     job stays outside steps and waits, because the task may be waiting only for that request.
     """
 
-    def __init__(
-        self,
-        loop: AbstractEventLoop,
-        postpones: Callable[[Task[Any]], bool],
-        is_busy: Callable[[], bool],
-    ) -> None:
-        self._loop = loop
-        self._postpones = postpones
-        self._is_busy = is_busy
-        self._guarded: set[Task[Any]] = set()
-        self._postponed: set[Task[Any]] = set()
-        self._timer: TimerHandle | None = None
+    _loop: AbstractEventLoop
+    _postpones: Callable[[Task[Any]], bool]
+    _is_busy: Callable[[], bool]
+    _guarded: set[Task[Any]] = field(default_factory=set)
+    _postponed: set[Task[Any]] = field(default_factory=set)
+    _timer: TimerHandle | None = None
 
     def note_activity(self, task: Task[Any]) -> None:
         """Guard a task that uses steps or waits."""

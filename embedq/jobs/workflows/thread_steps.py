@@ -42,33 +42,25 @@ class ThreadCall:
     backoff: tuple[RunningStep, int] | None = None
 
 
+@dataclass(eq=False, repr=False)
 class ThreadCalls:
     """The calls of one run that have used a step. They add their outcomes to `awaited`."""
 
-    def __init__(
-        self,
-        waits: Waits,
-        main: Task[Any],
-        job: object,
-        timers: Timers,
-        awaited: dict[Key, Future[None]],
-        on_change: Callable[[], None],
-    ) -> None:
-        self._waits = waits
-        self._main = main
-        self._job = job
-        self._timers = timers
-        self._awaited = awaited
-        self._on_change = on_change
-        #: False once a thread has had no future.
-        self._are_awaited = True
-        self._is_closed = False
-        #: The loop's time at which a thread has last reached a stored step.
-        self.started_at = -math.inf
-        #: By their futures, until they return. A cancelled one remains.
-        self.calls: dict[Future[Any], ThreadCall] = {}
-        #: The futures that await their turn, and the functions that complete them.
-        self.held: dict[Future[Any], Callable[[], None]] = {}
+    _waits: Waits
+    _main: Task[Any]
+    _job: object
+    _timers: Timers
+    _awaited: dict[Key, Future[None]]
+    _on_change: Callable[[], None]
+    #: False once a thread has had no future.
+    _are_awaited: bool = True
+    _is_closed: bool = False
+    #: The loop's time at which a thread has last reached a stored step.
+    started_at: float = -math.inf
+    #: By their futures, until they return. A cancelled one remains.
+    calls: dict[Future[Any], ThreadCall] = field(default_factory=dict)
+    #: The futures that await their turn, and the functions that complete them.
+    held: dict[Future[Any], Callable[[], None]] = field(default_factory=dict)
 
     def pending(self) -> list[ThreadCall]:
         """Return the calls that have neither returned nor been cancelled."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Final
 
 from embedq.errors import EmbedqError
@@ -79,6 +80,7 @@ class PollCoordinator:
         self._timer = self._site.later(_STALL_S, self._stalled) if self._waiting else None
 
 
+@dataclass(eq=False, repr=False)
 class Polling:
     """Takes up to `limit` messages, optionally of one `group`, for a response of `max_bytes`.
 
@@ -90,37 +92,26 @@ class Polling:
     `on_result` gets the rest or the error. Call `close` once those messages are settled.
     """
 
-    def __init__(
-        self,
-        broker: Access,
-        coordinator: PollCoordinator,
-        queue: str,
-        *,
-        limit: int,
-        max_bytes: int,
-        group: str | None,
-        on_result: ResultCallback,
-        on_part: PartCallback,
-    ) -> None:
-        self._broker = broker
-        self._coordinator = coordinator
-        self._queue = queue
-        self._remaining = limit
-        self._remaining_bytes = max_bytes
-        self._group = group
-        self._on_result = on_result
-        self._on_part = on_part
-        self._found: list[Delivery] = []
-        self._skipped: list[Delivery] = []
-        self._skipped_groups: set[str] = set()
-        self._step = _INITIAL_STEP
-        self._is_empty = True
-        self._queue_exhausted = False  # only successors can still be claimed
-        self._retries = 0
-        self._block_count = 0
-        self._was_blocked = False
-        #: The seqs of messages skipped because their bodies are not UTF-8.
-        self.not_utf8: set[int] = set()
+    _broker: Access
+    _coordinator: PollCoordinator
+    _queue: str
+    _: KW_ONLY
+    remaining: int
+    remaining_bytes: int
+    group: str | None
+    on_result: ResultCallback
+    on_part: PartCallback
+    _found: list[Delivery] = field(default_factory=list)
+    _skipped: list[Delivery] = field(default_factory=list)
+    _skipped_groups: set[str] = field(default_factory=set)
+    _step: int = _INITIAL_STEP
+    _is_empty: bool = True
+    _queue_exhausted: bool = False  # only successors can still be claimed
+    _retries: int = 0
+    _block_count: int = 0
+    _was_blocked: bool = False
+    #: The seqs of messages skipped because their bodies are not UTF-8.
+    not_utf8: set[int] = field(default_factory=set)
 
     def start(self) -> None:
         """Claim the first messages. A poll for none still checks that the queue exists."""
@@ -130,13 +121,13 @@ class Polling:
 
     def close(self) -> None:
         """Let the polls that wait for this one continue."""
-        self._on_result = self._on_part = _ignore  # break the reference cycle with the session
+        self.on_result = self.on_part = _ignore  # break the reference cycle with the session
         self._found = []
         self._coordinator.finished(self)
 
     def _take(self) -> None:
         self._queue_exhausted = False
-        limit = min(self._remaining, self._step) if self._group is None else self._step
+        limit = min(self.remaining, self._step) if self.group is None else self._step
         self._broker.take(self._queue, limit, self._taken)
 
     def _taken(self, result: list[Delivery] | EmbedqError) -> None:
@@ -151,7 +142,7 @@ class Polling:
             coordinator.blockers.add(self)
             coordinator.block_count += 1
             self._block_count += 1
-        if is_full or not self._remaining:
+        if is_full or not self.remaining:
             self._end(self._found)
         elif result and not self._queue_exhausted and self._broker.capacity > 0:
             self._take()
@@ -160,38 +151,38 @@ class Polling:
         elif result or not self._queue_exhausted:
             self._queue_exhausted = True
             held = [each for each in self._found if each.ordering_key not in self._skipped_groups]
-            self._broker.take_successors(held, min(self._remaining, self._step), self._taken)
+            self._broker.take_successors(held, min(self.remaining, self._step), self._taken)
         else:
             found, self._found = self._found, []
             groups = {each.ordering_key for each in found} & self._skipped_groups
             for each in self._skipped:
                 if each.ordering_key in groups:
                     each.release()  # a successor must be settled before the head of its group
-            self._on_part(found, self._take)
+            self.on_part(found, self._take)
 
     def _collect(self, deliveries: list[Delivery]) -> bool:
         """Accept or skip each delivery, and return whether the response is full."""
         is_full, total = False, 0
         for delivery in deliveries:
             size = _RECORD_OVERHEAD + len(delivery.body) + 4 * len(group_of(delivery))
-            if is_full or not self._remaining or not self._matches(delivery):
+            if is_full or not self.remaining or not self._matches(delivery):
                 self._skip(delivery)
-            elif size > self._remaining_bytes and not self._is_empty:
+            elif size > self.remaining_bytes and not self._is_empty:
                 is_full = True
                 self._skip(delivery)
             else:
-                self._remaining_bytes -= size
-                self._remaining -= 1
+                self.remaining_bytes -= size
+                self.remaining -= 1
                 self._is_empty = False
                 self._found.append(delivery)
             total += size
         if total:  # next, claim about as many similar messages as still fit
-            fitting = self._remaining_bytes * len(deliveries) // total
+            fitting = self.remaining_bytes * len(deliveries) // total
             self._step = max(1, min(2 * self._step, _MAX_STEP, fitting))
         return is_full
 
     def _matches(self, delivery: Delivery) -> bool:
-        if self._group is not None and group_of(delivery) != self._group:
+        if self.group is not None and group_of(delivery) != self.group:
             return False
         if self._skipped_groups and delivery.ordering_key in self._skipped_groups:
             return False  # it must not overtake the skipped message
@@ -226,7 +217,7 @@ class Polling:
 
     def _end(self, result: Sequence[Delivery] | EmbedqError) -> None:
         self._release_skipped()
-        self._on_result(result)
+        self.on_result(result)
 
 
 def _ignore(*_: object) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
+from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -76,6 +77,7 @@ class Member(Protocol):
         """Close the connection because another client has taken over its id."""
 
 
+@dataclass(eq=False, repr=False, slots=True)
 class InFlightMessage:
     """A leased message that has been sent to one or more members.
 
@@ -83,56 +85,28 @@ class InFlightMessage:
     does. It is released if all holders disconnect first. `on_settled` is called in every case.
     """
 
-    __slots__ = (
-        "_nack_error",
-        "_on_settled",
-        "_was_flushed",
-        "ack_timeout_s",
-        "delivery",
-        "holders",
-        "is_settled",
-        "message_id",
-        "needs_ack",
-        "producer_message_id",
-        "pull_target",
-        "queue",
-        "source",
-        "was_seen",
-    )
-
-    def __init__(
-        self,
-        queue: Queue,
-        delivery: Delivery,
-        message_id: bytes,
-        producer_message_id: bytes,
-        source: bytes,
-        *,
-        needs_ack: bool,
-        ack_timeout_s: float,
-        on_settled: Callable[[InFlightMessage], object],
-    ) -> None:
-        self.queue = queue
-        self.delivery = delivery
-        #: The source and content type of the Response frame that carried a pulled message. Twino
-        #: addresses its acknowledgement to that source instead of the channel.
-        self.pull_target: tuple[bytes, int] | None = None
-        self._nack_error: ErrorInfo | None = None
-        #: The id that consumers acknowledge. For a pull it can differ from the producer's id.
-        self.message_id = message_id
-        self.producer_message_id = producer_message_id
-        #: The producer's client id.
-        self.source = source
-        self.needs_ack = needs_ack
-        #: In seconds; 0 disables the timeout.
-        self.ack_timeout_s = ack_timeout_s
-        #: Whether the message was released after a consumer may have read it.
-        self.was_seen = False
-        self._was_flushed = False
-        #: Members that can still settle the message, in delivery order.
-        self.holders: dict[Member, None] = {}
-        self.is_settled = False
-        self._on_settled = on_settled
+    queue: Queue
+    delivery: Delivery
+    #: The id that consumers acknowledge. For a pull it can differ from the producer's id.
+    message_id: bytes
+    producer_message_id: bytes
+    #: The producer's client id.
+    source: bytes
+    _: KW_ONLY
+    needs_ack: bool
+    #: In seconds; 0 disables the timeout.
+    ack_timeout_s: float
+    on_settled: Callable[[InFlightMessage], object]
+    #: The source and content type of the Response frame that carried a pulled message. Twino
+    #: addresses its acknowledgement to that source instead of the channel.
+    pull_target: tuple[bytes, int] | None = None
+    _nack_error: ErrorInfo | None = None
+    #: Whether the message was released after a consumer may have read it.
+    was_seen: bool = False
+    _was_flushed: bool = False
+    #: Members that can still settle the message, in delivery order.
+    holders: dict[Member, None] = field(default_factory=dict)
+    is_settled: bool = False
 
     def send(self, copies: Sequence[tuple[Member, Frame]]) -> None:
         """Send each member its copy."""
@@ -154,7 +128,7 @@ class InFlightMessage:
             self.remove_holder(member)
         elif not self.needs_ack:
             self._settle(ACK)
-            self._on_settled(self)
+            self.on_settled(self)
 
     def remove_holder(self, member: Member) -> None:
         """Remove a holder. After the last one, the message is nacked if any did, else released."""
@@ -162,12 +136,12 @@ class InFlightMessage:
         if not self.holders and not self.is_settled:
             self.was_seen = self._was_flushed
             self._settle(RELEASED if self._nack_error is None else Nack(self._nack_error))
-            self._on_settled(self)
+            self.on_settled(self)
 
     def ack(self, callback: Callable[[EmbedqError | None], object]) -> None:
         """Acknowledge the message, and call `callback` once that is durable."""
         self._settle(ACK, callback)
-        self._on_settled(self)
+        self.on_settled(self)
 
     def nack(self, member: Member, reason: str) -> None:
         """Record a negative acknowledgement. Other holders can still acknowledge the message."""
@@ -187,7 +161,7 @@ class InFlightMessage:
             self._settle(Nack(ErrorInfo.capped(protocol, reason)))
         else:
             self._settle(Rejected(detail=f"{protocol} {reason}", by=protocol))
-        self._on_settled(self)
+        self.on_settled(self)
 
     def _settle(
         self,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
@@ -187,8 +188,13 @@ class CommandHandler:
         ack = request.message.flag("ack", default=True)
         hold = None if ack else self._registry.hold_credentials  # RPC clients send `ack: false`.
         draft = to_draft(request.message, request.wire_id, session.source, session.peer, hold)
+        # `sub` waits for pending puts, so only an existing subscription can receive the message
+        # before the response.
+        may_echo = ack and bool(self.subscriptions)
+        if may_echo:
+            self.subscriptions.unconfirmed_ids[request.wire_id] += 1
         put = _PutCallback(
-            session, self._registry, self.subscriptions, request, queue, mq, ack=ack
+            session, self._registry, self.subscriptions, request, queue, mq, ack, may_echo
         )
         request.track_put(queue)
         # An HTTP client sends nothing more while it waits for the response.
@@ -383,43 +389,18 @@ class CommandHandler:
     }
 
 
+@dataclass(eq=False, repr=False, slots=True)
 class _PutCallback:
     """The completion callback of a `pub`. Cheaper than a closure when thousands are pending."""
 
-    __slots__ = (
-        "_ack",
-        "_may_echo",
-        "_mq",
-        "_queue",
-        "_registry",
-        "_request",
-        "_session",
-        "_subscriptions",
-    )
-
-    def __init__(
-        self,
-        session: Client,
-        registry: Registry,
-        subscriptions: Subscriptions,
-        request: RequestContext,
-        queue: str,
-        mq: str,
-        *,
-        ack: bool,
-    ) -> None:
-        self._session = session
-        self._registry = registry
-        self._subscriptions = subscriptions
-        self._request = request
-        self._queue = queue
-        self._mq = mq
-        self._ack = ack
-        # `sub` waits for pending puts, so only an existing subscription can receive the message
-        # before the response.
-        self._may_echo = ack and bool(self._subscriptions)
-        if self._may_echo:
-            self._subscriptions.unconfirmed_ids[request.wire_id] += 1
+    _session: Client
+    _registry: Registry
+    _subscriptions: Subscriptions
+    _request: RequestContext
+    _queue: str
+    _mq: str
+    _ack: bool
+    _may_echo: bool
 
     def __call__(self, result: Receipt | EmbedqError) -> None:
         session, request = self._session, self._request

@@ -5,6 +5,7 @@ from __future__ import annotations
 import uuid
 from collections import Counter, deque
 from collections.abc import Iterable
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from typing import Final
 
@@ -377,31 +378,24 @@ def _set_claim_window(state: ChannelState, window: int | None) -> None:
             subscriber.subscription.window = window
 
 
+@dataclass(eq=False, repr=False)
 class TakeCommand:
     """Executes one `take`, which returns up to `limit` messages."""
 
-    def __init__(
-        self,
-        session: Client,
-        registry: Registry,
-        subscriptions: Subscriptions,
-        request: RequestContext,
-        mq: str,
-        channel: str,
-        *,
-        limit: int,
-    ) -> None:
-        self._session = session
-        self._registry = registry
-        self._subscriptions = subscriptions
-        self._request = request
-        self._mq = mq
-        self._channel = channel
-        self._key = (from_wire(mq.encode()), from_wire(channel.encode()))
-        self._limit = limit
+    _session: Client
+    _registry: Registry
+    _subscriptions: Subscriptions
+    _request: RequestContext
+    _mq: str
+    _channel: str
+    _: KW_ONLY
+    limit: int
+
+    def __post_init__(self) -> None:
+        self._key = (from_wire(self._mq.encode()), from_wire(self._channel.encode()))
         #: A HEAD response has no body, so its messages are released.
-        self._head_only = request.head_only
-        self._acknowledges = not self._head_only and request.message.flag(
+        self._head_only = self._request.head_only
+        self._acknowledges = not self._head_only and self._request.message.flag(
             ACKNOWLEDGE, default=False
         )
         self._claimed: list[Delivery] = []
@@ -419,7 +413,7 @@ class TakeCommand:
             self._request.complete(error_response(error, self._request))
 
     def _claim(self) -> None:
-        limit = min(_TAKE_BATCH, self._limit - len(self._claimed))
+        limit = min(_TAKE_BATCH, self.limit - len(self._claimed))
         queue, group = self._key
         self._session.connection.broker.take(queue, limit, self._on_claimed, group=group)
 
@@ -435,7 +429,7 @@ class TakeCommand:
             return
         self._claimed += result
         self._bytes += sum(len(each.body) for each in result)
-        if result and len(self._claimed) < self._limit and self._bytes < _TAKE_BYTES:
+        if result and len(self._claimed) < self.limit and self._bytes < _TAKE_BYTES:
             self._claim()
         else:
             self._respond()
