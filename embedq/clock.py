@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import Final, Protocol
 
-from embedq.errors import InvalidOption, short_repr
+from embedq.errors import InvalidOption, invalid_value
 from embedq.support.locks import new_lock
 
 _UNIT_SECONDS: Final = {
@@ -148,8 +148,5 @@ def _parse_text(text: str) -> float | None:
 
 
 def _invalid_duration(value: object, what: str) -> InvalidOption:
-    return InvalidOption(
-        f"{what} must be a duration of zero or more, got {short_repr(value)}",
-        hint='use a number with a unit, such as "200ms", "30s", "5min", "1h 30m" or "7d"',
-        argument=what,
-    )
+    hint = 'use a number with a unit, such as "200ms", "30s", "5min", "1h 30m" or "7d"'
+    return invalid_value(what, value, "a duration of zero or more", hint)

@@ -462,4 +462,13 @@ class NetworkFilesystem(StorageError):
     hint = "choose a path on a local disk"
 
 
+def invalid_value(
+    argument: str, value: object, expected: str, hint: str | None = None
+) -> InvalidOption:
+    """Return the error for an argument whose value is not what was expected."""
+    return InvalidOption(
+        f"{argument} must be {expected}, got {short_repr(value)}", hint=hint, argument=argument
+    )
+
+
 shown = short_repr  # Compatibility alias (0.1.0).

@@ -15,7 +15,7 @@ from typing import ClassVar, Final, NamedTuple
 
 from embedq.catalogue import CATALOGUE, COUNTED, REDACTED_FIELDS, log_template
 from embedq.clock import Clock, SystemClock
-from embedq.errors import InvalidOption, short_repr
+from embedq.errors import InvalidOption, invalid_value, short_repr
 from embedq.names import check_queue_name
 from embedq.platform.waits import interruptible
 from embedq.support.locks import new_lock
@@ -309,8 +309,5 @@ def check_listener(name: object, listener: object, queue: str | None = None) -> 
             argument="name",
         )
     if not callable(listener) or inspect.iscoroutinefunction(listener):
-        raise InvalidOption(
-            f"listener must be a synchronous function of one argument, got {short_repr(listener)}",
-            hint="to reach asyncio code, call loop.call_soon_threadsafe() from the listener",
-            argument="listener",
-        )
+        hint = "to reach asyncio code, call loop.call_soon_threadsafe() from the listener"
+        raise invalid_value("listener", listener, "a synchronous function of one argument", hint)

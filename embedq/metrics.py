@@ -17,7 +17,7 @@ from embedq.access.observer import NO_RESPONSE, Observer
 from embedq.access.records import JobTotals
 from embedq.access.view import HostView, detached_view
 from embedq.broker.monitoring.consumer_metrics import BUCKETS, ConsumerMetrics, Histogram
-from embedq.errors import EmbedqError, InvalidOption, MissingExtra, short_repr
+from embedq.errors import EmbedqError, MissingExtra, invalid_value
 from embedq.support.extras import install_hint
 
 try:
@@ -88,11 +88,8 @@ class Collector:
 
     def __init__(self, broker: Broker | Mapping[str, Broker], *, prefix: str = "embedq") -> None:
         if type(prefix) is not str or not re.fullmatch("[a-zA-Z_][a-zA-Z0-9_]*", prefix):
-            raise InvalidOption(
-                f"prefix must be a valid metric name, got {short_repr(prefix)}",
-                hint="use letters, digits and underscores, such as 'embedq_mail'",
-                argument="prefix",
-            )
+            hint = "use letters, digits and underscores, such as 'embedq_mail'"
+            raise invalid_value("prefix", prefix, "a valid metric name", hint)
         self._prefix = prefix
         self._brokers: list[tuple[str | None, Broker]] = (
             [(str(name), each) for name, each in broker.items()]

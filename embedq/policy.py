@@ -7,7 +7,7 @@ from typing import Final, Literal, Protocol, Self, cast, get_args
 import msgspec
 
 from embedq.clock import parse_duration
-from embedq.errors import InvalidOption, StoreCorrupt, short_repr
+from embedq.errors import InvalidOption, StoreCorrupt, invalid_value
 from embedq.limits import LIMITS
 from embedq.support.serializable import Serializable
 from embedq.support.unknown_names import explain_keywords
@@ -92,16 +92,16 @@ class RetryPolicy:
             cap_s = max(cap_s, base_s)
         if base_s > cap_s:
             hint = "increase cap, which is the longest backoff, or omit it"
-            raise _invalid("base", base, f"at most cap={cap_s:g} seconds", hint)
+            raise invalid_value("base", base, f"at most cap={cap_s:g} seconds", hint)
         if type(factor) not in (int, float) or not 1 <= factor <= _FACTOR_MAX:
-            raise _invalid("factor", factor, f"a number from 1 to {_FACTOR_MAX:g}")
+            raise invalid_value("factor", factor, f"a number from 1 to {_FACTOR_MAX:g}")
         if jitter not in get_args(Jitter):
-            raise _invalid("jitter", jitter, '"full", "equal" or "none"')
+            raise invalid_value("jitter", jitter, '"full", "equal" or "none"')
         retried = _exceptions("retry_on", retry_on)
         fatal = _exceptions("give_up_on", give_up_on)
         for kind in retried:
             if issubclass(kind, fatal):
-                raise _invalid("retry_on", kind, "a type that give_up_on does not cover")
+                raise invalid_value("retry_on", kind, "a type that give_up_on does not cover")
         values: dict[str, object] = {
             "max_attempts": max_attempts,
             "base": base_s,
@@ -133,7 +133,7 @@ class RetryPolicy:
         """
         remaining = _seconds("duration", duration, LIMITS.delay_max_s)
         if remaining < 1:
-            raise _invalid("duration", duration, "at least 1 second")
+            raise invalid_value("duration", duration, "at least 1 second")
         # Keep the default cap unless it gives too few attempts, or more than can be stored.
         cap = max(remaining / 150, min(remaining / 10, 600))
         base, attempts = min(1, cap), 1
@@ -152,7 +152,7 @@ class RetryPolicy:
     def delay(self, attempt: int, rng: Rng) -> float:
         """Return the seconds to wait after attempt number `attempt` (1 is the first) failed."""
         if attempt < 1:
-            raise _invalid("attempt", attempt, "1 or more")
+            raise invalid_value("attempt", attempt, "1 or more")
         try:
             full = min(self.cap, self.base * self.factor ** (attempt - 1))
         except OverflowError:
@@ -225,7 +225,7 @@ class QueuePolicy(Serializable, msgspec.Struct, frozen=True, kw_only=True):
                 hint="omit it for an unbounded queue",
             )
         if self.when_full not in get_args(WhenFull):
-            raise _invalid("when_full", self.when_full, '"block", "reject" or "drop_oldest"')
+            raise invalid_value("when_full", self.when_full, '"block", "reject" or "drop_oldest"')
 
     def changed(self, **settings: object) -> Self:
         """Return a copy with the given settings. Raises InvalidOption for an invalid one."""
@@ -265,23 +265,15 @@ class QueueDefaults(msgspec.Struct, frozen=True):
         return is_default and setting not in self.pinned.get(queue, ())
 
 
-def _invalid(
-    argument: str, value: object, expected: str, hint: str | None = None
-) -> InvalidOption:
-    return InvalidOption(
-        f"{argument} must be {expected}, got {short_repr(value)}", hint=hint, argument=argument
-    )
-
-
 def _check_int(argument: str, value: object, low: int, high: int, hint: str | None = None) -> None:
     if type(value) is not int or not low <= value <= high:
-        raise _invalid(argument, value, f"an integer from {low} to {high}", hint)
+        raise invalid_value(argument, value, f"an integer from {low} to {high}", hint)
 
 
 def _seconds(argument: str, value: Duration, longest: float) -> float:
     seconds = parse_duration(value, argument)
     if seconds > longest:
-        raise _invalid(argument, value, f"at most {longest:g} seconds")
+        raise invalid_value(argument, value, f"at most {longest:g} seconds")
     return seconds
 
 
@@ -289,5 +281,5 @@ def _exceptions(argument: str, value: object) -> tuple[type[Exception], ...]:
     kinds = value if isinstance(value, tuple | list) else (value,)
     for kind in kinds:
         if not isinstance(kind, type) or not issubclass(kind, Exception):
-            raise _invalid(argument, kind, "an exception class or a tuple of them")
+            raise invalid_value(argument, kind, "an exception class or a tuple of them")
     return cast("tuple[type[Exception], ...]", tuple(kinds))

@@ -6,8 +6,8 @@ import os
 
 from embedq.app.backend import BackendHolder
 from embedq.app.host import Host
-from embedq.app.options import check_flag, invalid_value
-from embedq.errors import InvalidOption
+from embedq.app.options import check_flag
+from embedq.errors import InvalidOption, invalid_value
 from embedq.storage.backup import BackupReport
 from embedq.storage.read.readonly import ReadOnlyStore
 from embedq.support.database_url import parse_url

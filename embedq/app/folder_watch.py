@@ -18,10 +18,10 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from embedq.app.options import Encoder, check_flag, invalid_value
+from embedq.app.options import Encoder, check_flag
 from embedq.app.settings import expand_home
 from embedq.clock import SystemClock, parse_duration
-from embedq.errors import EmbedqError
+from embedq.errors import EmbedqError, invalid_value
 from embedq.message import Draft
 from embedq.platform.files import NO_BLOCK, NO_FOLLOW, is_in_use, is_junction, open_descriptor
 from embedq.policy import Duration

@@ -5,13 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Protocol
 
 from embedq.app.backend import BackendHolder
-from embedq.app.options import (
-    invalid_value,
-)
 from embedq.broker.async_variant import async_variant
 from embedq.broker.core import Progress
 from embedq.broker.dispositions import parse_disposition
 from embedq.broker.monitoring.stats import GroupStats
+from embedq.errors import invalid_value
 
 if TYPE_CHECKING:
     from embedq.broker.admin import Admin

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Self
 
-from embedq.app.options import check_flag, invalid_value
-from embedq.errors import InsecureListener, InvalidOption
+from embedq.app.options import check_flag
+from embedq.errors import InsecureListener, InvalidOption, invalid_value
 from embedq.net.auth import authenticator
 from embedq.net.config import AllowList, Endpoint, Options, is_loopback, parse_url
 from embedq.net.discovery import check_transport, find_transport

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from embedq.app.body_sampler import BodySampler
 from embedq.clock import parse_duration
-from embedq.errors import InvalidOption, InvalidPayload, LimitExceeded, short_repr
+from embedq.errors import InvalidOption, InvalidPayload, LimitExceeded, invalid_value, short_repr
 from embedq.ids import SEQ_MAX
 from embedq.limits import LIMITS, Limits, delay_limit_hint, raised_only
 from embedq.message import Draft, UniqueKey, checked_draft
@@ -71,15 +71,6 @@ class ConsumerOptions(TypedDict, total=False):
     rate_per_key: str | None
     concurrency_per_key: int | None
     key_header: str
-
-
-def invalid_value(
-    argument: str, value: object, expected: str, hint: str | None = None
-) -> InvalidOption:
-    """Return the error for an argument whose value is not what was expected."""
-    return InvalidOption(
-        f"{argument} must be {expected}, got {short_repr(value)}", hint=hint, argument=argument
-    )
 
 
 #: Valid ranges of the duration options, for error messages.

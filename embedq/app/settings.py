@@ -15,10 +15,9 @@ from pathlib import Path
 from typing import Final, Literal, cast
 
 from embedq.access.location import Location, locate
-from embedq.app.options import invalid_value
 from embedq.broker.redaction import Patterns, Redact
 from embedq.clock import parse_duration
-from embedq.errors import InsecureListener, InvalidOption
+from embedq.errors import InsecureListener, InvalidOption, invalid_value
 from embedq.ipc.address import check_key_location, is_endpoint, is_key_variable
 from embedq.limits import Limits
 from embedq.platform.shell import syntax_problem

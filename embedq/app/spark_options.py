@@ -12,8 +12,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from embedq.app.backend import BackendHolder
-from embedq.app.options import invalid_value
-from embedq.errors import InvalidOption
+from embedq.errors import InvalidOption, invalid_value
 from embedq.ipc.address import check_key_location
 from embedq.support.imports import imported_module
 

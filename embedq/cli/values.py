@@ -12,7 +12,7 @@ import click
 
 from embedq.cli.options import parse_seconds
 from embedq.clock import SystemClock
-from embedq.errors import InvalidOption, short_repr
+from embedq.errors import InvalidOption, invalid_value, short_repr
 from embedq.limits import LIMITS
 from embedq.support.textfile import expand_path
 
@@ -121,11 +121,8 @@ def parse_time_or_age(text: str | None, name: str) -> datetime | timedelta | Non
             age = timedelta(seconds=parse_seconds(text, name))
             if age <= _MAX_AGE:
                 return age
-    raise InvalidOption(
-        f"{name} must be a time or a duration, got {short_repr(text)}",
-        hint=f"use 1h for an hour ago, 22:00 for the most recent 22:00, or {_TIME_FORMS}",
-        argument=name,
-    )
+    hint = f"use 1h for an hour ago, 22:00 for the most recent 22:00, or {_TIME_FORMS}"
+    raise invalid_value(name, text, "a time or a duration", hint)
 
 
 def is_unlimited(value: object) -> bool:

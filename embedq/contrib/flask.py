@@ -11,7 +11,7 @@ from werkzeug.exceptions import HTTPException
 from werkzeug.wrappers import Response
 
 from embedq.app.broker import Broker
-from embedq.errors import InvalidOption, short_repr
+from embedq.errors import invalid_value
 
 if TYPE_CHECKING:
     from embedq.web.blocking import HttpRequest
@@ -34,11 +34,8 @@ def init_app(app: flask.Flask, broker: Broker) -> None:
     """
     for name, value, expected in (("app", app, flask.Flask), ("broker", broker, Broker)):
         if not isinstance(value, expected):
-            raise InvalidOption(
-                f"{name} must be a {expected.__name__} object, got {short_repr(value)}",
-                hint="call init_app(app, broker)",
-                argument=name,
-            )
+            hint = "call init_app(app, broker)"
+            raise invalid_value(name, value, f"a {expected.__name__} object", hint)
     app.extensions["embedq"] = broker
     broker.consumers.hooks.init_app(app.app_context)
 

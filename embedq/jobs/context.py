@@ -17,7 +17,7 @@ from embedq.broker.encoding import truncate_text
 from embedq.broker.features import Feature
 from embedq.broker.jobs.schedules import TICK_HEADER
 from embedq.clock import SystemClock
-from embedq.errors import InvalidOption, StaleLease, short_repr
+from embedq.errors import InvalidOption, StaleLease, invalid_value, short_repr
 from embedq.ids import OUTBOX_ID_HEADER
 from embedq.jobs.attempt import call_store, write_fenced
 from embedq.jobs.cleanup_poll import CleanupPoll
@@ -404,11 +404,8 @@ class AsyncStepFunction(Protocol):
 def _checked_policy(retry: object) -> RetryPolicy | None:
     if retry is None or isinstance(retry, RetryPolicy):
         return retry
-    raise InvalidOption(
-        f"retry must be a RetryPolicy, got {short_repr(retry)}",
-        hint="write step.using(retry=RetryPolicy(max_attempts=3))",
-        argument="retry",
-    )
+    hint = "write step.using(retry=RetryPolicy(max_attempts=3))"
+    raise invalid_value("retry", retry, "a RetryPolicy", hint)
 
 
 def _configurable(plain: Callable[..., object]) -> StepFunction:

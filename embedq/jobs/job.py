@@ -24,7 +24,7 @@ import msgspec
 
 from embedq.broker.limits.options import JOB_HEADER, KEY_HEADER, parse_limits
 from embedq.clock import parse_duration, to_ms
-from embedq.errors import InvalidOption, short_repr
+from embedq.errors import InvalidOption, invalid_value, short_repr
 from embedq.jobs.call import JobCall, Producer
 from embedq.jobs.encoding.codec import CallCodec
 from embedq.jobs.encoding.values import UNTYPED, ValueCodec
@@ -375,21 +375,15 @@ def _check_function(function: object) -> None:
 def _checked_limit_key(value: object) -> Callable[..., object] | None:
     if value is None or callable(value):
         return value
-    raise InvalidOption(
-        f"limit_key must be a function of the job's arguments, got {short_repr(value)}",
-        hint="for example, limit_key=lambda tenant, *_: tenant",
-        argument="limit_key",
-    )
+    hint = "for example, limit_key=lambda tenant, *_: tenant"
+    raise invalid_value("limit_key", value, "a function of the job's arguments", hint)
 
 
 def _result_ttl_ms(value: Duration) -> int:
     seconds = parse_duration(value, "result_ttl")
     if not 1 <= seconds <= _RESULT_TTL_MAX_S:
-        raise InvalidOption(
-            f"result_ttl must be between 1 second and 36500 days, got {short_repr(value)}",
-            hint="use store_result=False to discard the return value",
-            argument="result_ttl",
-        )
+        hint = "use store_result=False to discard the return value"
+        raise invalid_value("result_ttl", value, "between 1 second and 36500 days", hint)
     return to_ms(seconds)
 
 
@@ -402,11 +396,8 @@ def _default_put_options(options: JobOptions) -> dict[str, Any]:
         # The message stores the limit, because a host of 0.2.0 has no attempt limits by job.
         found["max_attempts"] = retry.max_attempts
     elif retry is not None:
-        raise InvalidOption(
-            f"retry must be a RetryPolicy, got {short_repr(retry)}",
-            hint="write retry=RetryPolicy(max_attempts=3)",
-            argument="retry",
-        )
+        hint = "write retry=RetryPolicy(max_attempts=3)"
+        raise invalid_value("retry", retry, "a RetryPolicy", hint)
     return found
 
 

@@ -27,7 +27,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Protocol
 
-from embedq.errors import InsecurePermissions, InvalidOption, short_repr
+from embedq.errors import InsecurePermissions, InvalidOption, invalid_value
 from embedq.platform.files import open_descriptor
 from embedq.platform.permissions import secret_access
 from embedq.platform.retry import remove_file, replace_file
@@ -349,11 +349,8 @@ def authenticator(given: object) -> Authenticator | None:
         return given  # type: ignore[return-value]  # checked above
     if callable(given):
         return FunctionAuthenticator(given)
-    raise InvalidOption(
-        f"auth must be a TokenFile, a UsersFile or a function, got {short_repr(given)}",
-        hint="import TokenFile or UsersFile from embedq.net, or pass a function of Credentials",
-        argument="auth",
-    )
+    hint = "import TokenFile or UsersFile from embedq.net, or pass a function of Credentials"
+    raise invalid_value("auth", given, "a TokenFile, a UsersFile or a function", hint)
 
 
 #: Per listener. Bounds the memory that a flood of logins can use for password hashing.

@@ -9,7 +9,7 @@ from typing import Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from embedq.clock import parse_duration
-from embedq.errors import InvalidOption, short_repr
+from embedq.errors import InvalidOption, invalid_value, short_repr
 from embedq.platform.sockets import HAS_UNIX_SOCKETS
 
 _UNIX: Final = "+unix"
@@ -130,7 +130,7 @@ class Options:
         if value is None:
             return default
         if not isinstance(value, str) or not value:
-            raise _invalid_value(name, value, "a non-empty string")
+            raise invalid_value(name, value, "a non-empty string")
         return value
 
     def required(self, name: str, what: str) -> str:
@@ -150,7 +150,7 @@ class Options:
         if isinstance(value, str) and value.isascii() and value.isdigit() and len(value) < 19:  # noqa: PLR2004  # fits in 64 bits
             value = int(value)
         if type(value) is not int or not low <= value <= high:
-            raise _invalid_value(name, value, f"an integer from {low} to {high}")
+            raise invalid_value(name, value, f"an integer from {low} to {high}")
         return value
 
     def flag(self, name: str, *, default: bool) -> bool:
@@ -161,7 +161,7 @@ class Options:
         if isinstance(value, str):
             value = True if value.lower() in _TRUE else value.lower() not in _FALSE and value
         if type(value) is not bool:
-            raise _invalid_value(name, value, "true or false")
+            raise invalid_value(name, value, "true or false")
         return value
 
     def choice(self, name: str, default: str, among: Collection[str]) -> str:
@@ -170,7 +170,7 @@ class Options:
         if value is None:
             return default
         if not isinstance(value, str) or value not in among:
-            raise _invalid_value(name, value, f"one of {', '.join(among)}")
+            raise invalid_value(name, value, f"one of {', '.join(among)}")
         return value
 
     def seconds(self, name: str, default: float) -> float:
@@ -198,10 +198,6 @@ class Options:
             )
 
 
-def _invalid_value(name: str, value: object, expected: str) -> InvalidOption:
-    return InvalidOption(f"{name} must be {expected}, got {short_repr(value)}", argument=name)
-
-
 _Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
@@ -215,11 +211,8 @@ class AllowList:
         if isinstance(allowed, str):
             allowed = allowed.split(",")
         if not isinstance(allowed, Iterable):
-            raise InvalidOption(
-                f"allow must be a list of addresses, got {short_repr(allowed)}",
-                hint='use a list such as allow=["10.0.0.0/8"]',
-                argument="allow",
-            )
+            hint = 'use a list such as allow=["10.0.0.0/8"]'
+            raise invalid_value("allow", allowed, "a list of addresses", hint)
         for text in allowed:
             try:
                 self._networks.append(ipaddress.ip_network(text.strip()))

@@ -3,7 +3,7 @@
 import re
 from typing import Final
 
-from embedq.errors import InvalidOption, short_repr
+from embedq.errors import invalid_value
 
 _SIZE: Final = re.compile(r"([0-9]{1,18})(?:\.([0-9]{1,18}))?\s*(?:([KMGT])(I)?)?B?")
 
@@ -26,8 +26,5 @@ def parse_size(value: object, what: str) -> int:
         unit = (1024 if binary else 1000) ** " KMGT".index(prefix)
         if prefix or not fraction.strip("0"):
             return int(int(whole + fraction) * unit // 10 ** len(fraction))
-    raise InvalidOption(
-        f"{what} must be a size in bytes, got {short_repr(value)}",
-        hint='use an integer, or a number with a unit, such as "64KiB", "500MB" or "2G"',
-        argument=what,
-    )
+    hint = 'use an integer, or a number with a unit, such as "64KiB", "500MB" or "2G"'
+    raise invalid_value(what, value, "a size in bytes", hint)

@@ -14,11 +14,11 @@ import msgspec
 
 from embedq.app.backend import BackendHolder
 from embedq.app.broker import Broker, all_brokers
-from embedq.app.options import check_flag, invalid_value
+from embedq.app.options import check_flag
 from embedq.app.queue import Queue, message_from_row
 from embedq.broker.jobs.resumption import run_due
 from embedq.clock import SystemClock, VirtualClock, from_ms, parse_duration, to_ms
-from embedq.errors import Empty, QueueNotFound, UsageError
+from embedq.errors import Empty, QueueNotFound, UsageError, invalid_value
 from embedq.jobs.encoding.codec import parse_call
 from embedq.jobs.foreign import job_of
 from embedq.jobs.schedules.scheduler import Scheduler

@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 from starlette.requests import Request
 
 from embedq.app.broker import Broker
-from embedq.errors import InvalidOption, short_repr
+from embedq.errors import invalid_value
 from embedq.web.blocking import BlockingDashboard, HttpRequest, HttpResponse
 from embedq.web.security import AccessPolicy
 from embedq.workers.signature import is_async
@@ -58,8 +58,5 @@ def _authenticate(request: Request) -> bool:
 def check_auth(auth: object, example: str) -> None:
     """Raise InvalidOption unless `auth` is a plain function."""
     if not callable(auth) or is_async(auth):
-        raise InvalidOption(
-            f"auth must be a function that is not async, got {short_repr(auth)}",
-            hint=f"for example, auth={example}",
-            argument="auth",
-        )
+        hint = f"for example, auth={example}"
+        raise invalid_value("auth", auth, "a function that is not async", hint)

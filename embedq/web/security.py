@@ -19,7 +19,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
-from embedq.errors import InvalidOption, short_repr
+from embedq.errors import InvalidOption, invalid_value, short_repr
 
 T = TypeVar("T")
 Authenticator = Callable[[Request], bool | Response | Awaitable[bool | Response]]
@@ -205,11 +205,8 @@ def _check_authentication(token: object, auth: object) -> None:
             argument="token",
         )
     if not (auth is None or callable(auth) or (auth == "none" and token is None)):
-        raise InvalidOption(
-            f'auth must be a function, or "none" without a token, got {short_repr(auth)}',
-            hint="pass a shared secret as token=",
-            argument="auth",
-        )
+        hint = "pass a shared secret as token="
+        raise invalid_value("auth", auth, 'a function, or "none" without a token', hint)
 
 
 def _host_patterns(hosts: Iterable[str]) -> list[str]:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar, overload
 
 from embedq.broker.dispositions import ACK, Disposition
 from embedq.decisions import Reject, Retry
-from embedq.errors import InvalidOption, short_repr
+from embedq.errors import InvalidOption, invalid_value, short_repr
 from embedq.limits import LIMITS
 from embedq.workers.outcomes import AttemptInfo, OutcomePolicy, check_delay
 
@@ -117,11 +117,8 @@ class Batch(Sequence[T_co], Generic[T_co]):
             InvalidOption: `error` is not an exception instance.
         """
         if not isinstance(error, BaseException):
-            raise InvalidOption(
-                f"error must be an exception instance, got {short_repr(error)}",
-                hint="to give a reason as a string, use batch.reject()",
-                argument="error",
-            )
+            hint = "to give a reason as a string, use batch.reject()"
+            raise invalid_value("error", error, "an exception instance", hint)
         self._set_outcome(index, error)
 
     def reject(self, index: int, reason: str = "") -> None:
@@ -136,11 +133,7 @@ class Batch(Sequence[T_co], Generic[T_co]):
             InvalidOption: `reason` is not a string.
         """
         if not isinstance(reason, str):
-            raise InvalidOption(
-                f"reason must be str, got {short_repr(reason)}",
-                hint="for an exception use batch.fail()",
-                argument="reason",
-            )
+            raise invalid_value("reason", reason, "str", "for an exception use batch.fail()")
         self._set_outcome(index, Reject(reason))
 
     def _set_outcome(self, index: int, outcome: ItemOutcome) -> None:

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from embedq.broker.limits.options import KEY_HEADER, parse_limits
 from embedq.clock import parse_duration
-from embedq.errors import InvalidOption, short_repr
+from embedq.errors import InvalidOption, invalid_value, short_repr
 from embedq.limits import LIMITS
 from embedq.names import check_group_name, check_queue_name
 from embedq.payload import unsupported_type
@@ -243,11 +243,8 @@ def spark_harness(factory: object, function: object, pool: object) -> Harness | 
     if factory is None:
         return None
     if not callable(factory) or isinstance(factory, type):
-        raise InvalidOption(
-            f"spark must be a function that returns a session, got {short_repr(factory)}",
-            hint="write spark=lambda: embedq.spark.session('jobs')",
-            argument="spark",
-        )
+        hint = "write spark=lambda: embedq.spark.session('jobs')"
+        raise invalid_value("spark", factory, "a function that returns a session", hint)
     if pool == "process":
         raise InvalidOption(
             "spark= cannot be combined with pool='process': jobs run on threads of the driver",

@@ -12,7 +12,7 @@ import msgspec
 from embedq.broker.dispositions import ACK, Disposition, Nack, Rejected
 from embedq.clock import parse_duration
 from embedq.decisions import DeliveryOutcome, Reject, Retry
-from embedq.errors import InvalidOption, InvalidPayload, short_repr
+from embedq.errors import InvalidOption, InvalidPayload, invalid_value
 from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS, Limits, delay_limit_hint, raised_only
 from embedq.message import ErrorInfo
@@ -142,11 +142,7 @@ def check_delay(delay: str | float | timedelta, what: str, limits: Limits) -> fl
     """Parse a delay into seconds. `what` is the argument name used in InvalidOption."""
     seconds = parse_duration(delay, what)
     if seconds > (longest := raised_only(limits).delay_max_s):
-        raise InvalidOption(
-            f"{what} must be at most {longest:g} seconds, got {short_repr(delay)}",
-            hint=delay_limit_hint(delay),
-            argument=what,
-        )
+        raise invalid_value(what, delay, f"at most {longest:g} seconds", delay_limit_hint(delay))
     return seconds
 
 

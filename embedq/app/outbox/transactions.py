@@ -10,7 +10,7 @@ from typing import Any, Final
 from embedq.app.outbox.connections import unprepared
 from embedq.app.outbox.drivers import CREATE_HINT, django_alias, is_instance, is_missing_table
 from embedq.app.outbox.rows import NewRow
-from embedq.errors import InvalidOption, short_repr
+from embedq.errors import InvalidOption, invalid_value, short_repr
 
 _COLUMNS: Final = tuple(NewRow.__annotations__)
 _INSERT: Final = f"INSERT INTO embedq_outbox({','.join(_COLUMNS)}) VALUES"
@@ -90,9 +90,6 @@ def _invalid_transaction(value: object) -> InvalidOption:
             hint="use the async method, such as `await job.aenqueue()` or `await queue.aput()`",
             argument="transaction",
         )
-    return InvalidOption(
-        "transaction must be a sqlite3, psycopg, SQLAlchemy or Django connection, or a SQLAlchemy "
-        f"session, got {short_repr(value)}",
-        hint="pass the connection or session on which the transaction runs",
-        argument="transaction",
-    )
+    expected = "a sqlite3, psycopg, SQLAlchemy or Django connection, or a SQLAlchemy session"
+    hint = "pass the connection or session on which the transaction runs"
+    return invalid_value("transaction", value, expected, hint)
