@@ -211,8 +211,9 @@ class AllowList:
         if isinstance(allowed, str):
             allowed = allowed.split(",")
         if not isinstance(allowed, Iterable):
-            hint = 'use a list such as allow=["10.0.0.0/8"]'
-            raise invalid_value("allow", allowed, "a list of addresses", hint)
+            raise invalid_value(
+                "allow", allowed, "a list of addresses", 'use a list such as allow=["10.0.0.0/8"]'
+            )
         for text in allowed:
             try:
                 self._networks.append(ipaddress.ip_network(text.strip()))

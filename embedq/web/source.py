@@ -18,7 +18,7 @@ from embedq.app.broker import Broker
 from embedq.broker.backend import Backend
 from embedq.broker.redaction import Redact
 from embedq.broker.redactor import Redactor
-from embedq.errors import InvalidOption, invalid_value
+from embedq.errors import InvalidOption, short_repr
 
 
 class Source(ABC):
@@ -72,8 +72,11 @@ class BrokerSource(Source):
 
     def __init__(self, broker: Broker) -> None:
         if not isinstance(broker, Broker):
-            hint = "for example, embedq.web.app(Broker('app.db'), token=...)"
-            raise invalid_value("broker", broker, "a Broker", hint)
+            raise InvalidOption(
+                f"broker must be a Broker, got {short_repr(broker)}",
+                hint="for example, embedq.web.app(Broker('app.db'), token=...)",
+                argument="broker",
+            )
         self._broker = broker
         self._observer = Observer("dashboard")
         weakref.finalize(self, self._observer.close)

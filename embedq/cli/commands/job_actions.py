@@ -164,8 +164,8 @@ def signal(common: GlobalOptions, job_id: str, name: str, value: str) -> None:
             f"see `embedq jobs show {job_id}`",
             as_json=common.json,
         )
-    text = f"job {job_id} has received the signal {name!r}"
-    output.print_result({"id": job_id, "signal": name}, text, as_json=common.json)
+    summary = f"job {job_id} has received the signal {name!r}"
+    output.print_result({"id": job_id, "signal": name}, summary, as_json=common.json)
 
 
 def _read_signal() -> bytes:
