@@ -34,17 +34,22 @@ class RecordedCall(NamedTuple):
 current_call: Final = ContextVar("embedq_recorded_call", default=RecordedCall())  # noqa: B039
 
 
-def commit_recorded(engine: Core, task: Task, build: Callable[[], Record] = list) -> None:
-    """Commit a task with the record of the current call, if there is one.
+def with_record(task: Task, build: Callable[[], Record] = list) -> Task:
+    """Return a task that also commits the record of the current call, if there is one.
 
     `build` can use the results of the task's operations. If it returns None, nothing is recorded.
     """
     find_log, n, _, _ = current_call.get()
-    if find_log is not None:
-        op = _DeferredOp(lambda: find_log().save_op(n, build()))
-        save = ExclusiveOpsTask([op], lambda: find_log().keep_record(n, build()))
-        task = ExclusiveCompositeTask([task, save])  # a put in its commit would replace the record
-    engine.writer.run(task)
+    if find_log is None:
+        return task
+    op = _DeferredOp(lambda: find_log().save_op(n, build()))
+    save = ExclusiveOpsTask([op], lambda: find_log().keep_record(n, build()))
+    return ExclusiveCompositeTask([task, save])  # a put in its commit would replace the record
+
+
+def commit_recorded(engine: Core, task: Task, build: Callable[[], Record] = list) -> None:
+    """Commit the result of `with_record`."""
+    engine.writer.run(with_record(task, build))
 
 
 def commit_once(engine: Core, task: Task, result: Callable[[], int | None]) -> int | None:

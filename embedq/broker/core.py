@@ -46,6 +46,9 @@ class MaintenanceHooks(Protocol):
     def expiry(self) -> ExpiryHooks:
         """The scanner for expired messages."""
 
+    def stored_cleanups(self) -> dict[str, int]:
+        """Return the due times and cursors of clean-ups that must be stored, by `meta` key."""
+
     def report_interruptions(self, group: GroupState) -> None:
         """Emit a group's pending events about interrupted attempts. Takes the writer lock."""
 

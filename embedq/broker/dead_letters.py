@@ -13,6 +13,7 @@ import msgspec
 
 from embedq import payload
 from embedq.broker.async_variant import async_variant
+from embedq.broker.batching import Batches, run_batches
 from embedq.broker.core import Core, Progress, check_progress, emit_message_event
 from embedq.broker.failure_log import is_logging, job_of_message, log_dead_letter
 from embedq.broker.jobs.calls import job_name
@@ -526,16 +527,20 @@ def redrive_dead_letters(
     check_progress(progress)
     seqs: list[int] = []
     skipped: list[tuple[int, int]] = []
-    try:
+
+    def batches() -> Batches:
         for rows in _batches(engine, queue, selection):
             task = RedriveTask(engine, queue, rows)
             task.op.by_operator = True
             task.op.reopen, task.op.repeat = selection.reopen, selection.repeat
-            engine.writer.run(task)
-            seqs += [seq for seq in task.op.seqs if seq is not None]
-            skipped += task.op.skipped
+            yield task
+            seqs.extend(seq for seq in task.op.seqs if seq is not None)
+            skipped.extend(task.op.skipped)
             if progress is not None:
                 progress(len(seqs), len(seqs))
+
+    try:
+        run_batches(engine, batches())
     finally:
         if count := len(seqs):
             engine.events.emit("redriven", times=count, queue=queue.name, count=count, by=by)
@@ -596,12 +601,16 @@ def purge_dead_letters(
     """Run `DeadLetters.purge` on the host and return the number deleted."""
     check_progress(progress)
     removed = 0
-    for rows in _batches(engine, queue, selection):
-        task = PurgeDeadTask(queue, rows)
-        engine.writer.run(task)
-        removed += task.op.removed
-        if progress is not None:
-            progress(removed, removed)
+
+    def batches() -> Batches:
+        nonlocal removed
+        for rows in _batches(engine, queue, selection):
+            yield (task := PurgeDeadTask(queue, rows))
+            removed += task.op.removed
+            if progress is not None:
+                progress(removed, removed)
+
+    run_batches(engine, batches())
     engine.events.emit(
         "purged", queue=queue.name, group=selection.group, what="dead letters", count=removed
     )

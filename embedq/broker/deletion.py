@@ -5,29 +5,37 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
+from embedq.broker.batching import Batches, delete_rows, run_batches
 from embedq.broker.core import Core, Progress, StoreOnlyTask
 from embedq.broker.dead_letters import DeadLetterFilter, purge_dead_letters
+from embedq.broker.jobs.cleanup import delete_all_orphans, delete_finished_jobs
 from embedq.broker.purge import detach_group, purge_queue
 from embedq.broker.state import QueueState
 from embedq.errors import EmbedqError
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import DeleteQueue, Op
+from embedq.storage.ops.bulk import GROUP_USAGE, QUEUE_JOB_HISTORY, QUEUE_ROWS
+from embedq.storage.read.job_cleanup import is_job_queue
 from embedq.storage.writer import Task
 
 
 class _DeleteQueueTask(Task):
-    __slots__ = ("_engine", "_queue", "op")
+    """Delete a queue whose jobs up to the seq `after` have been deleted."""
+
+    __slots__ = ("_after", "_engine", "_queue", "op")
 
     exclusive = True  # earlier puts must have updated the queue's seq range
 
-    def __init__(self, engine: Core, queue: QueueState) -> None:
+    def __init__(self, engine: Core, queue: QueueState, after: int = 0) -> None:
         super().__init__(64)
         self._engine = engine
         self._queue = queue
+        self._after = after
 
     def prepare(self) -> Sequence[Op]:
-        spans = self._queue.spans() or [(0, 0)]
-        self.op = DeleteQueue(self._queue.id, spans[0][0], spans[-1][1])
+        queue = self._queue
+        after = min([self._after, *(low for low, _ in queue.spans())])
+        self.op = DeleteQueue(queue.id, after, queue.last)
         return (self.op,)
 
     def apply(self) -> None:
@@ -37,18 +45,34 @@ class _DeleteQueueTask(Task):
 def delete_queue(engine: Core, queue: QueueState, progress: Progress | None = None) -> int:
     """Delete a queue with its groups, messages and dead letters. Return the number of messages.
 
-    The contents are purged in batches first, so that other queues are not blocked. If the call is
-    interrupted, the queue remains usable and the call can be repeated.
+    The contents are deleted in batches first, so that other queues are not blocked. The last
+    commit deletes the queue and what was added meanwhile. If the call is interrupted before that,
+    the queue remains usable and the call can be repeated.
     """
+    task = _DeleteQueueTask(engine, queue, engine.store.last_seq)
     count = purge_queue(engine, queue, progress)
     purge_dead_letters(engine, queue, DeadLetterFilter(), None)
-    queue.first_put_at(engine.store, 0)  # raises the floor past the purged messages
-    task = _DeleteQueueTask(engine, queue)
-    engine.writer.run(task)
+    run_batches(engine, _delete_rest(engine, queue, task))
     count += task.op.removed
     engine.events.emit("queue_deleted", queue=queue.name, count=count)
     engine.events.forget_queue(queue.name)
     return count
+
+
+def _delete_rest(engine: Core, queue: QueueState, final: Task) -> Batches:
+    has_jobs = engine.store.query(lambda db: is_job_queue(db, queue.id))
+    if has_jobs:
+        yield from delete_finished_jobs(engine, queue.name)
+    for selection in QUEUE_ROWS:
+        yield from delete_rows(engine, selection, queue.id)
+    for group in list(queue.groups):
+        yield from delete_rows(engine, GROUP_USAGE, group.id)
+    if has_jobs:
+        yield from delete_all_orphans(engine)
+    queue.first_put_at(engine.store, 0)  # raises the floor past the purged messages
+    yield final
+    # The history could have gained rows until now. If the host is killed here, they expire later.
+    yield from delete_rows(engine, QUEUE_JOB_HISTORY, queue.id)
 
 
 def _unregister(engine: Core, queue: QueueState) -> None:

@@ -712,6 +712,7 @@ class Engine:
             if self.store.stopped is None:
                 self.prefetched.settle_finished()  # the final tasks would release them
                 self.history.save()
+                self.maintenance.finish_cleanups()
                 self.writer.close(final_tasks)
                 clean = True
         finally:

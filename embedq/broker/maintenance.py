@@ -4,9 +4,18 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from embedq.broker import batching
+from embedq.broker.batching import (
+    Batches,
+    Cleanup,
+    CleanupState,
+    delete_rows,
+    run_batches,
+)
 from embedq.broker.core import Core, ExclusiveOpsTask
 from embedq.broker.expiry import ExpiryScanner
 from embedq.broker.gaps import GapScanner, gaps_to_save
@@ -14,23 +23,15 @@ from embedq.broker.interruptions import Interruptions
 from embedq.broker.jobs.cleanup import JobCleanup
 from embedq.broker.jobs.resumption import run_due_batch
 from embedq.broker.offsets import enforce_max_hold, expire_read_messages
-from embedq.broker.purge import collect_settled
+from embedq.broker.purge import collect_settled, delete_deliveries
 from embedq.broker.retries import expire_leases
 from embedq.broker.staging import sweep_staged
-from embedq.broker.state import GroupState
+from embedq.broker.state import GroupState, QueueState
 from embedq.errors import EmbedqError, StorageError, StoreCorrupt, StoreFailed
-from embedq.storage.ops import (
-    CloseSession,
-    Op,
-    PruneDedup,
-    PruneRetained,
-    PruneSinks,
-    PruneUsage,
-    RemoveSessions,
-    SaveGaps,
-    SaveState,
-)
+from embedq.storage.ops import CloseSession, Op, PruneRetained, RemoveSessions, SaveGaps, SaveState
+from embedq.storage.ops.bulk import EXPIRED_ROWS
 from embedq.storage.ops.recovery import MarkVerified
+from embedq.storage.ops.retention import has_retirable
 from embedq.storage.rows import Tally
 from embedq.storage.sqlite import boot_checksum
 from embedq.storage.writer import Task
@@ -43,10 +44,15 @@ if TYPE_CHECKING:
 _log = logging.getLogger("embedq.maintenance")
 INTERVAL_S = 1.0
 _SAVE_EVERY_S = 60.0
-_BATCH_SIZE = 500
-_BATCHES_PER_PASS = 20
+_CLEAN_EVERY_MS = 60_000
+_QUEUES_PER_SAVE = 100
+#: The most passes over the overdue clean-ups when the host stops.
+_FINAL_PASSES = 5
 _VACUUM_PAGES = 200
-_VERIFY_PAUSE_S = 0.1
+#: The most commits and puts per pass at which free pages are released.
+_LIGHT_ACTIVITY = 100
+#: The pause between two parts of a verification or an unfinished clean-up.
+_PAUSE_S = 0.1
 #: The number of closed sessions that justifies scanning all deliveries; also the batch size.
 SESSION_BATCH: Final = 500
 
@@ -66,14 +72,31 @@ class Maintenance:
         self._saved_at = engine.monotonic()
         #: The wall-clock time at which the thread next checks for due messages.
         self._next_wake_ms = 0
-        self._swept_at = self._saved_at
         self._gap_scanner = GapScanner(engine)
         self.expiry = ExpiryScanner(engine)
         self.interruptions = Interruptions(engine)
-        self._session_sweeper = SessionSweeper(engine)
-        self._job_cleanup = JobCleanup(engine)
+        self._cleanup_state = state = CleanupState(engine)
+        self._job_cleanup = jobs = JobCleanup(engine, state)
+        #: By group id, the floor up to which the redundant deliveries have been deleted.
+        self._compacted: dict[int, int] = {}
+        each_pass = partial(Cleanup, engine, state)
+        self._cleanups = [
+            each_pass("retention", self._apply_retention),
+            each_pass("max_hold", partial(enforce_max_hold, engine)),
+            each_pass("read_messages", partial(expire_read_messages, engine)),
+            each_pass("settled", self._collect_settled),
+            each_pass("results", jobs.delete_expired),
+        ]
+        each_minute = partial(each_pass, every_ms=_CLEAN_EVERY_MS)
+        self._periodic_cleanups = [
+            each_minute("expired_rows", self._delete_expired_rows),
+            each_minute("stages", partial(sweep_staged, engine)),
+            each_minute("sessions", SessionSweeper(engine, state).sweep),
+            each_minute("orphans", jobs.delete_orphans),
+            each_minute("failures", jobs.delete_old_failures),
+            each_minute("deliveries", self._delete_settled_deliveries),
+        ]
         self._last_activity = self._saved_activity = (-1, -1)
-        self._pruning = False
         self._recount_at = self._saved_at + INTERVAL_S
         #: The latest error since the current pass began. Failed steps are retried on each pass.
         self.last_error: Exception | None = None
@@ -121,13 +144,15 @@ class Maintenance:
                 if self.expiry.is_behind:
                     self._run_step(self._expire_messages)
                 self._run_step(self._run_workflows)
+                self._continue_cleanups()
                 self._run_step(self.wake_due)
             self._run_step(self.recount_when_due)
             if self.verifier is not None:
                 self._run_step(self.verify)
             if self.expiry.is_behind:
                 continue
-            self._wake.wait(_VERIFY_PAUSE_S if self.verifier is not None else self._sleep_time())
+            is_busy = self.verifier is not None or self._unfinished_cleanups()
+            self._wake.wait(min(self._sleep_time(), _PAUSE_S if is_busy else INTERVAL_S))
 
     def _sleep_time(self) -> float:
         engine = self._engine
@@ -183,6 +208,17 @@ class Maintenance:
             self._thread.join()
         self.interruptions.save()
 
+    def finish_cleanups(self) -> None:
+        """Do a bounded part of the overdue work, since the next host may be short-lived too."""
+        if self._thread is not None and self._runs_periodic_cleanups():
+            self._run_cleanups()
+            for _ in range(_FINAL_PASSES - 1):
+                self._continue_cleanups()
+
+    def stored_cleanups(self) -> dict[str, int]:
+        """Return the due times and cursors of clean-ups that must be stored, by `meta` key."""
+        return self._cleanup_state.changed
+
     def report_interruptions(self, group: GroupState) -> None:
         """Emit a group's pending events about interrupted attempts. Takes the writer lock."""
         self.interruptions.report(group)
@@ -200,12 +236,8 @@ class Maintenance:
             self.interruptions.run,
             self._expire_messages,
             self._run_workflows,
-            self._apply_retention,
-            self._maintain_offsets,
-            self._collect_settled,
             self._job_cleanup.wake_waiters,
-            self._job_cleanup.delete_expired,
-            self._sweep,
+            self._run_cleanups,
             self._gap_scanner.find_gaps,
             self._engine.history.run,
             self._save_or_compact,
@@ -259,64 +291,79 @@ class Maintenance:
     def _run_workflows(self) -> None:
         run_due_batch(self._engine)
 
-    def _collect_settled(self) -> None:
+    def _runs_periodic_cleanups(self) -> bool:
+        """Return False as long as the host may be a script that only enqueues."""
+        engine = self._engine
+        if engine.monotonic() - engine.opened_at >= INTERVAL_S or engine.events.runs_consumers:
+            return True
+        return any(group.delivered for group in engine.groups())
+
+    def _run_cleanups(self) -> None:
+        periodic = self._periodic_cleanups if self._runs_periodic_cleanups() else []
+        for cleanup in self._cleanups + periodic:
+            self._run_step(cleanup.run)
+
+    def _unfinished_cleanups(self) -> list[Cleanup]:
+        return [each for each in self._cleanups + self._periodic_cleanups if each.remaining]
+
+    def _continue_cleanups(self) -> None:
+        for cleanup in self._unfinished_cleanups():
+            self._run_step(cleanup.run)
+
+    def _collect_settled(self) -> Batches:
+        was_interrupted = self._cleanup_state.get("collecting")
         for queue in list(self._engine.queues.values()):
-            if queue.needs_collect:
-                self._run_step(collect_settled, self._engine, queue)
+            if queue.needs_collect or was_interrupted:
+                self._cleanup_state.set("collecting", 1)
+                yield from collect_settled(self._engine, queue)
+        self._cleanup_state.set("collecting", 0)
 
-    def _apply_retention(self) -> None:
+    def _apply_retention(self) -> Batches:
+        engine = self._engine
+        for group in engine.groups():
+            now = engine.now_ms()
+            while (retain := group.queue.policy.retain_ms) is not None:
+                op = PruneRetained(group.id, now - retain, group.retired, batching.BATCH_ROWS)
+                is_due = partial(has_retirable, group=op.group, cutoff=op.cutoff, after=op.after)
+                if (engine.counts_exact and not group.settled) or not engine.store.query(is_due):
+                    break
+                yield RetentionTask(group, op)
+                if op.reached is None:
+                    break
+
+    def _delete_expired_rows(self) -> Batches:
+        for selection in EXPIRED_ROWS:
+            yield from delete_rows(self._engine, selection, self._engine.now_ms())
+
+    def _delete_settled_deliveries(self) -> Batches:
+        """Delete the deliveries that a group's floor has replaced, unless they are history."""
+        floors = {}
         for group in self._engine.groups():
-            if group.queue.policy.retain_ms is not None:
-                self._run_step(self._apply_group_retention, group)
-
-    def _apply_group_retention(self, group: GroupState) -> None:
-        for _ in range(_BATCHES_PER_PASS):
-            task = RetentionTask(self._engine, group, _BATCH_SIZE)
-            self._engine.writer.run(task)
-            if task.op.reached is None:
-                break
-
-    def _maintain_offsets(self) -> None:
-        self._run_step(enforce_max_hold, self._engine)
-        self._run_step(expire_read_messages, self._engine)
-
-    def _sweep(self) -> None:
-        now = self._engine.monotonic()
-        if now - self._swept_at >= _SAVE_EVERY_S:
-            self._swept_at = now
-            self._run_step(sweep_staged, self._engine)
-            self._run_step(self._session_sweeper.sweep)
-            self._run_step(self._job_cleanup.delete_orphans)
-            self._run_step(self._job_cleanup.delete_old_failures)
+            floors[group.id] = floor = group.floor
+            if group.settled and group.queue.policy.retain_ms is None:
+                after = self._compacted.get(group.id, 0)
+                yield from delete_deliveries(self._engine, group, after, floor)
+        self._compacted = floors
 
     def _save_or_compact(self) -> None:
-        """Periodically save the counts and prune dedup keys; compact the database when idle."""
+        """Periodically save the counts; release free pages unless the host is busy."""
         engine = self._engine
-        activity = (engine.writer.groups, engine.store.last_seq)
-        idle = activity == self._last_activity
-        now = engine.monotonic()
-        due = now - self._saved_at >= _SAVE_EVERY_S and activity != self._saved_activity
-        if due or self._pruning:
-            self._run_step(self._prune_dedup_keys)
-        if due:
+        activity, now = (engine.writer.groups, engine.store.last_seq), engine.monotonic()
+        recent = sum(activity) - sum(self._last_activity)
+        if now - self._saved_at >= _SAVE_EVERY_S and activity != self._saved_activity:
             self._saved_at = now
-            engine.writer.run(SaveCounts(engine, exact=False))
+            run_batches(engine, self._save_counts())
             self._saved_activity = (engine.writer.groups, engine.store.last_seq)
-        elif idle:
+        elif recent <= _LIGHT_ACTIVITY and self._last_activity != (-1, -1):
             with engine.writer.entry, engine.writer.lock:
-                engine.store.compact(_VACUUM_PAGES)
+                engine.store.compact(_VACUUM_PAGES, idle=not recent)
         self._last_activity = (engine.writer.groups, engine.store.last_seq)
 
-    def _prune_dedup_keys(self) -> None:
-        """Delete expired dedup keys, rate usage and sink records. The next pass may continue."""
-        engine = self._engine
-        for _ in range(_BATCHES_PER_PASS):
-            forget = PruneDedup(engine.now_ms(), _BATCH_SIZE)
-            usage = PruneUsage(forget.now, _BATCH_SIZE)
-            engine.writer.run(ExclusiveOpsTask([forget, usage, PruneSinks(forget.now)]))
-            self._pruning = _BATCH_SIZE in {forget.removed, usage.removed}
-            if not self._pruning:
-                break
+    def _save_counts(self) -> Batches:
+        queues = list(self._engine.queues.values())
+        for start in range(0, len(queues), _QUEUES_PER_SAVE):
+            part = queues[start : start + _QUEUES_PER_SAVE]
+            yield SaveCounts(self._engine, exact=False, queues=part)
 
     # Checks after an unclean start
 
@@ -393,29 +440,37 @@ class Maintenance:
 class SaveCounts(Task):
     """Save counts and floors, so that the next host does not have to recompute them."""
 
-    __slots__ = ("_close_session", "_engine", "_exact", "_op")
+    __slots__ = ("_close_session", "_engine", "_exact", "_op", "_queues")
 
     exclusive = True  # floors must reflect all earlier tasks
 
-    def __init__(self, engine: Core, *, exact: bool, close_session: bool = False) -> None:
+    def __init__(
+        self,
+        engine: Core,
+        *,
+        exact: bool,
+        close_session: bool = False,
+        queues: Sequence[QueueState] = (),
+    ) -> None:
         super().__init__(64)
+        self._queues = queues  # empty: all
         self._engine = engine
         self._exact = exact
         self._close_session = close_session
 
     def prepare(self) -> Sequence[Op]:
         """Snapshot the counts and compute the floors."""
-        queues = []
-        groups = []
-        for queue in self._engine.queues.values():
+        engine, queues, groups = self._engine, [], []
+        selected = [q for q in self._queues or engine.queues.values() if q.discard_put is None]
+        for queue in selected:
             queues.append((queue.id, queue.stored, queue.dead, queue.last))
             for group in queue.groups:
                 # An offset group's floor is its committed offset.
                 floor = group.current_floor() if group.hold_ms is None else group.floor
                 groups.append((group.id, floor, group.settled))
-        self._op = SaveState(queues, groups, self._exact)
-        close = [CloseSession(self._engine.session)] if self._close_session else []
-        return [*close, SaveGaps(gaps_to_save(self._engine)), self._op]
+        self._op = SaveState(queues, groups, self._exact, engine.maintenance.stored_cleanups())
+        close = [CloseSession(engine.session)] if self._close_session else []
+        return [*close, SaveGaps(gaps_to_save(engine, selected)), self._op]
 
     def apply(self) -> None:
         """Update the floors in memory."""
@@ -427,14 +482,12 @@ class SaveCounts(Task):
 class RetentionTask(Task):
     """Delete messages that a group settled longer ago than the retention period."""
 
-    __slots__ = ("_engine", "_group", "op")
+    __slots__ = ("_group", "op")
 
-    def __init__(self, engine: Core, group: GroupState, limit: int) -> None:
+    def __init__(self, group: GroupState, op: PruneRetained) -> None:
         super().__init__(64)
-        self._engine = engine
         self._group = group
-        retain = group.queue.policy.retain_ms or 0
-        self.op = PruneRetained(group.id, engine.now_ms() - retain, group.retired, limit)
+        self.op = op
 
     def prepare(self) -> Sequence[Op]:
         """Return the operation."""
@@ -451,26 +504,25 @@ class RetentionTask(Task):
 class SessionSweeper:
     """Deletes closed sessions that no delivery refers to."""
 
-    def __init__(self, engine: Core) -> None:
+    def __init__(self, engine: Core, state: CleanupState) -> None:
         self._engine = engine
-        self._closed_before: set[int] = set()  # as of the previous sweep
-        self._referenced: set[int] = set()  # as of the latest scan of all deliveries
+        self._state = state
+        #: The closed sessions at the previous sweep; at first, any session of an earlier host.
+        self._closed_before: Container[int] = range(engine.session)
 
-    def sweep(self) -> None:
+    def sweep(self) -> Batches:
         """Delete unreferenced closed sessions once enough have accumulated.
 
         A session must have been closed at the previous sweep, so that its last claims have been
         committed.
         """
-        engine = self._engine
-        now = engine.store.closed_sessions()
-        ended, self._closed_before = now & self._closed_before, now
-        if len(ended - self._referenced) < SESSION_BATCH:
+        store = self._engine.store
+        closed = store.closed_sessions()
+        ended = {id_ for id_ in closed if id_ in self._closed_before}
+        self._closed_before = closed
+        if len(ended) < self._state.get("referenced_sessions") + SESSION_BATCH:
             return
-        self._referenced = engine.store.named_sessions()
-        unreferenced = sorted(ended - self._referenced)
+        unreferenced = sorted(ended - store.named_sessions())
         for low in range(0, len(unreferenced), SESSION_BATCH):
-            engine.writer.run(
-                ExclusiveOpsTask([RemoveSessions(unreferenced[low : low + SESSION_BATCH])])
-            )
-        self._referenced &= ended
+            yield ExclusiveOpsTask([RemoveSessions(unreferenced[low : low + SESSION_BATCH])])
+        self._state.set("referenced_sessions", len(ended) - len(unreferenced))

@@ -6,10 +6,11 @@ kept until the reader commits a later offset, the group is removed, or its maxim
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Generator, Sequence
+from itertools import chain
 
-from embedq.broker.call_records import commit_recorded
+from embedq.broker.batching import Batches, run_batches, seq_ranges
+from embedq.broker.call_records import commit_recorded, with_record
 from embedq.broker.core import Core, RemoveSettledTask
 from embedq.broker.refill import rebuild_index
 from embedq.broker.registry import DeclareGroupTask, check_start, find_group, get_group, get_queue
@@ -18,10 +19,6 @@ from embedq.errors import InvalidOption, MessagesGone, short_repr
 from embedq.names import check_group_name
 from embedq.storage.ops import AdvanceOffset, MarkOffsetGroup, Op, PruneScanned, Rewind
 from embedq.storage.writer import Task
-
-#: The seq range covered by one commit, so that other calls can run in between.
-SEQS_PER_COMMIT: Final = 5_000
-_COMMITS_PER_PASS: Final = 20
 
 
 class DeclareOffsetGroupTask(DeclareGroupTask):
@@ -60,10 +57,10 @@ class AdvanceOffsetTask(Task):
 
     exclusive = True  # messages settled in the same commit would be counted twice
 
-    def __init__(self, group: GroupState, floor: int) -> None:
+    def __init__(self, group: GroupState, after: int, floor: int) -> None:
         super().__init__(64)
         self._group = group
-        self.op = AdvanceOffset(group.id, floor)
+        self.op = AdvanceOffset(group.id, floor, after)
 
     def prepare(self) -> Sequence[Op]:
         """Return the operation, unless the group was removed or is already past the range."""
@@ -119,25 +116,23 @@ def commit_offset(engine: Core, queue: str, group: str, seq: int) -> None:
             f"cannot commit offset {seq} for group {group!r} of queue {queue!r}: the database "
             f"ends at {last}, so it is older than the data that was read",
         )
-    advance_offset(engine, state, seq)
+    run_batches(engine, advance_offset(engine, state, seq))
 
 
-def advance_offset(engine: Core, group: GroupState, seq: int, passed: int = 0) -> int:
-    """Advance an offset group to `seq` in batches. Return `passed` plus the messages passed."""
-    while group.floor < seq and group in group.queue.groups:
-        task = AdvanceOffsetTask(group, min(seq, _range_end(engine, group.queue, group.floor)))
-        commit_recorded(engine, task, lambda: [seq, passed + task.op.passed, 0])  # noqa: B023
+def advance_offset(
+    engine: Core, group: GroupState, seq: int, passed: int = 0
+) -> Generator[Task, None, int]:
+    """Advance an offset group to `seq`. Return `passed` plus the messages passed."""
+    for after, upto in chain(seq_ranges(engine, group.queue, group.floor, seq), [(seq, seq)]):
+        if group.floor >= seq or group not in group.queue.groups:
+            break
+        task = AdvanceOffsetTask(group, after, upto)
+        yield with_record(task, lambda: [seq, passed + task.op.passed, 0])  # noqa: B023
         passed += task.op.passed
     return passed
 
 
-def _range_end(engine: Core, queue: QueueState, after: int) -> int:
-    """Return the last seq of the next batch, skipping any gap that follows `after`."""
-    following = queue.read(engine.store, after, 1)
-    return (following[0].seq if following else engine.store.last_seq) + SEQS_PER_COMMIT - 1
-
-
-def enforce_max_hold(engine: Core) -> None:
+def enforce_max_hold(engine: Core) -> Batches:
     """Advance offset groups past messages that are older than their maximum hold time."""
     for group in list(engine.groups()):
         if not group.hold_ms:
@@ -146,29 +141,26 @@ def enforce_max_hold(engine: Core) -> None:
         upto = store.put_before(
             group.queue.id, max(group.floor, group.queue.floor), store.last_seq, cutoff
         )
-        if upto is not None and (count := advance_offset(engine, group, upto)):
+        if upto is not None and (count := (yield from advance_offset(engine, group, upto))):
             queue, name = group.queue.name, group.name
             engine.events.emit("let_go", queue=queue, group=name, count=count, upto=upto)
 
 
-def expire_read_messages(engine: Core) -> None:
+def expire_read_messages(engine: Core) -> Batches:
     """Delete messages that only offset groups have read, once their retention has expired."""
     for queue in list(engine.queues.values()):
         offset_group = next((group for group in queue.groups if group.hold_ms is not None), None)
-        if queue.policy.retain_ms is None or offset_group is None:
+        retain = queue.policy.retain_ms
+        if retain is None or offset_group is None:
             continue
-        cutoff = engine.now_ms() - queue.policy.retain_ms
+        cutoff = engine.now_ms() - retain
         # An offset group has no history, so its `retired` field holds the last seq scanned.
         read = min(group.floor for group in queue.groups)
-        upto = engine.store.put_before(queue.id, offset_group.retired, read, cutoff) or 0
-        for _ in range(_COMMITS_PER_PASS):
-            after = offset_group.retired
-            if after >= upto:
+        upto = engine.store.put_before(queue.id, offset_group.retired, read, cutoff)
+        for after, until in seq_ranges(engine, queue, offset_group.retired, upto) if upto else ():
+            if queue.policy.retain_ms != retain:
                 break
-            until = min(upto, _range_end(engine, queue, after))
-            engine.writer.run(
-                RemoveSettledTask(queue, PruneScanned(queue.id, after, until, cutoff))
-            )
+            yield RemoveSettledTask(queue, PruneScanned(queue.id, after, until, cutoff))
             offset_group.retired = until
 
 

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Final
 
-from embedq.broker.call_records import commit_recorded, current_call
+from embedq.broker import batching
+from embedq.broker.batching import Batches, delete_rows, run_batches, seq_ranges
+from embedq.broker.call_records import commit_recorded, current_call, with_record
 from embedq.broker.core import (
     Core,
     ExclusiveCompositeTask,
     Progress,
     RemoveSettledTask,
+    StoreOnlyTask,
     check_progress,
 )
 from embedq.broker.dispositions import ACK
@@ -21,13 +24,13 @@ from embedq.broker.refill import advance_key, discard_messages, rebuild_index
 from embedq.broker.settle import SettleByIdTask
 from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.storage.ops import Cancel, Op, PruneSettled, RemoveGroup
-from embedq.storage.read.ranges import skip_unused
+from embedq.storage.ops.bulk import GROUP_USAGE
+from embedq.storage.ops.groups import DeleteDeliveries
+from embedq.storage.read import ranges
 from embedq.storage.writer import Task
 
 #: Messages purged per commit, so that other calls can run in between.
 PURGE_BATCH: Final = 200
-#: Seqs scanned per commit by `collect_settled`.
-COLLECT_RANGE: Final = 5_000
 
 
 class CancelTask(Task):
@@ -156,16 +159,22 @@ def _purge(
         total = count + (queue.stored if group is None else group.waiting + len(group.leases))
         if group is not None:  # removing indexed messages one by one would be quadratic
             rebuild_index(engine, group)
-    try:
+
+    def batches() -> Batches:
+        nonlocal count, after
         if group is not None and group.hold_ms is not None:  # an offset group has no deliveries
-            count, after = advance_offset(engine, group, min(upto, queue.last), count), upto
+            count = yield from advance_offset(engine, group, min(upto, queue.last), count)
+            return
         while seqs := _next_batch(engine, queue, after, upto):
             task = PurgeTask(engine, queue, seqs) if group is None else _Acks(engine, group, seqs)
             after = seqs[-1]
-            commit_recorded(engine, task, lambda: [upto, count + task.count(), after])  # noqa: B023
+            yield with_record(task, lambda: [upto, count + task.count(), after])  # noqa: B023
             count += task.count()
             if progress is not None:
                 progress(count, max(total, count))
+
+    try:
+        run_batches(engine, batches())
     finally:
         if group is None:
             with engine.writer.entry, engine.writer.lock:
@@ -191,22 +200,23 @@ def _next_batch(engine: Core, queue: QueueState, after: int, upto: int) -> list[
 
 
 class RemoveGroupTask(Task):
-    """Remove a group."""
+    """Remove a group, with its deliveries of `seqs` and of its leased messages."""
 
-    __slots__ = ("_group",)
+    __slots__ = ("_group", "_seqs")
 
     exclusive = True  # the number of groups decides whether an ack deletes its message
 
-    def __init__(self, group: GroupState) -> None:
+    def __init__(self, group: GroupState, seqs: Sequence[int] = ()) -> None:
         super().__init__(64)
         self._group = group
+        self._seqs = seqs
 
     def prepare(self) -> Sequence[Op]:
         """Return the operations, unless the group has already been removed."""
         group = self._group
         if group not in group.queue.groups:
             return ()
-        return (RemoveGroup(group.id),)
+        return (RemoveGroup(group.id, [*self._seqs, *group.leases]),)
 
     def apply(self) -> None:
         """Detach the group."""
@@ -235,17 +245,37 @@ def _empty_index(index: ReadyIndex, last: int) -> None:
 
 def remove_group(engine: Core, group: GroupState) -> None:
     """Remove a group, then delete the messages that only this group had not settled."""
-    with engine.prefetched.recalled(group.queue):
-        commit_recorded(engine, RemoveGroupTask(group))
+    queue = group.queue
+    run_batches(engine, delete_deliveries(engine, group, 0, group.floor))
+    run_batches(engine, delete_rows(engine, GROUP_USAGE, group.id))
+    with engine.prefetched.recalled(queue):
+        seqs = [seq for part in _delivered(engine, group, 0, queue.last) for seq in part]
+        commit_recorded(engine, RemoveGroupTask(group, seqs))
+    run_batches(engine, delete_deliveries(engine, group, 0, queue.last))  # added since the search
     with engine.writer.entry, engine.writer.lock:
-        if not group.queue.groups:
+        if not queue.groups:
             engine.maintenance.expiry.rescan()  # settled messages can now expire
-    engine.recalls.recall(group.queue.id)
-    collect_settled(engine, group.queue)
+    engine.recalls.recall(queue.id)
+    run_batches(engine, collect_settled(engine, queue))
 
 
-def collect_settled(engine: Core, queue: QueueState) -> None:
-    """Delete, in batches, messages that every group has settled, unless the queue retains them.
+def delete_deliveries(engine: Core, group: GroupState, after: int, upto: int) -> Batches:
+    """Delete the deliveries in (after, upto] of a removed group, or those up to its floor."""
+    for seqs in _delivered(engine, group, after, upto):
+        yield StoreOnlyTask(DeleteDeliveries(group.id, seqs))
+
+
+def _delivered(engine: Core, group: GroupState, after: int, upto: int) -> Iterator[list[int]]:
+    find = partial(ranges.delivered, group=group.id, limit=batching.BATCH_ROWS)
+    for low, high in group.queue.spans(after):
+        after, end = low, min(high, upto)
+        while after < end and (seqs := engine.store.query(partial(find, after=after, upto=end))):
+            yield seqs
+            after = seqs[-1]
+
+
+def collect_settled(engine: Core, queue: QueueState) -> Batches:
+    """Delete the messages that every group has settled, unless the queue retains them.
 
     Acks normally do this. The scan is needed after a group is removed, after retention is turned
     off, and after a crash that may have interrupted an earlier scan.
@@ -255,10 +285,5 @@ def collect_settled(engine: Core, queue: QueueState) -> None:
         queue.needs_collect = False
     if queue.policy.retain_ms is not None or not queue.groups:
         return
-    queue.first_put_at(engine.store, 0)  # raises the floor to the first message
-    for low, high in queue.spans():
-        after = low
-        while after < high:
-            end = min(after + COLLECT_RANGE, high)
-            engine.writer.run(RemoveSettledTask(queue, PruneSettled(queue.id, after, end)))
-            after = engine.store.query(partial(skip_unused, after=end, upto=high))
+    for after, upto in seq_ranges(engine, queue, 0, queue.last):
+        yield RemoveSettledTask(queue, PruneSettled(queue.id, after, upto))

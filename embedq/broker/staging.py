@@ -13,6 +13,7 @@ from zlib import crc32
 
 import msgspec
 
+from embedq.broker.batching import Batches
 from embedq.broker.call_records import commit_once
 from embedq.broker.core import Core, ExclusiveOpsTask, StoreOnlyTask
 from embedq.broker.encoding import Named, check_batch, checksum
@@ -448,7 +449,7 @@ def stage_abort(engine: Core, sink: str, tokens: Sequence[str] | None = None) ->
     return commit_once(engine, ExclusiveOpsTask([op]), lambda: op.removed) or 0
 
 
-def sweep_staged(engine: Core) -> None:
+def sweep_staged(engine: Core) -> Batches:
     """Delete the chunks of tasks that have staged nothing for `stage_kept_s` seconds."""
     cutoff = engine.now_ms() - round(engine.limits.stage_kept_s * 1000)
     newest: dict[tuple[str, str], list[StageRow]] = {}
@@ -460,8 +461,8 @@ def sweep_staged(engine: Core) -> None:
             old.setdefault(sink, []).extend(rows)
     names = {queue.id: queue.name for queue in list(engine.queues.values())}
     for sink, rows in old.items():
-        op = Unstage(sink, sorted({row.token for row in rows}))
-        engine.writer.run(ExclusiveOpsTask([op]))
+        for token in sorted({row.token for row in rows}):
+            yield ExclusiveOpsTask([Unstage(sink, [token])])
         engine.events.emit(
             "stage_swept",
             queue=names.get(rows[0].queue, str(rows[0].queue)),

@@ -87,7 +87,7 @@ class MemoryStore(SqlStore):
     def check_health(self) -> None:
         """Do nothing: there are no files to check."""
 
-    def compact(self, pages: int) -> None:
+    def compact(self, pages: int, *, idle: bool = True) -> None:
         """Do nothing: each commit releases its free pages."""
 
     def backup(

@@ -339,18 +339,20 @@ class SqliteStore(SqlStore):
                 self.stop(translated)
             return False
 
-    def compact(self, pages: int) -> None:
+    def compact(self, pages: int, *, idle: bool = True) -> None:
         """Implement `Store.compact`."""
         if self._stopped is not None or self.connection.in_transaction:
             return  # executescript() would commit an interrupted transaction
-        if self._wal.written:
+        if idle and self._wal.written:
             self.checkpoint()
         try:
             free: int = self.connection.execute("PRAGMA freelist_count").fetchone()[0]
-            if free:
+            if free >= (1 if idle else pages):
                 # execute() steps this pragma only once, which would free a single page.
                 self.connection.executescript(f"PRAGMA incremental_vacuum({pages})")
                 self._wal.written += min(free, pages)
+                if not idle:
+                    self.checkpoint()  # truncates the file
         except ERRORS as error:
             self._fail(error, ())
 

@@ -195,8 +195,11 @@ class Store(Protocol):
         """Check that the files still exist and the disk has space. Called once a second."""
         ...
 
-    def compact(self, pages: int) -> None:
-        """Checkpoint and release up to `pages` free pages when idle. Requires the writer lock."""
+    def compact(self, pages: int, *, idle: bool = True) -> None:
+        """Checkpoint and release up to `pages` free pages. Requires the writer lock.
+
+        Unless `idle` is true, it does nothing if fewer pages are free, since they may be reused.
+        """
         ...
 
     def session_names(self, ids: Iterable[int]) -> dict[int, str]:

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from embedq import Broker, Delivery, Queue
+from embedq.broker.batching import run_batches
 from embedq.broker.engine import Engine
 from embedq.broker.staging import PlainBodies, encode_messages, sweep_staged
 from embedq.catalogue import CATALOGUE, COUNTED
@@ -153,7 +154,7 @@ def stage(scenario: Scenario) -> None:
     chunk = encode_messages(PlainBodies(0, [b"1"]))
     scenario.backend.admin.stage_put("orders", "sink", "token", 0, chunk)
     scenario.clock.advance(scenario.backend.limits.stage_kept_s + 1)
-    sweep_staged(scenario.backend)
+    run_batches(scenario.backend, sweep_staged(scenario.backend))
 
 
 def strand(scenario: Scenario) -> None:

@@ -9,6 +9,7 @@ from embedq.broker.engine import Engine
 from embedq.clock import VirtualClock
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import CloseSession, OpenSession
+from tests.broker.support import open_test_engine
 
 FEW = 4
 MINUTE_S = 61
@@ -62,3 +63,11 @@ def test_session_is_kept_while_history_refers_to_it(engine, clock, monkeypatch):
     others = [visit(engine, "mail") for _ in range(FEW)]
     run_sweeps(engine, clock, 2)
     assert engine.store.session_names([*visits, *others]) == {}
+
+
+def test_first_sweep_deletes_the_sessions_of_earlier_hosts(path, clock):
+    with open_test_engine(path, clock) as engine:
+        visits = [visit(engine, "orders") for _ in range(FEW)]
+    with open_test_engine(path, clock) as engine:
+        run_sweeps(engine, clock, 1)
+        assert engine.store.session_names(visits) == {}

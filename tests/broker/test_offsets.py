@@ -85,7 +85,7 @@ def test_offset_group_counts_are_exact_after_a_restart(
 def test_offset_advances_in_batches_and_skips_gaps(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("embedq.broker.offsets.SEQS_PER_COMMIT", 3)
+    monkeypatch.setattr("embedq.broker.batching.SCAN_ROWS", 3)
     spark = offset_group(engine)
     first = put(engine, 4)
     engine.put_many(engine.queue("other"), [b"x"] * 50)

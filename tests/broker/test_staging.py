@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from embedq.broker.batching import run_batches
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.broker.staging import (
@@ -416,7 +417,7 @@ def test_abandoned_chunks_are_swept_with_an_event(
     stage(engine, b"a", b"b", token="old")
     clock.advance(LIMITS.stage_kept_s - 10)
     stage(engine, b"c", token="new")
-    sweep_staged(engine)
+    run_batches(engine, sweep_staged(engine))
     assert len(engine.store.staged()) == 2
     clock.advance(11)
     engine.maintenance.run_once()

@@ -302,7 +302,7 @@ def fail_commit(resender, monkeypatch, number):
 @pytest.mark.parametrize("group", [None, "default", "spark"])
 def test_partial_purge_keeps_its_bound_and_count_across_two_hosts(resender, monkeypatch, group):
     monkeypatch.setattr(purge, "PURGE_BATCH", 2)
-    monkeypatch.setattr("embedq.broker.offsets.SEQS_PER_COMMIT", 2)
+    monkeypatch.setattr("embedq.broker.batching.SCAN_ROWS", 2)
     offset_group(resender)
     resender.put(7)
     call = resender.frame("purge", "orders", group)

@@ -12,6 +12,7 @@ import pytest
 
 import embedq
 from embedq import Broker, ErrorInfo, InvalidOption, JobNotFound, RetryPolicy
+from embedq.broker.batching import CleanupState, run_batches
 from embedq.broker.core import StoreOnlyTask
 from embedq.broker.dispositions import AckWithResult
 from embedq.broker.jobs.cleanup import JobCleanup
@@ -60,10 +61,9 @@ def rows(app, table):
 
 
 def clean(app):
-    cleanup = JobCleanup(app.backend)
-    cleanup.delete_expired()
-    cleanup.delete_orphans()
-    cleanup.delete_old_failures()
+    cleanup = JobCleanup(app.backend, CleanupState(app.backend))
+    for work in (cleanup.delete_expired, cleanup.delete_orphans, cleanup.delete_old_failures):
+        run_batches(app.backend, work())
 
 
 def test_search_finds_arguments_in_every_state(app, box):

@@ -26,6 +26,7 @@ from embedq.storage.ops import (
     SaveState,
     Start,
 )
+from embedq.storage.ops.groups import DeleteDeliveries
 from embedq.storage.read import queries
 from embedq.storage.rows import GroupRow, QueueRow
 from tests.conformance.scenario import row
@@ -240,12 +241,12 @@ def test_cancel_is_limited_to_its_queue(harness: Harness) -> None:
     assert [seq for (seq,) in harness.fetch_all("SELECT seq FROM msg")] == [2]
 
 
-def test_raising_the_floor_deletes_deliveries_below_it(harness: Harness) -> None:
+def test_only_deliveries_up_to_the_floor_are_deleted(harness: Harness) -> None:
     harness.queue("a", "b")
     harness.put(4)
     harness.apply(Start(1, 5, None, 1, [1, 2, 3], []), Ack(1, 9, [1, 2, 3]))
     harness.apply(Start(2, 5, None, 9, [1], []))
-    harness.apply(SaveState([], [(1, 2, 2)], exact=False))
+    harness.apply(SaveState([], [(1, 2, 2)], exact=False), DeleteDeliveries(1, [1, 2, 3]))
     assert harness.fetch_all("SELECT seq, grp FROM delivery ORDER BY seq, grp") == [(1, 2), (3, 1)]
     harness.apply(SaveState([], [(1, 1, 3)], exact=False))
     assert harness.fetch_all("SELECT floor, settled FROM consumer_group WHERE id=1") == [(2, 3)]
@@ -269,7 +270,7 @@ def test_prune_retained_respects_the_limit(harness: Harness) -> None:
     statements = harness.apply(first)
     assert first.removed == 4
     limits = [text.rpartition("LIMIT ")[2] for text in statements if "closed>" in text]
-    assert limits == ["1", "4"]
+    assert limits == ["4"]
     second = PruneRetained(1, 10, first.reached or 0, 4)
     harness.apply(second)
     assert (second.removed, len(harness.fetch_all("SELECT seq FROM msg"))) == (4, 1)

@@ -50,7 +50,6 @@ SCANS = {
     "GROUPS": "SCAN consumer_group",
     "DEAD_COUNTS": "SCAN dead USING COVERING INDEX dead_queue",
     "OPEN_DELIVERIES": "SCAN delivery",
-    "GROUP_DELIVERIES_REMOVE": "SCAN delivery",
     "STAGED_ALL": "SCAN stage USING COVERING INDEX stage_sink",
     "SINK_FORGET": "SCAN sink",
     "SESSIONS_CLOSED": "SCAN session",

@@ -8,9 +8,9 @@ from dataclasses import replace
 import msgspec
 
 from embedq.storage import statements as sql
-from embedq.storage.dialect import RETURNING_ID
+from embedq.storage.dialect import NO_LIMIT, RETURNING_ID, among
 from embedq.storage.ops.base import Op, Transaction
-from embedq.storage.read.ranges import Range, count_within
+from embedq.storage.read.ranges import Range, count_within, delivered
 from embedq.storage.rows import GroupRow
 
 GROUP_ADD = f"INSERT INTO consumer_group(queue,name,floor,settled) VALUES (?,?,?,?){RETURNING_ID}"
@@ -39,22 +39,36 @@ class DeclareGroup(Op, msgspec.Struct):
         tx.workflows.note_ended_between(self.queue, 0, self.floor)
 
 
-GROUP_DELIVERIES_REMOVE = "DELETE FROM delivery WHERE grp=?"
+class DeleteDeliveries(Op, msgspec.Struct):
+    """Delete a group's deliveries and step runs of those `seqs` that are not above its floor."""
+
+    group: int
+    seqs: list[int]
+
+    def execute(self, tx: Transaction) -> None:
+        group = tx.catalogue.groups.get(self.group)
+        seqs = str([seq for seq in self.seqs if group is None or seq <= group.floor])
+        for table in ("delivery", "step_run"):
+            tx.execute(f"DELETE FROM {table} WHERE {among('seq')} AND +grp=?", (seqs, self.group))
 
 
 class RemoveGroup(Op, msgspec.Struct):
-    """Delete a group with its deliveries and limits. Its dead letters remain.
+    """Delete a group with its limits, and its deliveries of `seqs`. Its dead letters remain.
 
     Its id is never reused. Use `PruneSettled` afterwards to delete the messages that only this
     group needed.
     """
 
     group: int
+    seqs: list[int] | None = None  # None: search all deliveries
 
     def execute(self, tx: Transaction) -> None:
         delete_group(tx, self.group)
-        tx.execute(GROUP_DELIVERIES_REMOVE, (self.group,))
         tx.catalogue.remove_group(self.group)
+        seqs = self.seqs
+        if seqs is None:
+            seqs = delivered(tx.connection, self.group, 0, NO_LIMIT, NO_LIMIT)
+        DeleteDeliveries(self.group, seqs).execute(tx)
         tx.workflows.version += 1  # its suspended jobs are waiting messages again
 
 
@@ -62,11 +76,10 @@ GROUP_REMOVE = "DELETE FROM consumer_group WHERE id=?"
 
 
 def delete_group(tx: Transaction, group: int) -> None:
-    """Delete all rows of a group except its deliveries and dead letters."""
+    """Delete all rows of a group except its deliveries, step runs and dead letters."""
     tx.execute(GROUP_REMOVE, (group,))
     tx.execute(sql.META_RAISE, ("deleted:group", group))
     tx.execute("DELETE FROM rate_usage WHERE grp=?", (group,))
-    tx.execute("DELETE FROM step_run WHERE grp=?", (group,))
     for prefix in (sql.HELD, sql.FAILURES, "deleted:history:"):
         tx.execute(sql.META_DELETE, (f"{prefix}{group}",))
 
@@ -133,12 +146,14 @@ class MarkOffsetGroup(Op, msgspec.Struct):
 class AdvanceOffset(Op, msgspec.Struct):
     """Advance an offset group to `floor`. A lower value is ignored.
 
+    The queue must have no message between the group's current floor and `after`.
     Without retention, messages that every group has settled are deleted. Result: `passed`, the
     number of messages in the range; `removed`, the number deleted.
     """
 
     group: int
     floor: int
+    after: int = 0
     passed: int = 0
     removed: int = 0
 
@@ -147,7 +162,7 @@ class AdvanceOffset(Op, msgspec.Struct):
         group = tx.catalogue.groups.get(self.group)
         if group is None or self.floor <= group.floor:
             return
-        window = (group.floor, self.floor)
+        window = (max(group.floor, self.after), self.floor)
         (self.passed,) = tx.execute(sql.TALLY_FLOOR, (*window, group.queue)).fetchone()
         tx.execute(SET_FLOOR, (self.floor, self.group))
         if tx.catalogue.queues[group.queue].policy.retain_ms is None:

@@ -27,7 +27,7 @@ _SAVE_JOB = replace(
 
 
 class AddHistory(Op, msgspec.Struct):
-    """Add the activity at time `at` to the interval of each period, and delete expired intervals.
+    """Add the activity at time `at` to the interval of each period, and delete a queue's oldest.
 
     `queues` is keyed by queue id, and `jobs` by queue id and job name. Deleted queues are ignored.
     `failures` replaces the numbers of consecutive failed attempts, by group id.
@@ -52,9 +52,6 @@ class AddHistory(Op, msgspec.Struct):
             starts = period.starts(self.at)
             for queue in filter(exists, self.queues):
                 _add_queue(tx, starts, queue, self.queues[queue])
-            tx.execute(
-                "DELETE FROM job_history WHERE step=? AND start<?", (period.step, starts[0])
-            )
             if jobs:
                 _add_jobs(tx, (period.step, starts[-1]), jobs)
 

@@ -108,13 +108,10 @@ def keep_failed_calls(tx: Transaction, seqs: list[int]) -> None:
     tx.execute(_KEEP_FAILED_CALLS, (LISTED_BYTES, str(seqs)))
 
 
-def delete_orphaned_failures(tx: Transaction, seqs: list[int] | None = None) -> None:
-    """Delete the failures of jobs that were purged: those among `seqs`, or else all."""
+def delete_orphaned_failures(tx: Transaction, seqs: list[int]) -> None:
+    """Delete the failures of those among `seqs` whose job was purged."""
     gone = f"NOT {is_in(('expired_job', 'job', 'msg', 'dead'), 'job_failure.seq')}"
-    if seqs is None:
-        tx.execute(f"DELETE FROM job_failure WHERE {gone}")
-    else:
-        tx.execute(f"DELETE FROM job_failure WHERE {among('seq')} AND {gone}", (str(seqs),))
+    tx.execute(f"DELETE FROM job_failure WHERE {among('seq')} AND {gone}", (str(seqs),))
 
 
 class DeleteArguments(Op, msgspec.Struct):

@@ -261,12 +261,12 @@ class ExpireJobs(Op, msgspec.Struct):
         tx.execute("UPDATE job SET expires=? WHERE seq=?", (self.now + RECORD_TTL_MS, seq))
 
 
-def _keep_schedule_outcomes(tx: Transaction, condition: str, value: str) -> None:
+def _keep_schedule_outcomes(tx: Transaction, condition: str, *values: object) -> None:
     """Copy the states of finished jobs that are about to be deleted to their schedules."""
     tx.execute(
         "UPDATE schedule SET last_state=(SELECT state FROM job WHERE seq=last_seq) "
         f"WHERE last_seq IN (SELECT seq FROM job WHERE {condition})",
-        (value,),
+        values,
     )
 
 
@@ -297,19 +297,20 @@ class MakeDue(Op, msgspec.Struct):
             ).fetchone()
 
 
-def delete_jobs_of_queue(tx: Transaction, queue: int) -> None:
-    """Delete the results, steps and progress of a queue that has no messages or dead letters."""
+def delete_jobs_of_queue(tx: Transaction, queue: int, after: int, upto: int) -> None:
+    """Delete the jobs in (after, upto] of a queue that has no messages or dead letters."""
     name = tx.execute("SELECT name FROM queue WHERE id=? AND is_job", (queue,)).fetchone()
     if name is not None:
-        _keep_schedule_outcomes(tx, "queue=?", name[0])
-        tx.execute("DELETE FROM job WHERE queue=?", name)
-        tx.execute("DELETE FROM expired_job WHERE queue=?", name)
-        delete_orphaned_failures(tx)
+        window, values = "seq>? AND seq<=?", (after, upto)
+        _keep_schedule_outcomes(tx, f"{window} AND queue=?", *values, *name)
+        for table in ("job", "expired_job"):
+            tx.execute(f"DELETE FROM {table} WHERE {window} AND queue=?", (*values, *name))
         # These rows do not name their queue, and their jobs may have been purged earlier.
-        owners = ("job", "msg", "dead")
-        tx.execute(_DELETE_CHILDREN.format(f"NOT {sql.is_in(owners, 'job_wait.seq')}"))
-        for table in DETAIL_TABLES:
-            tx.execute(f"DELETE FROM {table} WHERE NOT {sql.is_in(owners, f'{table}.seq')}")
+        owners = ("job", "msg", "dead", "expired_job")
+        orphaned = f"{window} AND NOT {sql.is_in(owners, '{0}.seq')}"
+        tx.execute(_DELETE_CHILDREN.format(orphaned.format("job_wait")), values)
+        for table in (*DETAIL_TABLES, "job_failure"):
+            tx.execute(f"DELETE FROM {table} WHERE {orphaned.format(table)}", values)
 
 
 def record_redrive(db: Connection, old: int, new: int, now: int, *, resume: bool) -> bool:

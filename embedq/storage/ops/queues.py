@@ -81,7 +81,7 @@ _MESSAGES = "FROM msg WHERE queue=? AND seq>? AND seq<=?"
 
 
 class DeleteQueue(Op, msgspec.Struct):
-    """Delete a queue with its groups, jobs, dead letters and the messages in (after, upto].
+    """Delete a queue with its groups and dead letters, and its messages and jobs in (after, upto].
 
     The queue's id is not reused, because other processes may have cached it. The operation can be
     repeated. Result: `removed`, the number of deleted messages.
@@ -95,17 +95,16 @@ class DeleteQueue(Op, msgspec.Struct):
     def execute(self, tx: Transaction) -> None:
         window = (self.queue, self.after, self.upto)
         of_queue = among_selected("seq", f"SELECT seq {_MESSAGES}")
-        tx.execute(f"DELETE FROM delivery WHERE {of_queue}", window)
+        for table in ("delivery", "step_run"):
+            tx.execute(f"DELETE FROM {table} WHERE {of_queue}", window)
         self.removed = tx.execute(f"DELETE {_MESSAGES}", window).rowcount
-        for table in ("dead", "dedup", "stage", "sink", "job_key"):
-            tx.execute(f"DELETE FROM {table} WHERE queue=?", (self.queue,))
-        for table in ("queue_history", "job_history"):
+        for table in ("dead", "dedup", "stage", "sink", "job_key", "queue_history"):
             tx.execute(f"DELETE FROM {table} WHERE queue=?", (self.queue,))
         for group in tx.catalogue.members.get(self.queue, {}).values():
             delete_group(tx, group.id)
         tx.workflows.note_ended_between(*window)
         tx.workflows.flush()  # before the waits of the queue's jobs are deleted
-        delete_jobs_of_queue(tx, self.queue)
+        delete_jobs_of_queue(tx, *window)
         tx.execute(sql.META_DELETE, (f"deleted:messages:{self.queue}",))
         tx.execute("DELETE FROM queue WHERE id=?", (self.queue,))
         tx.execute(sql.META_RAISE, ("deleted:queue", self.queue))
@@ -114,20 +113,20 @@ class DeleteQueue(Op, msgspec.Struct):
 
 QUEUE_SAVE = "UPDATE queue SET stored=?,dead=?,last=? WHERE id=?"
 GROUP_SAVE = f"UPDATE consumer_group SET floor={greatest('floor', '?')},settled=? WHERE id=?"
-GROUP_DELIVERIES_BELOW = "DELETE FROM delivery WHERE seq>? AND seq<=? AND grp=?"
 
 
 class SaveState(Op, msgspec.Struct):
     """Save counts, floors and highest seqs, so that the next host need not recompute them.
 
     `queues` has (id, stored, dead, last) and `groups` has (id, floor, settled). Floors are never
-    lowered. `exact` marks the counts as valid until the next commit. Without retention, a group's
-    delivery rows up to its new floor are deleted.
+    lowered. `exact` marks the counts as valid until the next commit. `cleanups` has entries for
+    `meta`.
     """
 
     queues: list[tuple[int, int, int, int]]
     groups: list[tuple[int, int, int]]
     exact: bool
+    cleanups: dict[str, int] = {}
 
     def execute(self, tx: Transaction) -> None:
         for id_, stored, dead, last in self.queues:
@@ -135,12 +134,9 @@ class SaveState(Op, msgspec.Struct):
         for id_, floor, settled in self.groups:
             group = tx.catalogue.groups[id_]
             tx.execute(GROUP_SAVE, (floor, settled, id_))
-            if floor > group.floor:
-                if id_ not in tx.catalogue.retained:
-                    below = (group.floor, floor, id_)
-                    tx.execute(GROUP_DELIVERIES_BELOW, below)
-                group.floor = floor
-            group.settled = settled
+            group.floor, group.settled = max(group.floor, floor), settled
+        for entry in self.cleanups.items():
+            tx.execute(sql.META_SET, entry)
 
 
 class SaveGaps(Op, msgspec.Struct):

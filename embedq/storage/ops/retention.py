@@ -8,6 +8,7 @@ import msgspec
 
 from embedq.lifecycle import FINAL
 from embedq.storage import statements as sql
+from embedq.storage.database import Connection
 from embedq.storage.dialect import exists
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.step_runs import delete_orphaned_step_runs
@@ -54,6 +55,11 @@ RETIRABLE = (
 RETIRABLE_AT = "SELECT closed,seq,ended,outcome FROM delivery WHERE grp=? AND closed=?"
 
 
+def has_retirable(db: Connection, group: int, cutoff: int, after: int) -> bool:
+    """Return whether `PruneRetained` with these values has deliveries to examine."""
+    return any(row[2] < cutoff for row in db.execute(RETIRABLE, (group, after, 1)).fetchall())
+
+
 class PruneRetained(Op, msgspec.Struct):
     """Delete retained messages that `group` settled before the time `cutoff`.
 
@@ -74,9 +80,6 @@ class PruneRetained(Op, msgspec.Struct):
 
     def execute(self, tx: Transaction) -> None:
         self.removed, self.reached = 0, None
-        oldest = tx.execute(RETIRABLE, (self.group, self.after, 1)).fetchall()
-        if all(ended >= self.cutoff for _, _, ended, _ in oldest):
-            return
         rows = tx.execute(RETIRABLE, (self.group, self.after, self.limit)).fetchall()
         if len(rows) == self.limit:
             # Deliveries closed by one commit share a closing number and are processed together.

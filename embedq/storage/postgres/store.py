@@ -252,7 +252,7 @@ class PostgresStore(SqlStore):
     def after_commit(self) -> None:
         """Do nothing: the server runs the checkpoints."""
 
-    def compact(self, pages: int) -> None:
+    def compact(self, pages: int, *, idle: bool = True) -> None:
         """Do nothing: autovacuum reclaims the space."""
 
     def settle_interrupted(self) -> None:
