@@ -1,8 +1,7 @@
 """Find and save the gaps of queues; see `embedq.storage.read.ranges`.
 
 A put records the gap before its messages. A scan finds the gaps that removed messages leave, and
-those that a host did not save before it crashed. For a long queue, a scan also records how many of
-its first messages are delayed, so that the next host does not read them before its first claim.
+those that a host did not save before it crashed.
 """
 
 from __future__ import annotations
@@ -11,10 +10,9 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
-from embedq.broker.core import Core, ExclusiveOpsTask
+from embedq.broker.core import Core
 from embedq.broker.state import GAP_MIN, GAPS_MAX, QueueState
-from embedq.storage.ops.scan_starts import SaveScanStarts
-from embedq.storage.read import queries, ranges
+from embedq.storage.read import ranges
 
 _SCAN_ROWS: Final = 20_000
 #: The scan time per maintenance pass.
@@ -24,12 +22,11 @@ _SAVED_MAX: Final = 10_000
 
 
 class GapScanner:
-    """Scans the queues that have few messages in long spans, or many delayed messages."""
+    """Scans the queues that have few messages in long spans."""
 
     def __init__(self, engine: Core) -> None:
         self._engine = engine
         self._steps = self._scan_queues()
-        self._starts: dict[int, int] | None = None  # see `ranges.stored_scan_starts`
 
     def find_gaps(self) -> None:
         """Continue the scan for one time slice."""
@@ -41,8 +38,6 @@ class GapScanner:
 
     def _scan_queues(self) -> Iterator[None]:
         for queue in list(self._engine.queues.values()):
-            if queue.stored >= _SCAN_ROWS:
-                yield from self._advance_start(queue)
             # The spans of a scanned queue are at most this long, so it is not scanned again.
             scanned_length = (2 * queue.stored + 1) * GAP_MIN
             if queue.last - queue.floor <= scanned_length or queue.stored >= GAPS_MAX:
@@ -51,20 +46,6 @@ class GapScanner:
             if self._engine.counts_exact and sum(b - a for a, b in spans) > scanned_length:
                 for span in spans:
                     yield from self._scan_span(queue, *span)
-
-    def _advance_start(self, queue: QueueState) -> Iterator[None]:
-        engine = self._engine
-        if self._starts is None:
-            self._starts = engine.store.query(ranges.stored_scan_starts)
-        starts = self._starts
-        while spans := queue.spans(old := starts.get(queue.id, 0)):
-            scan = partial(queries.next_scan_start, queue=queue.id, after=spans[0][0])
-            starts[queue.id] = engine.store.query(scan)
-            if starts[queue.id] // _SCAN_ROWS == old // _SCAN_ROWS:
-                return
-            existing = starts.keys() & {each.id for each in list(engine.queues.values())}
-            engine.writer.run(ExclusiveOpsTask([SaveScanStarts({n: starts[n] for n in existing})]))
-            yield
 
     def _scan_span(self, queue: QueueState, start: int, end: int) -> Iterator[None]:
         query = self._engine.store.query

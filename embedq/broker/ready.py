@@ -6,6 +6,11 @@ message is represented by its seq alone; other messages also have an `Entry`.
 
 A message is in at most one place: a stream, `requeued`, `suspects`, a timeline, `blocked`, a
 backlog of the limiter or a lease. All access requires the writer lock.
+
+An ordering key is active while its first message is indexed, leased or suspended. Its other
+messages are read from the store one at a time. A delayed message is dormant until it is due: it
+does not activate its key, so `delayed` can evict it. Every message of an inactive key is dormant
+or has yet to be loaded, so removing one of them never leaves another one blocked.
 """
 
 from __future__ import annotations
@@ -216,6 +221,30 @@ class Stream:
         head.rotate(start)
 
 
+class OrderingKeys:
+    """The ordering keys of a group. `active` maps a key to the seq of its one deliverable message.
+
+    `find(key, after)` reads the first unsettled message of a key from the store.
+    """
+
+    def __init__(self, find: Callable[[str, int], Waiting | None], delayed: Timeline) -> None:
+        self.active: dict[str, int] = {}
+        self.find = find
+        self.had_dormant = False
+        self._delayed = delayed
+
+    def __contains__(self, key: str) -> bool:
+        """Return whether a new message of a key would be blocked. All streams must be live."""
+        return key in self.active or self.has_dormant(key)
+
+    def has_dormant(self, key: str, new: int | None = None) -> bool:
+        """Return whether the first message of an inactive key exists and is not `new`."""
+        if self._delayed.complete and not self.had_dormant:
+            return False
+        head = self.find(key, 0)
+        return head is not None and head.seq != new
+
+
 class LimiterHooks(Protocol):
     """The interface of `limiter.Limiter`, which selects the deliveries of a group with limits."""
 
@@ -250,10 +279,7 @@ class LimiterHooks(Protocol):
 
 
 class ReadyIndex:
-    """The delivery order of one group.
-
-    `find_key(key, after)` reads the first unsettled message of an ordering key from the store.
-    """
+    """The delivery order of one group. For `find_key`, see `OrderingKeys`."""
 
     def __init__(
         self,
@@ -274,7 +300,6 @@ class ReadyIndex:
         self.streams = [Stream(floor) for _ in range(PRIORITY_LEVELS)]
         self.requeued: list[list[int]] = [[] for _ in range(PRIORITY_LEVELS)]
         self.entries: dict[int, Entry] = {}
-        self.keys: dict[str, int] = {}  # ordering key -> seq of its one deliverable message
         #: The ordering keys that suspended jobs block, by seq. Other such jobs are not in memory.
         self.suspended_keys: dict[int, str] = {}
         #: Due debounced calls, by the seq of the older call that each waits for.
@@ -284,7 +309,9 @@ class ReadyIndex:
         self.leases_recovered = False  # see `refill.recover_leases`
         self.delayed = Timeline(self._head_max)
         self.retries = Timeline(self._head_max)
-        self.keyed = Timeline(None)  # never evicted, because the key would stay blocked
+        self.keyed = Timeline(None)  # never evicted, because the active key would stay blocked
+        self.due_dormant = Timeline(None)  # a refill must activate their keys
+        self.keys = OrderingKeys(self._find_key, self.delayed)
         self.tail = Tail(self._head_max)
         self.top = PRIORITY_LEVELS - 1  # all higher priorities are empty
         self._discarded: set[int] | None = None  # seqs settled during a read from the store
@@ -311,29 +338,27 @@ class ReadyIndex:
         due: int | None,
         key: str | None,
         max_attempts: int | None,
-        now: int,
+        _now: int,
     ) -> None:
         """Add one newly stored message with options."""
-        if key is None and due is not None:
-            self._schedule(self.delayed, due, seq, Entry(priority, max_attempts=max_attempts))
+        if due is not None:
+            self._delay(due, seq, Entry(priority, key=key, max_attempts=max_attempts))
             return
         stream = self.streams[priority]
         self.top = max(self.top, priority)
-        if not stream.live or (key is not None and key in self.keys):
+        if not stream.live or (key is not None and key in self.keys.active):
             return  # it is loaded from the store later
-        # An unloaded range may hold an earlier message with this key, so leave it to a refill.
-        earlier_may_exist = key is not None and not all(other.live for other in self.streams)
+        # If the key may have an earlier message that is not active, leave it to a refill.
+        earlier_may_exist = key is not None and (
+            not all(other.live for other in self.streams) or self.keys.has_dormant(key, seq)
+        )
         if earlier_may_exist or len(stream.head) >= self._head_max:
             stream.live = False
             stream.after = seq - 1
             return
         if key is not None:
-            self.keys[key] = seq
-            entry = Entry(priority, key=key, max_attempts=max_attempts)
-            if due is not None and due > now:
-                self._schedule(self.keyed, due, seq, entry)
-                return
-            self.entries[seq] = entry
+            self.keys.active[key] = seq
+            self.entries[seq] = Entry(priority, key=key, max_attempts=max_attempts)
         stream.head.append(seq)
 
     def requeue(self, seq: int, entry: Entry) -> None:
@@ -349,28 +374,27 @@ class ReadyIndex:
 
     def make_due(self, seq: int, entry: Entry, now: int) -> None:
         """Reschedule a delayed message or a retry whose stored due time was changed to `now`."""
-        if entry.key is not None:
-            # Only the first message of a key is here. The others are read when their turn comes.
-            if self.keyed.discard(seq):
-                self.requeue(seq, self.entries[seq])
-            return
-        timeline = self.retries if entry.attempt else self.delayed
-        if timeline.discard(seq):
+        if self.keyed.discard(seq):
+            self.requeue(seq, self.entries[seq])
+        elif self.delayed.discard(seq) or self.retries.discard(seq):
             del self.entries[seq]
-        if seq not in self.entries:
-            if self._discarded is not None:
-                self._discarded.add(seq)  # a concurrent read may return the old due time
-            self._schedule(timeline, now, seq, entry)
+        if seq in self.entries:
+            return
+        if self._discarded is not None:
+            self._discarded.add(seq)  # a concurrent read may return the old due time
+        if not entry.attempt:
+            self._delay(now, seq, entry)
+        elif entry.key is None:  # otherwise, it is read when its key is activated
+            self._schedule(self.retries, now, seq, entry)
 
     def reschedule(self, due: int, seq: int, entry: Entry) -> None:
         """Move an undelivered message, which may be ready already, to its new stored due time."""
-        if entry.key is not None and self.keys.get(entry.key) != seq:
-            return  # it is read when its turn comes
-        timeline = self.delayed if entry.key is None else self.keyed
+        is_active = entry.key is not None and self.keys.active.get(entry.key) == seq
+        timeline = self.keyed if is_active else self.delayed
         if self.limiter is not None and seq in self.entries and seq not in timeline.due_times:
             self.limiter.discard(seq)
         self.discard_many([seq])
-        self._schedule(timeline, due, seq, entry)
+        (self.retry_at if is_active else self._delay)(due, seq, entry)
 
     def resume(self, due: int, seq: int, entry: Entry) -> None:
         """Add a job that is no longer suspended."""
@@ -389,6 +413,12 @@ class ReadyIndex:
         entry.suspect = True
         self.entries[seq] = entry
         heapq.heappush(self.suspects, seq)
+
+    def _delay(self, due: int, seq: int, entry: Entry) -> None:
+        """Schedule an undelivered message. One with an active key is read when its turn comes."""
+        if entry.key not in self.keys.active:
+            self.keys.had_dormant |= entry.key is not None
+            self._schedule(self.delayed, due, seq, entry)
 
     def _schedule(self, timeline: Timeline, due: int, seq: int, entry: Entry) -> None:
         if timeline.covers(due, seq):
@@ -483,8 +513,10 @@ class ReadyIndex:
                 if seq is None:
                     break
                 entry = self.entries[seq]
-                heapq.heappush(self.requeued[entry.priority], seq)
-                self.top = max(self.top, entry.priority)
+                if entry.key is not None and timeline is self.delayed:
+                    self.due_dormant.add(now, seq)
+                else:
+                    self.requeue(seq, entry)
                 promoted += 1
         return promoted
 
@@ -500,7 +532,7 @@ class ReadyIndex:
         suspended = self.suspended_keys
         keys = {seq: suspended.pop(seq) for seq in suspended.keys() & removed}
         ready = set()
-        timelines = (self.delayed, self.retries, self.keyed, self.tail)
+        timelines = (self.delayed, self.retries, self.keyed, self.due_dormant, self.tail)
         for seq in sorted(self.entries.keys() & removed):
             entry = self.entries.pop(seq)
             if entry.key is not None:
@@ -523,6 +555,8 @@ class ReadyIndex:
     def needs_refill(self, limit: int, now: int) -> int | Timeline | None:
         """Return the priority or timeline to load before `take(limit)`, or None."""
         self._promote(now)  # `needs_load` is false until the due messages have left the heap
+        if self.due_dormant.heap:
+            return self.due_dormant
         for timeline in (self.delayed, self.retries):
             # Only ready messages count toward the bound, so future ones cannot block the load.
             if timeline.needs_load(now) and sum(map(len, self.requeued)) < self._head_max:
@@ -575,7 +609,23 @@ class ReadyIndex:
     ) -> None:
         """Merge a chunk into a timeline."""
         timeline.loaded(chunk.after, complete=chunk.complete)
-        self._admit([w for w in chunk.rows if timeline.covers(w.due or 0, w.seq)], admit)
+        found = []
+        for waiting in [w for w in chunk.rows if timeline.covers(w.due or 0, w.seq)]:
+            seq, priority, key, due, max_attempts, touched = waiting
+            if key is None or touched is not None or seq in (self._discarded or ()):
+                found.append(waiting)
+            elif seq not in self.entries:
+                self._delay(due or 0, seq, Entry(priority, key=key, max_attempts=max_attempts))
+        self._admit(found, admit)
+
+    def activate_due(self, limit: int, admit: Callable[[Waiting], None]) -> int:
+        """Pass up to `limit` due dormant messages to `admit`. Return the number of new keys."""
+        before = len(self.keys.active)
+        for _ in range(limit):
+            if self.due_dormant.heap:  # `admit` can remove another message from it
+                entry = self.entries.pop(seq := self.due_dormant.pop())
+                admit(Waiting(seq, entry.priority, entry.key, None, entry.max_attempts, None))
+        return len(self.keys.active) - before
 
     def _admit(self, found: list[Waiting], admit: Callable[[Waiting], None]) -> None:
         discarded, self._discarded = self._discarded or (), None
@@ -590,32 +640,34 @@ class ReadyIndex:
             return
         if is_place(waiting.due) and waiting.due is not None and entry.key is None:
             self.to_tail(waiting.due, waiting.seq, entry)
-        elif waiting.due is not None and waiting.due > now:
-            if entry.key is not None:
-                timeline = self.keyed
-            else:
-                timeline = self.delayed if waiting.touched is None else self.retries
-            self._schedule(timeline, waiting.due, waiting.seq, entry)
-        else:
+        elif waiting.due is None or waiting.due <= now:
             self.requeue(waiting.seq, entry)
+        elif waiting.touched or (entry.key is not None and self.keys.find(entry.key, waiting.seq)):
+            self.retry_at(waiting.due, waiting.seq, entry)
+        else:
+            if entry.key is not None:
+                del self.keys.active[entry.key]  # no other message waits for this one
+            self._delay(waiting.due, waiting.seq, entry)
 
     # Ordering keys
 
     def open_key(self, key: str, after: int = 0) -> Waiting | None:
         """Activate a key and return its first message; None if it is active or has no messages."""
-        if key in self.keys:
+        if key in self.keys.active:
             return None
-        head = self._find_key(key, after)
+        head = self.keys.find(key, after)
         if head is not None:
-            self.keys[key] = head.seq
+            self.keys.active[key] = head.seq
+            if self.delayed.discard(head.seq) or self.due_dormant.discard(head.seq):
+                del self.entries[head.seq]
         return head
 
     def close_key(self, key: str, seq: int) -> Waiting | None:
-        """Deactivate a key whose message `seq` is settled, then reopen it for its next message."""
-        if self.keys.get(key) != seq:
+        """Deactivate a key whose message `seq` is settled, and return its next message."""
+        if self.keys.active.get(key) != seq:
             return None
-        del self.keys[key]
-        return self.open_key(key, seq)
+        del self.keys.active[key]
+        return self.keys.find(key, seq)
 
     # Queries
 

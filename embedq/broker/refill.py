@@ -21,6 +21,9 @@ from embedq.storage import reentry
 from embedq.storage.read.limits import left_open
 from embedq.storage.rows import SUSPENDED, LastDelivery, Load, LoadDue, Waiting
 
+#: The due dormant messages that one refill examines before it releases the writer lock.
+_ACTIVATION_BATCH = 128
+
 
 def refill_index(engine: Core, group: GroupState, source: int | Timeline, limit: int) -> None:
     """Load one chunk from the `source` that `needs_refill` returned. Takes the writer lock."""
@@ -47,7 +50,8 @@ def _refill_stream(engine: Core, group: GroupState, level: int, limit: int) -> N
         generation = index.generation
         index.begin_load()
         last = group.queue.last
-        spans = group.queue.spans(stream.after) or [(max(stream.after, last), last)]
+        after = stream.after if level else max(stream.after, group.queue.scan_start)
+        spans = group.queue.spans(after) or [(max(stream.after, last), last)]
         high = spans[-1][1]
         upto = high if level else spans[0][1]  # only plain messages need a table scan
         request = Load(group.id, level, spans[0][0], upto, engine.load_chunk)
@@ -66,6 +70,10 @@ def _refill_timeline(engine: Core, group: GroupState, timeline: Timeline) -> Non
     index = group.index
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
+        if timeline is index.due_dormant:
+            admit_one = partial(admit, engine, group, now=engine.now_ms())
+            activate = partial(index.activate_due, _ACTIVATION_BATCH, admit_one)
+            engine.writer.change(lambda: group.waiters.wake(activate()))
         if timeline not in {index.delayed, index.retries, index.tail} or timeline.complete:
             return
         generation = index.generation
@@ -92,19 +100,19 @@ def recover_leases(engine: Core, group: GroupState) -> None:
         return
     rows = store.query(lambda db: left_open(db, group.id, group.floor, store.epoch))
     for seq, priority, key, max_attempts in rows:
-        if seq not in group.leases and seq not in index.entries and key not in index.keys:
+        if seq not in group.leases and seq not in index.entries and key not in index.keys.active:
             adopt_delivery(engine, group, seq, Entry(priority, key=key, max_attempts=max_attempts))
     index.leases_recovered = True
 
 
 def admit(engine: Core, group: GroupState, waiting: Waiting, now: int) -> None:
     """Index a loaded message according to its delivery history. Requires the writer lock."""
-    index = group.index
+    index, store = group.index, engine.store
     if waiting.key is not None:
         head = index.open_key(waiting.key)
         if head is not None:
             waiting = head
-        elif waiting.key in index.keys or group.id not in engine.store.unsettled(waiting.seq):
+        elif waiting.key in index.keys.active or group.id not in store.unsettled(waiting.seq):
             return  # already settled, or loaded later when its key is unblocked
         else:
             waiting = waiting._replace(key=None)  # corrupt: the key lookup does not find it
@@ -189,10 +197,9 @@ def advance_key(engine: Core, group: GroupState, key: str, seq: int) -> None:
     """Unblock the message after `seq` with the same ordering key. Requires the writer lock."""
     head = group.index.close_key(key, seq)
     if head is None and group.rescan_keys:
-        head = group.index.open_key(key)
+        head = group.index.keys.find(key, 0)
     if head is None:
         return
-    del group.index.keys[key]  # `admit` reopens the key
     admit(engine, group, head, engine.now_ms())
     if group.waiters:
         group.waiters.wake()

@@ -14,6 +14,7 @@ from embedq.message import UNLIMITED_HEADERS
 from embedq.names import check_group_name, check_queue_name
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import DeclareGroup, DeclareQueue, Op, Pause
+from embedq.storage.ops.scan_starts import stored_scan_starts
 from embedq.storage.read.ranges import stored_gaps
 from embedq.storage.rows import GroupRow, QueueRow
 from embedq.storage.writer import Task
@@ -104,11 +105,13 @@ def load_queues(engine: Core) -> dict[str, QueueState]:
     store = engine.store
     queues, groups = store.catalogue()
     gaps = store.query(lambda db: {row.id: stored_gaps(db, row.id) for row in queues})
+    scan_starts = store.query(stored_scan_starts)
     by_id: dict[int, QueueState] = {}
     for row in queues:
         if not store.clean:  # the saved value may predate the last put
             row.last = max(row.last, store.last_seq)
         queue = by_id[row.id] = QueueState(row)
+        queue.scan_start = min(scan_starts.get(row.id, 0), store.last_seq)
         for low, high in gaps[row.id]:
             queue.add_gap(low, min(high, store.last_seq))
     for group in groups:

@@ -313,6 +313,7 @@ class QueueState:
         "policy",
         "puts",
         "reserved",
+        "scan_start",
         "stored",
     )
 
@@ -329,6 +330,7 @@ class QueueState:
         self.floor = 0
         #: Sorted ranges without messages of this queue. The list is replaced, never modified.
         self.gaps: list[ranges.Range] = []
+        self.scan_start = 0  # see `embedq.storage.ops.scan_starts`
         #: If true, claims read bodies outside the writer lock so that other calls are not delayed.
         self.has_large_bodies = False
         #: If true, claims look for older calls of debounced ones. None until a claim needs it.
@@ -584,7 +586,7 @@ class GroupState(AttemptLimits):
             self.index.suspect_leased = True
         key = lease.key
         if key is not None:
-            self.index.keys[key] = lease.seq
+            self.index.keys.active[key] = lease.seq
 
     def remove_lease(self, lease: Lease) -> None:
         """Unregister a lease."""

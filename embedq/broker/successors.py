@@ -64,6 +64,7 @@ class _ClaimSuccessorsTask(Task):
         if not seqs:
             return ()
         seqs = sorted(set(seqs))
+        group.index.discard_many(seqs)  # those that were delayed may still be dormant
         first = engine.next_counter(len(seqs))
         self.counters = {seq: counter for counter, seq in enumerate(seqs, first)}
         return (Start(group.id, now, engine.listener_session, first, seqs, []),)

@@ -113,7 +113,7 @@ class Chunk(NamedTuple):
 
 
 class DueChunk(NamedTuple):
-    """Delayed messages or retries without an ordering key, sorted by (due, seq)."""
+    """Delayed messages, or retries without an ordering key, sorted by (due, seq)."""
 
     rows: list[Waiting]
     after: tuple[int, int]  # the last (due, seq) examined; pass it to the next request
@@ -201,8 +201,7 @@ class QueueRow:
 class Load(NamedTuple):
     """A request for up to `limit` waiting messages of one group and priority in (after, upto].
 
-    The store may return a shorter range. Delayed messages without an ordering key are loaded with
-    `LoadDue` instead.
+    The store may return a shorter range. Delayed messages are loaded with `LoadDue` instead.
     """
 
     group: int

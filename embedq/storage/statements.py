@@ -140,12 +140,12 @@ _JOINED = f"SELECT {joined('seq', ',')},{joined('seq', ',', 'okey IS NOT NULL')}
 #: Scans the table, so that plain puts have no index to maintain.
 LOAD_PLAIN = _JOINED.format(
     f"SELECT seq,okey FROM msg {NOT_INDEXED} WHERE seq>? AND seq<=? AND queue=? AND priority=0 "
-    "AND (due IS NULL OR okey IS NOT NULL) ORDER BY seq LIMIT ?"
+    "AND due IS NULL ORDER BY seq LIMIT ?"
 )
 #: Uses msg_priority.
 LOAD_PRIORITY = _JOINED.format(
     "SELECT seq,okey FROM msg WHERE priority<>0 AND seq>? AND seq<=? AND queue=? AND priority=? "
-    "AND (due IS NULL OR okey IS NOT NULL) ORDER BY seq LIMIT ?"
+    "AND due IS NULL ORDER BY seq LIMIT ?"
 )
 #: Uses msg_due.
 LOAD_DELAYED = (
@@ -163,8 +163,8 @@ LOAD_RETRIES = f"{_RETRIES}AND d.due<>{SUSPENDED} ORDER BY d.due,d.seq LIMIT ?"
 LOAD_TAIL = f"{_RETRIES}AND d.due<0 ORDER BY d.due,d.seq LIMIT ?"
 #: Uses msg_key.
 LOAD_KEY = (
-    "SELECT seq,priority,due,max_attempts FROM msg "
-    "WHERE queue=? AND okey=? AND okey IS NOT NULL "
+    f"SELECT seq,priority,due,max_attempts,{exists('delivery d WHERE d.seq=msg.seq')} "
+    "FROM msg WHERE queue=? AND okey=? AND okey IS NOT NULL "
     f"AND seq>? AND NOT {settled_by('?')} ORDER BY seq LIMIT 1"
 )
 #: Uses msg_key.
@@ -252,6 +252,8 @@ SESSION_NAME = "SELECT id,name FROM session WHERE id=?"
 UNREPORTED = "unreported:"
 #: The meta key for the checksum of the boot in which the file was last known to be intact, or 0.
 INTACT_IN_BOOT = "intact_in_boot"
+#: The meta key for `ops.scan_starts`.
+SCAN_STARTS = "scan_starts"
 META_CRASH_REPORTS = "SELECT key,value FROM meta WHERE key>='death:' AND key<'death;'"
 META_DELETE = "DELETE FROM meta WHERE key=?"
 META_GET = "SELECT value FROM meta WHERE key=?"

@@ -87,7 +87,7 @@ class ReadyMachine(RuleBasedStateMachine):
             m
             for m in self.messages.values()
             if m.priority == level and m.seq > after and m.place is None
-            if m.key is not None or m.time is None
+            if (m.time if m.key is None else m.due) is None
         ][:CHUNK]
         fresh = [m.seq for m in found if m.key is None and m.attempt == 0 and m.leased is None]
         others = [m.waiting() for m in found if m.seq not in fresh]
@@ -104,14 +104,16 @@ class ReadyMachine(RuleBasedStateMachine):
         return DueChunk(rows, part[-1] if part else after, len(found) <= CHUNK)
 
     def due_chunk(self, *, retries: bool, after: tuple[int, int]) -> DueChunk:
-        found = sorted(
+        unkeyed = [
             (m.time, m.seq)
             for m in self.messages.values()
             if m.key is None and m.leased is None and m.time is not None and m.place is None
-            if (m.attempt > 0) == retries and (m.time, m.seq) > after
-        )
+            if (m.attempt > 0) == retries
+        ]
+        keyed = [(m.due, m.seq) for m in self.messages.values() if m.key and m.due and not retries]
+        found = sorted(each for each in (*unkeyed, *keyed) if each > after)
         part = found[:CHUNK]
-        rows = [self.messages[seq].waiting() for _, seq in part]
+        rows = [self.messages[seq].waiting()._replace(due=due) for due, seq in part]
         return DueChunk(rows, part[-1] if part else after, len(found) <= CHUNK)
 
     # ----------------------------------------------------------------- arrivals
@@ -141,6 +143,9 @@ class ReadyMachine(RuleBasedStateMachine):
         wanted = self.index.needs_refill(limit, self.now)
         if wanted is None:
             return
+        if wanted is self.index.due_dormant:
+            self.index.activate_due(CHUNK, self.admit)
+            return
         self.index.begin_load()
         chunk: Chunk | DueChunk
         if wanted is self.index.tail:
@@ -160,7 +165,7 @@ class ReadyMachine(RuleBasedStateMachine):
         self.read(MAX_CLAIM)
         self.put_rows(rows)
         for pick in picks:
-            self.settle_by_id(pick)
+            (self.settle_by_id, self.run_now, self.reschedule)[pick % 3](pick // 3)
         if self.reading is not None:
             self.merge()
 
@@ -256,7 +261,6 @@ class ReadyMachine(RuleBasedStateMachine):
             return
         head = self.index.close_key(message.key, message.seq)
         if head is not None:
-            del self.index.keys[message.key]
             self.admit(head)
 
     @rule(pick=st.integers(0, 99))
@@ -305,6 +309,25 @@ class ReadyMachine(RuleBasedStateMachine):
             assert self.index.discard(message.seq) in {message.key, None}
             self.settled(message)
 
+    @rule(pick=st.integers(0, 99))
+    def run_now(self, pick: int) -> None:
+        late = [m for m in self.messages.values() if m.place is None and (m.time or 0) > self.now]
+        if late:
+            message = late[pick % len(late)]
+            setattr(message, "retry" if message.attempt else "due", self.now)
+            entry = Entry(message.priority, message.attempt, 0, message.key)
+            self.index.make_due(message.seq, entry, self.now)
+
+    @rule(pick=st.integers(0, 99))
+    def reschedule(self, pick: int) -> None:
+        """Give an undelivered message another due time, as a debounced call does."""
+        fresh = [m for m in self.messages.values() if not (m.attempt or m.leased or m.place)]
+        if fresh:
+            message = fresh[pick % len(fresh)]
+            message.due = self.now + pick % 7
+            entry = Entry(message.priority, key=message.key)
+            self.index.reschedule(message.due, message.seq, entry)
+
     @rule(seconds=st.integers(1, 4))
     def time_passes(self, seconds: int) -> None:
         self.now += seconds
@@ -316,7 +339,7 @@ class ReadyMachine(RuleBasedStateMachine):
         self.index.reset(0)
         for message in self.messages.values():
             if message.leased is not None and message.key is not None:
-                self.index.keys[message.key] = message.seq
+                self.index.keys.active[message.key] = message.seq
         for pick in picks:
             self.release(pick)
 
@@ -331,6 +354,13 @@ class ReadyMachine(RuleBasedStateMachine):
             assert len(stream.head) <= MAX_CLAIM - 1 + CHUNK  # a partial claim plus one chunk
         for timeline in (self.index.delayed, self.index.retries, self.index.tail):
             assert len(timeline.heap) <= 2 * HEAD_MAX
+
+    @invariant()
+    def keys_block_exactly_the_stored_messages(self) -> None:
+        """A direct handoff relies on this."""
+        if all(stream.live for stream in self.index.streams):
+            stored = {m.key for m in self.messages.values()}
+            assert all((key in self.index.keys) == (key in stored) for key in "abcdefgh")
 
     def teardown(self) -> None:
         """Check that every remaining message is eventually delivered exactly once."""

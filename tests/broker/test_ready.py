@@ -260,9 +260,7 @@ def test_closing_a_key_finds_its_next_message() -> None:
     assert index.close_key("a", 7) is None  # not the key's active message
     found = index.close_key("a", 1)
     assert found is not None
-    assert (found.seq, index.keys) == (2, {"a": 2})
-    assert index.close_key("a", 2) is None
-    assert (asked, index.keys) == ([("a", 1), ("a", 2)], {})
+    assert (found.seq, asked, index.keys.active) == (2, [("a", 1)], {})
 
 
 def test_a_message_of_a_key_does_not_overtake_one_that_was_not_loaded_yet() -> None:
@@ -270,15 +268,26 @@ def test_a_message_of_a_key_does_not_overtake_one_that_was_not_loaded_yet() -> N
     index.put_plain(1, 2)
     row(index, 3, key="a")  # in the store: its stream is not live
     row(index, 4, key="a", priority=5)
-    assert index.keys == {}
+    assert index.keys.active == {}
     assert index.needs_refill(1, NOW) == 5  # the refill finds the key's first message
 
 
-def test_delayed_keyed_messages_are_never_evicted() -> None:
+def test_delayed_keyed_messages_are_evicted() -> None:
     index = live(head_max=2)
     for seq in range(1, 100):
         row(index, seq, due=NOW + seq, key=f"key {seq}")
-    assert take(index, 100, NOW + 100) == list(range(1, 100))
+    assert (len(index.entries), index.keys.active) == (2, {})
+
+
+def test_keyed_put_reads_the_store_only_if_a_key_may_be_dormant() -> None:
+    asked: list[str] = []
+    index = live(find_key=lambda key, _: asked.append(key))
+    row(index, 1, due=NOW + 5)
+    row(index, 2, key="a")
+    row(index, 3, due=NOW + 5, key="b")
+    row(index, 4)
+    row(index, 5, key="c")
+    assert asked == ["c"]
 
 
 def test_suspects_are_handed_out_one_at_a_time_and_first() -> None:
@@ -418,6 +427,24 @@ class EvictsKeyed(ReadyIndex):
         self.keyed.complete = True
 
 
+class IgnoresDormant(ReadyIndex):
+    """Lets a new message overtake a dormant one."""
+
+    def reset(self, floor: int) -> None:
+        super().reset(floor)
+        self.keys.has_dormant = lambda *_: False
+
+
+class DeactivatesWithFollowers(ReadyIndex):
+    """Makes a message dormant although others wait for it."""
+
+    def reset(self, floor: int) -> None:
+        super().reset(floor)
+        self.keys.find = lambda key, after: (
+            None if self.keys.active.get(key) == after else self._find_key(key, after)
+        )
+
+
 class FloorsTooHigh(ReadyIndex):
     """Ignores delayed and requeued messages."""
 
@@ -429,7 +456,10 @@ class FloorsTooHigh(ReadyIndex):
             self.entries = entries
 
 
-@pytest.mark.parametrize("mutant", [IgnoresSkipped, EvictsKeyed, FloorsTooHigh])
+@pytest.mark.parametrize(
+    "mutant",
+    [IgnoresSkipped, EvictsKeyed, IgnoresDormant, DeactivatesWithFollowers, FloorsTooHigh],
+)
 @pytest.mark.slow
 @pytest.mark.essential(windows=False)
 def test_machine_detects_a_mutant(mutant: type[ReadyIndex]) -> None:

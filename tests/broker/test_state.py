@@ -101,7 +101,7 @@ def test_lease_blocks_its_key_and_other_suspects() -> None:
     entry = Entry(key="k")
     entry.suspect = True
     lease = hold(group, 7, entry=entry)
-    assert (group.index.keys, group.index.suspect_leased) == ({"k": 7}, True)
+    assert (group.index.keys.active, group.index.suspect_leased) == ({"k": 7}, True)
     group.remove_lease(lease)
     assert not group.index.suspect_leased
 
@@ -116,7 +116,7 @@ def test_a_rebuild_keeps_the_leases_that_the_store_knows_under_the_same_token() 
     group.floor = 0
     group.rebuild({1: 11, 2: 99, 4: 14})
     assert group.leases == {1: kept}
-    assert group.index.keys == {"k": 1}
+    assert group.index.keys.active == {"k": 1}
     assert group.index.generation > generation
     assert not group.index.streams[0].live
 

@@ -67,11 +67,17 @@ class Loading(Section):
         seq = scenario.put_row(queue, key="c-3", max_attempts=2, priority=3)
         assert scenario.waiting(group, 3) == ([], [Waiting(seq, 3, "c-3", None, 2, None)])
 
-    def test_a_delayed_message_with_a_key_is_in_its_stream(self, scenario: Scenario) -> None:
+    def test_a_delayed_message_with_a_key_is_loaded_by_time(self, scenario: Scenario) -> None:
         queue, group = scenario.queue_and_group()
         seq = scenario.put_row(queue, key="c-3", due=5_000)
-        assert scenario.waiting(group) == ([], [Waiting(seq, 0, "c-3", 5_000, None, None)])
-        assert scenario.delayed(group) == []
+        assert scenario.waiting(group) == ([], [])
+        assert scenario.timed(group, retries=False) == [Waiting(seq, 0, "c-3", 5_000, None, None)]
+        (counter,) = scenario.start(group, seq)
+        scenario.fail(group, seq, due=RETRY_AT)
+        touched = LastDelivery(seq, 1, 0, scenario.store.epoch, counter, False, RETRY_AT)
+        found = scenario.timed(group, retries=False)
+        assert found == [Waiting(seq, 0, "c-3", 5_000, None, touched)]
+        assert (scenario.waiting(group), scenario.retries(group)) == (([], []), [])
 
     def test_load_includes_the_open_delivery(self, scenario: Scenario) -> None:
         queue, group = scenario.queue_and_group()
@@ -168,7 +174,7 @@ class Loading(Section):
                 scenario.fail(group, seq, due=time)
         scenario.move_to_dead(group, seqs[5])
         found = [row.seq for row in scenario.timed(group, retries=retries, limit=limit)]
-        expected = [n for n in range(12) if n % 4 and n != 5]
+        expected = [n for n in range(12) if (n % 4 or not retries) and n != 5]
         assert found == [seqs[n] for n in sorted(expected, key=lambda n: (times[n], n))]
 
     def test_load_due_includes_deliveries_left_open_by_a_crash(self, scenario: Scenario) -> None:

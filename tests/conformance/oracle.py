@@ -187,15 +187,13 @@ class State:
         return latest.due if message.key is None and latest is not None else None
 
     def delayed_time(self, group: int, message: Stored) -> int | None:
-        """Return when a message without ordering key becomes deliverable, unless it is a retry."""
-        if message.key is not None or self.retry_time(group, message) is not None:
+        """Return a message's own due time, unless it is a retry without an ordering key."""
+        if self.retry_time(group, message) is not None:
             return None
         return message.due
 
     def in_stream(self, group: int, message: Stored) -> bool:
         """Return whether `load`, rather than `load_due`, returns this message."""
-        if message.key is not None:
-            return True
         return message.due is None and self.retry_time(group, message) is None
 
     def describe(self, group: int, message: Stored) -> Waiting:

@@ -10,10 +10,12 @@ from dataclasses import dataclass
 from typing import Any
 
 import msgspec
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from embedq import lifecycle
+from embedq.broker import scan_starts
 from embedq.broker.claim import ClaimTask, abandon_wait
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.dispositions import ACK, RELEASED_TO_TAIL, Disposition, Nack
@@ -48,6 +50,10 @@ drafts = st.fixed_dictionaries(
         "dedup": st.sampled_from(("d1", "d2")),
         "max_attempts": st.sampled_from((1, 2, UNLIMITED)),
     },
+)
+keyed_drafts = st.fixed_dictionaries(
+    {"key": st.sampled_from(("k1", "k2", "k3", "k4"))},
+    optional={"delay": st.sampled_from((1, 2, 5, 40, 200)), "priority": st.just(9)},
 )
 
 FIELDS = ("priority", "delay", "ttl", "key", "dedup", "max_attempts")
@@ -619,6 +625,27 @@ class WaitingMachine(EngineMachine):
         ):
             ready = [message.seq for message in model.ready(model_group, self.now)]
             assert ready == [], f"{ready} are ready, and {consumer} waits"
+
+
+class DelayedKeysMachine(WaitingMachine):
+    """Puts many delayed messages with ordering keys, most of which do not fit in memory."""
+
+    load_chunk = 2
+    head_max = 1
+
+    def __init__(self, storage: Sqlite = SQLITE) -> None:
+        super().__init__(storage)
+        patches = self.databases.enter_context(pytest.MonkeyPatch.context())
+        patches.setattr(scan_starts, "MIN_MESSAGES", 1)
+
+    @rule(queue=queues, specs=st.lists(keyed_drafts, min_size=1, max_size=6))
+    def put_keyed(self, queue: str, specs: list[dict[str, Any]]) -> None:
+        self.fields |= {"key", "delay"}
+        self.put_drafts(queue, specs)
+
+    @rule(queue=queues)
+    def advance_scan_start(self, queue: str) -> None:
+        list(scan_starts.advance_scan_start(self.engine, self.engine.queue(queue)))
 
 
 class LargeIndexMachine(WaitingMachine):

@@ -23,7 +23,12 @@ from embedq.broker.registry import DeclareGroupTask
 from embedq.broker.state import GroupState, Lease, Waiters
 from embedq.errors import EmbedqError
 from embedq.storage import tail
-from tests.reliability.engine_machine import EngineMachine, LargeIndexMachine, WaitingMachine
+from tests.reliability.engine_machine import (
+    DelayedKeysMachine,
+    EngineMachine,
+    LargeIndexMachine,
+    WaitingMachine,
+)
 
 pytestmark = pytest.mark.reliability
 
@@ -57,7 +62,9 @@ def test_engine_and_model_agree_with_gaps(storage):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("machine", [EngineMachine, WaitingMachine, LargeIndexMachine])
+@pytest.mark.parametrize(
+    "machine", [EngineMachine, WaitingMachine, LargeIndexMachine, DelayedKeysMachine]
+)
 @pytest.mark.essential(cases=1, windows=False)
 def test_engine_and_model_agree(storage, machine):
     run_state_machine_as_test(lambda: machine(storage), settings=storage.runs(RUNS))

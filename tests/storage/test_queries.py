@@ -93,16 +93,16 @@ def test_load_includes_the_latest_delivery(
     assert other.touched == LastDelivery(3, 2, 1, 1, 3, True, None)
 
 
-def test_load_includes_delayed_keyed_messages(
+def test_keyed_retries_are_loaded_by_seq_and_delayed_ones_by_time(
     database: sqlite3.Connection,
 ) -> None:
     put(database, 1, okey="k", due=500)
     put(database, 2, okey="k")
     deliver(database, 2, ended=5, outcome=1, due=70)
     put(database, 3, due=500)
-    assert [(w.seq, w.key, w.due) for w in load(database).others] == [(1, "k", 500), (2, "k", 70)]
+    assert [(w.seq, w.key, w.due) for w in load(database).others] == [(2, "k", 70)]
     due = queries.load_due(database, LoadDue(GROUP, False, (0, 0), 9), QUEUE, 0)
-    assert [row.seq for row in due.rows] == [3]
+    assert [row.seq for row in due.rows] == [1, 3]
     retries = queries.load_due(database, LoadDue(GROUP, True, (0, 0), 9), QUEUE, 0)
     assert (retries.rows, retries.after, retries.complete) == ([], (70, 2), True)
 

@@ -137,7 +137,7 @@ def _view_of(group: GroupState, seq: int, ordering_key: str | None) -> _GroupVie
     return _GroupView(
         [each for each in group.leases if each != seq],
         limiter.computed_keys(seq) if isinstance(limiter, Limiter) else {},
-        None if ordering_key is None else index.keys.get(ordering_key),
+        None if ordering_key is None else index.keys.active.get(ordering_key),
         isolating,
         len(group.waiters),
     )

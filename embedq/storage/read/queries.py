@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import repeat
+from typing import Any
 
 from embedq.limits import LIMITS
 from embedq.storage import statements as sql
 from embedq.storage.database import Connection, Cursor
+from embedq.storage.dialect import among
 from embedq.storage.read import ranges
 from embedq.storage.rows import (
     Chunk,
@@ -33,6 +35,7 @@ EVERYTHING = 1 << 62
 
 _FINAL = 10
 _CRASHED = 3
+_WAITING_AMONG = sql.WAITING.replace("seq=?", f"{among('seq')} ORDER BY seq")
 
 Latest = dict[int, LastDelivery]
 
@@ -89,7 +92,7 @@ def load(connection: Connection, request: Load, queue: int, floor: int) -> Chunk
     if not latest and not keyed:
         return Chunk(found, [], end)
     fresh: list[int] = []
-    others: list[Waiting] = []
+    others: list[int] = []
     for seq in found:
         previous = latest.get(seq)
         if previous is None and seq not in keyed:
@@ -97,8 +100,17 @@ def load(connection: Connection, request: Load, queue: int, floor: int) -> Chunk
         elif seq in settled:
             continue
         elif previous is None or previous.open or previous.due is None or seq in keyed:
-            others.append(_waiting(connection, seq, previous))
-    return Chunk(fresh, others, end)
+            others.append(seq)
+    details = connection.execute(_WAITING_AMONG, (str(others),)) if others else ()
+    return Chunk(fresh, [_waiting(row, latest.get(row[0])) for row in details], end)
+
+
+def next_scan_start(connection: Connection, queue: int, after: int) -> int:
+    """Advance a queue's scan start over at most SPAN seqs; see `ops.scan_starts`."""
+    last = connection.execute("SELECT max(seq) FROM msg").fetchone()[0] or 0
+    end = min(last, ranges.skip_unused(connection, after, last) + SPAN)
+    found, _ = _load_seqs(connection, sql.LOAD_PLAIN, after, end, queue, 1)
+    return found[0] - 1 if found else max(after, end)
 
 
 def _load_seqs(connection: Connection, statement: str, *values: int) -> tuple[list[int], set[int]]:
@@ -108,9 +120,8 @@ def _load_seqs(connection: Connection, statement: str, *values: int) -> tuple[li
     return sorted(found), set(keyed)
 
 
-def _waiting(connection: Connection, seq: int, previous: LastDelivery | None) -> Waiting:
-    row = connection.execute(sql.WAITING, (seq,)).fetchone()
-    _, priority, key, due, max_attempts = row
+def _waiting(row: Sequence[Any], previous: LastDelivery | None) -> Waiting:
+    seq, priority, key, due, max_attempts = row
     if previous is not None:
         due = previous.due
     return _sanitized(seq, priority, key, due, max_attempts, previous)
@@ -158,11 +169,11 @@ def load_due(connection: Connection, request: LoadDue, queue: int, floor: int) -
         rows = []
         for seq, priority, due, bound, key in found:
             previous = latest.get(seq)
-            if key is not None or seq in settled or seq <= floor:
+            if seq in settled or seq <= floor:
                 continue
-            if previous is not None and not previous.open and previous.due is not None:
+            if key is None and previous and not previous.open and previous.due is not None:
                 continue  # loaded by LOAD_RETRIES instead
-            rows.append(_sanitized(seq, priority, None, due, bound, previous))
+            rows.append(_sanitized(seq, priority, key, due, bound, previous))
     last = (after_due, after_seq)
     if found:
         # SQLite sorts a damaged, non-numeric value after all numbers.
@@ -178,12 +189,9 @@ def next_of_key(
     row = connection.execute(sql.LOAD_KEY, (queue, key, after, group)).fetchone()
     if row is None:
         return None
-    seq, priority, due, max_attempts = row
-    latest, _ = _latest_deliveries(connection, group, [seq])
-    previous = latest.get(seq)
-    if previous is not None:
-        due = previous.due
-    return _sanitized(seq, priority, key, due, max_attempts, previous)
+    seq, priority, due, max_attempts, is_touched = row
+    previous = _latest_deliveries(connection, group, [seq])[0].get(seq) if is_touched else None
+    return _waiting((seq, priority, key, due, max_attempts), previous)
 
 
 def latest(

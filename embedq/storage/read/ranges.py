@@ -17,7 +17,7 @@ import msgspec
 
 from embedq.storage import statements as sql
 from embedq.storage.database import Connection
-from embedq.storage.dialect import META_BLOB, NOT_INDEXED, as_blob, json_list
+from embedq.storage.dialect import NOT_INDEXED, as_blob, json_list
 from embedq.storage.rows import Stored
 
 #: The seqs above the first value, up to and including the second.
@@ -81,28 +81,15 @@ def spans_between(gaps: Sequence[Range], after: int, upto: int) -> list[Range]:
 
 
 def encode_gaps(gaps: Sequence[Range]) -> bytes:
-    """Encode pairs of integers with a checksum, as for the column `queue.gaps`."""
+    """Return the value of the column `queue.gaps`."""
     data = msgspec.msgpack.encode(gaps)
     return crc32(data).to_bytes(4) + data
 
 
 def stored_gaps(db: Connection, queue: int) -> list[Range]:
-    """Return a queue's saved gaps."""
-    return _stored_pairs(db, f"SELECT {as_blob('gaps')} FROM queue WHERE id=?", queue)
-
-
-def stored_scan_starts(db: Connection) -> dict[int, int]:
-    """Map queue ids to seqs up to which every message has a due time or a priority.
-
-    Such messages are found through indexes, and never lose both, so an old value stays valid.
-    """
-    query = f"SELECT {as_blob(META_BLOB)} FROM meta WHERE key=?"
-    return dict(_stored_pairs(db, query, sql.SCAN_STARTS))
-
-
-def _stored_pairs(db: Connection, query: str, key: int | str) -> list[Range]:
-    """Decode a result of `encode_gaps`. Ignore a damaged one, because it could hide messages."""
-    (value,) = db.execute(query, (key,)).fetchone() or (None,)
+    """Return a queue's saved gaps, or none if they are damaged: a wrong gap hides messages."""
+    query = f"SELECT {as_blob('gaps')} FROM queue WHERE id=?"
+    (value,) = db.execute(query, (queue,)).fetchone() or (None,)
     if value and value[4:] and value[:4] == crc32(value[4:]).to_bytes(4):
         return msgspec.msgpack.decode(value[4:], type=list[Range])
     return []

@@ -199,6 +199,7 @@ class Rebuilder:
         self._drop("dedup", f"seq NOT BETWEEN 1 AND {self._limit}")
         self._write_meta()
         self._execute("UPDATE queue SET gaps=NULL")  # recovered messages may be inside them
+        self._execute(statements.META_DELETE, (statements.SCAN_STARTS,))
         self._count()
 
     def _complete_groups(self) -> None:
