@@ -26,7 +26,7 @@ from embedq.storage.read.standalone import StandaloneReader
 from embedq.support.lazy_modules import lazy_module
 
 if TYPE_CHECKING:
-    from embedq.access import stored_dead_letters as stored_letters, stored_stats
+    from embedq.access import older_hosts, stored_dead_letters as stored_letters, stored_stats
     from embedq.broker.backend import Backend
     from embedq.broker.dead_letters import DeadLetters
     from embedq.broker.monitoring import counts_report, history
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from embedq.storage.read.timeline import TimelineRecord
     from embedq.storage.rows import DeliveryRow, Stored
 else:
+    older_hosts = lazy_module("embedq.access.older_hosts", globals())
     stored_letters = lazy_module("embedq.access.stored_dead_letters", globals())
     stored_stats = lazy_module("embedq.access.stored_stats", globals())
     counts_report = lazy_module("embedq.broker.monitoring.counts_report", globals())
@@ -317,6 +318,18 @@ class StoreView(StoreQueries):
         if all(record.last_state != "running" for record in records):
             return records
         return self._corrected(records, lambda host: host.admin.schedule_list())
+
+    def schedule_page(self, offset: int, limit: int) -> tuple[list[jobs.ScheduleRecord], bool]:
+        """Return a part of `schedule_list`, and whether more schedules follow."""
+        records, has_more = self.read(jobs.schedule_page, offset, limit)
+        return list(map(self._with_last_state, records)), has_more
+
+    def _with_last_state(self, record: jobs.ScheduleRecord) -> jobs.ScheduleRecord:
+        record = self.read_status(lambda db: jobs.with_last_state(db, record, self.now_ms()))
+        if record.last_state != "running":
+            return record
+        find = partial(older_hosts.find_schedule, name=record.name)
+        return self._corrected(record, lambda host: find(host) or record)
 
 
 def _stats_of(host: Backend) -> BrokerStats | None:

@@ -7,7 +7,7 @@ import pytest
 
 import embedq.web
 from embedq import Broker, RetryPolicy
-from embedq.storage.read import job_scan
+from embedq.storage.read import job_scan, jobs as job_queries
 from embedq.testing import Sandbox
 from embedq.web.views import job_list
 from tests.web.harness import TOKEN, Client, links, text_of
@@ -168,6 +168,23 @@ def test_schedule_shows_the_outcome_of_its_last_run(client, box, broker, confirm
     page = client.page("/schedules")
     assert re.search("Active .* Succeeded 7h ago", text_of(page))
     assert links(page, "/job") == []
+
+
+def test_schedules_page_reads_only_its_own_schedules(client, broker, confirm, monkeypatch):
+    for name in "dcba":
+        broker.jobs.set_schedule(f"run-{name}", confirm, "0 3 * * *")
+    monkeypatch.setattr("embedq.web.views.jobs.PAGE_SIZE", 2)
+    read, with_last_state = [], job_queries.with_last_state
+    monkeypatch.setattr(
+        job_queries,
+        "with_last_state",
+        lambda db, record, now: read.append(record.name) or with_last_state(db, record, now),
+    )
+    for offset, names in ((0, ["run-a", "run-b"]), (2, ["run-c", "run-d"])):
+        read.clear()
+        page = client.page(f"/schedules?offset={offset}")
+        assert read == sorted(set(re.findall(r"run-[a-d]\b", text_of(page)))) == names
+        assert (f"offset={offset + 2}" in page) == (offset == 0)
 
 
 @pytest.mark.slow

@@ -624,6 +624,13 @@ def schedules(db: Connection) -> list[ScheduleRecord]:
     return _schedules(db, "NOT removed ORDER BY name")
 
 
+def schedule_page(db: Connection, offset: int, limit: int) -> tuple[list[ScheduleRecord], bool]:
+    """Return a part of `schedules`, and whether more follow."""
+    page = "NOT removed ORDER BY name LIMIT ? OFFSET ?"
+    more = db.execute(f"SELECT 1 FROM schedule WHERE {page}", (1, offset + limit)).fetchone()
+    return _schedules(db, page, limit, offset), more is not None
+
+
 def schedule(db: Connection, name: str) -> ScheduleRecord | None:
     """Return a schedule, even if it has been removed."""
     return next(iter(_schedules(db, "name=?", name)), None)

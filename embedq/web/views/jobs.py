@@ -186,17 +186,16 @@ def _signal_page(context: Context, error: EmbedqError | None) -> Response:
 def schedule_list(context: Context) -> Response:
     """List the schedules in name order."""
     reader, offset = context.reader, context.integer("offset", 0)
-    records, end = reader.schedule_list(), offset + PAGE_SIZE
-    now, runs = reader.now_ms(), {each.name: each.last_seq or 0 for each in records[offset:end]}
+    records, has_more = reader.schedule_page(offset, PAGE_SIZE)
+    now, runs = reader.now_ms(), {each.name: each.last_seq or 0 for each in records}
     existing_runs = reader.existing_jobs(runs.values())
     return context.render(
         "schedules.html",
         stored_runs={name for name, seq in runs.items() if seq in existing_runs},
         schedules=[
-            schedule_status(context.redact.schedule(each), reader.ids, now)
-            for each in records[offset:end]
+            schedule_status(context.redact.schedule(each), reader.ids, now) for each in records
         ],
-        next_url=end < len(records) and context.current_url(offset=end),
+        next_url=has_more and context.current_url(offset=offset + PAGE_SIZE),
     )
 
 
