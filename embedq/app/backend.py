@@ -6,6 +6,7 @@ import logging
 import os
 import threading
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -56,6 +57,12 @@ else:
 
 #: A backend and its handle for one queue. The pair is valid until the backend is closed.
 OpenQueue: TypeAlias = "tuple[Backend, QueueHandle]"
+#: How many deleted queues keep their settings although no `Queue` object refers to them.
+_DELETED_QUEUES_KEPT = 1000
+
+
+class Declaration(dict[str, object]):
+    """The settings with which a broker has declared a queue. It supports weak references."""
 
 
 class BackendHolder:
@@ -94,12 +101,13 @@ class BackendHolder:
         self.variables: Variables = ()
         self._settings: Settings | None = None
         self._pinned: Settings | None = None
-        self._declarations: dict[str, dict[str, object]] = {}
+        self._declarations: dict[str, Declaration] = {}
         self._queues: dict[str, OpenQueue] = {}
         #: The queues that this broker marks as job queues again if it recreates them.
         self.job_queues: set[str] = set()
         #: Declared queues that this broker has deleted and not used since.
-        self._deleted: set[str] = set()
+        self._deleted = weakref.WeakValueDictionary[str, Declaration]()
+        self._recently_deleted: deque[Declaration] = deque(maxlen=_DELETED_QUEUES_KEPT)
         #: By job name: returns the names of the job's positional parameters.
         self.job_parameters: dict[str, Callable[[], Sequence[str]]] = {}
         self._stored_rules: object = None
@@ -166,6 +174,7 @@ class BackendHolder:
         self.close()
         with self.lock:
             self._settings = self._pinned = self._closed_memory = None
+            self._declarations.update(self._deleted)
             self._deleted.clear()
             self._stopped = False
 
@@ -280,7 +289,6 @@ class BackendHolder:
                 queues = {
                     name: (backend, self._declare(backend, name, changes))
                     for name, changes in self._declarations.items()
-                    if name not in self._deleted
                 }
                 self._stored_rules = None
                 self.store_redaction(backend)
@@ -396,14 +404,17 @@ class BackendHolder:
         """The settings of the declared queues, by name."""
         return dict(self._declarations)
 
-    def declare(self, name: str, changes: dict[str, object]) -> None:
+    def declare(self, name: str, changes: dict[str, object]) -> Declaration:
         """Record a queue declaration, and apply it now if the database is open."""
         with self.lock:
-            self._deleted.discard(name)
-            self._declarations.setdefault(name, {}).update(changes)
+            declaration = self._declarations.setdefault(
+                name, self._deleted.pop(name, Declaration())
+            )
+            declaration.update(changes)
             if self.current is not None:
                 backend = self.backend
                 self._queues[name] = backend, self._declare(backend, name, changes)
+            return declaration
 
     def _declare(self, backend: Backend, name: str, changes: dict[str, object]) -> QueueHandle:
         handle: QueueHandle = backend.declare(name, changes)
@@ -417,7 +428,10 @@ class BackendHolder:
         """Drop the handle of a queue, so that the next `open_queue` declares the queue again."""
         self._queues.pop(name, None)
         if deleted:
-            self._deleted.add(name)
+            with self.lock:
+                if (declaration := self._declarations.pop(name, None)) is not None:
+                    self._deleted[name] = declaration
+                    self._recently_deleted.append(declaration)
 
     def cached_queue(self, name: str) -> OpenQueue | None:
         """Return the result of `open_queue` if it is available without blocking."""
@@ -433,9 +447,10 @@ class BackendHolder:
                 backend = self.backend
                 found = self._queues.get(name)
                 if found is None:
+                    if (deleted := self._deleted.pop(name, None)) is not None:
+                        self._declarations[name] = deleted
                     handle = self._declare(backend, name, self._declarations.get(name, {}))
                     found = self._queues[name] = backend, handle
-                    self._deleted.discard(name)
         return found
 
     def queue_on(self, backend: Backend, name: str) -> QueueHandle:

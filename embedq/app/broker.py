@@ -269,7 +269,7 @@ class Broker:
         self._predecessors.stop_replaced_by(self)
         encoder = Encoder(name, type, strict=strict, sampler=self._samplers.get(type))
         queue: Queue[Any] = Queue(self, name, type, retry, encoder=encoder)
-        self.holder.declare(name, changes)
+        queue._declaration = self.holder.declare(name, changes)  # noqa: SLF001
         return queue
 
     def outbox(

@@ -101,6 +101,8 @@ class Queue(Generic[T]):
         self.type = type
         self.retry = retry
         self._encode = encoder or Encoder(name, type)
+        #: Keeps the declared settings alive after `delete`, because a put can recreate the queue.
+        self._declaration: object = None
 
     def _state(self) -> OpenQueue:
         return self._holder.open_queue(self.name)
