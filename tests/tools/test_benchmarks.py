@@ -23,6 +23,7 @@ def test_ratios_are_computed_within_each_round():
         ("job_limits", "jobs beside an exhausted rate"),
         ("job_features", "3 records, stored"),
         ("outbox", "relay from SQLite"),
+        ("growth", "SQLite, deletion"),
         ("migration", "migration with unique keys ms"),
     ],
 )

@@ -42,7 +42,7 @@ DEFAULT_SUITES = (
     "web",
 )
 POSTGRES_SUITES = ("postgres", "postgres_route", "postgres_workers")
-SUITES = (*DEFAULT_SUITES, "job_features", "migration", *POSTGRES_SUITES, "spark")
+SUITES = (*DEFAULT_SUITES, "job_features", "migration", "growth", *POSTGRES_SUITES, "spark")
 BASELINE = " [baseline]"
 
 Samples = dict[str, list[float]]
