@@ -58,7 +58,7 @@ def seq_ranges(engine: Core, queue: QueueState, after: int, upto: int) -> Iterat
         first = engine.store.query(partial(ranges.first_within, queue=queue.id, spans=spans))
         if first is None:
             return
-        after = min(first[0] - 1 + SCAN_ROWS, upto)
+        after = min(first[0] - 1 + SCAN_ROWS, *(high for _, high in spans if high >= first[0]))
         yield first[0] - 1, after
 
 

@@ -71,13 +71,20 @@ def test_rows_are_deleted_when_they_expire(stored, clock):
     stored.admin.set_limits("orders", "default", parse_limits(rate="100/h"))
     put_through(stored, queue, "task", 0, encode_messages(PlainBodies(0, [b"{}"])))
     stored.ack(*stored.claim(stored.group(queue)))
-    stored.history.save()
-    tables = ("dedup", "rate_usage", "sink", "job_history")
-    for seconds, kept in [(61, tables[1:]), (2 * DAY_S, tables[3:]), (6 * DAY_S, ())]:
+    tables = ("dedup", "rate_usage", "sink")
+    for seconds, kept in [(61, tables[1:]), (2 * DAY_S, ())]:
         clock.advance(seconds)
         stored.maintenance.run_once()
         assert stored.maintenance.last_error is None
         assert tuple(table for table in tables if rows(stored, table)) == kept
+
+
+def test_save_deletes_two_expired_intervals_of_the_job_history(stored, clock):
+    for seconds in (60, 60, 60, 60, 60, DAY_S):
+        clock.advance(seconds)
+        finish_jobs(stored, "orders", 1)
+        stored.history.save()
+    assert rows(stored, "job_history", "step").count((60_000,)) == 5 - 2 + 1
 
 
 def test_key_that_is_used_again_after_the_search_is_kept(stored, clock):

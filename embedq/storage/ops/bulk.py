@@ -9,7 +9,6 @@ import msgspec
 from embedq.storage.database import Connection
 from embedq.storage.dialect import lookup
 from embedq.storage.ops.base import Op, Transaction
-from embedq.storage.read.history import PERIODS
 
 
 class RowFilter(NamedTuple):
@@ -29,19 +28,12 @@ class RowFilter(NamedTuple):
         return db.execute(query, (value, limit)).fetchall()
 
 
-_HISTORY: Final = ("job_history", "step,start,queue,name")
 _USAGE: Final = ("rate_usage", 'grp,expires,"window"')
 #: The parameter of these filters is the current time.
 EXPIRED_ROWS: Final = (
     RowFilter("dedup", "queue,key,+expires", "dedup WHERE expires<=? ORDER BY expires"),
     RowFilter(*_USAGE, f"consumer_group g {lookup('rate_usage', 'grp=g.id AND expires<=?')}"),
     RowFilter("sink", "queue,name,expires", "sink WHERE expires<=?"),
-    *(
-        RowFilter(
-            *_HISTORY, f"job_history WHERE step={step} AND start<=CAST(? AS BIGINT)-{step * n}"
-        )
-        for step, n in PERIODS.values()
-    ),
 )
 #: The parameter of these filters is the id of a queue.
 QUEUE_ROWS: Final = (
@@ -50,7 +42,9 @@ QUEUE_ROWS: Final = (
     RowFilter("stage", "id", "stage WHERE queue=?"),
     RowFilter("expired_job", "seq", "expired_job WHERE queue=(SELECT name FROM queue WHERE id=?)"),
 )
-QUEUE_JOB_HISTORY: Final = RowFilter(*_HISTORY, "job_history WHERE queue=?")
+QUEUE_JOB_HISTORY: Final = RowFilter(
+    "job_history", "step,start,queue,name", "job_history WHERE queue=?"
+)
 GROUP_USAGE: Final = RowFilter(*_USAGE, "rate_usage WHERE grp=?")
 
 

@@ -6,7 +6,7 @@ import msgspec
 from msgspec.structs import astuple
 
 from embedq.storage import statements as sql
-from embedq.storage.dialect import greatest, replace
+from embedq.storage.dialect import greatest, least, replace
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.read.history import (
     ALL_QUEUES,
@@ -19,6 +19,10 @@ from embedq.storage.read.history import (
 )
 
 _JOB_ROW = "step=? AND start=? AND queue=? AND name=?"
+#: At most two intervals, which bounds the first commit after a long downtime.
+_EXPIRE_JOBS = "DELETE FROM job_history WHERE step=:step AND start<" + least(
+    ":first", "(SELECT coalesce(min(start),0) FROM job_history WHERE step=:step)+2*:step"
+)
 _SAVE_JOB = replace(
     "job_history",
     "step,start,queue,name",
@@ -27,7 +31,7 @@ _SAVE_JOB = replace(
 
 
 class AddHistory(Op, msgspec.Struct):
-    """Add the activity at time `at` to the interval of each period, and delete a queue's oldest.
+    """Add the activity at time `at` to the interval of each period, and delete expired intervals.
 
     `queues` is keyed by queue id, and `jobs` by queue id and job name. Deleted queues are ignored.
     `failures` replaces the numbers of consecutive failed attempts, by group id.
@@ -52,6 +56,7 @@ class AddHistory(Op, msgspec.Struct):
             starts = period.starts(self.at)
             for queue in filter(exists, self.queues):
                 _add_queue(tx, starts, queue, self.queues[queue])
+            tx.execute(_EXPIRE_JOBS, {"step": period.step, "first": starts[0]})
             if jobs:
                 _add_jobs(tx, (period.step, starts[-1]), jobs)
 
