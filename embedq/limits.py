@@ -93,7 +93,7 @@ class Limits(_RecordsArguments):
     max_crashes: int = 3
     #: bytes: One stored error, including its traceback. Longer errors are truncated.
     error_bytes: int = 4 * KIB
-    #: rows: Most recent attempts that are kept with a dead letter.
+    #: rows: Most recent attempts that are kept with a message or a dead letter.
     attempts_kept: int = 100
     #: seconds: Default `dedup_window` of queues, in which a repeated dedup key is a duplicate.
     dedup_window_s: float = 600.0

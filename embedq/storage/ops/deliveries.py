@@ -49,13 +49,23 @@ def start_fresh(rows: int) -> str:
 _START_ONE = start_fresh(1)
 #: The pages that `SqlStore._commit_group` would estimate for one `Start` and for one `Ack`.
 _START_PAGES, _ACK_PAGES = 4, 3
-#: Clear the retry times of earlier attempts, and close the one that is still open.
+#: Attempt 0 and the negative attempts describe the suspensions of a job.
+_ATTEMPTS_UP_TO = "WHERE seq=:seq AND grp=:grp AND attempt BETWEEN 1 AND :last"
+DELETE_ATTEMPTS = f"DELETE FROM delivery {_ATTEMPTS_UP_TO}"
+#: Each new attempt can delete several old ones, so a backlog shrinks.
+_EXPIRED_ATTEMPTS = (
+    "SELECT max(attempt),max(closed) FROM (SELECT attempt,closed,ended FROM delivery "
+    f"{_ATTEMPTS_UP_TO} ORDER BY attempt LIMIT 4) d WHERE ended<:cutoff"
+)
+#: Clear the retry times of earlier attempts, and close the one that is still open. Each start
+#: does so, which leaves only the latest attempts to check.
 CLOSE_EARLIER = (
     "UPDATE delivery SET due=NULL, closed=CASE WHEN ended IS NULL THEN :closed ELSE closed END, "
     "outcome=CASE WHEN ended IS NULL THEN :outcome ELSE outcome END, "
     "error=CASE WHEN ended IS NULL THEN :error ELSE error END, "
     "crashes=crashes+CAST(ended IS NULL AND :outcome=3 AS INTEGER), ended=coalesce(ended,:now) "
-    "WHERE seq=:seq AND grp=:grp AND attempt<:attempt AND (ended IS NULL OR due IS NOT NULL)"
+    "WHERE seq=:seq AND grp=:grp AND attempt>=:attempt-8 AND attempt<:attempt "
+    "AND (ended IS NULL OR due IS NOT NULL)"
 )
 
 
@@ -85,6 +95,7 @@ class Start(Op):
     They get consecutive fencing counters from `counter`, `fresh` first. The messages must exist
     and be unsettled. A redelivery clears earlier retry times, closes an earlier open delivery
     (counting a crash if that is the outcome), and replaces any row with the same attempt number.
+    It deletes the earlier attempts beyond `attempts_kept`, once any retention period has passed.
 
     If `put` is set to an earlier operation of the batch, `fresh` contains indexes into it instead
     of seqs. Duplicates get no delivery and no counter.
@@ -160,22 +171,27 @@ class Start(Op):
                 unattempted.append(seq)
                 continue
             record_failure(tx, self.group, seq, self.started, error or outcome, (1, attempt - 1))
-            tx.execute(
-                CLOSE_EARLIER,
-                {
-                    "now": self.started,
-                    "closed": closing,
-                    "seq": seq,
-                    "grp": self.group,
-                    "attempt": attempt,
-                    "error": error,
-                    "outcome": outcome,
-                },
-            )
+            values = {"seq": seq, "grp": self.group, "attempt": attempt}
+            ending = {"now": self.started, "closed": closing, "error": error, "outcome": outcome}
+            tx.execute(CLOSE_EARLIER, values | ending)
+            # The new attempt does not count, because a release deletes its row.
+            if (last := attempt - 1 - tx.attempts_kept) > 0:
+                self._delete_attempts(tx, values | {"last": last})
         for size, part in sql.in_chunks(unattempted):
             tx.execute(clear_due(size), (self.group, *part))
         for start, size in sql.split_rows(len(self.again)):
             tx.execute(start_again(size), rows[8 * start : 8 * (start + size)])
+
+    def _delete_attempts(self, tx: Transaction, values: dict[str, int]) -> None:
+        """Delete the attempts up to `last`, except the history of the retention period."""
+        if self.group in tx.catalogue.retained:
+            policy = tx.catalogue.queues[tx.catalogue.groups[self.group].queue].policy
+            cutoff = {"cutoff": self.started - (policy.retain_ms or 0)}
+            values["last"], closed = tx.execute(_EXPIRED_ATTEMPTS, values | cutoff).fetchone()
+            if closed is not None:  # a reader that has missed these rows raises MessagesGone
+                tx.execute(sql.META_RAISE, (f"deleted:history:{self.group}", closed))
+                tx.execute(f"DELETE FROM step_run {_ATTEMPTS_UP_TO}", values)
+        tx.execute(DELETE_ATTEMPTS, values)
 
     def _set_messages(self, cursors: Iterable[Cursor]) -> None:
         self.messages = queries.fetch_messages(cursors)

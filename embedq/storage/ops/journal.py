@@ -70,6 +70,12 @@ class SaveCause(Op, msgspec.Struct):
                 "WHERE seq=? AND name=? AND number=? AND state='caught'",
                 (self.seq, name, number),
             )
+            # The latest error has the count. Number 0 holds the turn of a repeated step.
+            tx.execute(
+                "DELETE FROM job_step_error "
+                "WHERE seq=? AND name=? AND number BETWEEN 1 AND ? AND state='discarded'",
+                (self.seq, name, number - tx.attempts_kept),
+            )
         set_state(tx.connection, self.seq, "cause", msgspec.json.encode(self.cause))
 
 
