@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from embedq.broker import batching
 from embedq.broker.acks import SettleTask, requeue_at_tail, tail_op
 from embedq.broker.core import Core, emit_message_event
 from embedq.broker.crash_reports import crash_summary
@@ -144,7 +145,8 @@ def expire_leases(engine: Core) -> int:
         engine.writer.settle()
         expired = engine.writer.change(lambda: engine.deadlines.expired(engine.monotonic()))
     for group, leases in leases_by_group(expired).items():
-        engine.writer.run(LeaseExpiryTask(engine, group, leases))
+        for start in range(0, len(leases), size := batching.BATCH_ROWS):
+            engine.writer.run(LeaseExpiryTask(engine, group, leases[start : start + size]))
     return len(expired)
 
 
