@@ -8,18 +8,19 @@ from typing import Final
 from embedq.headers import decode_headers
 from embedq.ids import OUTBOX_ID_HEADER
 from embedq.storage.database import Connection
-from embedq.storage.dialect import lookup
+from embedq.storage.dialect import exists, lookup
 from embedq.storage.ops.base import Transaction
 from embedq.storage.read.jobs import JOB_GROUP, NEWER, is_pending
+from embedq.storage.read.scan import DEBOUNCED, JOURNAL_TABLES
 from embedq.storage.rows import Row
 from embedq.storage.statements import is_in
 
 #: A job with a row in one of these tables has started, even if its attempt was released since.
-_STARTED: Final = is_in(
-    ("delivery", "job_step", "job_step_error", "job_wait", "job_state"), "m.seq"
-)
+_STARTED: Final = is_in(("delivery", *JOURNAL_TABLES), "m.seq")
+#: The deliveries below a group's floor may have been deleted.
+_IS_PASSED: Final = exists("consumer_group o WHERE o.queue=m.queue AND o.floor>=m.seq")
 _UNSTARTED_HOLDER: Final = f"""
-SELECT m.seq,m.put_at,m.okey,m.priority,m.headers
+SELECT m.seq,m.put_at,m.okey,m.priority,m.headers,coalesce(m.due,0)<=? AND {_IS_PASSED}
 FROM (SELECT seq FROM job_key WHERE queue=? AND key=? ORDER BY seq DESC LIMIT 1) k
 {lookup("msg m", "m.seq=k.seq")}
 LEFT JOIN consumer_group g ON g.queue=m.queue AND g.name='{JOB_GROUP}'
@@ -29,6 +30,10 @@ _REPLACE: Final = (
     "UPDATE msg SET crc=?,priority=?,due=?,expires=?,max_attempts=?,headers=?,body=? WHERE seq=?"
 )
 _WITH_KEY: Final = "SELECT seq FROM job_key WHERE queue=? AND key=? ORDER BY seq"
+_PREVIOUS: Final = (
+    "SELECT seq FROM job_key WHERE queue=? AND key=? AND seq<? ORDER BY seq DESC LIMIT 1"
+)
+_MARK_QUEUE: Final = "INSERT INTO meta(key,value) VALUES (?,1) ON CONFLICT DO NOTHING"
 _SET_KEY: Final = "UPDATE job_key SET key=? WHERE seq=?"
 _HAS_STATE: Final = is_in(
     ("job_step", "job_step_error", "job_wait", "job_state", "job_signal"), "d.seq"
@@ -46,12 +51,13 @@ def replace_waiting(
 
     `is_leased` covers the claims whose deliveries are stored later in the same commit.
     """
-    found = tx.execute(_UNSTARTED_HOLDER, (queue, row.unique_key)).fetchone()
+    tx.execute(_MARK_QUEUE, (f"{DEBOUNCED}{queue}",))
+    found = tx.execute(_UNSTARTED_HOLDER, (now, queue, row.unique_key)).fetchone()
     if found is None:
         return None
-    seq, first_put, key, priority, headers = found
+    seq, first_put, key, priority, headers, is_passed = found
     keeps_order = key == row.key and (key is None or priority == row.priority)
-    if is_leased(seq) or not (keeps_order and _is_newer(row.headers, headers)):
+    if is_passed or is_leased(seq) or not (keeps_order and _is_newer(row.headers, headers)):
         return None
     due = min(row.due or now, first_put + row.max_delay_ms)
     options = (row.priority, due, row.expires, row.max_attempts, row.headers)
@@ -61,7 +67,11 @@ def replace_waiting(
 
 def link_older_calls(tx: Transaction, queue: int, key: str, seq: int) -> None:
     """Record that the calls with `key` and their unfinished predecessors are older than `seq`."""
-    for (older,) in tx.execute(_WITH_KEY, (queue, key)).fetchall():
+    older, linked = seq, []
+    # A call with links has removed the key from all earlier calls. Stopping there avoids their
+    # index entries, which PostgreSQL keeps for any open snapshot.
+    while not linked and (found := tx.execute(_PREVIOUS, (queue, key, older)).fetchone()):
+        (older,) = found
         linked = tx.execute(_WITH_KEY, (queue, f"{NEWER}{older}")).fetchall()
         for each in [older, *(each for (each,) in linked if is_pending(tx.connection, each))]:
             tx.execute(_SET_KEY, (f"{NEWER}{seq}", each))

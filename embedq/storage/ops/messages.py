@@ -178,8 +178,7 @@ SET_EXPIRY = "UPDATE msg SET expires=? WHERE seq=? AND queue=?"
 class SetExpiry(Op, msgspec.Struct):
     """Change a message's expiry time for all groups. None means that it never expires.
 
-    This is the only update of a message row; protocols use it to requeue with a new TTL. Result:
-    `found`, whether the message exists.
+    Protocols use it to requeue with a new TTL. Result: `found`, whether the message exists.
     """
 
     queue: int

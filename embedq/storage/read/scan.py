@@ -18,6 +18,7 @@ from typing import Final, Literal
 import msgspec
 
 from embedq.errors import MessagesGone, StoreCorrupt
+from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
 from embedq.storage.database import Connection
 from embedq.storage.dialect import (
@@ -27,11 +28,13 @@ from embedq.storage.dialect import (
     as_blob,
     as_hex,
     either,
+    exists,
     joined,
     joined_blobs,
     json_list,
 )
 from embedq.storage.epochs import CLOSING_SHIFT, LAST_DEAD_ID, epoch_starts
+from embedq.storage.read.jobs import JOB_GROUP
 from embedq.storage.read.ranges import skip_unused
 from embedq.storage.rows import ATTEMPT_MASK
 from embedq.storage.statements import META_RANGE
@@ -59,6 +62,18 @@ _RESUMED: Final = (
     "(SELECT r.ended FROM delivery r WHERE r.seq=d.seq AND r.grp=d.grp "
     f"AND r.attempt=(d.attempt & ~{ATTEMPT_MASK}) AND r.outcome IS NULL AND r.ended>r.started)"
 )
+
+#: Prefix of the meta key that marks a queue which has had a debounced call. Its id follows.
+DEBOUNCED: Final = "debounced:"
+#: No debounced call replaces a job that has a row in one of these tables.
+JOURNAL_TABLES: Final = ("job_step", "job_step_error", "job_wait", "job_state")
+#: The state of a call that a debounced call can still replace. An open delivery can be released.
+REPLACEABLE: Final = "replaceable"
+_MESSAGE_STATE: Final = f"""
+CASE WHEN {exists("job_key k WHERE k.seq=m.seq")}
+AND NOT {exists("delivery d WHERE d.seq=m.seq AND d.ended IS NOT NULL")}
+AND NOT {exists(f"consumer_group g WHERE g.queue=m.queue AND name='{JOB_GROUP}' AND floor>=m.seq")}
+AND NOT {sql.is_in(JOURNAL_TABLES, "m.seq")} THEN '{REPLACEABLE}' END"""
 
 #: The position column, FROM clause and owner (queue or group) column of each source.
 SOURCES: Final[dict[ScanSource, tuple[str, str, str]]] = {
@@ -126,7 +141,11 @@ TEXTS: Final[dict[ScanSource, dict[str, str]]] = {
     },
 }
 #: The column that `ScanRequest.states` filters on.
-STATES: Final[dict[ScanSource, str]] = {"history": "d.outcome", "dead": "x.reason"}
+STATES: Final[dict[ScanSource, str]] = {
+    "messages": _MESSAGE_STATE,
+    "history": "d.outcome",
+    "dead": "x.reason",
+}
 #: Columns that are equal to the position and need no list of their own.
 _POSITIONS: Final[dict[ScanSource, tuple[str, ...]]] = {
     "messages": ("seq",),
@@ -234,7 +253,7 @@ class ScanRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         of: Queue ids, or one group id for the history.
-        states: Outcome numbers or dead-letter reasons to include; empty means all.
+        states: Outcome numbers, dead-letter reasons or `REPLACEABLE`; empty means all.
         varying: Columns to list without checking whether they are constant; None means all.
     """
 
@@ -302,6 +321,8 @@ class ScanInfo(msgspec.Struct, frozen=True):
             (history).
         epochs: The id of each recent epoch and the position after which its rows begin, oldest
             first. See `embedq.storage.epochs`.
+        debounced: The ids of the queues whose messages can be `REPLACEABLE`.
+        retain_ms: The retention by queue id, if `debounced` is not empty.
     """
 
     queues: dict[int, str]
@@ -311,6 +332,8 @@ class ScanInfo(msgspec.Struct, frozen=True):
     key: bytes
     deleted: dict[int, int] = {}
     epochs: tuple[tuple[int, int], ...] = ()
+    debounced: tuple[int, ...] = ()
+    retain_ms: dict[int, int | None] = {}
 
 
 def read(
@@ -475,6 +498,8 @@ def scan_info(connection: Connection, feed: ScanSource) -> ScanInfo:
     """Return the metadata needed to plan a scan. Raises StoreCorrupt."""
     queues = connection.execute(sql.QUEUE_NAMES).fetchall()
     groups = connection.execute("SELECT id, queue, name, floor FROM consumer_group").fetchall()
+    debounced = _by_id(connection, DEBOUNCED) if feed == "messages" else {}
+    policies = connection.execute("SELECT id, policy FROM queue").fetchall() if debounced else []
     return ScanInfo(
         {number: name for number, name, _ in queues},
         tuple(number for number, _, retained in queues if retained),
@@ -483,6 +508,8 @@ def scan_info(connection: Connection, feed: ScanSource) -> ScanInfo:
         store_key(connection),
         _deleted(connection, feed),
         tuple((start.id, getattr(start, feed)) for start in epoch_starts(connection)),
+        tuple(debounced),
+        {number: QueuePolicy.decode(policy).retain_ms for number, policy in policies},
     )
 
 
@@ -543,7 +570,11 @@ def _numbers(connection: Connection, sql: str, *values: object) -> tuple[int, ..
 
 
 def _deleted(connection: Connection, feed: ScanSource) -> dict[int, int]:
-    rows = connection.execute(META_RANGE, (f"deleted:{feed}:", f"deleted:{feed};"))
+    return _by_id(connection, f"deleted:{feed}:")
+
+
+def _by_id(connection: Connection, prefix: str) -> dict[int, int]:
+    rows = connection.execute(META_RANGE, (prefix, f"{prefix[:-1]};"))
     return {int(key.rpartition(":")[2]): value for key, value in rows}
 
 
