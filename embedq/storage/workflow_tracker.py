@@ -23,6 +23,13 @@ from embedq.storage.rows import ATTEMPT_MASK, SUSPENDED
 
 #: The deadlines that one commit handles.
 _EXPIRY_BATCH: Final = 1_000
+#: The most deadlines that the tracker keeps in memory.
+_NOTED_DEADLINES: Final = 16
+_EARLIEST, _NEVER = -(1 << 63), (1 << 63) - 1
+_NEXT_DEADLINE: Final = f"""
+SELECT coalesce((SELECT min(deadline) FROM job_wait WHERE state='open' AND {among("deadline")}),
+  (SELECT min(deadline) FROM job_wait WHERE state='open' AND deadline>=?))
+"""
 _REMOVED: Final = ChildFailure(
     "failed", "removed: it was purged, dropped, or acknowledged without a result"
 )
@@ -130,18 +137,31 @@ class WorkflowTracker:
         self.version += 1
         query = "SELECT id FROM queue WHERE is_job AND EXISTS (SELECT 1 FROM job_wait)"
         self.queues |= {queue for (queue,) in self._db.execute(query)}
-        self._find_next_due()
+        # The deadline of each open wait is in `_noted`, or is at least `_search_from`. Searches
+        # skip the rest of the index, where PostgreSQL keeps ended waits for any open snapshot.
+        self._noted: set[int] = set()
+        self._search_from = _EARLIEST
+        self._find_next_due(may_cancel=True)
 
-    def _find_next_due(self) -> None:
-        (self.next_due,) = self._db.execute(
-            "SELECT coalesce((SELECT 0 FROM job_cancellation LIMIT 1),"
-            "(SELECT min(deadline) FROM job_wait WHERE state='open' AND deadline IS NOT NULL))"
-        ).fetchone()
+    def _find_next_due(self, *, may_cancel: bool) -> None:
+        values = (str(sorted(self._noted)), self._search_from)
+        (due,) = self._db.execute(_NEXT_DEADLINE, values).fetchone()
+        first = _NEVER if due is None else due
+        self._noted = {each for each in self._noted if each >= first}
+        self._search_from = max(self._search_from, first)
+        if may_cancel and self._db.execute("SELECT 1 FROM job_cancellation LIMIT 1").fetchone():
+            due = 0
+        self.next_due = due
 
     def note_deadline(self, deadline: int) -> None:
-        """Make `next_due` no later than `deadline`."""
+        """Record the deadline of a wait. Every commit that leaves a new wait open must call it."""
+        if deadline < self._search_from:
+            self._noted.add(deadline)
+            if len(self._noted) > _NOTED_DEADLINES:
+                self._search_from = max(self._noted)
+                self._noted.remove(self._search_from)
         if self.next_due is None or deadline < self.next_due:
-            self.next_due = deadline
+            self.next_due = max(deadline, 0)
 
     # Endings
 
@@ -270,12 +290,12 @@ class WorkflowTracker:
     def expire(self) -> None:
         """End the next waits whose deadline has passed, and update `next_due`."""
         for wait, seq, kind in self._db.execute(
-            "SELECT id,seq,kind FROM job_wait WHERE state='open' AND deadline<=? "
+            "SELECT id,seq,kind FROM job_wait WHERE state='open' AND deadline BETWEEN ? AND ? "
             "ORDER BY deadline,id LIMIT ?",
-            (self.now_ms(), _EXPIRY_BATCH),
+            (min(self._noted, default=self._search_from), self.now_ms(), _EXPIRY_BATCH),
         ).fetchall():
             self.finish(wait, seq, "done" if kind == "sleep" else "timeout")
-        self._find_next_due()
+        self._find_next_due(may_cancel=self.next_due == 0)
 
     def resume(self, seq: int, *, restart: bool = False) -> None:
         """Make a job ready if it is suspended. With `restart`, its attempts start again."""

@@ -46,8 +46,9 @@ def run_due_batch(engine: Core) -> bool:
     if due is None or due > engine.now_ms():
         return False
     by_queue: dict[QueueState | None, list[int]] = {}
-    for seq, name in engine.reader.read(workflow_queries.next_cancellations, _CANCEL_BATCH):
-        by_queue.setdefault(engine.queues.get(name or ""), []).append(seq)
+    if due <= 0:
+        for seq, name in engine.reader.read(workflow_queries.next_cancellations, _CANCEL_BATCH):
+            by_queue.setdefault(engine.queues.get(name or ""), []).append(seq)
     for queue, seqs in by_queue.items():
         if queue is None:
             engine.writer.run(StoreOnlyTask(ForgetCancellations(seqs)))
