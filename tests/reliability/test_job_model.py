@@ -3,9 +3,10 @@
 import pytest
 from hypothesis.stateful import run_state_machine_as_test
 
+from embedq.broker import deletion
 from embedq.broker.jobs.tasks import FencedTask
 from embedq.storage import ops
-from embedq.storage.ops import dead_letters, queues
+from embedq.storage.ops import dead_letters
 from embedq.storage.read import jobs as job_queries
 from tests.reliability.job_machine import JobMachine
 from tests.reliability.test_engine_model import RUNS, short_gaps, silence  # noqa: F401
@@ -65,7 +66,7 @@ FAULTS = {
     "a redrive loses the steps": (dead_letters, "record_redrive", _nothing),
     "rate usage is not stored": (ops.RecordUsage, "execute", _nothing),
     "limits are not stored": (ops.SaveLimits, "execute", _nothing),
-    "deletion keeps the results": (queues, "delete_jobs_of_queue", _nothing),
+    "deletion keeps the results": (deletion, "delete_finished_jobs", lambda *_: ()),
 }
 
 
