@@ -67,7 +67,8 @@ def replace_waiting(
 
 def link_older_calls(tx: Transaction, queue: int, key: str, seq: int) -> None:
     """Record that the calls with `key` and their unfinished predecessors are older than `seq`."""
-    older, linked = seq, []
+    older = seq
+    linked: list[tuple[int]] = []
     # A call with links has removed the key from all earlier calls. Stopping there avoids their
     # index entries, which PostgreSQL keeps for any open snapshot.
     while not linked and (found := tx.execute(_PREVIOUS, (queue, key, older)).fetchone()):
