@@ -1,0 +1,112 @@
+"""The work of one commit does not grow with the data that the database holds."""
+
+import pytest
+
+from embedq.storage.ops import Pause
+from tests.growth import bulk, scenarios
+from tests.growth.deployment import Deployment
+from tests.growth.meter import Meter, all_kinds, growing
+
+pytestmark = pytest.mark.slow
+
+#: Numbers of rows. Both exceed the batch sizes in conftest.py.
+SMALL, LARGE = 150, 750
+#: The tasks and operations that no scenario runs, with the reason.
+NOT_RUN = {
+    "PutTask": "abstract base class",
+    "SettleTask": "abstract base class",
+    "_EndRunTask": "abstract base class",
+    "_OutboxTask": "abstract base class",
+}
+#: Sets a parameter of a PostgreSQL transaction, and reads no table.
+POSTGRES_ONLY = {"_MakeDurable"}
+#: Commits that still grow, by scenario or workload. They are reported as expected failures.
+GROWING_WITH_UNRELATED_DATA = {
+    "groups": {"SeekTask": "a seek reads the later deliveries of all queues"},
+}
+GROWING_WITH_OWN_DATA = {
+    "groups": {"RemoveGroupTask": "the deliveries above the floor are deleted with the group"},
+    "seek": {"SeekTask": "a seek deletes the later deliveries of its group in one commit"},
+    "staged_chunks": {"Unstage": "the chunks of a sink are deleted in one commit"},
+    "descendants": {"CancelJobTask": "one commit marks the children, up to gather_children"},
+    "queues": {
+        "SaveHistory": "the history of all changed queues is saved in one commit",
+        "SaveQueueDefaults": "all queues that follow a default are updated in one commit",
+    },
+}
+
+
+def check_growth(small, large, known):
+    """Fail if a commit grows, or if one that is `known` to grow no longer does."""
+    found, reasons = growing(small, large), []
+    for label in {label for label, _ in large.costs} & known.keys():
+        for kind, reason in known[label].items():
+            keys = [key for key in found if key[0] == label and kind in key[1]]
+            assert keys, f"{kind} no longer grows in {label}; remove its entry"
+            found = {key: costs for key, costs in found.items() if key not in keys}
+            reasons.append(reason)
+    assert not found, "\n".join(f"{key}: {old}, then {new}" for key, (old, new) in found.items())
+    if reasons:
+        pytest.xfail("; ".join(reasons))
+
+
+def growing_kinds(small, large):
+    return {kind for _, kinds in growing(small, large) for kind in kinds}
+
+
+def run_scenarios(storage, selected, size):
+    meter = Meter()
+    with storage.database() as location, Deployment(location, scenarios.declare) as deployment:
+        deployment.start()
+        running = {each.__name__: each(deployment) for each in selected}
+        for each in running.values():
+            next(each)
+        scenarios.add_unrelated_data(deployment, size)
+        with meter.installed():
+            for name, each in running.items():
+                meter.label = name
+                next(each, None)
+    return meter
+
+
+def run_workload(storage, workload, size):
+    meter = Meter(workload.__name__)
+    with storage.database() as location, Deployment(location, lambda _: None) as deployment:
+        deployment.start()
+        running = workload(deployment, size)
+        next(running)
+        with meter.installed():
+            next(running, None)
+    return meter
+
+
+def test_no_kind_of_commit_grows_with_unrelated_data(storage):
+    small, large = (run_scenarios(storage, scenarios.SCENARIOS, size) for size in (SMALL, LARGE))
+    not_run = {each.__name__ for each in all_kinds() - (small.seen & large.seen)}
+    assert not_run - POSTGRES_ONLY == NOT_RUN.keys(), (
+        "run each new task or operation in scenarios.py, or add it to NOT_RUN with a reason"
+    )
+    check_growth(small, large, GROWING_WITH_UNRELATED_DATA)
+
+
+@pytest.mark.parametrize("workload", bulk.WORKLOADS)
+def test_bulk_work_is_divided_into_bounded_commits(storage, workload):
+    small, large = (run_workload(storage, workload, size) for size in (SMALL, LARGE))
+    check_growth(small, large, GROWING_WITH_OWN_DATA)
+
+
+def test_operation_that_scans_a_table_is_detected(storage, monkeypatch):
+    def scan(_, tx):
+        tx.execute("SELECT sum(finished) FROM job").fetchall()
+
+    monkeypatch.setattr(Pause, "execute", scan)
+    selected = [scenarios.administration]
+    small, large = (run_scenarios(storage, selected, size) for size in (SMALL, LARGE))
+    assert "Pause" in growing_kinds(small, large)
+
+
+def test_purge_in_one_commit_is_detected(storage, monkeypatch):
+    monkeypatch.setattr("embedq.broker.purge.PURGE_BATCH", LARGE)
+    monkeypatch.setattr("embedq.broker.batching.SCAN_ROWS", LARGE)
+    small, large = (run_workload(storage, bulk.purge, size) for size in (SMALL, LARGE))
+    assert "PurgeTask" in growing_kinds(small, large)
