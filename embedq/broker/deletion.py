@@ -22,7 +22,7 @@ from embedq.storage.writer import Task
 class _DeleteQueueTask(Task):
     """Delete a queue whose jobs up to the seq `after` have been deleted."""
 
-    __slots__ = ("_after", "_engine", "_queue", "op")
+    __slots__ = ("_engine", "_queue", "after", "op")
 
     exclusive = True  # earlier puts must have updated the queue's seq range
 
@@ -30,11 +30,11 @@ class _DeleteQueueTask(Task):
         super().__init__(64)
         self._engine = engine
         self._queue = queue
-        self._after = after
+        self.after = after
 
     def prepare(self) -> Sequence[Op]:
         queue = self._queue
-        after = min([self._after, *(low for low, _ in queue.spans())])
+        after = min([self.after, *(low for low, _ in queue.spans())])
         self.op = DeleteQueue(queue.id, after, queue.last)
         return (self.op,)
 
@@ -59,10 +59,10 @@ def delete_queue(engine: Core, queue: QueueState, progress: Progress | None = No
     return count
 
 
-def _delete_rest(engine: Core, queue: QueueState, final: Task) -> Batches:
+def _delete_rest(engine: Core, queue: QueueState, final: _DeleteQueueTask) -> Batches:
     has_jobs = engine.store.query(lambda db: is_job_queue(db, queue.id))
     if has_jobs:
-        yield from delete_finished_jobs(engine, queue.name)
+        yield from delete_finished_jobs(engine, queue.name, final.after)
     for selection in QUEUE_ROWS:
         yield from delete_rows(engine, selection, queue.id)
     for group in list(queue.groups):

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final
 
 from embedq.broker.core import Core
+from embedq.broker.scan_starts import advance_scan_start
 from embedq.broker.state import GAP_MIN, GAPS_MAX, QueueState
 from embedq.storage.read import ranges
 
@@ -38,6 +39,7 @@ class GapScanner:
 
     def _scan_queues(self) -> Iterator[None]:
         for queue in list(self._engine.queues.values()):
+            yield from advance_scan_start(self._engine, queue)
             # The spans of a scanned queue are at most this long, so it is not scanned again.
             scanned_length = (2 * queue.stored + 1) * GAP_MIN
             if queue.last - queue.floor <= scanned_length or queue.stored >= GAPS_MAX:

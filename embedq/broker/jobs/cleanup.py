@@ -98,13 +98,11 @@ class JobCleanup:
                     break
 
 
-def delete_finished_jobs(engine: Core, queue: str) -> Batches:
-    """Delete the finished jobs of a queue."""
+def delete_finished_jobs(engine: Core, queue: str, upto: int) -> Batches:
+    """Delete the finished jobs of a queue up to a seq."""
     find, after = partial(job_cleanup.finished_in, queue=queue, limit=batching.BATCH_ROWS), 0
-    while seqs := engine.store.query(partial(find, after=after)):
+    while seqs := engine.store.query(partial(find, after=after, upto=upto)):
         yield from _delete_jobs(engine, seqs)
-        if len(seqs) < batching.BATCH_ROWS:
-            return
         after = seqs[-1]
 
 

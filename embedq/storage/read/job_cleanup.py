@@ -22,10 +22,10 @@ def size_of(db: Connection, seqs: list[int]) -> int:
     return int(db.execute(_SIZE, {"seqs": str(seqs)}).fetchone()[0])
 
 
-def finished_in(db: Connection, queue: str, after: int, limit: int) -> list[int]:
-    """Return the next finished jobs of a queue."""
-    query = "SELECT seq FROM job WHERE seq>? AND queue=? ORDER BY seq LIMIT ?"
-    return [seq for (seq,) in db.execute(query, (after, queue, limit))]
+def finished_in(db: Connection, queue: str, after: int, upto: int, limit: int) -> list[int]:
+    """Return the first finished jobs of a queue in (after, upto]."""
+    query = "SELECT seq FROM job WHERE seq>? AND seq<=? AND queue=? ORDER BY seq LIMIT ?"
+    return [seq for (seq,) in db.execute(query, (after, upto, queue, limit))]
 
 
 def is_job_queue(db: Connection, queue: int) -> bool:
