@@ -22,7 +22,7 @@ class App:
         self.broker = Broker(self.path, clock=self.clock, durability="normal", limits=limits)
 
         @self.broker.job(name="job", retry=RetryPolicy(max_attempts=2, base=60))
-        def job(name, waits=False):
+        def job(name, *, waits=False):
             if waits:
                 wait_for("ok")
             if self.errors:
