@@ -115,7 +115,7 @@ def first_claim_cost(path, clock, fill, limits=WINDOW):
     host, steps, statements = Host(path, clock, limits), [], []
     fill(host)
     expected = host.put("new")
-    list(scan_starts.advance_scan_start(host.engine, host.queue))
+    host.engine.maintenance.run_once()
     host.kill_and_restart()
     with host.engine, pytest.MonkeyPatch.context() as patches:
         connection = host.engine.store.connection
@@ -155,7 +155,7 @@ def test_scan_start_stops_before_an_undelayed_message(host, monkeypatch):
     monkeypatch.setattr(scan_starts, "MIN_MESSAGES", 1)
     before, plain = host.put("a", None, delay_s=9), host.put(None)
     after = host.put("b", delay_s=9)
-    list(scan_starts.advance_scan_start(host.engine, host.queue))
+    host.engine.maintenance.run_once()
     host.kill_and_restart()
     assert host.queue.scan_start == before[-1]
     assert host.drain() == plain
