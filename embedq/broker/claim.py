@@ -326,7 +326,7 @@ class ClaimTask(Task):
         self.enqueued = group.waiters.enqueue(waiter)
         group.queue.has_waiters = True
         if self.enqueued:
-            self._engine.maintenance.wake_at(group.index.next_due())
+            self._engine.maintenance.wake_for(group)
 
     def _became_ready(self) -> bool:
         """Return whether another task in this commit made a message deliverable.

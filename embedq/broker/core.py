@@ -55,6 +55,9 @@ class MaintenanceHooks(Protocol):
     def wake_at(self, due: int | None) -> None:
         """Wake the maintenance thread by `due` (ms). Requires the writer lock."""
 
+    def wake_for(self, group: GroupState) -> None:
+        """Wake a group's waiters when its next message is due. Requires the writer lock."""
+
     def recount(self) -> None:
         """Recompute the message counts from the store."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -72,6 +72,8 @@ class Maintenance:
         self._saved_at = engine.monotonic()
         #: The wall-clock time at which the thread next checks for due messages.
         self._next_wake_ms = 0
+        #: The next due time of each group that has waiters. Every full pass corrects it.
+        self._due: dict[GroupState, int] = {}
         self._gap_scanner = GapScanner(engine)
         self.expiry = ExpiryScanner(engine)
         self.interruptions = Interruptions(engine)
@@ -144,8 +146,8 @@ class Maintenance:
                 if self.expiry.is_behind:
                     self._run_step(self._expire_messages)
                 self._run_step(self._run_workflows)
+                self._run_step(self._wake_groups)
                 self._continue_cleanups()
-                self._run_step(self.wake_due)
             self._run_step(self.recount_when_due)
             if self.verifier is not None:
                 self._run_step(self.verify)
@@ -158,13 +160,7 @@ class Maintenance:
         engine = self._engine
         with engine.writer.entry, engine.writer.lock:
             lease_ends = engine.deadlines.next()
-            times = [
-                due
-                for group in engine.groups()
-                if group.waiters
-                and not group.queue.paused
-                and (due := group.index.next_due()) is not None
-            ]
+            times = list(self._due.values())
             if engine.store.workflows.next_due is not None and self.last_error is None:
                 times.append(engine.store.workflows.next_due)
             due = min(times, default=None)
@@ -182,16 +178,28 @@ class Maintenance:
             self._wake.set()  # first, so that an interruption repeats it instead of losing it
             self._next_wake_ms = due
 
+    def wake_for(self, group: GroupState) -> None:
+        """Wake a group's waiters when its next message is due. Requires the writer lock."""
+        if (due := group.index.next_due()) is not None:
+            self._due[group] = due
+            self.wake_at(due)
+
     def wake_due(self) -> None:
-        """Make due messages ready and wake their waiters."""
+        """Make due messages ready and wake their waiters, in all groups."""
+        self._wake_groups(self._engine.groups())
+
+    def _wake_groups(self, others: Iterable[GroupState] = ()) -> None:
+        """Like `wake_due`, for the groups whose due time has passed, and for `others`."""
         engine = self._engine
         with engine.writer.entry, engine.writer.lock:
             engine.writer.settle()
-            engine.writer.change(self._promote_due)
+            engine.writer.change(partial(self._promote_due, others))
 
-    def _promote_due(self) -> None:
+    def _promote_due(self, others: Iterable[GroupState]) -> None:
         now = self._engine.now_ms()
-        for group in self._engine.groups():
+        known = [group for group, due in self._due.items() if due <= now or not group.waiters]
+        for group in {*others, *known}:
+            self._due.pop(group, None)
             if not group.waiters or group.queue.paused:
                 continue
             index = group.index
@@ -199,6 +207,8 @@ class Maintenance:
             if not ready and (index.has_ready or index.needs_refill(1, now) is not None):
                 ready = 1  # a safety net for lost wakeups
             group.waiters.wake(ready)
+            if group.waiters and (due := index.next_due()) is not None:
+                self._due[group] = due
 
     def stop(self) -> None:
         """Stop the thread and wait for its current pass to finish."""

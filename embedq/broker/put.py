@@ -347,7 +347,7 @@ class RowsPut(PutTask):
         for group in queue.groups:
             if group.waiters:
                 group.waiters.wake(len(op.stored) - len(handed.get(group, ())))
-                self._engine.maintenance.wake_at(group.index.next_due())
+                self._engine.maintenance.wake_for(group)
 
 
 def queue_length(queue: QueueState) -> int:

@@ -203,7 +203,7 @@ def advance_key(engine: Core, group: GroupState, key: str, seq: int) -> None:
     admit(engine, group, head, engine.now_ms())
     if group.waiters:
         group.waiters.wake()
-        engine.maintenance.wake_at(group.index.next_due())
+        engine.maintenance.wake_for(group)
 
 
 def discard_messages(engine: Core, group: GroupState, seqs: Sequence[int]) -> None:

@@ -94,7 +94,7 @@ class NackTask(SettleTask):
                 self._emit_retried(lease)
         if group.waiters:
             if self._delay_ms:
-                self._engine.maintenance.wake_at(group.index.next_due())
+                self._engine.maintenance.wake_for(group)
             else:
                 group.waiters.wake(len(self._planned))
 

@@ -248,7 +248,7 @@ class PublishTask(Task):
                     index.put_plain(*item)
             if group.waiters:
                 group.waiters.wake(op.stored)
-                self._engine.maintenance.wake_at(index.next_due())
+                self._engine.maintenance.wake_for(group)
 
 
 def _first_seq(item: PublishedRow | tuple[int, int]) -> int:

@@ -20,7 +20,7 @@ from embedq.message import draft
 from embedq.policy import QueuePolicy
 from embedq.storage.sqlite import SqliteStore
 from embedq.storage.verify import Verifier
-from tests.broker.support import die, open_test_engine
+from tests.broker.support import die, open_test_engine, wait
 from tests.platforms import needs
 
 pytestmark = pytest.mark.usefixtures("path")  # run `engine` on a file
@@ -341,6 +341,25 @@ def test_thread_wakes_at_the_next_lease_deadline(
     assert maintenance._sleep_time() == pytest.approx(0.25)
     clock.advance(5)
     assert maintenance._sleep_time() == 0.01  # never a busy loop
+
+
+def test_wakeup_visits_only_the_groups_that_are_due(engine, queue, group, clock, monkeypatch):
+    idle = wait(engine, engine.group(engine.queue("idle")))
+    waiters = [wait(engine, group), wait(engine, group)]
+    delayed = [draft(b"", available_at_ms=engine.now_ms() + ms) for ms in (250, 750)]
+    engine.put_drafts(queue, delayed)
+    for waiter in waiters:
+        if not waiter.is_enqueued:  # the put has woken it
+            group.waiters.enqueue(waiter)
+    monkeypatch.setattr(engine, "groups", raiser(AssertionError("all groups were visited")))
+    for seconds, left in [(0.25, 1), (0.5, 0)]:
+        assert engine.maintenance._sleep_time() == pytest.approx(seconds)
+        clock.advance(seconds)
+        engine.maintenance._wake_groups()
+        assert len(group.waiters) == left
+    assert engine.maintenance._sleep_time() == 1.0
+    assert idle.is_enqueued
+    monkeypatch.undo()
 
 
 def test_thread_runs_until_stopped(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:

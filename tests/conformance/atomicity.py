@@ -20,7 +20,6 @@ from embedq.storage.ops import (
     Op,
     OpenSession,
     Pause,
-    PruneDedup,
     PruneRetained,
     PruneSettled,
     PurgeDead,
@@ -149,7 +148,6 @@ class Atomicity(Section):
             OpenSession("worker-1", STARTED),
             PruneSettled(queue, 0, EVERYTHING),
             PruneRetained(group, EVERYTHING, 0, 100),
-            PruneDedup(EVERYTHING, 100),
             SaveState([(queue, 77, 7, 777)], [(group, seqs[1], 5)], exact=True),
         ]
         before = self.snapshot(scenario, queue)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from embedq.storage.ops import Cancel, PruneDedup, PutRows
+from embedq.storage.ops import Cancel, PutRows
 from tests.conformance.scenario import PUT_AT, Scenario, Section, row
 
 UNTIL = PUT_AT + 600
@@ -79,22 +79,6 @@ class Dedup(Section):
         rows = row(dedup_key="a"), row(dedup_key="b")
         assert scenario.put_rows(queue, *rows) == [acked, cancelled]
         assert scenario.seqs(queue) == []
-
-    def test_prune_removes_only_expired_dedup_keys(self, scenario: Scenario) -> None:
-        queue = scenario.queue()
-        for number, until in enumerate((UNTIL, UNTIL + 2, UNTIL + 4)):
-            scenario.put_row(queue, dedup_key=f"k{number}", dedup_until=until)
-        assert scenario.do(PruneDedup(UNTIL + 3, 100)).removed == 2
-        assert scenario.do(PruneDedup(UNTIL + 3, 100)).removed == 0
-        # At an earlier timestamp, only the pruned keys are accepted again.
-        rows = [row(dedup_key=f"k{number}", dedup_until=UNTIL) for number in range(3)]
-        assert scenario.put_rows(queue, *rows) == [4, 5, 3]
-
-    def test_dedup_pruning_respects_the_limit(self, scenario: Scenario) -> None:
-        queue = scenario.queue()
-        for number in range(5):
-            scenario.put_row(queue, dedup_key=f"k{number}", dedup_until=UNTIL)
-        assert [scenario.do(PruneDedup(UNTIL, 2)).removed for _ in range(4)] == [2, 2, 1, 0]
 
     def test_dedup_keys_survive_reopening(self, scenario: Scenario) -> None:
         queue = scenario.queue()

@@ -196,8 +196,6 @@ class Groups(Section):
         scenario.commit(SaveState([], [(group, second, 2)], exact=False))
         assert scenario.store.unsettled(first) == [audit]
         assert scenario.fresh(group) == [third]
-        # Delivery rows below the floor are redundant.
-        assert scenario.store.deliveries(first) == []
         assert scenario.start_and_ack(audit, first) == 1
         assert scenario.seqs(queue) == [second, third]
 
@@ -217,7 +215,6 @@ class Groups(Section):
         scenario.start_and_ack(group, seq)
         scenario.start(audit, seq)
         scenario.commit(SaveState([], [(group, seq, 1)], exact=False))
-        assert [found.group for found in scenario.store.deliveries(seq)] == [audit]
         assert list(scenario.open_deliveries(audit)) == [seq]
 
     def test_floors_only_rise(self, scenario: Scenario) -> None:

@@ -120,10 +120,6 @@ class JobStoresAgree(StoresAgree):
         self.submit(lambda side: ops.SaveLimits(side.groups[number], limits), seqs=[])
         self.submit(lambda side: ops.RecordUsage(side.groups[number], usage), seqs=[])
 
-    @rule()
-    def prune_usage(self) -> None:
-        self.submit(lambda _: ops.PruneUsage(self.now, EVERYTHING), lambda _, op: op.removed, [])
-
     @rule(group=picks, chosen=some_picks)
     def expire(self, group: int, chosen: list[int]) -> None:
         self.flush()

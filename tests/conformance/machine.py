@@ -21,7 +21,6 @@ from embedq.storage.ops import (
     Op,
     OpenSession,
     Pause,
-    PruneDedup,
     PruneRetained,
     PruneSettled,
     PurgeDead,
@@ -302,10 +301,6 @@ class StoresAgree(Harness):
             lambda _, op: (op.seqs, op.stored),
             [],
         )
-
-    @rule(limit=st.integers(1, 3))
-    def forget(self, limit: int) -> None:
-        self.submit(lambda _: PruneDedup(self.now, limit), lambda _, op: op.removed, [])
 
     @rule(group=picks, chosen=some_picks, session=picks)
     def start(self, group: int, chosen: list[int], session: int) -> None:

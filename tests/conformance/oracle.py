@@ -301,15 +301,6 @@ def _is_pending(state: State, queue: int, seq: int) -> bool:
 
 
 @apply.register
-def _(op: ops.PruneDedup, state: State) -> None:
-    over = [key for key, (_, until) in state.dedup.items() if until <= op.now]
-    over.sort(key=lambda key: state.dedup[key][1])
-    for key in over[: op.limit]:
-        del state.dedup[key]
-    op.removed = len(over[: op.limit])
-
-
-@apply.register
 def _(op: ops.Start, state: State) -> None:
     state.mark_used(op.session)
     deliveries = [*[ops.Redelivery(seq, 1, 0) for seq in op.fresh_seqs()], *op.again]
@@ -626,13 +617,7 @@ def _(op: ops.Rewind, state: State) -> None:
 
 
 def _raise_floor(state: State, group: GroupRow, floor: int, settled: int) -> None:
-    new = replace(group, floor=max(group.floor, floor), settled=settled)
-    state.groups[group.id] = new
-    if state.is_retained(group.queue):
-        return
-    for seq, rows in list(state.deliveries.items()):
-        if group.floor < seq <= new.floor:
-            state.set_rows(seq, [row for row in rows if row.group != group.id])
+    state.groups[group.id] = replace(group, floor=max(group.floor, floor), settled=settled)
 
 
 @apply.register
@@ -780,14 +765,6 @@ def _(op: ops.Unstage, state: State) -> None:
 
 
 @apply.register
-def _(op: ops.PruneSinks, state: State) -> None:
-    over = [key for key, row in state.sinks.items() if row.expires <= op.now]
-    for key in over:
-        del state.sinks[key]
-    op.removed = len(over)
-
-
-@apply.register
 def _(op: ToTail, state: State) -> None:
     row = state.open_row(op.group, op.seq)
     op.due = None
@@ -924,14 +901,6 @@ def _(op: ops.RecordUsage, state: State) -> None:
     for window, deliveries, expires in op.usage:
         (before,) = state.jobs.usage.get((op.group, expires, window), (0,))
         state.jobs.usage[op.group, expires, window] = (before + deliveries,)
-
-
-@apply.register
-def _(op: ops.PruneUsage, state: State) -> None:
-    over = sorted(key for key in state.jobs.usage if key[1] <= op.now)[: op.limit]
-    for key in over:
-        del state.jobs.usage[key]
-    op.removed = len(over)
 
 
 class OracleStore:

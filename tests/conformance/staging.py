@@ -9,7 +9,6 @@ from embedq.policy import QueuePolicy
 from embedq.storage.ops import (
     DeclareGroup,
     DeclareQueue,
-    PruneSinks,
     Publish,
     Published,
     PutPlain,
@@ -173,14 +172,6 @@ class Staging(Section):
         assert scenario.do(Unstage("other")).removed == 0
         assert scenario.do(Unstage(SINK)).removed == 4
         assert scenario.store.staged() == []
-
-    def test_expired_sinks_are_pruned(self, scenario: Scenario) -> None:
-        queue = scenario.queue()
-        scenario.do(publish(queue, sink="early"))
-        scenario.do(publish(queue, sink="late", now=NOW + 1))
-        assert scenario.do(PruneSinks(NOW + 100)).removed == 1
-        assert scenario.store.sink(queue, "early") is None
-        assert scenario.store.sink(queue, "late") is not None
 
     def test_staged_and_published_data_survive_a_crash(self, scenario: Scenario) -> None:
         declared = scenario.do(DeclareQueue("orders", QueuePolicy())).row

@@ -51,7 +51,6 @@ SCANS = {
     "DEAD_COUNTS": "SCAN dead USING COVERING INDEX dead_queue",
     "OPEN_DELIVERIES": "SCAN delivery",
     "STAGED_ALL": "SCAN stage USING COVERING INDEX stage_sink",
-    "SINK_FORGET": "SCAN sink",
     "SESSIONS_CLOSED": "SCAN session",
     "SESSIONS_NAMED": "SCAN delivery",
 }
@@ -107,7 +106,8 @@ def test_a_statement_uses_the_index_that_its_comment_names(
 
 
 def test_every_index_is_used(database: sqlite3.Connection) -> None:
-    steps = " ".join(str(plan(database, text)) for text in STATEMENTS.values())
+    searches = [f"SELECT 1 FROM {each.source}" for each in ops.bulk.EXPIRED_ROWS]
+    steps = " ".join(str(plan(database, text)) for text in (*STATEMENTS.values(), *searches))
     indexes = [
         name
         for (name,) in database.execute(

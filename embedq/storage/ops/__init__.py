@@ -42,8 +42,8 @@ from embedq.storage.ops.jobs import (
     SaveResults,
     SaveStep,
 )
-from embedq.storage.ops.limits import PruneUsage, RecordUsage, SaveLimits
-from embedq.storage.ops.messages import Cancel, JoinRows, PruneDedup, PutPlain, PutRows, SetExpiry
+from embedq.storage.ops.limits import RecordUsage, SaveLimits
+from embedq.storage.ops.messages import Cancel, JoinRows, PutPlain, PutRows, SetExpiry
 from embedq.storage.ops.queues import DeclareQueue, DeleteQueue, Pause, SaveGaps, SaveState
 from embedq.storage.ops.redaction import AddRedactionRules, ClearRedactionRules
 from embedq.storage.ops.retention import PruneRetained, PruneScanned, PruneSettled
@@ -61,7 +61,7 @@ from embedq.storage.ops.sessions import (
     plain_put_result,
     rows_put_result,
 )
-from embedq.storage.ops.staging import PUT_OPS, PruneSinks, Publish, Published, Stage, Unstage
+from embedq.storage.ops.staging import PUT_OPS, Publish, Published, Stage, Unstage
 from embedq.storage.ops.step_runs import EndStep, StartStep
 from embedq.storage.ops.workflows import (
     CheckWaits,
@@ -108,12 +108,9 @@ __all__ = [
     "OpenSession",
     "OpenWait",
     "Pause",
-    "PruneDedup",
     "PruneRetained",
     "PruneScanned",
     "PruneSettled",
-    "PruneSinks",
-    "PruneUsage",
     "Publish",
     "Published",
     "PurgeDead",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from embedq.storage.dialect import RATE_USAGE_KEY, lookup
+from embedq.storage.dialect import RATE_USAGE_KEY
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.read.limits import Usage
 
@@ -33,22 +33,3 @@ class RecordUsage(Op, msgspec.Struct):
                 "DO UPDATE SET deliveries=rate_usage.deliveries+excluded.deliveries",
                 (self.group, *usage),
             )
-
-
-class PruneUsage(Op, msgspec.Struct):
-    """Delete up to `limit` rows of rate usage that expired by `now`. Result: `removed`."""
-
-    now: int
-    limit: int
-    removed: int = 0
-
-    def execute(self, tx: Transaction) -> None:
-        expired = tx.execute(
-            'SELECT grp,expires,"window" FROM consumer_group g '
-            f"{lookup('rate_usage', 'grp=g.id AND expires<=?')} LIMIT ?",
-            (self.now, self.limit),
-        ).fetchall()
-        tx.connection.executemany(
-            'DELETE FROM rate_usage WHERE grp=? AND expires=? AND "window"=?', expired
-        )
-        self.removed = len(expired)

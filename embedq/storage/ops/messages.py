@@ -212,24 +212,6 @@ class Cancel(Op, msgspec.Struct):
 
 
 #: Uses dedup_expires.
-DEDUP_EXPIRED = "SELECT queue,key FROM dedup WHERE expires<=? ORDER BY expires LIMIT ?"
-#: Executed per key, because a subquery would scan all keys of the queue.
-DEDUP_DELETE = "DELETE FROM dedup WHERE queue=? AND key=?"
-
-
-class PruneDedup(Op, msgspec.Struct):
-    """Delete up to `limit` dedup keys that expired by `now`. Result: `removed`."""
-
-    now: int
-    limit: int
-    removed: int = 0
-
-    def execute(self, tx: Transaction) -> None:
-        expired = tx.execute(DEDUP_EXPIRED, (self.now, self.limit)).fetchall()
-        tx.connection.executemany(DEDUP_DELETE, expired)
-        self.removed = len(expired)
-
-
 @cache
 def delete_messages_in(size: int) -> str:
     """Delete messages by seq."""

@@ -13,6 +13,7 @@ from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.groups import delete_group
 from embedq.storage.ops.jobs import delete_jobs_of_queue
 from embedq.storage.read.ranges import Range, encode_gaps
+from embedq.storage.read.scan import DEBOUNCED
 from embedq.storage.rows import QueueRow
 
 _HIGHEST_ID = greatest(
@@ -105,7 +106,8 @@ class DeleteQueue(Op, msgspec.Struct):
         tx.workflows.note_ended_between(*window)
         tx.workflows.flush()  # before the waits of the queue's jobs are deleted
         delete_jobs_of_queue(tx, *window)
-        tx.execute(sql.META_DELETE, (f"deleted:messages:{self.queue}",))
+        for prefix in ("deleted:messages:", DEBOUNCED):
+            tx.execute(sql.META_DELETE, (f"{prefix}{self.queue}",))
         tx.execute("DELETE FROM queue WHERE id=?", (self.queue,))
         tx.execute(sql.META_RAISE, ("deleted:queue", self.queue))
         tx.catalogue.remove_queue(self.queue)

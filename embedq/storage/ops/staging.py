@@ -170,18 +170,5 @@ class Unstage(Op, msgspec.Struct):
             self.removed += tx.execute(UNSTAGE_TOKEN, (self.sink, token)).rowcount
 
 
-SINK_FORGET = "DELETE FROM sink WHERE expires<=?"
-
-
-class PruneSinks(Op, msgspec.Struct):
-    """Delete the sink records that expired by `now`. Result: `removed`."""
-
-    now: int
-    removed: int = 0
-
-    def execute(self, tx: Transaction) -> None:
-        self.removed = tx.execute(SINK_FORGET, (self.now,)).rowcount
-
-
 #: Operations that add data, and are refused when disk space is low.
 PUT_OPS = (PutPlain, PutRows, Stage, Publish, AddDeadLetters)
