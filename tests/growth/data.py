@@ -2,9 +2,10 @@
 
 import msgspec
 
+from embedq.broker.core import StoreOnlyTask
 from embedq.broker.dispositions import ACK, AckWithResult, Nack, Rejected
 from embedq.message import Draft, ErrorInfo
-from embedq.storage import statements as sql
+from embedq.storage.ops import Op
 
 DAY_S = 86_400
 #: Later than the end of any test.
@@ -63,6 +64,14 @@ def results(engine, name, count, ttl_s=FAR_S, **options):
     return settled(engine, name, count, result, **options)
 
 
+class _Statement(Op):
+    def __init__(self, text):
+        self._text = text
+
+    def execute(self, tx):
+        tx.execute(self._text)
+
+
 def insert(engine, table, seqs, **columns):
     """Insert a row for each of the consecutive `seqs`. A value is SQL, in which `n` is the seq."""
     statement = (
@@ -71,9 +80,7 @@ def insert(engine, table, seqs, **columns):
         f"INSERT INTO {table}({','.join(columns)}) "
         f"SELECT {','.join(map(str, columns.values()))} FROM numbers"
     )
-    with engine.writer.entry, engine.writer.lock:
-        for each in (sql.BEGIN, statement, sql.COMMIT):
-            engine.store.connection.execute(each)
+    engine.writer.run(StoreOnlyTask(_Statement(statement)))
 
 
 def blob(engine):

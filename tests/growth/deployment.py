@@ -55,7 +55,7 @@ class Deployment:
             store = open_postgres_store(self.location, durability="normal")
         else:
             store = open_store(self.location, durability="normal", clock=self.sandbox._clock)
-        store.recorded = {}
+        store.recorded, store.is_deployed = {}, True
         return store
 
     def start(self, after=timedelta()):

@@ -1,6 +1,7 @@
 """Measures each commit of a writer, and records the tasks and operations that have run."""
 
 import pkgutil
+import threading
 from collections import Counter
 from contextlib import ExitStack, contextmanager
 from functools import cache, wraps
@@ -54,12 +55,13 @@ class Meter:
         self.costs = Counter()
         self.seen = set()
         self.label = label
-        self._kinds = None
+        self._kinds = set()
+        self._committing_thread = None
         self._cost = 0
 
     @contextmanager
     def installed(self):
-        """Measure the commits of all writers in the block."""
+        """Measure the commits of each `Deployment` in the block."""
         with ExitStack() as stack:
             for kind in all_kinds():
                 for name in {"prepare", "execute"} & vars(kind).keys():
@@ -74,7 +76,7 @@ class Meter:
         @wraps(method)
         def noting(instance, *args):
             result = method(instance, *args)
-            if self._kinds is not None:
+            if threading.get_ident() == self._committing_thread:
                 self._kinds.update(map(type, (instance, *(result or ()))))
             return result
 
@@ -82,13 +84,16 @@ class Meter:
 
     def _measuring(self, method):
         def measuring(writer, work, *args):
+            if not hasattr(writer._store, "is_deployed"):  # a broker that another test has left
+                return method(writer, work, *args)
+            self._committing_thread = threading.get_ident()
             self._kinds = set(map(type, work)) if isinstance(work, list) else {type(work)}
             self._cost, store = 0, writer._store
             try:
                 with self._sqlite_steps(store) if store.is_local else self._postgres_rows(store):
                     return method(writer, work, *args)
             finally:
-                kinds, self._kinds = self._kinds, None
+                kinds, self._committing_thread = self._kinds, None
                 self.seen |= kinds
                 key = (self.label, tuple(sorted(each.__name__ for each in kinds)))
                 self.costs[key] = max(self.costs[key], self._cost)
@@ -125,7 +130,9 @@ class Meter:
     def _postgres_rows(self, store):
         execute = store._execute
         if not hasattr(store, "relations"):
-            store.relations = execute(_POSTGRES_RELATIONS).fetchone()
+            store.relations = store._query_writer(
+                lambda db: db.execute(_POSTGRES_RELATIONS).fetchone()
+            )
         totals = []
 
         def counted(statement, *values):

@@ -6,6 +6,7 @@ from embedq.storage.ops import Pause
 from tests.growth import bulk, scenarios
 from tests.growth.deployment import Deployment
 from tests.growth.meter import Meter, all_kinds, growing
+from tests.storages import SQLITE
 
 pytestmark = pytest.mark.slow
 
@@ -34,6 +35,11 @@ GROWING_WITH_OWN_DATA = {
         "SaveQueueDefaults": "all queues that follow a default are updated in one commit",
     },
 }
+WORKLOADS = [("sqlite", each) for each in bulk.WORKLOADS] + [
+    pytest.param("postgres", each, marks=pytest.mark.system)
+    for each in bulk.WORKLOADS
+    if each.__name__ not in GROWING_WITH_OWN_DATA
+]
 
 
 def check_growth(small, large, known):
@@ -89,19 +95,19 @@ def test_no_kind_of_commit_grows_with_unrelated_data(storage):
     check_growth(small, large, GROWING_WITH_UNRELATED_DATA)
 
 
-@pytest.mark.parametrize("workload", bulk.WORKLOADS)
+@pytest.mark.parametrize(("storage", "workload"), WORKLOADS, indirect=["storage"])
 def test_bulk_work_is_divided_into_bounded_commits(storage, workload):
     small, large = (run_workload(storage, workload, size) for size in (SMALL, LARGE))
     check_growth(small, large, GROWING_WITH_OWN_DATA)
 
 
-def test_operation_that_scans_a_table_is_detected(storage, monkeypatch):
+def test_operation_that_scans_a_table_is_detected(monkeypatch):
     def scan(_, tx):
         tx.execute("SELECT sum(finished) FROM job").fetchall()
 
     monkeypatch.setattr(Pause, "execute", scan)
     selected = [scenarios.administration]
-    small, large = (run_scenarios(storage, selected, size) for size in (SMALL, LARGE))
+    small, large = (run_scenarios(SQLITE, selected, size) for size in (SMALL, LARGE))
     assert "Pause" in growing_kinds(small, large)
 
 

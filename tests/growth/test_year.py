@@ -205,7 +205,15 @@ def simulate(location, *, is_short_lived):
     return cycles, records.finished
 
 
-@pytest.mark.parametrize("is_short_lived", [True, False], ids=["short-lived", "long-lived"])
+@pytest.mark.parametrize(
+    ("storage", "is_short_lived"),
+    [
+        pytest.param("sqlite", True, id="sqlite-short-lived"),
+        pytest.param("sqlite", False, id="sqlite-long-lived"),
+        pytest.param("postgres", False, id="postgres-long-lived", marks=pytest.mark.system),
+    ],
+    indirect=["storage"],
+)
 def test_sizes_are_steady_after_a_year(location, is_short_lived):
     cycles, finished = simulate(location, is_short_lived=is_short_lived)
     assert len(finished) == 7
