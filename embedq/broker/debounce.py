@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from embedq.broker.acks import ReleaseUnstartedTask
+from embedq.broker.batching import Batches
 from embedq.broker.core import Core
 from embedq.broker.purge import CancelTask
 from embedq.broker.ready import Entry
@@ -104,12 +105,14 @@ def block_successors(
     return blocked
 
 
-def recheck_blocked(engine: Core) -> None:
+def recheck_blocked(engine: Core) -> Batches:
     """Let claims check all blocked calls again, because their time limit may have passed."""
-    with engine.writer.entry, engine.writer.lock:
-        engine.writer.settle()
-        for group in engine.groups():
-            engine.writer.change(partial(group.unblock, list(group.index.blocked)))
+    for group in engine.groups():
+        if group.index.blocked:
+            with engine.writer.entry, engine.writer.lock:
+                engine.writer.settle()
+                engine.writer.change(partial(group.unblock, list(group.index.blocked)))
+    return iter(())  # it needs no commit
 
 
 class SupersedeTask(CancelTask):

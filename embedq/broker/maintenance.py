@@ -17,6 +17,7 @@ from embedq.broker.batching import (
     run_batches,
 )
 from embedq.broker.core import Core, ExclusiveOpsTask
+from embedq.broker.debounce import recheck_blocked
 from embedq.broker.expiry import ExpiryScanner
 from embedq.broker.gaps import GapScanner, gaps_to_save
 from embedq.broker.interruptions import Interruptions
@@ -97,6 +98,7 @@ class Maintenance:
             each_minute("orphans", jobs.delete_orphans),
             each_minute("failures", jobs.delete_old_failures),
             each_minute("deliveries", self._delete_settled_deliveries),
+            each_minute("blocked_calls", partial(recheck_blocked, engine)),
         ]
         self._last_activity = self._saved_activity = (-1, -1)
         self._recount_at = self._saved_at + INTERVAL_S
