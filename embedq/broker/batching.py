@@ -26,6 +26,8 @@ Work = Callable[[], Batches]
 BATCH_ROWS: Final = 500
 #: The rows that one commit scans by a range, or deletes along with those.
 SCAN_ROWS: Final = 5_000
+#: The queues whose counts or history one commit saves.
+BATCH_QUEUES: Final = 100
 #: The commits of one clean-up before the maintenance thread turns to its other steps.
 BATCHES_PER_PASS: Final = 20
 _KEY_PREFIX: Final = "cleanup:"

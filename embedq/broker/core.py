@@ -240,8 +240,8 @@ class RemoveSettledTask(Task):
         self._op = op
 
     def prepare(self) -> Sequence[Op]:
-        """Return the operation."""
-        return (self._op,)
+        """Return the operation, unless the queue has been deleted."""
+        return (self._op,) if self._queue.discard_put is None else ()
 
     def apply(self) -> None:
         """Update the counts."""

@@ -9,13 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from embedq.broker import batching
-from embedq.broker.batching import (
-    Batches,
-    Cleanup,
-    CleanupState,
-    delete_rows,
-    run_batches,
-)
+from embedq.broker.batching import Batches, Cleanup, CleanupState, delete_rows, run_batches
 from embedq.broker.core import Core, ExclusiveOpsTask
 from embedq.broker.debounce import recheck_blocked
 from embedq.broker.expiry import ExpiryScanner
@@ -24,7 +18,7 @@ from embedq.broker.interruptions import Interruptions
 from embedq.broker.jobs.cleanup import JobCleanup
 from embedq.broker.jobs.resumption import run_due_batch
 from embedq.broker.offsets import enforce_max_hold, expire_read_messages
-from embedq.broker.purge import collect_settled, delete_deliveries
+from embedq.broker.purge import collect_settled, delete_deliveries, finish_removals
 from embedq.broker.retries import expire_leases
 from embedq.broker.staging import sweep_staged
 from embedq.broker.state import GroupState, QueueState
@@ -46,7 +40,6 @@ _log = logging.getLogger("embedq.maintenance")
 INTERVAL_S = 1.0
 _SAVE_EVERY_S = 60.0
 _CLEAN_EVERY_MS = 60_000
-_QUEUES_PER_SAVE = 100
 #: The most passes over the overdue clean-ups when the host stops.
 _FINAL_PASSES = 5
 _VACUUM_PAGES = 200
@@ -93,6 +86,7 @@ class Maintenance:
         each_minute = partial(each_pass, every_ms=_CLEAN_EVERY_MS)
         self._periodic_cleanups = [
             each_minute("expired_rows", self._delete_expired_rows),
+            each_minute("removed_groups", partial(finish_removals, engine)),
             each_minute("stages", partial(sweep_staged, engine)),
             each_minute("sessions", SessionSweeper(engine, state).sweep),
             each_minute("orphans", jobs.delete_orphans),
@@ -354,7 +348,7 @@ class Maintenance:
             floors[group.id] = floor = group.floor
             if group.settled and group.queue.policy.retain_ms is None:
                 after = self._compacted.get(group.id, 0)
-                yield from delete_deliveries(self._engine, group, after, floor)
+                yield from delete_deliveries(self._engine, group.queue, group.id, after, floor)
         self._compacted = floors
 
     def _save_or_compact(self) -> None:
@@ -373,9 +367,8 @@ class Maintenance:
 
     def _save_counts(self) -> Batches:
         queues = list(self._engine.queues.values())
-        for start in range(0, len(queues), _QUEUES_PER_SAVE):
-            part = queues[start : start + _QUEUES_PER_SAVE]
-            yield SaveCounts(self._engine, exact=False, queues=part)
+        for start in range(0, len(queues), size := batching.BATCH_QUEUES):
+            yield SaveCounts(self._engine, exact=False, queues=queues[start : start + size])
 
     # Checks after an unclean start
 
@@ -502,8 +495,8 @@ class RetentionTask(Task):
         self.op = op
 
     def prepare(self) -> Sequence[Op]:
-        """Return the operation."""
-        return (self.op,)
+        """Return the operation, unless the group has been removed."""
+        return (self.op,) if self._group in self._group.queue.groups else ()
 
     def apply(self) -> None:
         """Update the counts and the position at which the next scan resumes."""

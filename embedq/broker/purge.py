@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
@@ -24,9 +24,11 @@ from embedq.broker.refill import advance_key, discard_messages, rebuild_index
 from embedq.broker.settle import SettleByIdTask
 from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.storage.ops import Cancel, Op, PruneSettled, RemoveGroup
-from embedq.storage.ops.bulk import GROUP_USAGE
+from embedq.storage.ops.bulk import GROUP_USAGE, META_KEY
 from embedq.storage.ops.groups import DeleteDeliveries
 from embedq.storage.read import ranges
+from embedq.storage.read.scan import meta_by_id
+from embedq.storage.statements import REMOVED_GROUP
 from embedq.storage.writer import Task
 
 #: Messages purged per commit, so that other calls can run in between.
@@ -227,8 +229,6 @@ def detach_group(group: GroupState) -> None:
     """Detach a removed group from its queue and invalidate its leases."""
     if group in group.queue.groups:
         group.queue.groups.remove(group)
-        for other in group.queue.groups:
-            other.retired = 0  # retention must rescan messages that were held for this group
     group.leases = {}
     _empty_index(group.index, group.queue.last)
     group.waiters.wake_all()
@@ -244,33 +244,41 @@ def _empty_index(index: ReadyIndex, last: int) -> None:
 
 
 def remove_group(engine: Core, group: GroupState) -> None:
-    """Remove a group, then delete the messages that only this group had not settled."""
+    """Remove a group in one commit, then delete its rows and the messages that only it needed."""
     queue = group.queue
-    run_batches(engine, delete_deliveries(engine, group, 0, group.floor))
-    run_batches(engine, delete_rows(engine, GROUP_USAGE, group.id))
     with engine.prefetched.recalled(queue):
-        seqs = [seq for part in _delivered(engine, group, 0, queue.last) for seq in part]
+        # Some queries do not check the group of an open delivery or a suspension.
+        seqs = engine.store.query(lambda db: ranges.in_progress(db, group.id, queue.spans()))
         commit_recorded(engine, RemoveGroupTask(group, seqs))
-    run_batches(engine, delete_deliveries(engine, group, 0, queue.last))  # added since the search
     with engine.writer.entry, engine.writer.lock:
         if not queue.groups:
             engine.maintenance.expiry.rescan()  # settled messages can now expire
     engine.recalls.recall(queue.id)
-    run_batches(engine, collect_settled(engine, queue))
+    run_batches(engine, finish_removals(engine))
 
 
-def delete_deliveries(engine: Core, group: GroupState, after: int, upto: int) -> Batches:
+def finish_removals(engine: Core) -> Batches:
+    """Delete what removed groups have left, including those of an interrupted call."""
+    for group, id_ in engine.store.query(partial(meta_by_id, prefix=REMOVED_GROUP)).items():
+        yield from delete_rows(engine, GROUP_USAGE, group)
+        for queue in [each for each in list(engine.queues.values()) if each.id == id_]:
+            yield from delete_deliveries(engine, queue, group, 0, queue.last)
+            with engine.writer.entry, engine.writer.lock:
+                for other in queue.groups:
+                    other.retired = 0  # retention must rescan the messages held for this group
+            yield from collect_settled(engine, queue)
+        yield from delete_rows(engine, META_KEY, f"{REMOVED_GROUP}{group}")
+
+
+def delete_deliveries(
+    engine: Core, queue: QueueState, group: int, after: int, upto: int
+) -> Batches:
     """Delete the deliveries in (after, upto] of a removed group, or those up to its floor."""
-    for seqs in _delivered(engine, group, after, upto):
-        yield StoreOnlyTask(DeleteDeliveries(group.id, seqs))
-
-
-def _delivered(engine: Core, group: GroupState, after: int, upto: int) -> Iterator[list[int]]:
-    find = partial(ranges.delivered, group=group.id, limit=batching.BATCH_ROWS)
-    for low, high in group.queue.spans(after):
+    find = partial(ranges.delivered, group=group, limit=batching.BATCH_ROWS)
+    for low, high in queue.spans(after):
         after, end = low, min(high, upto)
         while after < end and (seqs := engine.store.query(partial(find, after=after, upto=end))):
-            yield seqs
+            yield StoreOnlyTask(DeleteDeliveries(group, seqs))
             after = seqs[-1]
 
 

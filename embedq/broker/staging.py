@@ -13,8 +13,9 @@ from zlib import crc32
 
 import msgspec
 
-from embedq.broker.batching import Batches
-from embedq.broker.call_records import commit_once
+from embedq.broker import batching
+from embedq.broker.batching import Batches, run_batches
+from embedq.broker.call_records import commit_once, current_call
 from embedq.broker.core import Core, ExclusiveOpsTask, StoreOnlyTask
 from embedq.broker.encoding import Named, check_batch, checksum
 from embedq.broker.purge import CancelTask
@@ -33,6 +34,7 @@ from embedq.limits import LIMITS, Limits
 from embedq.message import draft
 from embedq.names import check_key
 from embedq.storage.ops import Op, Publish, Published as PublishedRow, Stage, Unstage
+from embedq.storage.ops.bulk import SINK_CHUNKS, DeleteRows
 from embedq.storage.staged import (
     Chunk,
     Part,
@@ -445,8 +447,23 @@ def _batch_conflict(message: str) -> InvalidOption:
 
 def stage_abort(engine: Core, sink: str, tokens: Sequence[str] | None = None) -> int:
     """Delete a sink's staged chunks, optionally only those of `tokens`; return their number."""
+    rows = [] if current_call.get().record else engine.store.staged(sink)
+    rows = [row for row in rows if tokens is None or row.token in tokens]
+    rows = rows[_chunks_per_commit(rows) :]  # the last commit deletes the others
+    run_batches(engine, _delete_chunks(rows))
     op = Unstage(sink, tokens)
-    return commit_once(engine, ExclusiveOpsTask([op]), lambda: op.removed) or 0
+    return commit_once(engine, ExclusiveOpsTask([op]), lambda: len(rows) + op.removed) or 0
+
+
+def _chunks_per_commit(rows: Sequence[StageRow]) -> int:
+    pages = 1 + max((row.size for row in rows), default=0) // 4096
+    return max(1, batching.BATCH_ROWS // pages)
+
+
+def _delete_chunks(rows: Sequence[StageRow]) -> Batches:
+    for start in range(0, len(rows), size := _chunks_per_commit(rows)):
+        keys = [row[:3] for row in rows[start : start + size]]
+        yield ExclusiveOpsTask([DeleteRows(SINK_CHUNKS, keys)])
 
 
 def sweep_staged(engine: Core) -> Batches:
@@ -461,8 +478,7 @@ def sweep_staged(engine: Core) -> Batches:
             old.setdefault(sink, []).extend(rows)
     names = {queue.id: queue.name for queue in list(engine.queues.values())}
     for sink, rows in old.items():
-        for token in sorted({row.token for row in rows}):
-            yield ExclusiveOpsTask([Unstage(sink, [token])])
+        yield from _delete_chunks(rows)
         engine.events.emit(
             "stage_swept",
             queue=names.get(rows[0].queue, str(rows[0].queue)),

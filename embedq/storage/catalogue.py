@@ -50,6 +50,11 @@ class Catalogue:
         """Return the named group, or None. Raises QueueNotFound."""
         return self.members[self.queues[queue].id].get(name)
 
+    def retain_ms(self, group: int) -> int:
+        """Return the retention period of a group's queue, or 0."""
+        row = self.groups.get(group)
+        return (row and self.queues[row.queue].policy.retain_ms) or 0
+
     def add_group(self, row: GroupRow) -> None:
         """Add a group."""
         self.groups[row.id] = self.members[row.queue][row.name] = row

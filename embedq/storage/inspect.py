@@ -175,7 +175,11 @@ _INVARIANTS: Final[tuple[tuple[Severity, str, str, str], ...]] = (
     (
         Severity.WARNING,
         "deliveries belong to no group",
-        "SELECT count(*), min(seq) FROM delivery WHERE grp NOT IN (SELECT id FROM consumer_group)",
+        (
+            "SELECT count(*), min(seq) FROM delivery "
+            "WHERE grp NOT IN (SELECT id FROM consumer_group) "
+            f"AND '{statements.REMOVED_GROUP}'||grp NOT IN (SELECT key FROM meta)"
+        ),
         _BUG,
     ),
     (

@@ -252,6 +252,8 @@ SESSION_NAME = "SELECT id,name FROM session WHERE id=?"
 UNREPORTED = "unreported:"
 #: The meta key for the checksum of the boot in which the file was last known to be intact, or 0.
 INTACT_IN_BOOT = "intact_in_boot"
+#: Prefix of the meta key that holds the queue of a removed group until its rows are deleted.
+REMOVED_GROUP = "removed_group:"
 #: The meta key for `ops.scan_starts`.
 SCAN_STARTS = "scan_starts"
 META_CRASH_REPORTS = "SELECT key,value FROM meta WHERE key>='death:' AND key<'death;'"

@@ -9,12 +9,14 @@ from embedq.broker import batching
 from embedq.broker.core import StoreOnlyTask
 from embedq.broker.dispositions import AckWithResult
 from embedq.broker.limits.options import parse_limits
-from embedq.broker.purge import remove_group
+from embedq.broker.purge import RemoveGroupTask, collect_settled, remove_group
 from embedq.broker.staging import PlainBodies, encode_messages, put_through
 from embedq.message import Draft
 from embedq.policy import QueuePolicy
-from embedq.storage.ops import DeleteJobs, SaveStep
+from embedq.storage.inspect import check
+from embedq.storage.ops import DeleteJobs, SaveStep, Stage
 from embedq.storage.ops.bulk import EXPIRED_ROWS
+from embedq.storage.salvage import salvage
 from tests.broker.support import die, open_test_engine
 
 DAY_S = 24 * 3600
@@ -252,6 +254,112 @@ class KilledError(Exception):
     pass
 
 
+def kill_after(engine, commits):
+    remaining, run = iter(range(commits)), engine.writer.run
+
+    def run_until_killed(task):
+        if next(remaining, None) is None:
+            raise KilledError
+        run(task)
+
+    engine.writer.run = run_until_killed
+
+
+def read_by_two_groups(engine, policy):
+    """Return a group that has settled five messages and leased one. Another has settled all."""
+    queue = engine.queue("orders", policy)
+    kept, removed = engine.group(queue), engine.group(queue, "removed")
+    engine.admin.set_limits("orders", "removed", parse_limits(rate="100/h"))
+    engine.put_many(queue, [b""] * 7)
+    engine.ack(*engine.claim(kept, 7))
+    engine.ack(*engine.claim(removed, 6, lease_s=DAY_S)[:5])
+    return removed
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("small_batches")
+@pytest.mark.parametrize("retain_ms", [100_000, None])
+def test_group_removal_can_be_killed_before_any_commit(tmp_path, clock, retain_ms):
+    for allowed in itertools.count():
+        path = tmp_path / f"{allowed}.db"
+        engine = open_test_engine(path, clock)
+        group = read_by_two_groups(engine, QueuePolicy(retain_ms=retain_ms))
+        clock.advance(61)
+        engine.maintenance.run_once()  # saves the floors
+        before = [rows(engine, table) for table in ("delivery", "rate_usage")]
+        kill_after(engine, allowed)
+        try:
+            remove_group(engine, group)
+            break
+        except KilledError:
+            after = [rows(engine, table) for table in ("delivery", "rate_usage")]
+            assert group not in group.queue.groups or after == before
+        finally:
+            die(engine)
+        assert not check(path).findings
+        with open_test_engine(path, clock) as engine:
+            for _ in range(2):
+                clock.advance(61)
+                engine.maintenance.run_once()
+            left = [rows(engine, table) for table in ("msg", "delivery", "rate_usage")]
+            assert any(left) == (allowed == 0)
+            assert not [key for (key,) in rows(engine, "meta", "key") if key.startswith("removed")]
+    assert allowed > 3
+
+
+def test_salvage_does_not_recreate_a_group_whose_removal_was_killed(tmp_path, path, clock):
+    engine = open_test_engine(path, clock)
+    group = read_by_two_groups(engine, QueuePolicy(retain_ms=60_000))
+    kill_after(engine, 1)
+    with pytest.raises(KilledError):
+        remove_group(engine, group)
+    die(engine)
+    salvage(path, tmp_path / "new.db")
+    with open_test_engine(tmp_path / "new.db", clock) as engine:
+        assert rows(engine, "consumer_group", "name") == [("default",)]
+
+
+def test_retention_skips_a_group_that_is_removed_after_the_search(stored, clock):
+    group = read_by_two_groups(stored, QueuePolicy(retain_ms=1_000))
+    stored.admin.remove_group("orders", "default")
+    stored.group(group.queue, "late", start="end")
+    clock.advance(2)
+    task = next(stored.maintenance._apply_retention())
+    stored.writer.run(RemoveGroupTask(group))
+    stored.writer.run(task)
+    assert task.op.reached is None
+
+
+def test_collection_skips_a_queue_that_is_deleted_after_the_search(stored):
+    queue = read_by_two_groups(stored, QueuePolicy()).queue
+    batches = collect_settled(stored, queue)
+    task = next(batches)
+    stored.admin.delete_queue("orders")
+    stored.writer.run(task)
+    assert list(batches) == []
+
+
+@pytest.mark.usefixtures("small_batches")
+def test_abort_deletes_only_the_chunks_of_its_tokens(stored):
+    queue = stored.queue("orders")
+    for token, number in itertools.product("ab", range(5)):
+        stored.writer.run(StoreOnlyTask(Stage(queue.id, "sink", token, number, 1, 0, b"x")))
+    assert stored.admin.stage_abort("sink", ["a"]) == 5
+    assert rows(stored, "stage", "token") == [("b",)] * 5
+
+
+def test_history_that_is_saved_in_parts_survives_a_failed_commit(engine, monkeypatch):
+    monkeypatch.setattr(batching, "BATCH_QUEUES", 2)
+    for name in "abcde":
+        engine.put(engine.queue(name), b"")
+    engine.history.sample()
+    engine.history.end_save(engine.history.take_unsaved(), committed=False)
+    commits = record_commits(engine, monkeypatch)
+    engine.history.save()
+    assert len(commits) == 3
+    assert sorted(rows(engine, "queue_history WHERE step=60000", "put")) == [(1,)] * 5 + [(5,)]
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_batches")
 def test_deletion_can_be_killed_before_any_commit(tmp_path, clock):
@@ -260,14 +368,7 @@ def test_deletion_can_be_killed_before_any_commit(tmp_path, clock):
         engine = open_test_engine(path, clock)
         finish_jobs(engine, "orders", 5)
         finish_jobs(engine, "other", 1)
-        remaining, run = iter(range(allowed)), engine.writer.run
-
-        def run_until_killed(task, remaining=remaining, run=run):
-            if next(remaining, None) is None:
-                raise KilledError
-            run(task)
-
-        engine.writer.run = run_until_killed
+        kill_after(engine, allowed)
         try:
             engine.admin.delete_queue("orders")
             break

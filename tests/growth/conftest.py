@@ -15,6 +15,7 @@ def small_limits(monkeypatch, caplog):
         monkeypatch,
         {
             "embedq.app.backend._DELETED_QUEUES_KEPT": 4,
+            "embedq.broker.batching.BATCH_QUEUES": 10,
             "embedq.broker.batching.BATCH_ROWS": 50,
             "embedq.broker.batching.SCAN_ROWS": 100,
             "embedq.broker.dead_letters.DEAD_LETTER_BATCH": 50,
@@ -24,7 +25,6 @@ def small_limits(monkeypatch, caplog):
             "embedq.broker.jobs.dynamic_schedules._BATCH_SIZE": 10,
             "embedq.broker.jobs.resumption._CANCEL_BATCH": 50,
             "embedq.broker.jobs.run_now._BATCH_SIZE": 50,
-            "embedq.broker.maintenance._QUEUES_PER_SAVE": 10,
             "embedq.broker.maintenance.SESSION_BATCH": 4,
             "embedq.broker.purge.PURGE_BATCH": 50,
             "embedq.broker.scan_starts.MIN_MESSAGES": 100,

@@ -21,39 +21,28 @@ NOT_RUN = {
 }
 #: Sets a parameter of a PostgreSQL transaction, and reads no table.
 POSTGRES_ONLY = {"_MakeDurable"}
-#: Commits that still grow, by scenario or workload. They are reported as expected failures.
-GROWING_WITH_UNRELATED_DATA = {
-    "groups": {"SeekTask": "a seek reads the later deliveries of all queues"},
-}
-GROWING_WITH_OWN_DATA = {
-    "groups": {"RemoveGroupTask": "the deliveries above the floor are deleted with the group"},
-    "seek": {"SeekTask": "a seek deletes the later deliveries of its group in one commit"},
-    "staged_chunks": {"Unstage": "the chunks of a sink are deleted in one commit"},
-    "descendants": {"CancelJobTask": "one commit marks the children, up to gather_children"},
-    "queues": {
-        "SaveHistory": "the history of all changed queues is saved in one commit",
-        "SaveQueueDefaults": "all queues that follow a default are updated in one commit",
-    },
+#: By workload, the commits that must be atomic, and therefore grow with the rows that they change.
+ATOMIC = {
+    "seek": {"SeekTask": "consumers would receive a partly rewound group out of order"},
+    "descendants": {"CancelJobTask": "no child may outlive the cancellation; see gather_children"},
+    "queues": {"SaveQueueDefaults": "a queue follows a default only while their values are equal"},
 }
 WORKLOADS = [("sqlite", each) for each in bulk.WORKLOADS] + [
     pytest.param("postgres", each, marks=pytest.mark.system)
     for each in bulk.WORKLOADS
-    if each.__name__ not in GROWING_WITH_OWN_DATA
+    if each.__name__ not in ATOMIC
 ]
 
 
 def check_growth(small, large, known):
     """Fail if a commit grows, or if one that is `known` to grow no longer does."""
-    found, reasons = growing(small, large), []
+    found = growing(small, large)
     for label in {label for label, _ in large.costs} & known.keys():
-        for kind, reason in known[label].items():
+        for kind in known[label]:
             keys = [key for key in found if key[0] == label and kind in key[1]]
             assert keys, f"{kind} no longer grows in {label}; remove its entry"
             found = {key: costs for key, costs in found.items() if key not in keys}
-            reasons.append(reason)
     assert not found, "\n".join(f"{key}: {old}, then {new}" for key, (old, new) in found.items())
-    if reasons:
-        pytest.xfail("; ".join(reasons))
 
 
 def growing_kinds(small, large):
@@ -92,13 +81,13 @@ def test_no_kind_of_commit_grows_with_unrelated_data(storage):
     assert not_run - POSTGRES_ONLY == NOT_RUN.keys(), (
         "run each new task or operation in scenarios.py, or add it to NOT_RUN with a reason"
     )
-    check_growth(small, large, GROWING_WITH_UNRELATED_DATA)
+    check_growth(small, large, {})
 
 
 @pytest.mark.parametrize(("storage", "workload"), WORKLOADS, indirect=["storage"])
 def test_bulk_work_is_divided_into_bounded_commits(storage, workload):
     small, large = (run_workload(storage, workload, size) for size in (SMALL, LARGE))
-    check_growth(small, large, GROWING_WITH_OWN_DATA)
+    check_growth(small, large, ATOMIC)
 
 
 def test_operation_that_scans_a_table_is_detected(monkeypatch):

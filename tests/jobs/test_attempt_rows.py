@@ -89,6 +89,22 @@ def test_history_has_every_attempt_of_its_retention_period_and_marks_the_rest(sa
         assert query(broker, "SELECT attempt FROM step_run ORDER BY 1") == [(n,) for n in later]
 
 
+def test_runs_of_a_retrying_step_are_limited_after_the_retention_period(sandbox_storage):
+    with Sandbox() as sandbox:
+        broker = Broker("app.db", limits=Limits(attempts_kept=1))
+        hourly = RetryPolicy(max_attempts=None, base="1h", cap="1h", jitter="none")
+
+        @broker.job(retain="3h")
+        def job():
+            embedq.step("first", int)
+            embedq.step.using(retry=hourly)("s", fail)
+
+        job.enqueue()
+        sandbox.advance("8h")
+        runs = query(broker, "SELECT name,count(*) FROM step_run GROUP BY 1 ORDER BY 1")
+        assert runs == [("first", 1), ("s", 4)]
+
+
 @pytest.mark.parametrize("retain", [None, "1d"])
 def test_cost_of_an_attempt_does_not_grow(retain):
     with Sandbox():

@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from embedq.broker import batching
 from embedq.broker.core import Core
 from embedq.broker.dispositions import AckWithResult
 from embedq.broker.jobs.calls import job_name
@@ -176,25 +177,35 @@ class HistoryRecorder:
         now = self._engine.monotonic()
         if self.sample() and now - self._saved_at >= SAVE_EVERY_S:
             self._saved_at = now
-            self._engine.writer.run(SaveHistory(self))
+            self._save_parts()
 
     def save(self) -> None:
         """Save the history before it is read. The stored part remains readable on a full disk."""
         with suppress(StorageError):
             if self._engine.store.stopped is None and self.sample():
-                self._engine.writer.run(SaveHistory(self))
+                self._save_parts()
+
+    def _save_parts(self) -> None:
+        sizes = [len(minute.queues) for minute in list(self._unsaved.values())]
+        parts = sum(math.ceil(size / batching.BATCH_QUEUES) or 1 for size in sizes)
+        batching.run_batches(self._engine, (SaveHistory(self) for _ in range(parts)))
 
     def take_unsaved(self) -> list[AddHistory]:
-        """Remove and return the unsaved activity. Requires the writer lock."""
-        minutes, self._unsaved = list(self._unsaved.values()), {}
-        return minutes
+        """Remove and return the oldest activity, for one commit. Requires the writer lock."""
+        minute = next(iter(self._unsaved.values()), None)
+        if minute is None or len(minute.queues) <= batching.BATCH_QUEUES:
+            return [self._unsaved.pop(minute.at)] if minute else []
+        ids = list(minute.queues)[: batching.BATCH_QUEUES]
+        return [AddHistory(minute.at, {id_: minute.queues.pop(id_) for id_ in ids}, {})]
 
     def end_save(self, minutes: Sequence[AddHistory], *, committed: bool) -> None:
         """Account for the result of `take_unsaved`. Requires the writer lock."""
         if committed:
             _add_totals(self._totals, minutes)
-        else:
-            self._unsaved = {minute.at: minute for minute in minutes} | self._unsaved
+            return
+        self._unsaved = {minute.at: minute for minute in minutes} | self._unsaved
+        for minute in minutes:  # the rest of a divided minute has stayed
+            self._unsaved[minute.at].queues |= minute.queues
 
     def totals(self) -> dict[str, JobTotals]:
         """Return the attempts since the host started, by job name."""
@@ -230,7 +241,7 @@ def _add_totals(totals: dict[str, JobTotals], minutes: Iterable[AddHistory]) -> 
 
 
 class SaveHistory(Task):
-    """Commit the unsaved history."""
+    """Commit the next part of the unsaved history."""
 
     __slots__ = ("_minutes", "_recorder")
 

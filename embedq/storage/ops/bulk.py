@@ -49,13 +49,15 @@ QUEUE_JOB_HISTORY: Final = RowFilter(
     "job_history", ["step", "start", "queue", "name"], "job_history WHERE queue=?"
 )
 GROUP_USAGE: Final = RowFilter(*_USAGE, "rate_usage WHERE grp=?")
+META_KEY: Final = RowFilter("meta", ["key"], "meta WHERE key=?")
+SINK_CHUNKS: Final = RowFilter("stage", ["sink", "token", "number"], "stage WHERE sink=?")
 
 
 class DeleteRows(Op, msgspec.Struct):
     """Delete the rows that `RowFilter.select` has returned, unless they have changed since."""
 
     filter: RowFilter
-    rows: list[tuple[object, ...]]
+    rows: Sequence[tuple[object, ...]]
 
     def execute(self, tx: Transaction) -> None:
         condition = " AND ".join(f"{column}=?" for column in self.filter.columns)

@@ -185,8 +185,7 @@ class Start(Op):
     def _delete_attempts(self, tx: Transaction, values: dict[str, int]) -> None:
         """Delete the attempts up to `last`, except the history of the retention period."""
         if self.group in tx.catalogue.retained:
-            policy = tx.catalogue.queues[tx.catalogue.groups[self.group].queue].policy
-            cutoff = {"cutoff": self.started - (policy.retain_ms or 0)}
+            cutoff = {"cutoff": self.started - tx.catalogue.retain_ms(self.group)}
             values["last"], closed = tx.execute(_EXPIRED_ATTEMPTS, values | cutoff).fetchone()
             if closed is not None:  # a reader that has missed these rows raises MessagesGone
                 tx.execute(sql.META_RAISE, (f"deleted:history:{self.group}", closed))

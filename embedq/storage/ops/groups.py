@@ -53,42 +53,50 @@ class DeleteDeliveries(Op, msgspec.Struct):
 
 
 class RemoveGroup(Op, msgspec.Struct):
-    """Delete a group with its limits, and its deliveries of `seqs`. Its dead letters remain.
+    """Delete a group with its limits. Its dead letters remain, and its id is never reused.
 
-    Its id is never reused. Use `PruneSettled` afterwards to delete the messages that only this
-    group needed.
+    With `seqs`, only their deliveries are deleted, and `meta` records that other rows remain. Use
+    `PruneSettled` afterwards to delete the messages that only this group needed.
     """
 
     group: int
-    seqs: list[int] | None = None  # None: search all deliveries
+    seqs: list[int] | None = None
 
     def execute(self, tx: Transaction) -> None:
-        delete_group(tx, self.group)
-        tx.catalogue.remove_group(self.group)
         seqs = self.seqs
         if seqs is None:
             seqs = delivered(tx.connection, self.group, 0, NO_LIMIT, NO_LIMIT)
+            tx.execute(DELETE_USAGE, (self.group,))
+        else:
+            queue = tx.catalogue.groups[self.group].queue
+            tx.execute(sql.META_SET, (f"{sql.REMOVED_GROUP}{self.group}", queue))
+        delete_group(tx, self.group)
+        tx.catalogue.remove_group(self.group)
         DeleteDeliveries(self.group, seqs).execute(tx)
         tx.workflows.version += 1  # its suspended jobs are waiting messages again
 
 
+DELETE_USAGE = "DELETE FROM rate_usage WHERE grp=?"
 GROUP_REMOVE = "DELETE FROM consumer_group WHERE id=?"
 
 
 def delete_group(tx: Transaction, group: int) -> None:
-    """Delete all rows of a group except its deliveries, step runs and dead letters."""
+    """Delete all rows of a group except its deliveries, step runs, rate usage and dead letters."""
     tx.execute(GROUP_REMOVE, (group,))
     tx.execute(sql.META_RAISE, ("deleted:group", group))
-    tx.execute("DELETE FROM rate_usage WHERE grp=?", (group,))
     for prefix in (sql.HELD, sql.FAILURES, "deleted:history:"):
         tx.execute(sql.META_DELETE, (f"{prefix}{group}",))
 
 
 SET_FLOOR = "UPDATE consumer_group SET floor=? WHERE id=?"
-GROUP_SETTLED_ABOVE = "SELECT count(*) FROM delivery WHERE seq>? AND grp=? AND outcome>=10"
+_IN_WINDOW = "seq>:after AND seq<=:upto AND +grp=:grp"
+_SETTLED = f"FROM delivery WHERE {_IN_WINDOW} AND seq>:floor AND outcome>=10"
 GROUP_REWIND = (
-    "DELETE FROM delivery WHERE seq>=:seq AND grp=:grp AND (seq<=:floor OR seq IN "
-    "(SELECT seq FROM delivery WHERE seq>=:seq AND grp=:grp AND outcome>=10))"
+    f"DELETE FROM delivery WHERE {_IN_WINDOW} AND (seq<=:floor OR seq IN (SELECT seq {_SETTLED}))"
+)
+_REWIND_STEPS = (
+    f"DELETE FROM step_run AS r WHERE {_IN_WINDOW} "
+    "AND NOT EXISTS (SELECT 1 FROM delivery WHERE seq=r.seq AND grp=r.grp)"
 )
 
 
@@ -110,15 +118,14 @@ class Rewind(Op, msgspec.Struct):
         if group is None:
             return
         after = max(self.seq - 1, 0)
-        below = count_within(tx.connection, group.queue, self.spans, after, group.floor)
-        window = (max(after, group.floor), group.id)
-        self.restored = below + tx.execute(GROUP_SETTLED_ABOVE, window).fetchone()[0]
-        tx.execute(GROUP_REWIND, {"seq": self.seq, "grp": group.id, "floor": group.floor})
-        tx.execute(
-            "DELETE FROM step_run AS r WHERE seq>=? AND grp=? "
-            "AND NOT EXISTS (SELECT 1 FROM delivery WHERE seq=r.seq AND grp=r.grp)",
-            (self.seq, group.id),
-        )
+        self.restored = count_within(tx.connection, group.queue, self.spans, after, group.floor)
+        for low, high in self.spans:
+            if high > after:
+                values = {"after": max(low, after), "upto": high, "grp": group.id}
+                values["floor"] = group.floor
+                self.restored += tx.execute(f"SELECT count(*) {_SETTLED}", values).fetchone()[0]
+                tx.execute(GROUP_REWIND, values)
+                tx.execute(_REWIND_STEPS, values)
         group.floor = min(group.floor, after)
         tx.execute(SET_FLOOR, (group.floor, group.id))
 

@@ -10,7 +10,7 @@ from embedq.policy import QueuePolicy
 from embedq.storage import dialect, statements as sql
 from embedq.storage.dialect import META_TEXT, RETURNING_ID, among_selected, greatest
 from embedq.storage.ops.base import Op, Transaction
-from embedq.storage.ops.groups import delete_group
+from embedq.storage.ops.groups import DELETE_USAGE, delete_group
 from embedq.storage.ops.jobs import delete_jobs_of_queue
 from embedq.storage.read.ranges import Range, encode_gaps
 from embedq.storage.read.scan import DEBOUNCED
@@ -103,6 +103,7 @@ class DeleteQueue(Op, msgspec.Struct):
             tx.execute(f"DELETE FROM {table} WHERE queue=?", (self.queue,))
         for group in tx.catalogue.members.get(self.queue, {}).values():
             delete_group(tx, group.id)
+            tx.execute(DELETE_USAGE, (group.id,))
         tx.workflows.note_ended_between(*window)
         tx.workflows.flush()  # before the waits of the queue's jobs are deleted
         delete_jobs_of_queue(tx, *window)

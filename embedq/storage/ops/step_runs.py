@@ -16,12 +16,17 @@ _CURRENT_RUN: Final = (
     "seq=:seq AND name=:name AND ended IS NULL "
     "AND (grp,attempt) IN (SELECT grp,attempt FROM delivery WHERE seq=:seq AND ended IS NULL)"
 )
+_EXPIRED_RUNS: Final = (
+    "seq=:seq AND name=:name AND started<:cutoff AND id<=(SELECT id FROM step_run "
+    "WHERE seq=:seq AND name=:name ORDER BY id DESC LIMIT 1 OFFSET :kept)"
+)
 
 
 class StartStep(Op, msgspec.Struct):
     """Record that a job's current attempt has started a step.
 
     An unfinished run of that step in the same attempt is replaced, so this can be repeated.
+    Its runs beyond `attempts_kept` are deleted once the retention period has passed.
     """
 
     group: int
@@ -32,6 +37,9 @@ class StartStep(Op, msgspec.Struct):
     def execute(self, tx: Transaction) -> None:
         values = {"grp": self.group, "seq": self.seq, "name": self.name, "now": self.started}
         tx.execute(f"DELETE FROM step_run WHERE {_CURRENT_RUN}", values)
+        cutoff = self.started - tx.catalogue.retain_ms(self.group)
+        limits = {"cutoff": cutoff, "kept": tx.attempts_kept}
+        tx.execute(f"DELETE FROM step_run WHERE {_EXPIRED_RUNS}", values | limits)
         tx.execute(
             "INSERT INTO step_run(seq,grp,attempt,name,started) "
             f"SELECT seq,grp,attempt,:name,:now {_OPEN_DELIVERY}",

@@ -18,13 +18,14 @@ import msgspec
 from embedq.storage import statements as sql
 from embedq.storage.database import Connection
 from embedq.storage.dialect import NOT_INDEXED, as_blob, json_list
-from embedq.storage.rows import Stored
+from embedq.storage.rows import SUSPENDED, Stored
 
 #: The seqs above the first value, up to and including the second.
 Range = tuple[int, int]
 
 _SEQ_MAX: Final = (1 << 63) - 1
 _WITHIN: Final = f"FROM msg {NOT_INDEXED} WHERE queue=? AND seq>? AND seq<=? ORDER BY seq LIMIT ?"
+_DELIVERIES: Final = "FROM delivery WHERE seq>? AND seq<=? AND +grp=?"
 MESSAGES_WITHIN: Final = sql.RANGE.replace("ORDER", "AND seq<=? ORDER")
 
 
@@ -141,8 +142,14 @@ def seqs_within(db: Connection, queue: int, spans: Iterable[Range], limit: int) 
 
 def delivered(db: Connection, group: int, after: int, upto: int, limit: int) -> list[int]:
     """Return the seqs of a group's first `limit` deliveries in (after, upto]."""
-    query = "SELECT seq FROM delivery WHERE seq>? AND seq<=? AND +grp=? ORDER BY seq LIMIT ?"
+    query = f"SELECT seq {_DELIVERIES} ORDER BY seq LIMIT ?"
     return [seq for (seq,) in db.execute(query, (after, upto, group, limit))]
+
+
+def in_progress(db: Connection, group: int, spans: Iterable[Range]) -> list[int]:
+    """Return the seqs in the spans that a group has leased or suspended."""
+    query = f"SELECT seq {_DELIVERIES} AND (ended IS NULL OR +due={SUSPENDED})"
+    return [seq for span in spans for (seq,) in db.execute(query, (*span, group))]
 
 
 def count_within(db: Connection, queue: int, spans: Iterable[Range], after: int, upto: int) -> int:

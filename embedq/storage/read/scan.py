@@ -498,7 +498,7 @@ def scan_info(connection: Connection, feed: ScanSource) -> ScanInfo:
     """Return the metadata needed to plan a scan. Raises StoreCorrupt."""
     queues = connection.execute(sql.QUEUE_NAMES).fetchall()
     groups = connection.execute("SELECT id, queue, name, floor FROM consumer_group").fetchall()
-    debounced = _by_id(connection, DEBOUNCED) if feed == "messages" else {}
+    debounced = meta_by_id(connection, DEBOUNCED) if feed == "messages" else {}
     policies = connection.execute("SELECT id, policy FROM queue").fetchall() if debounced else []
     return ScanInfo(
         {number: name for number, name, _ in queues},
@@ -570,10 +570,11 @@ def _numbers(connection: Connection, sql: str, *values: object) -> tuple[int, ..
 
 
 def _deleted(connection: Connection, feed: ScanSource) -> dict[int, int]:
-    return _by_id(connection, f"deleted:{feed}:")
+    return meta_by_id(connection, f"deleted:{feed}:")
 
 
-def _by_id(connection: Connection, prefix: str) -> dict[int, int]:
+def meta_by_id(connection: Connection, prefix: str) -> dict[int, int]:
+    """Return the values of the `meta` keys that consist of a prefix and an id."""
     rows = connection.execute(META_RANGE, (prefix, f"{prefix[:-1]};"))
     return {int(key.rpartition(":")[2]): value for key, value in rows}
 

@@ -208,7 +208,11 @@ class Rebuilder:
             "SELECT DISTINCT d.grp, m.queue FROM delivery d JOIN msg m USING (seq) "
             "WHERE d.grp NOT IN (SELECT id FROM consumer_group)"
         )
-        missing = {group: (queue, f"recovered-{group}") for group, queue in orphans.fetchall()}
+        missing = {
+            group: (queue, f"recovered-{group}")
+            for group, queue in orphans.fetchall()
+            if f"{statements.REMOVED_GROUP}{group}" not in self._meta
+        }
         for group, (queue, name) in (missing | self._group_names).items():
             added = self._execute(
                 "INSERT OR IGNORE INTO consumer_group(id,queue,name,floor) VALUES (?,?,?,0)",
