@@ -89,7 +89,7 @@ def _restore_lease(
     lease = Lease(group, row.seq, row.attempt, counter, deadline, row.session)
     lease.entry = entry
     group.add_lease(lease)
-    group.rescan_keys |= entry.key is not None  # the previous host may have run a seek
+    group.rescan_keys.add(entry.key)  # the previous host may have run a seek
     engine.deadlines.add(deadline, [lease])
     recovered.notify(RecoveredLease(row.session or 0, lease, row.epoch, row.counter))
     return lease

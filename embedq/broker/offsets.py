@@ -188,7 +188,7 @@ class SeekTask(Task):
         if group in group.queue.groups:
             group.floor = min(group.floor, max(self._op.seq - 1, 0))
             group.settled -= self._op.restored
-            group.rescan_keys = True
+            group.rescan_keys |= {lease.key for lease in group.leases.values()}
             self._engine.maintenance.expiry.rescan()
             rebuild_index(self._engine, group)
 

@@ -196,7 +196,8 @@ def _admit_orphan(engine: Core, group: GroupState, touched: LastDelivery, entry:
 def advance_key(engine: Core, group: GroupState, key: str, seq: int) -> None:
     """Unblock the message after `seq` with the same ordering key. Requires the writer lock."""
     head = group.index.close_key(key, seq)
-    if head is None and group.rescan_keys:
+    if key in group.rescan_keys and key not in group.index.keys.active:
+        group.rescan_keys.remove(key)
         head = group.index.keys.find(key, 0)
     if head is None:
         return

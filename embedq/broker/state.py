@@ -501,8 +501,8 @@ class GroupState(AttemptLimits):
         self.acked = 0
         self._failures = (0, row.failures)  # a value of `acked`, and the failures since then
         self.expired_claims = 0  # a hint for `settle_undeliverable`; needs no lock
-        #: After a seek, a key may have unsettled messages before the one that is leased.
-        self.rescan_keys = False
+        #: The keys that a seek may have given unsettled messages before their active one.
+        self.rescan_keys: set[str | None] = set()
         #: Held during a refill, so that only one thread reads each chunk.
         self.loading = new_lock()
         self.loading_guard = reentry.new_guard()
@@ -549,6 +549,8 @@ class GroupState(AttemptLimits):
 
     def current_floor(self) -> int:
         """Return the highest floor that the in-memory state can prove."""
+        if self.rescan_keys & self.index.keys.active.keys():
+            return self.floor
         floor = self.index.floor(self.queue.last, min(self.leases, default=None))
         if floor and self.queue.id in self._store.workflows.queues:
             first = self._store.query(lambda db: workflows.first_suspended(db, self.id))

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from embedq.broker.engine import Engine
+from embedq.broker.maintenance import SaveCounts
 from embedq.broker.state import GroupState
 from embedq.clock import VirtualClock
 from embedq.errors import GroupNotFound, InvalidName, InvalidOption, MessagesGone, QueueNotFound
@@ -284,3 +285,34 @@ def test_memory_database_has_no_range_scans(clock: VirtualClock) -> None:
         pytest.raises(InvalidOption, match="memory"),
     ):
         engine.admin.feed_survey("messages")
+
+
+@pytest.mark.parametrize("retries", [False, True])
+def test_save_keeps_rewound_messages_that_wait_for_their_key(engine, clock, retries):
+    queue = engine.queue("replayed", QueuePolicy(retain_ms=3_600_000))
+    group = engine.group(queue)
+    engine.put_drafts(queue, [Draft(b"{}", ordering_key="key")] * 3)
+
+    def settle_next():
+        [lease] = engine.claim(group)
+        engine.ack(lease)
+        return lease.seq
+
+    def save():
+        assert not engine.claim(group)
+        engine.writer.run(SaveCounts(engine, exact=False))
+
+    rewound = [settle_next(), settle_next()]
+    [last] = engine.claim(group)
+    engine.admin.seek("replayed", "default", 0)
+    save()
+    if retries:
+        engine.fail(last, delay_s=5)
+        save()
+        clock.advance(5)
+        assert settle_next() == last.seq
+    else:
+        engine.ack(last)
+    assert [settle_next(), settle_next()] == rewound
+    save()
+    assert group.floor == last.seq
