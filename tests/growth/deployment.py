@@ -71,6 +71,18 @@ class Deployment:
         self.engine = self.broker.backend
         self.engine.maintenance.run_once()
 
+    def disable_autovacuum(self):
+        """Keep the server from changing query plans at an unpredictable time."""
+
+        def disable(db):
+            tables = "SELECT tablename FROM pg_tables WHERE schemaname=current_schema()"
+            for (table,) in db.execute(tables).fetchall():
+                db.execute(f"ALTER TABLE {table} SET (autovacuum_enabled=off)")
+                db.wait()
+
+        if self.is_postgres:
+            self.engine.store._query_writer(disable)
+
     def stop(self):
         self._now = self.sandbox.now
         self._host.close()

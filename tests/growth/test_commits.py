@@ -53,6 +53,7 @@ def run_scenarios(storage, selected, size):
     meter = Meter()
     with storage.database() as location, Deployment(location, scenarios.declare) as deployment:
         deployment.start()
+        deployment.disable_autovacuum()
         running = {each.__name__: each(deployment) for each in selected}
         for each in running.values():
             next(each)
@@ -68,6 +69,7 @@ def run_workload(storage, workload, size):
     meter = Meter(workload.__name__)
     with storage.database() as location, Deployment(location, lambda _: None) as deployment:
         deployment.start()
+        deployment.disable_autovacuum()
         running = workload(deployment, size)
         next(running)
         with meter.installed():
