@@ -46,11 +46,17 @@ class MaintenanceHooks(Protocol):
     def expiry(self) -> ExpiryHooks:
         """The scanner for expired messages."""
 
+    def stored_cleanups(self) -> dict[str, int]:
+        """Return the due times and cursors of clean-ups that must be stored, by `meta` key."""
+
     def report_interruptions(self, group: GroupState) -> None:
         """Emit a group's pending events about interrupted attempts. Takes the writer lock."""
 
     def wake_at(self, due: int | None) -> None:
         """Wake the maintenance thread by `due` (ms). Requires the writer lock."""
+
+    def wake_for(self, group: GroupState) -> None:
+        """Wake a group's waiters when its next message is due. Requires the writer lock."""
 
     def recount(self) -> None:
         """Recompute the message counts from the store."""
@@ -234,8 +240,8 @@ class RemoveSettledTask(Task):
         self._op = op
 
     def prepare(self) -> Sequence[Op]:
-        """Return the operation."""
-        return (self._op,)
+        """Return the operation, unless the queue has been deleted."""
+        return (self._op,) if self._queue.discard_put is None else ()
 
     def apply(self) -> None:
         """Update the counts."""

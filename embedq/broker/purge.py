@@ -6,12 +6,15 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from embedq.broker.call_records import commit_recorded, current_call
+from embedq.broker import batching
+from embedq.broker.batching import Batches, delete_rows, run_batches, seq_ranges
+from embedq.broker.call_records import commit_recorded, current_call, with_record
 from embedq.broker.core import (
     Core,
     ExclusiveCompositeTask,
     Progress,
     RemoveSettledTask,
+    StoreOnlyTask,
     check_progress,
 )
 from embedq.broker.dispositions import ACK
@@ -21,13 +24,15 @@ from embedq.broker.refill import advance_key, discard_messages, rebuild_index
 from embedq.broker.settle import SettleByIdTask
 from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.storage.ops import Cancel, Op, PruneSettled, RemoveGroup
-from embedq.storage.read.ranges import skip_unused
+from embedq.storage.ops.bulk import GROUP_USAGE, META_KEY
+from embedq.storage.ops.groups import DeleteDeliveries
+from embedq.storage.read import ranges
+from embedq.storage.read.scan import meta_by_id
+from embedq.storage.statements import REMOVED_GROUP
 from embedq.storage.writer import Task
 
 #: Messages purged per commit, so that other calls can run in between.
 PURGE_BATCH: Final = 200
-#: Seqs scanned per commit by `collect_settled`.
-COLLECT_RANGE: Final = 5_000
 
 
 class CancelTask(Task):
@@ -156,16 +161,22 @@ def _purge(
         total = count + (queue.stored if group is None else group.waiting + len(group.leases))
         if group is not None:  # removing indexed messages one by one would be quadratic
             rebuild_index(engine, group)
-    try:
+
+    def batches() -> Batches:
+        nonlocal count, after
         if group is not None and group.hold_ms is not None:  # an offset group has no deliveries
-            count, after = advance_offset(engine, group, min(upto, queue.last), count), upto
+            count = yield from advance_offset(engine, group, min(upto, queue.last), count)
+            return
         while seqs := _next_batch(engine, queue, after, upto):
             task = PurgeTask(engine, queue, seqs) if group is None else _Acks(engine, group, seqs)
             after = seqs[-1]
-            commit_recorded(engine, task, lambda: [upto, count + task.count(), after])  # noqa: B023
+            yield with_record(task, lambda: [upto, count + task.count(), after])  # noqa: B023
             count += task.count()
             if progress is not None:
                 progress(count, max(total, count))
+
+    try:
+        run_batches(engine, batches())
     finally:
         if group is None:
             with engine.writer.entry, engine.writer.lock:
@@ -191,22 +202,23 @@ def _next_batch(engine: Core, queue: QueueState, after: int, upto: int) -> list[
 
 
 class RemoveGroupTask(Task):
-    """Remove a group."""
+    """Remove a group, with its deliveries of `seqs` and of its leased messages."""
 
-    __slots__ = ("_group",)
+    __slots__ = ("_group", "_seqs")
 
     exclusive = True  # the number of groups decides whether an ack deletes its message
 
-    def __init__(self, group: GroupState) -> None:
+    def __init__(self, group: GroupState, seqs: Sequence[int] = ()) -> None:
         super().__init__(64)
         self._group = group
+        self._seqs = seqs
 
     def prepare(self) -> Sequence[Op]:
         """Return the operations, unless the group has already been removed."""
         group = self._group
         if group not in group.queue.groups:
             return ()
-        return (RemoveGroup(group.id),)
+        return (RemoveGroup(group.id, [*self._seqs, *group.leases]),)
 
     def apply(self) -> None:
         """Detach the group."""
@@ -217,8 +229,6 @@ def detach_group(group: GroupState) -> None:
     """Detach a removed group from its queue and invalidate its leases."""
     if group in group.queue.groups:
         group.queue.groups.remove(group)
-        for other in group.queue.groups:
-            other.retired = 0  # retention must rescan messages that were held for this group
     group.leases = {}
     _empty_index(group.index, group.queue.last)
     group.waiters.wake_all()
@@ -234,18 +244,46 @@ def _empty_index(index: ReadyIndex, last: int) -> None:
 
 
 def remove_group(engine: Core, group: GroupState) -> None:
-    """Remove a group, then delete the messages that only this group had not settled."""
-    with engine.prefetched.recalled(group.queue):
-        commit_recorded(engine, RemoveGroupTask(group))
+    """Remove a group in one commit, then delete its rows and the messages that only it needed."""
+    queue = group.queue
+    with engine.prefetched.recalled(queue):
+        # Some queries do not check the group of an open delivery or a suspension.
+        seqs = engine.store.query(lambda db: ranges.in_progress(db, group.id, queue.spans()))
+        commit_recorded(engine, RemoveGroupTask(group, seqs))
     with engine.writer.entry, engine.writer.lock:
-        if not group.queue.groups:
+        if not queue.groups:
             engine.maintenance.expiry.rescan()  # settled messages can now expire
-    engine.recalls.recall(group.queue.id)
-    collect_settled(engine, group.queue)
+    engine.recalls.recall(queue.id)
+    run_batches(engine, finish_removals(engine))
 
 
-def collect_settled(engine: Core, queue: QueueState) -> None:
-    """Delete, in batches, messages that every group has settled, unless the queue retains them.
+def finish_removals(engine: Core) -> Batches:
+    """Delete what removed groups have left, including those of an interrupted call."""
+    for group, id_ in engine.store.query(partial(meta_by_id, prefix=REMOVED_GROUP)).items():
+        yield from delete_rows(engine, GROUP_USAGE, group)
+        for queue in [each for each in list(engine.queues.values()) if each.id == id_]:
+            yield from delete_deliveries(engine, queue, group, 0, queue.last)
+            with engine.writer.entry, engine.writer.lock:
+                for other in queue.groups:
+                    other.retired = 0  # retention must rescan the messages held for this group
+            yield from collect_settled(engine, queue)
+        yield from delete_rows(engine, META_KEY, f"{REMOVED_GROUP}{group}")
+
+
+def delete_deliveries(
+    engine: Core, queue: QueueState, group: int, after: int, upto: int
+) -> Batches:
+    """Delete the deliveries in (after, upto] of a removed group, or those up to its floor."""
+    find = partial(ranges.delivered, group=group, limit=batching.BATCH_ROWS)
+    for low, high in queue.spans(after):
+        after, end = low, min(high, upto)
+        while after < end and (seqs := engine.store.query(partial(find, after=after, upto=end))):
+            yield StoreOnlyTask(DeleteDeliveries(group, seqs))
+            after = seqs[-1]
+
+
+def collect_settled(engine: Core, queue: QueueState) -> Batches:
+    """Delete the messages that every group has settled, unless the queue retains them.
 
     Acks normally do this. The scan is needed after a group is removed, after retention is turned
     off, and after a crash that may have interrupted an earlier scan.
@@ -255,10 +293,5 @@ def collect_settled(engine: Core, queue: QueueState) -> None:
         queue.needs_collect = False
     if queue.policy.retain_ms is not None or not queue.groups:
         return
-    queue.first_put_at(engine.store, 0)  # raises the floor to the first message
-    for low, high in queue.spans():
-        after = low
-        while after < high:
-            end = min(after + COLLECT_RANGE, high)
-            engine.writer.run(RemoveSettledTask(queue, PruneSettled(queue.id, after, end)))
-            after = engine.store.query(partial(skip_unused, after=end, upto=high))
+    for after, upto in seq_ranges(engine, queue, 0, queue.last):
+        yield RemoveSettledTask(queue, PruneSettled(queue.id, after, upto))

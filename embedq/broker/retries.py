@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from embedq.broker import batching
 from embedq.broker.acks import SettleTask, requeue_at_tail, tail_op
 from embedq.broker.core import Core, emit_message_event
 from embedq.broker.crash_reports import crash_summary
@@ -93,7 +94,7 @@ class NackTask(SettleTask):
                 self._emit_retried(lease)
         if group.waiters:
             if self._delay_ms:
-                self._engine.maintenance.wake_at(group.index.next_due())
+                self._engine.maintenance.wake_for(group)
             else:
                 group.waiters.wake(len(self._planned))
 
@@ -144,7 +145,8 @@ def expire_leases(engine: Core) -> int:
         engine.writer.settle()
         expired = engine.writer.change(lambda: engine.deadlines.expired(engine.monotonic()))
     for group, leases in leases_by_group(expired).items():
-        engine.writer.run(LeaseExpiryTask(engine, group, leases))
+        for start in range(0, len(leases), size := batching.BATCH_ROWS):
+            engine.writer.run(LeaseExpiryTask(engine, group, leases[start : start + size]))
     return len(expired)
 
 

@@ -13,7 +13,9 @@ from zlib import crc32
 
 import msgspec
 
-from embedq.broker.call_records import commit_once
+from embedq.broker import batching
+from embedq.broker.batching import Batches, run_batches
+from embedq.broker.call_records import commit_once, current_call
 from embedq.broker.core import Core, ExclusiveOpsTask, StoreOnlyTask
 from embedq.broker.encoding import Named, check_batch, checksum
 from embedq.broker.purge import CancelTask
@@ -32,6 +34,7 @@ from embedq.limits import LIMITS, Limits
 from embedq.message import draft
 from embedq.names import check_key
 from embedq.storage.ops import Op, Publish, Published as PublishedRow, Stage, Unstage
+from embedq.storage.ops.bulk import SINK_CHUNKS, DeleteRows
 from embedq.storage.staged import (
     Chunk,
     Part,
@@ -247,7 +250,7 @@ class PublishTask(Task):
                     index.put_plain(*item)
             if group.waiters:
                 group.waiters.wake(op.stored)
-                self._engine.maintenance.wake_at(index.next_due())
+                self._engine.maintenance.wake_for(group)
 
 
 def _first_seq(item: PublishedRow | tuple[int, int]) -> int:
@@ -444,11 +447,26 @@ def _batch_conflict(message: str) -> InvalidOption:
 
 def stage_abort(engine: Core, sink: str, tokens: Sequence[str] | None = None) -> int:
     """Delete a sink's staged chunks, optionally only those of `tokens`; return their number."""
+    rows = [] if current_call.get().record else engine.store.staged(sink)
+    rows = [row for row in rows if tokens is None or row.token in tokens]
+    rows = rows[_chunks_per_commit(rows) :]  # the last commit deletes the others
+    run_batches(engine, _delete_chunks(rows))
     op = Unstage(sink, tokens)
-    return commit_once(engine, ExclusiveOpsTask([op]), lambda: op.removed) or 0
+    return commit_once(engine, ExclusiveOpsTask([op]), lambda: len(rows) + op.removed) or 0
 
 
-def sweep_staged(engine: Core) -> None:
+def _chunks_per_commit(rows: Sequence[StageRow]) -> int:
+    pages = 1 + max((row.size for row in rows), default=0) // 4096
+    return max(1, batching.BATCH_ROWS // pages)
+
+
+def _delete_chunks(rows: Sequence[StageRow]) -> Batches:
+    for start in range(0, len(rows), size := _chunks_per_commit(rows)):
+        keys = [row[:3] for row in rows[start : start + size]]
+        yield ExclusiveOpsTask([DeleteRows(SINK_CHUNKS, keys)])
+
+
+def sweep_staged(engine: Core) -> Batches:
     """Delete the chunks of tasks that have staged nothing for `stage_kept_s` seconds."""
     cutoff = engine.now_ms() - round(engine.limits.stage_kept_s * 1000)
     newest: dict[tuple[str, str], list[StageRow]] = {}
@@ -460,8 +478,7 @@ def sweep_staged(engine: Core) -> None:
             old.setdefault(sink, []).extend(rows)
     names = {queue.id: queue.name for queue in list(engine.queues.values())}
     for sink, rows in old.items():
-        op = Unstage(sink, sorted({row.token for row in rows}))
-        engine.writer.run(ExclusiveOpsTask([op]))
+        yield from _delete_chunks(rows)
         engine.events.emit(
             "stage_swept",
             queue=names.get(rows[0].queue, str(rows[0].queue)),

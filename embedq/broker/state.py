@@ -313,6 +313,7 @@ class QueueState:
         "policy",
         "puts",
         "reserved",
+        "scan_start",
         "stored",
     )
 
@@ -329,6 +330,7 @@ class QueueState:
         self.floor = 0
         #: Sorted ranges without messages of this queue. The list is replaced, never modified.
         self.gaps: list[ranges.Range] = []
+        self.scan_start = 0  # see `embedq.storage.ops.scan_starts`
         #: If true, claims read bodies outside the writer lock so that other calls are not delayed.
         self.has_large_bodies = False
         #: If true, claims look for older calls of debounced ones. None until a claim needs it.
@@ -499,8 +501,8 @@ class GroupState(AttemptLimits):
         self.acked = 0
         self._failures = (0, row.failures)  # a value of `acked`, and the failures since then
         self.expired_claims = 0  # a hint for `settle_undeliverable`; needs no lock
-        #: After a seek, a key may have unsettled messages before the one that is leased.
-        self.rescan_keys = False
+        #: The keys that a seek may have given unsettled messages before their active one.
+        self.rescan_keys: set[str | None] = set()
         #: Held during a refill, so that only one thread reads each chunk.
         self.loading = new_lock()
         self.loading_guard = reentry.new_guard()
@@ -547,6 +549,8 @@ class GroupState(AttemptLimits):
 
     def current_floor(self) -> int:
         """Return the highest floor that the in-memory state can prove."""
+        if self.rescan_keys & self.index.keys.active.keys():
+            return self.floor
         floor = self.index.floor(self.queue.last, min(self.leases, default=None))
         if floor and self.queue.id in self._store.workflows.queues:
             first = self._store.query(lambda db: workflows.first_suspended(db, self.id))
@@ -584,7 +588,7 @@ class GroupState(AttemptLimits):
             self.index.suspect_leased = True
         key = lease.key
         if key is not None:
-            self.index.keys[key] = lease.seq
+            self.index.keys.active[key] = lease.seq
 
     def remove_lease(self, lease: Lease) -> None:
         """Unregister a lease."""

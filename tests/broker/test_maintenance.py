@@ -20,7 +20,7 @@ from embedq.message import draft
 from embedq.policy import QueuePolicy
 from embedq.storage.sqlite import SqliteStore
 from embedq.storage.verify import Verifier
-from tests.broker.support import die, open_test_engine
+from tests.broker.support import die, open_test_engine, wait
 from tests.platforms import needs
 
 pytestmark = pytest.mark.usefixtures("path")  # run `engine` on a file
@@ -140,7 +140,7 @@ def test_counts_floors_and_bounds_are_saved_once_a_minute(path: Path, clock: Vir
     clock.advance(59.9)
     assert commits(engine) == 1  # the history
     clock.advance(0.1)
-    assert commits(engine) == 2
+    assert commits(engine) == 1
     ((row,), (member,)) = engine.store.catalogue()
     assert (row.stored, row.last, member.floor, group.floor) == (2, 5, 3, 3)
     clock.advance(60)
@@ -159,7 +159,7 @@ def test_counts_are_saved_after_activity_stops(engine: Engine, clock: VirtualClo
     engine.maintenance.run_once()
     engine.maintenance.run_once()
     clock.advance(30)
-    assert commits(engine) == 2
+    assert commits(engine) == 1
     assert engine.store.catalogue()[0][0].stored == 1
 
 
@@ -186,8 +186,8 @@ def dedup_keys(engine):
 def test_pruning_continues_over_several_passes(
     engine: Engine, queue: QueueState, clock: VirtualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("embedq.broker.maintenance._BATCH_SIZE", 2)
-    monkeypatch.setattr("embedq.broker.maintenance._BATCHES_PER_PASS", 3)
+    monkeypatch.setattr("embedq.broker.batching.BATCH_ROWS", 2)
+    monkeypatch.setattr("embedq.broker.batching.BATCHES_PER_PASS", 3)
     drafts = [draft(b"", dedup_key=str(n), dedup_window_ms=60_000) for n in range(9)]
     engine.put_drafts(queue, drafts)
     clock.advance(60)
@@ -343,6 +343,25 @@ def test_thread_wakes_at_the_next_lease_deadline(
     assert maintenance._sleep_time() == 0.01  # never a busy loop
 
 
+def test_wakeup_visits_only_the_groups_that_are_due(engine, queue, group, clock, monkeypatch):
+    idle = wait(engine, engine.group(engine.queue("idle")))
+    waiters = [wait(engine, group), wait(engine, group)]
+    delayed = [draft(b"", available_at_ms=engine.now_ms() + ms) for ms in (250, 750)]
+    engine.put_drafts(queue, delayed)
+    for waiter in waiters:
+        if not waiter.is_enqueued:  # the put has woken it
+            group.waiters.enqueue(waiter)
+    monkeypatch.setattr(engine, "groups", raiser(AssertionError("all groups were visited")))
+    for seconds, left in [(0.25, 1), (0.5, 0)]:
+        assert engine.maintenance._sleep_time() == pytest.approx(seconds)
+        clock.advance(seconds)
+        engine.maintenance._wake_groups()
+        assert len(group.waiters) == left
+    assert engine.maintenance._sleep_time() == 1.0
+    assert idle.is_enqueued
+    monkeypatch.undo()
+
+
 def test_thread_runs_until_stopped(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     turned = threading.Event()
     monkeypatch.setattr(engine.maintenance, "wake_due", turned.set)
@@ -481,8 +500,8 @@ def test_retention_resumes_after_a_restart(path: Path, clock: VirtualClock) -> N
 def test_large_history_is_deleted_in_batches(
     engine: Engine, clock: VirtualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("embedq.broker.maintenance._BATCH_SIZE", 2)
-    monkeypatch.setattr("embedq.broker.maintenance._BATCHES_PER_PASS", 3)
+    monkeypatch.setattr("embedq.broker.batching.BATCH_ROWS", 2)
+    monkeypatch.setattr("embedq.broker.batching.BATCHES_PER_PASS", 3)
     queue = engine.queue("kept", QueuePolicy(retain_ms=RETAIN_MS))
     group = engine.group(queue)
     engine.put_many(queue, [b"body"] * 9)
