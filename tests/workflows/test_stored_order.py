@@ -419,7 +419,7 @@ async def without_cancelling(call, seconds):
 
 
 async def against_sleeper(call, seconds):
-    tasks = [asyncio.create_task(call), asyncio.create_task(asyncio.sleep(seconds))]
+    tasks = [asyncio.create_task(call), asyncio.create_task(work_for(seconds))]
     await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
 
 
