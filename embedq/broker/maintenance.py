@@ -220,6 +220,8 @@ class Maintenance:
             self._run_cleanups()
             for _ in range(_FINAL_PASSES - 1):
                 self._continue_cleanups()
+            for _ in range(_FINAL_PASSES):
+                self._run_step(partial(self._release_pages, idle=False))
 
     def stored_cleanups(self) -> dict[str, int]:
         """Return the due times and cursors of clean-ups that must be stored, by `meta` key."""
@@ -280,7 +282,7 @@ class Maintenance:
             # Not logged: callers get the same error, and a full disk or busy file is temporary.
             self.last_error = error
         except Exception as error:  # noqa: BLE001  # a bug in one step must not stop the rest
-            _log.exception("maintenance step %s failed", step.__name__)
+            _log.exception("maintenance step %s failed", getattr(step, "__name__", step))
             self.last_error = error
 
     def _check_disk_space(self) -> None:
@@ -361,9 +363,13 @@ class Maintenance:
             run_batches(engine, self._save_counts())
             self._saved_activity = (engine.writer.groups, engine.store.last_seq)
         elif recent <= _LIGHT_ACTIVITY and self._last_activity != (-1, -1):
-            with engine.writer.entry, engine.writer.lock:
-                engine.store.compact(_VACUUM_PAGES, idle=not recent)
+            self._release_pages(idle=not recent)
         self._last_activity = (engine.writer.groups, engine.store.last_seq)
+
+    def _release_pages(self, *, idle: bool) -> None:
+        engine = self._engine
+        with engine.writer.entry, engine.writer.lock:
+            engine.store.compact(_VACUUM_PAGES, idle=idle)
 
     def _save_counts(self) -> Batches:
         queues = list(self._engine.queues.values())

@@ -161,6 +161,19 @@ def test_short_lived_host_cleans_up_unless_it_only_enqueues(path, clock, consume
         assert len(rows(engine, "dedup")) == left
 
 
+@pytest.mark.slow
+def test_short_lived_consumer_releases_free_pages(path, clock):
+    with open_test_engine(path, clock) as engine:
+        engine.put_many(engine.queue("orders"), [b"x" * 4_000] * 600)
+        engine.admin.purge("orders")
+    full = path.stat().st_size
+    broker = Broker(path, clock=clock)
+    broker.queue("orders").put(b"")
+    broker.queue("orders").get(timeout=20).ack()
+    broker.stop()
+    assert path.stat().st_size < full / 2
+
+
 @pytest.mark.usefixtures("small_batches")
 def test_next_host_continues_the_search_for_rows_of_purged_jobs(path, clock):
     with open_test_engine(path, clock) as engine:
