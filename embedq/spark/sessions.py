@@ -126,16 +126,16 @@ def _launch_jvm(chosen: Mapping[str, str]) -> None:
             stop_jvm()  # it would announce the loopback address to the executors
     # These settings become command-line arguments, which other users can read.
     public = [item for item in chosen.items() if not item[0].startswith("spark.executorEnv.")]
-    # Without this variable, Spark looks for an external address and prints a warning. Other child
-    # processes must not inherit it, because they may be drivers of a cluster.
-    temporary = settings.is_local(chosen) and "SPARK_LOCAL_IP" not in os.environ
-    if temporary:
-        os.environ["SPARK_LOCAL_IP"] = settings.LOOPBACK
+    # Other child processes must not inherit the variables, because they may start other drivers.
+    variables = settings.launch_variables(chosen)
+    before = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
     try:
         SparkContext._ensure_initialized(conf=SparkConf().setAll(public))
     finally:
-        if temporary:
-            os.environ.pop("SPARK_LOCAL_IP", None)
+        for name in variables.keys() - before.keys():
+            os.environ.pop(name, None)
+        os.environ.update(before)
 
 
 def register(spark: SparkSession) -> None:
@@ -300,6 +300,13 @@ def _connect_session() -> SparkSession | None:
         return None
     sessions = (module.SparkSession.getActiveSession(), module.SparkSession._default_session)
     return next((s for s in sessions if s is not None and not s.is_stopped), None)
+
+
+def copy_session(spark: SparkSession) -> SparkSession:
+    """Return a session with a copy of the settings of a classic one, and otherwise `spark`."""
+    if is_connect(spark):
+        return spark
+    return type(spark)(spark.sparkContext, spark._jsparkSession.cloneSession())
 
 
 def set_active(session: SparkSession) -> None:

@@ -29,7 +29,6 @@ _DEFAULTS: Final = {
 #: Task attempts in local mode. Plain `local[*]` never retries a task.
 _TASK_ATTEMPTS: Final = 4
 _LOG4J_CONFIG: Final = Path(__file__).with_name("log4j2.properties")
-_JAVA_OPTIONS: Final = "spark.driver.extraJavaOptions"
 
 
 def requested_settings(master: str | None, conf: Mapping[str, object]) -> dict[str, str]:
@@ -93,9 +92,17 @@ def classic_settings(requested: Mapping[str, str]) -> dict[str, str]:
             "spark.sql.shuffle.partitions": cores,
             "spark.default.parallelism": cores,
         }
+    return {**defaults, **requested}
+
+
+def launch_variables(settings: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment variables for the start of the JVM."""
+    # As `spark.driver.extraJavaOptions`, the option would replace those of spark-defaults.conf.
     logging = f"-Dlog4j2.configurationFile={_LOG4J_CONFIG.as_uri()}"
-    java_options = f"{logging} {requested.get(_JAVA_OPTIONS, '')}".strip()
-    return {**defaults, **requested, _JAVA_OPTIONS: java_options}
+    variables = {"SPARK_SUBMIT_OPTS": f"{logging} {os.environ.get('SPARK_SUBMIT_OPTS', '')}"}
+    if is_local(settings):  # otherwise Spark looks for an external address and prints a warning
+        variables["SPARK_LOCAL_IP"] = os.environ.get("SPARK_LOCAL_IP", LOOPBACK)
+    return variables
 
 
 def _cores() -> int:

@@ -66,8 +66,6 @@ def run_driver(folder, spark_settings, spark_env):
         "SPARK_DAEMON_MEMORY": "256m",
         "SPARK_DAEMON_CLASSPATH": settings["spark.driver.extraClassPath"],
         "SPARK_DAEMON_JAVA_OPTS": settings["spark.driver.extraJavaOptions"],
-        # `session` replaces the driver's options in spark-defaults.conf with its own.
-        "SPARK_SUBMIT_OPTS": settings["spark.driver.extraJavaOptions"],
         # The JVMs are killed, so their temporary files must be on the machine's tmpfs.
         "JAVA_TOOL_OPTIONS": f"{QUICK_JAVA} -XX:-UsePerfData -Djava.io.tmpdir=/dev/shm",
     }

@@ -135,6 +135,34 @@ def test_own_session_works_in_an_unactivated_venv(spark_settings, spark_env, tmp
     assert done.stdout.split()[-1:] == ["1"], done.stderr[-3000:]
 
 
+JAVA_OPTIONS = """
+import json, os, sys
+from embedq.spark import session
+
+system = session(**json.loads(sys.argv[1]))._jvm.System
+names = "from.defaults", "from.environment", "log4j2.configurationFile"
+print(json.dumps([*map(system.getProperty, names), os.environ["SPARK_SUBMIT_OPTS"]]))
+"""
+
+
+@pytest.mark.spark
+def test_java_options_of_the_user_are_kept(spark_settings, spark_env, tmp_path):
+    conf, name = dict(spark_settings), "spark.driver.extraJavaOptions"
+    (tmp_path / "spark-defaults.conf").write_text(f"{name} {conf.pop(name)} -Dfrom.defaults=1\n")
+    env = {"SPARK_CONF_DIR": str(tmp_path), "SPARK_SUBMIT_OPTS": "-Dfrom.environment=2"}
+    done = processes.run(
+        [sys.executable, "-c", JAVA_OPTIONS, json.dumps(conf)],
+        env=os.environ | spark_env | env,
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=840,
+    )
+    assert done.returncode == 0, done.stderr[-3000:]
+    expected = ["1", "2", settings._LOG4J_CONFIG.as_uri(), "-Dfrom.environment=2"]
+    assert json.loads(done.stdout.splitlines()[-1]) == expected
+
+
 @pytest.mark.spark
 @pytest.mark.parametrize(
     ("error", "starts"), [("Python worker failed to connect back", 8), ("other", 1)]
