@@ -68,6 +68,16 @@ class MessageIds:
             raise LimitExceeded(msg, hint="create a new database; this one has used all its ids")
         return f"{seq:012x}{self._tag(seq)}"
 
+    def encode_many(self, seqs: Iterable[bytes]) -> bytes:
+        """Return the concatenated ids of valid seqs, each given as eight big-endian bytes."""
+        keyed = blake2b(key=self._key, digest_size=_TAG_BYTES)
+        parts: list[bytes] = []
+        for seq in seqs:
+            hasher = keyed.copy()
+            hasher.update(seq)
+            parts += (seq[2:], hasher.digest())
+        return b"".join(parts).hex().encode()
+
     def decode(self, message_id: str) -> int:
         """Return the sequence number of an id. Raises UnknownMessage if the id is invalid."""
         if not _is_text(message_id) or len(message_id) != _ID_CHARS:
@@ -92,7 +102,6 @@ class MessageIds:
         ]
 
     def _tag(self, seq: int) -> str:
-        # A single call is faster than copying a pre-keyed hasher.
         return blake2b(seq.to_bytes(8, "big"), key=self._key, digest_size=_TAG_BYTES).hexdigest()
 
     def __eq__(self, other: object) -> bool:

@@ -191,8 +191,9 @@ def _kind(raw: RawColumns) -> pa.Array:
 
 
 def _id(raw: RawColumns) -> pa.Array:
-    encode = MessageIds(raw.names.key).encode
-    return pa.array([encode(seq) for seq in raw.number("seq").to_pylist()], pa.string())
+    seqs = raw.number("seq").to_numpy().astype(">u8").view("V8").tolist()
+    ids = MessageIds(raw.names.key).encode_many(seqs)
+    return pa.array(np.frombuffer(ids, "S32"), pa.string())
 
 
 _MAP: Final = pa.map_(pa.string(), pa.field("value", pa.string(), nullable=False))
