@@ -4,6 +4,7 @@ import logging
 import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -65,6 +66,28 @@ def _interleave(
     return {name: median(values[2:]) for name, values in rates.items()}
 
 
+def _cpu_clock() -> Callable[[], float]:
+    """Return a clock for the CPU time of this process and its descendants. It requires Linux.
+
+    A process that has exited counts with its last reading, because Spark's daemon discards the
+    resource usage of its workers.
+    """
+    ticks: dict[int, int] = {}
+
+    def read() -> float:
+        stats = {}
+        for path in Path("/proc").glob("[0-9]*/stat"):
+            with suppress(OSError):  # the process has exited
+                stats[int(path.parent.name)] = path.read_bytes().rpartition(b")")[2].split()
+        pids = [os.getpid()]
+        while pids:
+            ticks.update({pid: int(stats[pid][11]) + int(stats[pid][12]) for pid in pids})
+            pids = [pid for pid, fields in stats.items() if int(fields[1]) in pids]
+        return sum(ticks.values()) / os.sysconf("SC_CLK_TCK")
+
+    return read
+
+
 def _fill(broker: Broker, rows: int) -> dict[str, str]:
     queue = broker.queue("orders", Order, retain="1d")
     for start in range(0, rows, BATCH):
@@ -123,6 +146,35 @@ def write(run: Run) -> dict[str, float]:
         return _interleave(
             rows, {"atomic write": lambda: save("atomic"), "direct write": lambda: save("direct")}
         )
+
+
+def cpu_ratios(run: Run) -> dict[str, float]:
+    """Compare the typed read and the sink with Spark's JSON source and Parquet writer.
+
+    The results are CPU times of all processes, including the host. Each pass plans its query.
+    """
+    spark, rows, numbers = _session(), run.count(200_000), count()
+    files = str(run.folder / "json")
+
+    def scan(frame: DataFrame) -> None:
+        _scan(frame)()
+
+    with Broker(run.path, durability="normal") as broker:
+        options = _fill(broker, rows)
+        orders = embedq.spark.read(spark, options, schema=Order).cache()
+        orders.write.json(files)
+        passes: dict[str, Callable[[], object]] = {
+            "typed read CPU s": lambda: scan(embedq.spark.read(spark, options, schema=Order)),
+            "JSON source CPU s": lambda: scan(spark.read.json(files, orders.schema)),
+            "sink CPU s": lambda: embedq.spark.write(
+                orders, broker.queue(f"q{next(numbers)}", Order)
+            ),
+            "Parquet writer CPU s": lambda: orders.write.parquet(
+                str(run.folder / f"parquet{next(numbers)}")
+            ),
+        }
+        rates = _interleave(1, passes, _cpu_clock(), turns=5)
+    return {name: 1 / rate for name, rate in rates.items()}
 
 
 def write_stall(run: Run) -> dict[str, float]:
@@ -289,6 +341,7 @@ CASES: dict[str, Case] = {
     "raw read": raw_read,
     "typed read": typed_read,
     "write": write,
+    "cpu ratios": cpu_ratios,
     "write stall": write_stall,
     "pipelines": pipelines,
     "verification": verification,
@@ -300,6 +353,8 @@ RATIOS = [
     ("read by endpoint", "read by path"),
     ("typed read", "from_json"),
     ("atomic write", "direct write"),
+    ("typed read CPU s", "JSON source CPU s"),
+    ("sink CPU s", "Parquet writer CPU s"),
     ("typed write stall s", "raw write stall s"),
     ("archive by path", "unverified by path"),
     ("archive by URI", "unverified by URI"),
