@@ -53,6 +53,7 @@ from embedq.broker.registry import ensure_group, get_group, get_queue, pause_que
 from embedq.broker.settle import settle_by_seq
 from embedq.broker.staging import (
     Published,
+    batch_origin,
     newest_batch,
     put_through,
     stage_abort,
@@ -991,6 +992,26 @@ class Admin:
         """Like `stage_publish`, but only the same streaming query can repeat a batch."""
         state = self._queue(queue)
         return stage_publish(self._engine, state, sink, batch, parts, older, query=query)
+
+    @requires(Feature.SPARK_ORIGINS)
+    def stage_publish_origin(  # noqa: PLR0917 - RPC arguments are positional
+        self,
+        queue: str,
+        sink: str,
+        batch: int,
+        parts: list[Part],
+        older: str,
+        query: str | None,
+        origin: str,
+    ) -> Published:
+        """Like `stage_publish_query`, and store `origin` in the same commit."""
+        arguments = (self._queue(queue), sink, batch, parts, older)
+        return stage_publish(self._engine, *arguments, query=query, origin=origin)
+
+    @requires(Feature.SPARK_ORIGINS)
+    def batch_origin(self, queue: str, sink: str, batch: int) -> str | None:
+        """Return the origin of a batch, if it is the latest one that the sink stored."""
+        return batch_origin(self._engine, self._queue(queue), sink, batch)
 
     def put_through(self, queue: str, token: str, number: int, chunk: bytes) -> Published:
         """Publish a chunk immediately, exactly once per token and number."""

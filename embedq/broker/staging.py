@@ -46,6 +46,9 @@ from embedq.storage.writer import Task
 
 #: Name prefix of sinks that are used for a single write.
 SINGLE_USE_PREFIX: Final = "once:"
+#: Name suffix of a sink's second record, whose `query` is the origin of the batch. Earlier
+#: releases ignore the record, and no sink name can contain the character.
+_ORIGIN_SUFFIX: Final = "\n"
 #: How long a sink's latest batch number is kept: one year, or one day for a single-use sink.
 SINK_RETENTION_MS: Final = 365 * 24 * 3600 * 1000
 SINGLE_USE_RETENTION_MS: Final = 24 * 3600 * 1000
@@ -180,7 +183,7 @@ class Published(msgspec.Struct, frozen=True):
 class PublishTask(Task):
     """Publish a staged batch unless it has already been published.
 
-    If `stage` is given, that chunk is staged in the same commit.
+    If `stage` is given, it runs first in the same commit.
     """
 
     __slots__ = ("_drop", "_engine", "_parts", "_queue", "_record", "_stage_ops", "full", "op")
@@ -193,7 +196,7 @@ class PublishTask(Task):
         queue: QueueState,
         record: SinkRow,
         parts: Sequence[Part],
-        stage: Stage | None = None,
+        stage: Op | None = None,
     ) -> None:
         super().__init__(64)
         self._stage_ops: list[Op] = [] if stage is None else [stage]
@@ -341,6 +344,7 @@ def stage_publish(
     older: str = "error",
     *,
     query: str | None = None,
+    origin: str | None = None,
 ) -> Published:
     """Publish the staged `parts` in order, in one transaction. A repeated batch adds nothing.
 
@@ -375,7 +379,15 @@ def stage_publish(
         _check_complete(engine, queue, sink, parts)
     else:
         _check_replay(queue, earlier, record, older)
-    return _run_publish(engine, PublishTask(engine, queue, record, parts), count)
+    second = record._replace(name=sink + _ORIGIN_SUFFIX, query=origin)
+    store_origin = None if origin is None else Publish(second, (), now)
+    return _run_publish(engine, PublishTask(engine, queue, record, parts, store_origin), count)
+
+
+def batch_origin(engine: Core, queue: QueueState, sink: str, batch: int) -> str | None:
+    """Return the origin of a batch, if it is the latest one that the sink stored."""
+    record = _sink_record(engine, queue, check_key(sink, "sink") + _ORIGIN_SUFFIX)
+    return record.query if record is not None and record.batch == batch else None
 
 
 def newest_batch(engine: Core, queue: QueueState, sink: str) -> int | None:
@@ -436,8 +448,7 @@ def _batch_conflict(message: str) -> InvalidOption:
     return InvalidOption(
         message,
         hint="use a new sinkId with a new checkpoint, and the read option "
-        "startingOffsets=earliest to skip no rows; to resume from an older checkpoint whose "
-        "batches are already in the queue, set olderBatches=skip",
+        "startingOffsets=earliest to skip no rows",
         argument="sinkId",
     )
 

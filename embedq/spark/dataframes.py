@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, get_origin
 
 from embedq.errors import InvalidOption, short_repr
@@ -127,7 +128,21 @@ def write(
     """
     register(df.sparkSession)
     writer = _to_messages(df, _shape(queue, schema), metadata).write.format("embedq")
-    writer.mode("append").options(**resolve_options(queue, options, "queue")).save()
+    settings = resolve_options(queue, options, "queue")
+    if "batchid" in settings and (root := _checkpoint_of(df.sparkSession, settings["batchid"])):
+        settings["checkpointlocation"] = root
+    writer.mode("append").options(**settings).save()
+
+
+def _checkpoint_of(spark: Any, batch: str) -> str | None:  # noqa: ANN401
+    """Return the checkpoint location of the query that runs this batch in the current thread."""
+    with suppress(Exception):  # these interfaces are internal, and Spark Connect lacks them
+        local = spark.sparkContext.getLocalProperty
+        if local("streaming.sql.batchId") == batch:
+            query = spark._jvm.java.util.UUID.fromString(local("sql.streaming.queryId"))  # noqa: SLF001
+            queries = spark._jsparkSession.sharedState().activeStreamingQueries()  # noqa: SLF001
+            return str(queries.get(query).resolvedCheckpointRoot())
+    return None
 
 
 def write_stream(
@@ -150,7 +165,7 @@ def write_stream(
         queue: The queue, or write options.
         checkpoint: The query's checkpoint location.
         trigger: Arguments for `DataStreamWriter.trigger`, such as `{"availableNow": True}`.
-        output_mode: "append" or "update".
+        output_mode: Must be "append". Spark supports no other mode for a Python data source.
         schema: As for `write`.
         metadata: As for `write`.
         **options: Write options.
@@ -160,9 +175,15 @@ def write_stream(
 
     Raises:
         MissingExtra: PySpark 4.0 or later is not installed.
-        InvalidOption: The type has no Spark equivalent.
+        InvalidOption: The type has no Spark equivalent, or `output_mode` is not "append".
         InvalidPayload: The columns do not match the type.
     """
+    if output_mode.lower() != "append":
+        raise InvalidOption(
+            f"output_mode must be 'append', got {short_repr(output_mode)}",
+            hint="for other modes, call write() in foreachBatch with sinkId and batchId",
+            argument="output_mode",
+        )
     register(df.sparkSession)
     writer = _to_messages(df, _shape(queue, schema), metadata).writeStream.format("embedq")
     writer = writer.options(

@@ -23,6 +23,7 @@ FEATURES_OF_0_5_0 = set(Feature) - {
     Feature.CIPHERS,
     Feature.LIVE_FAILURE_HANDLERS,
     Feature.REPEATED_STEPS,
+    Feature.SPARK_ORIGINS,
     Feature.SUBSCRIBERS,
     Feature.UNLIMITED_DEFAULT,
 }

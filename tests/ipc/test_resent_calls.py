@@ -39,6 +39,7 @@ READS = {
     "newest_batch", "outbox_generation", "outbox_job", "outbox_keys", "outbox_reports", "peek",
     "position", "process_activity", "processes", "queue_history", "queue_stats", "queues",
     "redaction_rules", "schedule_get", "schedule_list", "stats", "stored_counts", "wait_idle",
+    "batch_origin",
 }
 #: These change the host's memory, so the next host must run them.
 IN_MEMORY = {
@@ -200,6 +201,7 @@ KEYED = {
     "schedule_run_due": lambda r: scheduled(r) and [],
     "schedule_tick": lambda r: [declared(r), 2, None, False],
     "stage_publish": lambda r: staged(r) or BATCH,
+    "stage_publish_origin": lambda r: staged(r) or [*BATCH, "error", None, "origin"],
     "stage_publish_query": lambda r: staged(r) or [*BATCH, "error", "query"],
     "stage_put": lambda _: ["orders", "sink", "task", 0, CHUNK],
 }

@@ -8,7 +8,7 @@ import pytest
 
 from embedq import Broker
 from embedq.broker.host import open_engine
-from embedq.errors import InvalidOption, NotRetained, QueueNotFound
+from embedq.errors import InvalidOption, MessagesGone, NotRetained, QueueNotFound
 from embedq.message import ErrorInfo
 from embedq.spark.pipelines import replaying
 from embedq.support.fingerprints import fingerprint
@@ -159,3 +159,35 @@ def test_invalid_arguments_put_nothing(spark, broker, tmp_path):
         with pytest.raises(error, match=text):
             replaying.replay(spark, source, to, **choice)
     assert broker.queue("unretained").stats().stored == 0
+
+
+@pytest.mark.parametrize("archived", [False, True], ids=["database", "archive"])
+def test_recurring_replay_detects_a_restore(spark, broker, tmp_path, archived):
+    from embedq.spark.pipelines import archive
+
+    def add_and_replay(path, body):
+        with Broker(tmp_path / path) as source:
+            queue = source.queue("events", bytes, retain="1d")
+            queue.put(body)
+            queue.get(60).reject()
+            if body == b"saved":
+                source.backup(tmp_path / "backup.db")
+                queue.put(b"lost")
+                queue.get(60).reject()
+        options = {"path": str(tmp_path / path), "subscribe": "events"}
+        if archived:
+            archive(spark, options, tmp_path / "archive", include="dead", failOnDataLoss=False)
+        given = tmp_path / "archive" if archived else options
+        replaying.replay(spark, given, target(broker), dead=True, name="daily")
+
+    add_and_replay("source.db", b"saved")
+    if archived:
+        with pytest.raises(MessagesGone, match="restored") as caught:
+            add_and_replay("backup.db", b"new")
+        since = datetime.fromisoformat(caught.value.hint.rpartition("since=")[2])
+        replaying.replay(spark, tmp_path / "archive", target(broker), dead=True, since=since)
+    else:
+        add_and_replay("backup.db", b"new")
+        add_and_replay("backup.db", b"later")
+    expected = [b"saved", b"lost", b"new"] + [b"later"] * (not archived)
+    assert [copy.body for copy in copies(broker)] == expected

@@ -324,7 +324,7 @@ def test_sink_refuses_a_batch_after_lost_ones_until_they_are_repeated(database, 
         for number in (3, 4):
             with pytest.raises(MessagesGone, match=f"expected batch {saved}") as caught:
                 publish(broker, number, *batches[number], **options)
-            assert ("new checkpoint" in caught.value.hint) == (saved == 0)
+            assert ("startingOffsets=earliest" in caught.value.hint) == (saved == 0)
         for number in (*range(saved, 5), 4):
             publish(broker, number, *batches[number], **options)
         assert [each.body for each in broker.queue("out").peek(9)] == [b"0", b"2", b"4"]
@@ -395,7 +395,7 @@ def test_sink_that_changed_its_queue_names_the_first_lost_batch(tmp_path, saved)
             publish(broker, number, number.to_bytes(), queue=queue)
     database.restore()
     with database.open() as broker:
-        with pytest.raises(MessagesGone, match=f"delete the files of batch {saved} and later"):
+        with pytest.raises(MessagesGone, match=f"a checkpoint that ends with batch {saved - 1}"):
             publish(broker, 4, queue="a")
         for number in range(saved, 5):
             publish(broker, number, number.to_bytes(), queue=queues[number])

@@ -6,15 +6,15 @@ from embedq import Broker
 from embedq.spark import run_query
 from tests import released
 from tests.spark import attached
-from tests.spark.test_writer import forget_batch
+from tests.spark.test_batch_origins import suggested_start
 
 STREAM = """
 from embedq import Broker
 
-def writer(spark, broker, body, checkpoint):
+def writer(spark, broker, body, checkpoint, start="earliest"):
     orders = broker.queue("orders", bytes, retain="1d")
     orders.put(body)
-    source = orders.spark_options(startingOffsets="earliest")
+    source = orders.spark_options(startingOffsets=start)
     rows = spark.readStream.format("embedq").options(**source).load().select("body")
     sink = rows.where("length(body) > 0").writeStream.format("embedq")
     sink = sink.options(**broker.queue("copies").spark_options(), checkpointLocation=checkpoint)
@@ -35,8 +35,8 @@ if __name__ == "__main__":
 
 @pytest.mark.parametrize("release", released.VERSIONS)
 def test_released_stream_continues_and_follows_the_hint(spark, release_envs, release, tmp_path):
-    def run(body):
-        run_query(program["writer"](spark, broker, body, str(tmp_path / "checkpoint")).start)
+    def run(body, checkpoint="checkpoint", *start):
+        run_query(program["writer"](spark, broker, body, str(tmp_path / checkpoint), *start).start)
         return sorted(each.body for each in broker.queue("copies").peek(9))
 
     (tmp_path / "program.py").write_text(STREAM)
@@ -50,9 +50,6 @@ def test_released_stream_continues_and_follows_the_hint(spark, release_envs, rel
         broker.backup(tmp_path / "backup.db")
         assert run(b"lost") == [b"1", b"2", b"lost"]
     with Broker(tmp_path / "backup.db") as broker:
-        with pytest.raises(Exception, match="expected batch 2, got batch 3"):
+        with pytest.raises(Exception, match="expected batch 2, got batch 3") as caught:
             run(b"3")
-        forget_batch(tmp_path, 2)
-        for name in ("2", ".2.crc", "3", ".3.crc"):
-            (tmp_path / "checkpoint" / "offsets" / name).unlink()
-        assert run(b"4") == [b"1", b"2", b"3", b"4"]
+        assert run(b"4", "new", suggested_start(caught.value)) == [b"1", b"2", b"3", b"4"]

@@ -170,3 +170,11 @@ def test_null_body_is_rejected():
 def test_unknown_content_type_is_rejected():
     with pytest.raises(InvalidPayload, match="'jpeg'"):
         chunks(batch(body=["a"], kind=["jpeg"]), columns=("body", "kind"))
+
+
+@pytest.mark.parametrize("mode", ["update", "complete"])
+def test_unsupported_output_mode_is_refused_before_spark_is_used(mode):
+    from embedq.spark import write_stream
+
+    with pytest.raises(InvalidOption, match="foreachBatch"):
+        write_stream(None, GIVEN, checkpoint="unused", output_mode=mode)

@@ -16,6 +16,7 @@ from embedq.ipc.address import check_key_location
 from embedq.ipc.spark_credentials import hide_passwords, refuse_passwords
 from embedq.lifecycle import Outcome, Reason
 from embedq.names import check_group_name, check_queue_name
+from embedq.spark.datasource.positions import SEQ_MAX, Offset
 from embedq.storage.read.scan import ScanSource
 from embedq.support.database_url import is_postgres_url
 
@@ -24,7 +25,6 @@ Start = Literal["earliest", "latest", "committed"]
 
 #: Default for `maxRecordsPerPartition`.
 ROWS_PER_PARTITION: Final = 250_000
-_SEQ_MAX: Final = (1 << 63) - 1
 
 #: Write options are accepted too, because `queue.spark_options()` serves both directions.
 READ_OPTIONS: Final = (
@@ -47,14 +47,6 @@ class SparkQueue(Protocol):
 
 #: A queue, or options such as those from `queue.spark_options()`.
 QueueOrOptions = SparkQueue | Mapping[str, str]
-
-
-class Offset(NamedTuple):
-    """An explicit offset. `database` and `epoch` identify its origin, if it is known."""
-
-    seq: int
-    database: str | None = None
-    epoch: int | None = None
 
 
 class ReadOptions(NamedTuple):
@@ -211,7 +203,7 @@ def _number(settings: Mapping[str, str], option: str, minimum: int) -> int | Non
     text = _text(settings, option)
     if text is None:
         return None
-    if not text.isascii() or not text.isdigit() or not minimum <= int(text) <= _SEQ_MAX:
+    if not text.isascii() or not text.isdigit() or not minimum <= int(text) <= SEQ_MAX:
         raise invalid_option(option, text, f"must be an integer of at least {minimum}")
     return int(text)
 
@@ -270,13 +262,9 @@ def _group(settings: Mapping[str, str], endpoint: str | None) -> str | None:
 def _offset(option: str, text: str) -> Offset:
     """Parse an offset in checkpoint format. Only "seq" is required."""
     try:
-        value = json.loads(text)
-    except ValueError:
-        value = None
-    seq = value.get("seq") if isinstance(value, dict) and value.get("v", 1) == 1 else None
-    if type(seq) is not int or not 0 <= seq <= _SEQ_MAX or type(value.get("epoch", 0)) is not int:
-        raise invalid_option(option, text, 'must be an offset such as {"seq": 1234}')
-    return Offset(seq, value.get("db"), value.get("epoch"))
+        return Offset.parse({"v": 1} | json.loads(text))._replace(new=None)
+    except (ValueError, TypeError, InvalidOption):
+        raise invalid_option(option, text, 'must be an offset such as {"seq": 1234}') from None
 
 
 def _start(settings: Mapping[str, str]) -> Start | Offset | None:

@@ -3,17 +3,6 @@
 A row's position is its seq (messages), its closing number (history) or its dead-letter number.
 Positions are assigned in commit order, so a range never gains rows later. An owner is the id by
 which rows are selected: a queue id or, for the history, a group id.
-
-An offset is a JSON object with these keys:
-
-- `v`: the format version, 1.
-- `seq`: every position up to this one has been read.
-- `db`: identifies the database. Release 0.1.0 did not write it.
-- `epoch`: the id of the epoch that assigned `seq`, or 0 if that epoch is not recorded. A restored
-  database can assign the position again. Releases up to 0.4.0 did not write it.
-- `gone`: deletion marks above `seq` that are not data loss, by owner. Retention can delete rows
-  out of order, so a new query may start below rows that were deleted before it existed.
-- `new`: marks the start of a new query, whose first batch reads whatever remains.
 """
 
 from __future__ import annotations
@@ -23,27 +12,22 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from hashlib import sha256
 from itertools import pairwise
-from typing import Any, Final, cast
+from typing import Final, cast
 
 import pyarrow as pa
 from msgspec.structs import replace
 from pyspark.sql.datasource import DataSourceReader, InputPartition
 from pyspark.sql.types import StructType
 
-from embedq.errors import (
-    InvalidOption,
-    MessagesGone,
-    QueueNotFound,
-)
+from embedq.errors import MessagesGone, QueueNotFound
 from embedq.spark.datasource.columns import BatchBuilder, Names, raw_columns
-from embedq.spark.datasource.options import Offset, ReadOptions
+from embedq.spark.datasource.options import ReadOptions
+from embedq.spark.datasource.positions import Offset, OffsetJson
 from embedq.spark.datasource.scanner import HostScanner, Scanner, open_host, open_scanner
 from embedq.storage.read.scan import ScanInfo, ScanRequest
 
 _log = logging.getLogger("embedq.spark")
 
-OffsetJson = dict[str, Any]
-_OFFSET_VERSION: Final = 1
 #: Columns that are rarely constant, so a scan does not test whether they are.
 _VARYING: Final = ("put_at", "body")
 #: Rows per scan when testing whether a range is empty.
@@ -68,7 +52,7 @@ class RangePartition(InputPartition):
     names: Names
     groups: tuple[int, ...]
     marks: dict[int, int]
-    end: OffsetJson
+    end: Offset
 
 
 class Subscription:
@@ -108,27 +92,25 @@ class Subscription:
         #: While this value stays the same, a position refers to the same row.
         self.incarnation = (self.database, info.epochs[-1:])
 
-    def offset(self, position: int) -> OffsetJson:
+    def offset(self, position: int) -> Offset:
         """Return the offset for a position, accepting all deletions so far."""
-        offset: OffsetJson = {"v": _OFFSET_VERSION, "seq": position, "db": self.database}
-        if epochs := self.info.epochs:
-            offset["epoch"] = next((id for id, low in reversed(epochs) if low < position), 0)
+        epochs = self.info.epochs
+        epoch = next((id for id, low in reversed(epochs) if low < position), 0 if epochs else None)
         gone = {str(owner): mark for owner, mark in sorted(self._marks.items()) if mark > position}
-        return offset | {"gone": gone} if gone else offset
+        return Offset(position, self.database, epoch, gone or None)
 
-    def starting_offset(self, default: str) -> OffsetJson:
+    def starting_offset(self, default: str) -> Offset:
         """Resolve `startingTimestamp` or `startingOffsets`."""
         start = self._options.start or default
         if self._options.since_ms is not None:
             position = self.position_before(self._options.since_ms)
         elif isinstance(start, Offset):
-            given = {"v": _OFFSET_VERSION, "seq": start.seq, "db": start.database or self.database}
-            return given if start.epoch is None else given | {"epoch": start.epoch}
+            return start._replace(database=start.database or self.database)
         elif start == "committed":
             position = self.committed
         else:
             position = self.head if start == "latest" else 0
-        return self.offset(position) | {"new": True}
+        return self.offset(position)._replace(new=True)
 
     def ending_position(self) -> int:
         """Resolve `endingTimestamp` or `endingOffsets`. The result is at most the head."""
@@ -173,27 +155,27 @@ class Subscription:
             middle = (low + high) // 2
         return high
 
-    def locate(self, offset: OffsetJson) -> int:
+    def locate(self, offset: Offset) -> int:
         """Return the position that separates the rows from before an offset and the later ones.
 
         It differs from the offset's position only if the database was replaced or restored.
         """
-        position, end = position_of(offset), _epoch_end(self.info, offset)
-        if offset.get("db", self.database) != self.database:
+        position, end = offset.seq, _epoch_end(self.info, offset)
+        if offset.database not in {None, self.database}:
             return 0
-        ids, epoch = [id for id, _ in self.info.epochs], offset.get("epoch")
+        ids, epoch = [id for id, _ in self.info.epochs], offset.epoch
         # An earlier restore removed the rows up to `end`, and a second one has brought them back.
         is_lost = epoch and ids and ids[0] < epoch and epoch not in ids
         if end < position or (is_lost and self.has_rows(position, end)):
             return min(end, self.head)
         return position
 
-    def mismatch(self, offset: OffsetJson) -> str | None:
+    def mismatch(self, offset: Offset) -> str | None:
         """Explain why an offset cannot belong to this database, or return None."""
-        position = position_of(offset)
-        if offset.get("db", self.database) != self.database:
+        position = offset.seq
+        if offset.database not in {None, self.database}:
             return (
-                f"offset {position} belongs to database {offset['db']}, but this is database "
+                f"offset {position} belongs to database {offset.database}, but this is database "
                 f"{self.database}: the file was recreated or replaced"
             )
         if (located := self.locate(offset)) != position:
@@ -203,16 +185,16 @@ class Subscription:
             )
         return None
 
-    def resume(self, offset: OffsetJson) -> int:
+    def resume(self, offset: Offset) -> int:
         """Return the position after which to read. Raises MessagesGone if rows were lost."""
         if mismatch := self.mismatch(offset):
             report_loss(self._options, mismatch)
             return self.locate(offset)
-        position = position_of(offset)
-        if offset.get("new"):
+        position = offset.seq
+        if offset.new:
             return position
         for owner, mark in self._marks.items():
-            if mark > max(position, offset.get("gone", {}).get(str(owner), 0)):
+            if mark > max(position, (offset.gone or {}).get(str(owner), 0)):
                 expired = mark == self.info.deleted.get(owner)
                 cause = (
                     "retention deleted" if expired else f"group {self._options.group!r} released"
@@ -224,7 +206,7 @@ class Subscription:
                 )
         return position
 
-    def partitions(self, after: int, through: int, *, new: bool) -> list[InputPartition]:
+    def partitions(self, after: int, through: int, *, new: bool | None) -> list[InputPartition]:
         """Split a range into tasks. The first range of a `new` query tolerates retention."""
         checked = self._options.fail_on_data_loss
         holding = tuple(id for id, g in self._holding.items() if checked and g.floor <= after)
@@ -356,7 +338,7 @@ class BatchReader(PartitionReader, DataSourceReader):
             subscription = Subscription(scanner, options)
             start = subscription.starting_offset("earliest")
             through = subscription.ending_position()
-            return subscription.partitions(subscription.resume(start), through, new="new" in start)
+            return subscription.partitions(subscription.resume(start), through, new=start.new)
 
 
 def commit_offset(options: ReadOptions, offset: OffsetJson) -> None:
@@ -366,31 +348,18 @@ def commit_offset(options: ReadOptions, offset: OffsetJson) -> None:
     with open_host(options) as admin:
         subscription = Subscription(HostScanner(admin), options)
         # An offset from another database would release messages that were never read.
-        if not subscription.mismatch(offset):
+        if not subscription.mismatch(end := Offset.parse(offset)):
             for name in subscription.registered:
-                admin.feed_commit(name, options.group, position_of(offset))
+                admin.feed_commit(name, options.group, end.seq)
 
 
-def position_of(offset: OffsetJson) -> int:
-    """Return an offset's position. Raises InvalidOption for an unknown format."""
-    position = offset.get("seq")
-    if offset.get("v") != _OFFSET_VERSION or not isinstance(position, int):
-        raise InvalidOption(
-            f"the checkpoint contains an offset in an unsupported format: {offset!r}",
-            hint="upgrade embedq, or use a new checkpointLocation with startingOffsets=earliest "
-            "to read all rows that remain",
-            argument="checkpointLocation",
-        )
-    return position
-
-
-def _epoch_end(info: ScanInfo, offset: OffsetJson) -> int:
+def _epoch_end(info: ScanInfo, offset: Offset) -> int:
     """Return the highest position that this database can have assigned before an offset was read.
 
     Later epochs began after the offset's epoch had ended, or after a restore.
     """
-    epoch, ceiling = offset.get("epoch"), info.extent.ceiling
-    if epoch is None and position_of(offset) <= ceiling:
+    epoch, ceiling = offset.epoch, info.extent.ceiling
+    if epoch is None and offset.seq <= ceiling:
         return ceiling
     later = (low for id, low in info.epochs if id > (epoch or 0))
     return next(later, 0 if epoch is None else ceiling)

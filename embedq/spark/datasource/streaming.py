@@ -7,6 +7,7 @@ by then, so the first batch of such a query is empty and only records the start.
 
 from __future__ import annotations
 
+import json
 import logging
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, cast
@@ -15,13 +16,12 @@ from pyspark.sql.datasource import DataSourceStreamReader, InputPartition
 from pyspark.sql.types import StructType
 
 from embedq.errors import InvalidOption, NotRetained, UnsupportedOption
-from embedq.spark.datasource.options import Offset, ReadOptions
+from embedq.spark.datasource.options import ReadOptions
+from embedq.spark.datasource.positions import Offset, OffsetJson
 from embedq.spark.datasource.reader import (
-    OffsetJson,
     PartitionReader,
     Subscription,
     commit_offset,
-    position_of,
     quoted,
     report_loss,
 )
@@ -40,7 +40,7 @@ class _StreamReader(PartitionReader, DataSourceStreamReader):
     def __init__(self, options: ReadOptions, schema: StructType) -> None:
         super().__init__(options, schema)
         self._registered: set[str] = set()
-        self._initial: OffsetJson | None = None
+        self._initial: Offset | None = None
         #: An incarnation, and a range of its positions that is known to have no subscribed rows.
         self._empty: tuple[object, int, int] = (None, 0, 0)
         #: An incarnation and the position of the ending bound in it, once a row follows the bound.
@@ -48,12 +48,14 @@ class _StreamReader(PartitionReader, DataSourceStreamReader):
 
     def partitions(self, start: OffsetJson, end: OffsetJson) -> list[InputPartition]:
         """Split a batch into tasks. Raises MessagesGone."""
+        return self._split(Offset.parse(start), Offset.parse(end))
+
+    def _split(self, start: Offset, end: Offset) -> list[InputPartition]:
         with self._open() as scanner:
             subscription, after = self._resume(scanner, start)
             if mismatch := subscription.mismatch(end):
                 report_loss(self._options, mismatch)
-            through = subscription.locate(end)
-            return subscription.partitions(after, through, new="new" in start)
+            return subscription.partitions(after, subscription.locate(end), new=start.new)
 
     def commit(self, end: OffsetJson) -> None:
         """Release the rows of a finished batch. Spark calls this when the next batch begins."""
@@ -62,10 +64,10 @@ class _StreamReader(PartitionReader, DataSourceStreamReader):
     def _open(self) -> AbstractContextManager[Scanner]:
         return open_scanner(self._options, polling=True)
 
-    def _resolve_start(self, subscription: Subscription) -> OffsetJson:
+    def _resolve_start(self, subscription: Subscription) -> Offset:
         return subscription.starting_offset("committed" if self._options.group else "latest")
 
-    def _hold_after(self, subscription: Subscription, initial: OffsetJson, skipped: int) -> None:
+    def _hold_after(self, subscription: Subscription, initial: Offset, skipped: int) -> None:
         """Start new groups with the query, so that a commit does not delete skipped messages."""
         is_seq = self._options.feed == "messages" and not subscription.mismatch(initial)
         self._hold(subscription, skipped if skipped and is_seq else "beginning")
@@ -79,7 +81,7 @@ class _StreamReader(PartitionReader, DataSourceStreamReader):
                 self._bound = (subscription.incarnation, bound)
         return min(end, bound)
 
-    def _resume(self, scanner: Scanner, start: OffsetJson) -> tuple[Subscription, int]:
+    def _resume(self, scanner: Scanner, start: Offset) -> tuple[Subscription, int]:
         options = self._options
         subscription = Subscription(scanner, options)
         after = subscription.resume(start)
@@ -143,14 +145,14 @@ class UnlimitedStreamReader(_StreamReader):
     """
 
     #: The last end offset.
-    _latest: OffsetJson | None = None
+    _latest: Offset | None = None
 
     def initialOffset(self) -> OffsetJson:  # noqa: N802
         """Return the offset at which a new query starts."""
         if self._initial is None:
             with self._open() as scanner:
                 self._initial = self._resolve_start(Subscription(scanner, self._options))
-        return self._initial
+        return self._initial.to_json()
 
     def latestOffset(self) -> OffsetJson:  # type: ignore[override]  # noqa: N802
         """Return the last subscribed position. It does not move back when rows are deleted."""
@@ -163,7 +165,7 @@ class UnlimitedStreamReader(_StreamReader):
                 self._check_history(subscription, subscription.unretained)
             end = max(subscription.committed, self._explicit_start())
             if self._latest is not None and not subscription.mismatch(self._latest):
-                end = max(end, self._latest["seq"])
+                end = max(end, self._latest.seq)
             incarnation, bound = self._bound
             if incarnation != subscription.incarnation or end < bound:
                 last = max(end, subscription.deleted)
@@ -172,37 +174,36 @@ class UnlimitedStreamReader(_StreamReader):
                 if last > end:
                     end = max(end, self._apply_bound(subscription, last))
         self._latest = subscription.offset(end)
-        return self._latest
+        return self._latest.to_json()
 
-    def partitions(self, start: OffsetJson, end: OffsetJson) -> list[InputPartition]:
-        """Split a batch into tasks. Raises MessagesGone, NotRetained or InvalidOption."""
-        after, through = position_of(start), position_of(end)
+    def _split(self, start: Offset, end: Offset) -> list[InputPartition]:
         if start == self._initial:
             # The second batch begins at `end`, even if the initial offset has passed it.
             with self._open() as scanner:
-                self._hold_after(Subscription(scanner, self._options), start, min(after, through))
-        elif through < after:
+                subscription = Subscription(scanner, self._options)
+                self._hold_after(subscription, start, min(start.seq, end.seq))
+        elif end.seq < start.seq:
             self._check_not_rewound(start, end)
-        return super().partitions(start, end)
+        return super()._split(start, end)
 
-    def _check_not_rewound(self, start: OffsetJson, end: OffsetJson) -> None:
+    def _check_not_rewound(self, start: Offset, end: Offset) -> None:
         """Refuse a batch that ends before rows which were read, because they would be repeated."""
         with self._open() as scanner:
             subscription = Subscription(scanner, self._options)
-            if subscription.mismatch(start) or not subscription.has_rows(end["seq"], start["seq"]):
+            if subscription.mismatch(start) or not subscription.has_rows(end.seq, start.seq):
                 return
         option = "endingOffsets" if self._options.until_ms is None else "endingTimestamp"
         raise InvalidOption(
-            f"the query has read up to offset {start['seq']}, but its ending bound moved it back "
-            f"to {end['seq']}; before Spark 4.2, the bound must not precede the checkpoint",
-            hint=f"raise or remove {option}, and delete the newest file in the checkpoint's "
-            "`offsets` directory",
+            f"the query has read up to offset {start.seq}, but its ending bound moved it back "
+            f"to {end.seq}; before Spark 4.2, the bound must not precede the checkpoint",
+            hint=f"raise or remove {option}, and use a new checkpoint with the read option "
+            f"startingOffsets={json.dumps(start.to_json())!r}",
             argument=option,
         )
 
     def commit(self, end: OffsetJson) -> None:
         """Commit at most the head, which after a restart can be below the checkpoint's offset."""
-        super().commit(end | {"seq": min(end["seq"], (self._latest or end)["seq"])})
+        super().commit(end | {"seq": min(end["seq"], (self._latest or Offset.parse(end)).seq)})
 
     def _explicit_start(self) -> int:
         start = self._options.start
@@ -235,17 +236,17 @@ if spark_version() >= (4, 2):
                         self._hold(subscription, "end")
                         subscription = Subscription(scanner, options)
                     initial = self._resolve_start(subscription)
-                    self._hold_after(subscription, initial, initial["seq"])
-                    self._starts_at_head = "new" in initial and initial["seq"] == subscription.head
+                    self._hold_after(subscription, initial, initial.seq)
+                    self._starts_at_head = bool(initial.new) and initial.seq == subscription.head
                     self._initial = initial
-            return self._initial
+            return self._initial.to_json()
 
         def latestOffset(self, start: OffsetJson, limit: ReadLimit) -> OffsetJson:  # noqa: N802
             """Return the end of the next batch. Raises MessagesGone."""
             with self._open() as scanner:
-                subscription, after = self._resume(scanner, start)
-                if self._starts_at_head and start == self._initial:
-                    return subscription.offset(after)
+                subscription, after = self._resume(scanner, offset := Offset.parse(start))
+                if self._starts_at_head and offset == self._initial:
+                    return subscription.offset(after).to_json()
                 end, unscanned = subscription.head, self._unscanned(subscription, after)
                 if self._available is not None:
                     end = min(end, self._available)
@@ -257,7 +258,7 @@ if spark_version() >= (4, 2):
                     end = min(end, subscription.deleted)
                 elif isinstance(limit, ReadMaxRows):
                     end = min(end, subscription.position_after(unscanned, limit.max_rows))
-            return subscription.offset(max(after, end))
+            return subscription.offset(max(after, end)).to_json()
 
         def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802
             """Return the limit set by `maxOffsetsPerTrigger`."""
@@ -268,7 +269,7 @@ if spark_version() >= (4, 2):
             """Return the head, which Spark shows in the query's progress."""
             with self._open() as scanner:
                 subscription = Subscription(scanner, self._options)
-            return subscription.offset(subscription.head)
+            return subscription.offset(subscription.head).to_json()
 
         def prepareForTriggerAvailableNow(self) -> None:  # noqa: N802
             """Record the position at which the query stops."""

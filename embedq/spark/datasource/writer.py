@@ -6,16 +6,19 @@ batch, in a separate Python process on the driver's machine.
 
 from __future__ import annotations
 
+import json
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from difflib import get_close_matches
+from hashlib import blake2b
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, cast
 from uuid import uuid4
 
+import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark import TaskContext
@@ -62,6 +65,7 @@ from embedq.limits import LIMITS
 from embedq.names import check_key, check_queue_name
 from embedq.payload import BYTES, CONTENT_TYPES, TEXT
 from embedq.spark.datasource.options import READ_OPTIONS, invalid_option
+from embedq.spark.datasource.positions import SEQ_MAX, Origin
 from embedq.spark.datasource.scanner import connect
 from embedq.storage.staged import Part
 
@@ -92,7 +96,6 @@ _log = logging.getLogger("embedq.spark")
 _OPTION_NAMES: Final = (
     "endpoint path keys queue sinkid batchid mode olderbatches puttimeout".split()
 )
-_BATCH_MAX: Final = (1 << 63) - 1
 
 #: Approximate body bytes per chunk: enough to amortize a request, and cheap to copy.
 CHUNK_BYTES: Final = 4 * 1024 * 1024
@@ -109,7 +112,8 @@ class WriteOptions(NamedTuple):
     `sink` and `batch` identify a batch for deduplication; None means that the streaming query
     supplies the value. `body` is the name of the body column. `timeout_s` limits the wait for
     space in a full queue. If `consecutive` is set, a batch requires the previous one. `strict`
-    also requires it of a sink that has published nothing to the queue.
+    also requires it of a sink that has published nothing to the queue. The batch's origin comes
+    from `checkpoint`, or else from `origin`, an internal option that `replay` sets.
     """
 
     endpoint: str
@@ -124,6 +128,8 @@ class WriteOptions(NamedTuple):
     timeout_s: float
     columns: tuple[str, ...]
     body: str
+    checkpoint: str | None
+    origin: str
 
 
 def parse_write_options(
@@ -142,7 +148,7 @@ def parse_write_options(
     if overwrite:
         raise InvalidOption(
             "a queue cannot be overwritten",
-            hint="use mode('append'), or for streams outputMode('append') or 'update'",
+            hint="use mode('append'), or for streams outputMode('append')",
             argument="mode",
         )
     refuse_passwords(settings)
@@ -185,6 +191,8 @@ def parse_write_options(
         timeout_s=timeout_s,
         columns=columns,
         body=body,
+        checkpoint=settings.get("checkpointlocation"),
+        origin=settings.get("_origin", "{}"),
     )
 
 
@@ -214,7 +222,7 @@ def _parse_sink(settings: Mapping[str, str], *, streaming: bool) -> tuple[str | 
             ),
             argument=missing,
         )
-    if not batch.isdecimal() or int(batch) > _BATCH_MAX:
+    if not batch.isdecimal() or int(batch) > SEQ_MAX:
         raise invalid_option("batchId", batch, "must be a non-negative integer")
     return sink, int(batch)
 
@@ -255,10 +263,15 @@ def _column_error(message: str) -> InvalidPayload:
 
 
 class _Chunk(NamedTuple):
-    """An encoded chunk and its message count."""
+    """An encoded chunk and its rows."""
 
     data: bytes
-    messages: int
+    rows: list[Any]
+
+    def digest(self) -> int:
+        """Return a hash whose sum over chunks does not depend on the order of the rows."""
+        encoded = (row if isinstance(row, bytes) else encode_messages(row) for row in self.rows)
+        return sum(int.from_bytes(blake2b(row, digest_size=7).digest()) for row in encoded)
 
 
 def encode_chunks(
@@ -303,7 +316,7 @@ def _plain_kind(batch: pa.RecordBatch, columns: Sequence[str], body: str, kind: 
     kinds = {kind}
     for name, column in zip(columns, batch.columns, strict=True):
         if name == "kind":
-            kinds = set(_kinds(pc.unique(column), kind, 0))
+            kinds = set(_kinds(pc.unique(column), kind))
         elif name == "priority":
             if pc.any(pc.not_equal(column, 0)).as_py():
                 return None
@@ -314,7 +327,7 @@ def _plain_kind(batch: pa.RecordBatch, columns: Sequence[str], body: str, kind: 
 
 def _encode_chunk(rows: list[Any], plain_kind: int | None) -> _Chunk:
     messages = MessageSpecs(rows) if plain_kind is None else PlainBodies(plain_kind, rows)
-    return _Chunk(encode_messages(messages), len(rows))
+    return _Chunk(encode_messages(messages), rows)
 
 
 def _bodies(column: pa.Array, name: str) -> tuple[list[bytes], list[int]]:
@@ -332,57 +345,31 @@ def _bodies(column: pa.Array, name: str) -> tuple[list[bytes], list[int]]:
 def _messages(
     batch: pa.RecordBatch, columns: Sequence[str], bodies: list[bytes], kind: int
 ) -> list[MessageSpec]:
-    values = {name: batch.column(index) for index, name in enumerate(columns)}
-    count = len(bodies)
-    kinds = _kinds(values.get("kind"), kind, count)
-    priorities = _values(values.get("priority"), count)
+    nulls = pa.nulls(len(bodies))
+    values = dict.fromkeys(COLUMNS, nulls) | dict(zip(columns, batch.columns, strict=True))
+    delays = values["delay_s"].cast(pa.float64()).to_pylist()
     return [
         MessageSpec(*fields)
         for fields in zip(
             bodies,
-            kinds,
-            _headers(values.get("headers"), count),
-            [priority or 0 for priority in priorities],
-            _delays(values.get("delay_s"), count),
-            _times(values.get("due_at"), count),
-            _times(values.get("expires_at"), count),
-            _values(values.get("dedup_key"), count),
-            _values(values.get("key"), count),
-            _values(values.get("max_attempts"), count),
+            _kinds(values["kind"], kind),
+            [dict(pairs) if pairs else None for pairs in values["headers"].to_pylist()],
+            [priority or 0 for priority in values["priority"].to_pylist()],
+            [None if delay is None else round(delay * 1000) for delay in delays],
+            _times(values["due_at"]),
+            _times(values["expires_at"]),
+            *(values[name].to_pylist() for name in ("dedup_key", "key", "max_attempts")),
             strict=True,
         )
     ]
 
 
-def _values(column: pa.Array | None, count: int) -> list[Any]:
-    return [None] * count if column is None else column.to_pylist()
-
-
-def _times(column: pa.Array | None, count: int) -> list[Any]:
-    if column is None:
-        return [None] * count
+def _times(column: pa.Array) -> list[Any]:
     micros = column.cast(pa.timestamp("us", "UTC")).cast(pa.int64())
     return [None if value is None else value // 1000 for value in micros.to_pylist()]
 
 
-def _delays(column: pa.Array | None, count: int) -> list[Any]:
-    if column is None:
-        return [None] * count
-    return [
-        None if value is None else round(value * 1000)
-        for value in column.cast(pa.float64()).to_pylist()
-    ]
-
-
-def _headers(column: pa.Array | None, count: int) -> list[dict[str, str] | None]:
-    if column is None:
-        return [None] * count
-    return [dict(pairs) if pairs else None for pairs in column.to_pylist()]
-
-
-def _kinds(column: pa.Array | None, kind: int, count: int) -> list[int]:
-    if column is None:
-        return [kind] * count
+def _kinds(column: pa.Array, kind: int) -> list[int]:
     numbers: dict[str | None, int] = {name: number for number, name in CONTENT_TYPES.items()}
     numbers[None] = kind
     names = column.to_pylist()
@@ -402,6 +389,7 @@ class TaskResult(WriterCommitMessage):
     sink: str | None
     part: Part | None
     query: str | None = None
+    digest: int = 0
 
 
 class Sink:
@@ -424,15 +412,17 @@ class Sink:
         first = next(chunks, None)
         if first is None:
             return TaskResult(sink, None, query)
-        count = number = 0
+        count = number = digest = 0
         with self._connect("task") as admin:
             for number, chunk in enumerate(chain([first], chunks)):
                 if options.direct:
                     self._put(admin, token, number, chunk.data)
                 else:
                     admin.stage_put(options.queue, sink, token, number, chunk.data)
-                count += chunk.messages
-        return TaskResult(sink, None if options.direct else Part(token, number + 1, count), query)
+                    digest += 0 if sink.startswith(SINGLE_USE_PREFIX) else chunk.digest()
+                count += len(chunk.rows)
+        part = None if options.direct else Part(token, number + 1, count)
+        return TaskResult(sink, part, query, digest)
 
     def _put(self, admin: Admin, token: str, number: int, data: bytes) -> Published:
         queue = self._options.queue
@@ -453,20 +443,27 @@ class Sink:
             else:
                 return published
 
-    def _publish(
-        self, batch: int, messages: Sequence[WriterCommitMessage | None]
-    ) -> Published | None:
-        """Publish a batch. Return None if there is nothing to publish."""
+    def _publish(self, batch: int, messages: Sequence[WriterCommitMessage | None]) -> None:
+        """Publish a batch, unless it repeats a published one."""
         options = self._options
         written = [message for message in messages if isinstance(message, TaskResult)]
         sink = options.sink or next((result.sink for result in written if result.sink), None)
         if options.direct or sink is None:
-            return None
+            return
         parts = [result.part for result in written if result.part is not None]
         query = next((result.query for result in written if result.query), None)
-        arguments = (options.queue, sink, batch, parts, options.older)
+        origin = msgspec.structs.replace(
+            Origin.planned(options.checkpoint, batch)
+            if options.checkpoint
+            else msgspec.json.decode(options.origin, type=Origin),
+            digest=sum(result.digest for result in written) % SEQ_MAX,
+        )
 
-        def publish() -> Published:
+        def publish(older: str) -> Published:
+            arguments = (options.queue, sink, batch, parts, older)
+            if not sink.startswith(SINGLE_USE_PREFIX):
+                with suppress(UnsupportedOption):
+                    return admin.stage_publish_origin(*arguments, query, origin.encode())
             if query is not None:
                 with suppress(UnsupportedOption):  # an older host compares only the row counts
                     return admin.stage_publish_query(*arguments, query)
@@ -480,7 +477,46 @@ class Sink:
                     empty = _encode_chunk([], BYTES).data
                     admin.stage_put(options.queue, sink, token, 0, empty)
                 self._check_previous(admin, sink, batch)
-            return self._retry_while_full(admin, publish)
+            newest = admin.newest_batch(options.queue, sink)
+            if newest is None or batch > newest:
+                self._retry_while_full(admin, lambda: publish(options.older))
+            else:
+                self._skip(admin, sink, (batch, newest), origin, publish)
+
+    def _skip(
+        self,
+        admin: Admin,
+        sink: str,
+        numbers: tuple[int, int],
+        origin: Origin,
+        publish: Callable[[str], Published],
+    ) -> None:
+        """Discard a batch whose number is not above the newest one.
+
+        Equal offsets or equal rows prove a retry. If only the rows can be compared and they
+        differ, the cause can be a nondeterministic column, so the result is a warning.
+        """
+        (batch, newest), queue, older = numbers, self._options.queue, self._options.older
+        earlier = Origin.published(admin, queue, sink, newest)
+        if origin.offsets and origin.offsets == earlier.offsets:
+            publish("skip")
+            return
+        problem = f"queue {queue!r}: sink {sink!r} has already published batch {newest}"
+        is_unproven = origin.digest and (batch, origin.digest) != (newest, earlier.digest)
+        is_rewound = origin.query is not None and origin.query == earlier.query
+        end = earlier.end if is_rewound else None
+        hint = _restart_hint(newest, repr(json.dumps(end)) if end else "earliest")
+        has_new_rows = end and origin.end and origin.end["seq"] > end["seq"]
+        if is_unproven and is_rewound and (older == "error" or has_new_rows):
+            message = f"{problem}, got batch {batch} with other offsets from an older checkpoint"
+            raise InvalidOption(message, hint=hint, argument="sinkId")
+        try:
+            publish(older)
+        except InvalidOption as error:  # the hint of an older host can lose rows
+            raise InvalidOption(error.message, hint=hint, argument="sinkId") from None
+        if is_unproven:
+            message = "%s; skipping batch %d, whose rows may differ. If it is not a retry: %s"
+            _log.warning(message, problem, batch, hint)
 
     def _check_previous(self, admin: Admin, sink: str, batch: int) -> None:
         """Raise MessagesGone if the database lacks a batch that Spark will not repeat."""
@@ -492,12 +528,12 @@ class Sink:
         first = max((n + 1 for n in _newest_batches(admin, sink) if n <= batch), default=0)
         if first >= batch:
             return
-        remedy = (
-            f"delete the files of batch {first} and later, with their .crc files, from the "
-            "checkpoint's `offsets` and `commits` directories"
-            if first
-            else "use a new checkpoint with the read option startingOffsets=earliest"
-        )
+        remedy = "use a new checkpoint with the read option startingOffsets=earliest"
+        if first:
+            end = Origin.published(admin, queue, sink, first - 1).end
+            end = end or Origin.planned(self._options.checkpoint, first - 1).end
+            logged = f"<the last line of the old checkpoint's file offsets/{first - 1}>"
+            remedy = _restart_hint(first - 1, repr(json.dumps(end)) if end else logged)
         problem = (
             f"queue {queue!r}: sink {sink!r} expected batch {first}, got batch {batch}: the "
             "database was restored, or the earlier batches went to another sink"
@@ -556,6 +592,14 @@ class StreamWriter(Sink, DataSourceStreamWriter, DataSourceArrowWriter):
         """Discard the staged rows."""
         del batchId
         self._abort(messages)
+
+
+def _restart_hint(batch: int, start: str) -> str:
+    return (
+        f"restore a checkpoint that ends with batch {batch} or, if the query has no state and no "
+        "other output, use a new sinkId (if it is set) and an empty checkpoint directory, with "
+        f"the read option startingOffsets={start}"
+    )
 
 
 def _newest_batches(admin: Admin, sink: str) -> Iterator[int]:

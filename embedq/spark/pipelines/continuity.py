@@ -8,7 +8,8 @@ from typing import Final
 
 from embedq.errors import MessagesGone
 from embedq.spark.datasource.options import ReadOptions
-from embedq.spark.datasource.reader import OffsetJson, Subscription
+from embedq.spark.datasource.positions import Offset, OffsetJson
+from embedq.spark.datasource.reader import Subscription
 from embedq.spark.datasource.scanner import Scanner
 
 _GLOBAL_FLAGS: Final = re.compile(r"((?:\(\?[a-zA-Z]+\))*)(.*)", re.DOTALL)
@@ -45,10 +46,10 @@ def describe_gap(
     """Explain why the query will skip unarchived rows that follow `offset`, or return None."""
     subscription = Subscription(scanner, options._replace(fail_on_data_loss=True))
     try:
-        end = subscription.resume(offset)
+        end = subscription.resume(Offset.parse(offset))
     except MessagesGone as error:
         return error.message
-    start = end if has_checkpoint else subscription.starting_offset("earliest")["seq"]
+    start = end if has_checkpoint else subscription.starting_offset("earliest").seq
     if subscription.has_rows(end, start):
         return f"it ends at offset {end}, but this run starts at {start}"
     if options.group and subscription.unretained and not subscription.registered:

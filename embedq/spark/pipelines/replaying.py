@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from embedq.clock import Clock
-from embedq.errors import InvalidOption, NotRetained, short_repr
+from embedq.errors import InvalidOption, MessagesGone, NotRetained, short_repr
 from embedq.lifecycle import Outcome
 from embedq.spark.datasource.job_columns import REPLAYED_FROM
 from embedq.spark.datasource.options import (
@@ -20,6 +22,7 @@ from embedq.spark.datasource.options import (
     resolve_options,
     resolve_source,
 )
+from embedq.spark.datasource.positions import Offset, Origin
 from embedq.spark.datasource.scanner import connect, open_scanner
 from embedq.spark.pipelines.batches import COLUMNS, Dataset, retry_if_compacted
 from embedq.spark.pipelines.causes import with_fingerprints
@@ -37,30 +40,15 @@ from embedq.storage.read.scan import ScanSource
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
 
+    from embedq.spark.datasource.reader import Subscription
+
+_log = logging.getLogger("embedq.spark")
+
 #: Read options, or an archive directory.
 Source = str | Path | Mapping[str, str]
 
 #: Columns that a copy needs.
 _COPIED_COLUMNS: Final = "queue id key kind body headers priority".split()
-_TYPES: Final = {
-    "seq": "long",
-    "queue": "string",
-    "id": "string",
-    "key": "string",
-    "kind": "string",
-    "body": "binary",
-    "headers": "map<string,string>",
-    "priority": "int",
-    "put_at": "timestamp",
-    "closed": "long",
-    "number": "long",
-    "outcome": "string",
-    "reason": "string",
-    "detail": "string",
-    "error_type": "string",
-    "error_message": "string",
-    "error_traceback": "string",
-}
 _ERROR: Final = "error_type error_message error_traceback".split()
 _MESSAGE: Final = [*_COPIED_COLUMNS, "put_at"]
 
@@ -156,6 +144,8 @@ class ReplaySource:
         self._folder: Directory | None = None
         #: Source queues without `retain=`.
         self.unretained: list[str] = []
+        #: The state of the database when the replay began, or None for an archive.
+        self.snapshot: Subscription | None = None
         if isinstance(source, Mapping):
             self._options = {name.lower(): value for name, value in source.items()}
         else:
@@ -198,6 +188,25 @@ class ReplaySource:
             )
         return found
 
+    def resume(self, feed: ScanSource, offset: Offset) -> int:
+        """Return the position after which rows are new. Raises MessagesGone if it is unknown."""
+        if self._options is None:
+            return offset.seq
+        from embedq.spark.datasource.reader import Subscription  # noqa: PLC0415
+
+        read_options = parse_read_options({**self._options, "include": feed})
+        with open_scanner(read_options) as scanner:
+            self.snapshot = Subscription(scanner, read_options)
+            if offset.seq < 0 or not (mismatch := self.snapshot.mismatch(offset)):
+                return offset.seq
+            if offset.epoch is None:  # the located position can precede copied rows
+                raise MessagesGone(
+                    f"the replay's {mismatch}",
+                    hint="pass a new name=, and the time of the restore as since=",
+                )
+            _log.warning("the replay's %s; continuing with the new rows", mismatch)
+            return self.snapshot.locate(offset)
+
     def _archived(self, filters: ReplayFilter) -> list[str]:
         dataset = self._dataset(filters.feed)
         names = sorted(retry_if_compacted([dataset], lambda: archived_queues(dataset)))
@@ -208,7 +217,10 @@ class ReplaySource:
 
     def feed(self, feed: ScanSource, columns: Sequence[str], period: Period) -> DataFrame:
         """Read one table. Rows whose message was put outside `period` may be omitted."""
-        schema = ", ".join(f"`{name}` {_TYPES[name]}" for name in columns)
+        from embedq.spark.datasource.columns import schema_of  # noqa: PLC0415
+
+        known = schema_of(feed)
+        schema = ", ".join(f"`{name}` {known[name].dataType.simpleString()}" for name in columns)
         if self._options is None:
             batches = select_batches(self._dataset(feed), period, "put_at")
             return read_batches(self._spark, batches, schema)
@@ -339,7 +351,8 @@ def replay(
     dead-lettering, or by the first matching delivery, depending on the filter.
 
     The target queue records progress under `name` for a year, so repeating a call copies only new
-    messages, even after an interruption. Do not run one name concurrently.
+    messages, even after an interruption. Do not run one name concurrently. After a restore of
+    the source database, the replay continues with the messages that were added since then.
 
     Args:
         spark: The session.
@@ -365,6 +378,7 @@ def replay(
         MissingExtra: PySpark 4.0 or later is not installed.
         InvalidOption: An argument is invalid, or the target is a source without `same_queue`.
         QueueNotFound: A source or target queue does not exist.
+        MessagesGone: The source was restored, and the new messages cannot be determined.
         NotRetained: The source retains no messages or history to select from.
         StorageError: A committed file of the archive is missing or has the wrong number of rows.
         NoHost: No process hosts the target queue.
@@ -377,7 +391,7 @@ def replay(
     target = _Target(resolve_options(to, {}, "to"), name or "")
     reader = ReplaySource(spark, resolve_source(source, overrides))
     target.name = name or filters.name(reader.place)
-    last_position = target.last_position()
+    offset, last_put = target.read_progress()
     source_queues = reader.queues(filters)
     if target.queue in source_queues and not same_queue:
         raise InvalidOption(
@@ -386,20 +400,26 @@ def replay(
             argument="same_queue",
         )
 
-    def load() -> tuple[DataFrame, int, int]:
+    last_position, snapshot = reader.resume(filters.feed, offset), reader.snapshot
+
+    def load() -> tuple[DataFrame, int, int, int | None]:
         matching = select(reader, filters, period)
+        if snapshot is not None:  # it does not know the epochs of later rows
+            matching = matching.where(matching.position <= snapshot.head)
         rows = _copies(matching, include_copies=target.queue not in source_queues).persist()
         try:
-            return rows, *_count(rows)
+            # `until` can admit later put times at old positions without a restore.
+            is_checked = snapshot is None and until is None
+            return rows, *_count(rows, last_position, last_put if is_checked else None)
         except BaseException:
             rows.unpersist()
             raise
 
-    selected, found, gone = retry_if_compacted(list(reader.datasets.values()), load)
+    selected, found, gone, put_at = retry_if_compacted(list(reader.datasets.values()), load)
     try:
         if (
             not found
-            and last_position < 0
+            and offset.seq < 0
             and filters.feed == "messages"
             and reader.unretained == source_queues != []
         ):
@@ -415,7 +435,8 @@ def replay(
         total = sum(batch.messages for batch in batches)
         put = 0
         for batch in batches:
-            target.write(pending, batch)
+            end = Offset(batch.through) if snapshot is None else snapshot.offset(batch.through)
+            target.write(pending, batch, Origin(end=end.to_json(), put_at=put_at))
             put += batch.messages
             if progress is not None:
                 progress(put, total)
@@ -431,6 +452,7 @@ class _Target:
         self._options = options
         self.queue = self._options.get("queue", "")
         self.name = name
+        self._newest = -1
         if not self.queue or not (self._options.get("endpoint") or self._options.get("path")):
             raise InvalidOption(
                 "to= must contain the options queue and endpoint",
@@ -442,27 +464,29 @@ class _Target:
     def _sink(self) -> str:
         return f"replay:{self.name}"
 
-    def last_position(self) -> int:
-        """Return the last replayed position, or -1. Raises QueueNotFound or NoHost."""
+    def read_progress(self) -> tuple[Offset, int | None]:
+        """Return the replayed offset, or -1, and put time. Raises QueueNotFound or NoHost."""
         settings = self._options
         place = settings.get("endpoint") or settings["path"]
         with connect(place, settings.get("keys") or None, "replay") as admin:
             admin.info(self.queue)
             newest = admin.newest_batch(self.queue, self._sink)
-        return -1 if newest is None else newest
+            origin = Origin.published(admin, self.queue, self._sink, newest)
+        self._newest = -1 if newest is None else newest
+        return Offset.parse(origin.end) if origin.end else Offset(self._newest), origin.put_at
 
-    def write(self, rows: DataFrame, batch: _Batch) -> None:
+    def write(self, rows: DataFrame, batch: _Batch, origin: Origin) -> None:
         """Publish one batch in position order, unless it is already published."""
         part = rows.where((rows.position > batch.after) & (rows.position <= batch.through))
-        # The batch id is the batch's last position, so the newest id tells the next run where to
-        # resume.
+        # Earlier releases read the batch id as the position. It must also grow after a restore.
+        self._newest = max(batch.through, self._newest + 1)
         (
             part.orderBy("position", "id")
             .select("body", "kind", "headers", "key", "priority")
             .write.format("embedq")
             .mode("append")
-            .options(**self._options, sinkid=self._sink, batchid=str(batch.through))
-            .option("olderbatches", "skip")
+            .options(**self._options, sinkid=self._sink, batchid=str(self._newest))
+            .options(olderbatches="skip", _origin=origin.encode())
             .save()
         )
 
@@ -482,12 +506,26 @@ def _copies(selected: DataFrame, *, include_copies: bool) -> DataFrame:
     )
 
 
-def _count(selected: DataFrame) -> tuple[int, int]:
+def _count(selected: DataFrame, position: int, put_at: int | None) -> tuple[int, int, int | None]:
+    """Return the numbers of rows and of missing bodies, and the latest put time.
+
+    An archive does not store epochs. Raises MessagesGone if a row up to `position` was put after
+    `put_at`, because a restored database has then assigned the position again.
+    """
     from pyspark.sql import functions as f  # noqa: PLC0415
 
-    row = selected.agg(f.count(f.lit(1)), f.count("body")).head()
+    micros = f.unix_micros("put_at")
+    reused = f.min(f.when((selected.position <= position) & (micros > f.lit(put_at)), micros))
+    row = selected.agg(f.count(f.lit(1)), f.count("body"), f.max(micros), reused).head()
     assert row is not None  # noqa: S101  # an aggregate without groups has one row
-    return row[0], row[0] - row[1]
+    if row[3] is not None:
+        since = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=row[3])
+        raise MessagesGone(
+            f"the replay has reached position {position}, but the archive has newer messages at "
+            "or before it: their database was restored or replaced",
+            hint=f"to copy them, pass a new name= and since={since.isoformat()}",
+        )
+    return row[0], row[0] - row[1], row[2]
 
 
 def _plan_batches(rows: DataFrame) -> Iterator[_Batch]:
