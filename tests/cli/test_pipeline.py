@@ -46,6 +46,8 @@ def test_missing_pyspark_gives_an_install_hint(embedq, command):
         ("report q --from archive --to r", 2, "--from"),
         ("report --to r --since yesterday", 2, "'yesterday'"),
         ("compact", 2, "FOLDER"),
+        ("compact a --keep 90", 2, "'90'"),
+        ("compact a --keep 0d", 2, "positive"),
         ("triage q --from archive", 2, "--from"),
         ("triage nobody", 1, "'nobody'"),
         ("redrive q", 2, "--fingerprint"),

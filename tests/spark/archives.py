@@ -20,7 +20,7 @@ class Killed(Exception):
 def before_each_write(action):
     """Call `action` between all the changes that the pipelines make to a local archive."""
     directory = storage.LocalDirectory
-    write_text, sync = directory._write_text, directory.sync
+    write_text, sync, remove = directory._write_text, directory.sync, directory.remove
 
     def write_record(self, text):
         action()
@@ -37,6 +37,7 @@ def before_each_write(action):
         patch.setattr(directory, "_write_text", write_record)
         patch.setattr(directory, "sync", lambda self: (action(), sync(self)))
         patch.setattr(directory, "delete", delete)
+        patch.setattr(directory, "remove", lambda self, name: (action(), remove(self, name)))
         yield
 
 
@@ -59,6 +60,14 @@ def committed(folder, include, column):
         parquet.read_table(file, columns=[column]) for file in committed_files(folder, include)
     )
     return sorted(value for table in tables for value in table[column].to_pylist())
+
+
+def timestamp_types(folder):
+    """Return the physical types of the timestamps in all files of an archive."""
+    from pyarrow import parquet
+
+    schemas = (parquet.read_metadata(file).schema for file in Path(folder).rglob("*.parquet"))
+    return {each.physical_type for schema in schemas for each in schema if each.name[-3:] == "_at"}
 
 
 def write_batch(folder, number, *, manifest=True):

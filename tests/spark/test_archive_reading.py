@@ -4,19 +4,20 @@ import re
 import shutil
 from datetime import timedelta
 from pathlib import Path
+from zoneinfo import ZoneInfo
 
 import pytest
 
 from embedq import Broker, InvalidOption
 from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
-from embedq.errors import StorageError
+from embedq.errors import NotRetained, StorageError
 from embedq.policy import QueuePolicy
 from embedq.spark.pipelines import archive, committed_files, compact, replay, report, triage
 from embedq.spark.pipelines.batches import MANIFEST, Dataset
-from embedq.spark.pipelines.storage import open_archive
-from embedq.spark.pipelines.writing import append
-from tests.spark.archives import START, committed
+from embedq.spark.pipelines.storage import open_archive, open_directory
+from embedq.spark.pipelines.writing import ROW_GROUP_BYTES, append
+from tests.spark.archives import START, committed, timestamp_types
 
 DAY = timedelta(days=1)
 GUIDE = Path(__file__).parents[2] / "docs/spark-pipelines.md"
@@ -118,22 +119,102 @@ def test_empty_period_is_reported(folder, caplog):
     assert "the period is empty" in caplog.text
 
 
-@pytest.mark.parametrize("library", ["spark", "pandas", "duckdb"])
-def test_recipe_reads_each_committed_row_once(spark, folder, monkeypatch, library):
-    pytest.importorskip(library.replace("spark", "pyspark"))
+def run_recipe(spark, library, include):
+    """Run the guide's recipe on the archive in the current directory, and return its rows."""
     section = GUIDE.read_text("utf-8").partition("## Reading an archive with other tools")[2]
     listing, *recipes = re.findall(r"```python no-run\n(.*?)```", section, re.DOTALL)
     (recipe,) = (each for each in recipes if f"{library}." in each)
+    names = {"spark": spark}
+    exec(listing.replace("history", include) + recipe, names)
+    return names["rows"]
+
+
+@pytest.mark.parametrize("library", ["spark", "pandas", "duckdb"])
+def test_recipe_reads_each_committed_row_once(spark, folder, monkeypatch, library):
+    pytest.importorskip(library.replace("spark", "pyspark"))
     add_uncommitted_files(folder)
     dataset = Dataset(open_archive(spark, folder) / "dead")
     assert append(dataset, spark.read.parquet(*committed_files(folder, "dead")), 3) == 0
     monkeypatch.chdir(folder.parent)
     for _ in range(2):
-        names = {"spark": spark}
-        exec(listing.replace('"history"', '"dead"') + recipe, names)
-        rows = names["rows"]
+        rows = run_recipe(spark, library, "dead")
         rows = (
             rows.df() if library == "duckdb" else rows.toPandas() if library == "spark" else rows
         )
         assert sorted(rows["number"]) == [1, 2, 3, 4, 5, 6]
         compact(spark, folder)
+
+
+@pytest.mark.parametrize("stored_type", ["INT64", "INT96"], ids=["new", "released"])
+def test_timestamp_type_is_kept_and_the_recipes_find_an_hour_in_any_zone(
+    spark, tmp_path, monkeypatch, stored_type
+):
+    duckdb = pytest.importorskip("duckdb")
+    monkeypatch.chdir(tmp_path)
+    folder, end = open_directory(spark, "archive", "folder"), START + timedelta(hours=1)
+
+    def rows(number):
+        time = f"timestamp_seconds({int(START.timestamp())} + id)"
+        values = "id closed", "id seq", "'orders' queue", f"{time} ended_at", f"{time} put_at"
+        return spark.range(number, number + 1, 1, 1).selectExpr(*values)
+
+    def check(count):
+        for zone in ("Asia/Tokyo", "America/New_York"):
+            duckdb.sql(f"SET TimeZone = '{zone}'")
+            hour = f"ended_at BETWEEN TIMESTAMPTZ '{START}' AND TIMESTAMPTZ '{end}'"
+            assert len(run_recipe(spark, "duckdb", "history").filter(hour)) == count
+            local = [each.astimezone(ZoneInfo(zone)) for each in (START, end)]
+            assert run_recipe(spark, "pandas", "history").ended_at.between(*local).sum() == count
+        found = run_recipe(spark, "spark", "history")
+        assert found.where(found.ended_at.between(START, end)).count() == count
+
+    Path("archive/history").mkdir(parents=True)
+    check(0)
+    if stored_type == "INT96":
+        rows(0).write.parquet((folder / "history/batch=00000000").uri)
+    else:
+        append(Dataset(folder / "history"), rows(0), 0)
+    for number in (1, 2):
+        append(Dataset(folder / "history"), rows(number), number)
+    append(Dataset(folder / "messages"), rows(0), 0)
+    assert compact(spark, "archive") == (2, 1, 2)
+    assert timestamp_types("archive") == {stored_type}
+    assert spark.conf.get("spark.sql.parquet.outputTimestampType") == "INT96"
+    check(3)
+
+
+def test_row_groups_are_bounded_by_their_uncompressed_size(spark, tmp_path):
+    """The bodies compress well. They are distinct in one batch and equal in the other."""
+    from pyarrow import parquet
+
+    dataset, size = Dataset(open_archive(spark, tmp_path) / "messages"), 200_000
+
+    def largest_group():
+        files = map(parquet.read_metadata, committed_files(tmp_path, "messages"))
+        return max(
+            each.row_group(n).num_rows for each in files for n in range(each.num_row_groups)
+        )
+
+    for number, (count, prefix) in enumerate([(120, "string(id)"), (120, "''"), (1, "''")]):
+        body = f"binary({prefix} || repeat('x', {size})) body"
+        values = "id seq", "'pages' queue", "timestamp_millis(id) put_at", body
+        rows = spark.range(number * 120, number * 120 + count, 1, 1).selectExpr(*values)
+        append(dataset, rows, number)
+    assert 0.5 < largest_group() * size / ROW_GROUP_BYTES < 1.1
+    assert compact(spark, tmp_path) == (2, 1, 240)
+    assert 0.5 < largest_group() * size / ROW_GROUP_BYTES < 1.1
+
+
+def test_report_says_if_no_run_has_succeeded(spark, tmp_path, caplog):
+    def has_notice():
+        caplog.clear()
+        page = report(spark, tmp_path / "archive", tmp_path / "report").page.read_text("utf-8")
+        assert ("has succeeded" in page) == ("has succeeded" in caplog.text)
+        return "has succeeded" in page
+
+    with Broker(tmp_path / "q.db") as broker, pytest.raises(NotRetained):
+        archive(spark, broker.queue("orders"), tmp_path / "archive")
+    assert has_notice()
+    with Broker(tmp_path / "q.db") as broker:
+        assert archive(spark, broker.queue("orders", retain="1d"), tmp_path / "archive").rows == 0
+    assert not has_notice()

@@ -17,6 +17,7 @@ from embedq.broker.host import open_engine
 from embedq.cli.program import program
 from embedq.message import ErrorInfo
 from embedq.policy import QueuePolicy
+from embedq.spark.pipelines import committed_files
 from tests.processes import TIMEOUT_S, kill_after
 
 ROOT = Path(__file__).parents[2]
@@ -63,6 +64,8 @@ def test_archive_is_incremental_and_can_be_reported_on(pipeline):
     result = pipeline("report", *words, "--to", "report", "--json")
     assert result["deliveries"] == 6
     assert "<title>Ours" in Path(result["page"]).read_text(encoding="utf-8")
+    assert "without the rows older than 1ms" in pipeline("compact", "archive", "--keep", "1ms")
+    assert committed_files("archive") == []
 
 
 def test_commands_accept_a_master_and_uris(pipeline, tmp_path, monkeypatch):

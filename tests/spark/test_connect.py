@@ -61,7 +61,8 @@ def check_jobs(spark, broker):
 
 
 def check_pipelines(spark, broker):
-    from embedq.spark.pipelines import archive, redrive, replay, report, triage
+    from embedq.spark.pipelines import archive, compact, redrive, replay, report, triage
+    from tests.spark.archives import committed, timestamp_types
 
     queue, copies = broker.queue("audit", retain="1d"), broker.queue("audit-copies")
     queue.put_many([b"1", b"2", b"3"])
@@ -70,6 +71,8 @@ def check_pipelines(spark, broker):
     calls = []
     local = archive(spark, queue, "archive", progress=lambda *counts: calls.append(counts))
     assert (local.batches, local.rows, calls) == (1, 2, [(1, 2)])
+    assert timestamp_types("archive") == {"INT64"}
+    assert spark.conf.get("spark.sql.parquet.outputTimestampType") == "INT96"
 
     spark.conf.set("fs.viewfs.mounttable.connect.linkFallback", Path.cwd().as_uri())
     lake = "viewfs://connect/lake"
@@ -86,6 +89,8 @@ def check_pipelines(spark, broker):
     assert (written.deliveries, written.page.is_file()) == (2, True)
     (cause,) = triage(spark, queue)
     assert redrive(spark, queue, queue, [cause.fingerprint]) == 1
+    compact(spark, "archive", keep="1ms")
+    assert committed("archive", "history", "id") == []
 
 
 if __name__ == "__main__":

@@ -9,9 +9,9 @@ import pytest
 
 from embedq import Broker
 from tests.compat.stores import stores_since
-from tests.released import since
+from tests.released import before, since
 from tests.spark import attached
-from tests.spark.archives import committed
+from tests.spark.archives import committed, timestamp_types
 
 #: The release that added each key to the offsets in a checkpoint.
 OFFSET_KEYS = {"db": "0.2.0", "epoch": "0.5.0"}
@@ -108,3 +108,20 @@ def test_released_archive_resumes_and_replays(
     assert len(committed(folder, "history", "id")) == 3
     if runs_report:
         assert report(spark, folder, tmp_path / "compacted").deliveries == 3
+    check_expiry(spark, location, folder, release)
+
+
+def check_expiry(spark, location, folder, release):
+    """The archive continues after all its rows expire, and keeps its timestamp type."""
+    from embedq.spark.pipelines import archive, compact
+
+    types = {"INT96" if release in ("0.5.0", *before("0.5.0")) else "INT64"}
+    assert timestamp_types(folder) == types
+    compact(spark, folder, keep="1ms")
+    with Broker(location) as broker:
+        orders = broker.queue("orders", bytes)
+        orders.put(b"4")
+        assert archive(spark, orders, folder, include="messages").rows > 0
+    assert committed(folder, "history", "id") == []
+    assert b"4" in committed(folder, "messages", "body")
+    assert timestamp_types(folder) == types

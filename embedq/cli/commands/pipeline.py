@@ -270,29 +270,38 @@ def archive(
 
 @click.command()
 @click.argument("folder", type=UserPath())
+@click.option(
+    "--keep", metavar="DURATION", help="Permanently remove the rows older than this, such as 90d."
+)
 @_pipeline_options
 @pass_global_options
-def compact(common: GlobalOptions, folder: str, conf: tuple[str, ...], *, quiet: bool) -> None:
+def compact(
+    common: GlobalOptions, folder: str, keep: str | None, conf: tuple[str, ...], *, quiet: bool
+) -> None:
     """Merge the small batches of the archive at the path or URI FOLDER, so that it reads faster.
 
     The originals are deleted once the merged batches are verified and committed. The command can
     be interrupted and repeated, and can run beside the other pipelines.
 
     \b
-    Example:
+    Examples:
       embedq pipeline compact archive
+      embedq pipeline compact archive --keep 90d
     """  # noqa: D301
-    from embedq.spark.pipelines import compact as merge  # noqa: PLC0415
+    from embedq.spark.pipelines import compaction  # noqa: PLC0415
 
+    if keep is not None:
+        compaction.check_keep(keep)  # requires a unit, so that 90 is not taken as seconds
     with _spark_session(common, conf, quiet=quiet) as (spark, steps):
         label = "compacting: rows"
         steps(label)
-        done = merge(spark, folder, progress=lambda _, rows: steps(label, rows))
+        done = compaction.compact(spark, folder, keep=keep, progress=lambda _, n: steps(label, n))
     if common.json:
         output.print_json(done._asdict())
     elif done.written:
         batches = "batch" if done.merged == 1 else "batches"
-        output.echo(f"{number(done.merged)} {batches} merged into {number(done.written)}")
+        kept = f", without the rows older than {keep}" if keep else ""
+        output.echo(f"{number(done.merged)} {batches} merged into {number(done.written)}{kept}")
     else:
         output.echo("no batches to merge")
 

@@ -156,7 +156,7 @@ class _Archive:
     def columns(self) -> list[str] | None:
         """Return the columns of the last committed batch, or None if there is none."""
         for batch in self.dataset.newest_first():
-            if batch.files:
+            if batch.files or batch.manifest.columns:
                 return batch.manifest.columns or read_parquet(batch.files).columns
         return None
 

@@ -34,6 +34,8 @@ SUMMARY: Final = "_archive.json"
 _STARTED: Final = "_started/batch.json"
 #: The number from which all committed batches have manifests.
 _MANIFESTS_FROM: Final = "_started/manifests.json"
+#: Exists if the timestamps are marked as UTC. Releases up to 0.5.0 used the type of the session.
+_UTC: Final = "_started/utc.json"
 _NAME: Final = re.compile(r"batch=([0-9]{8,})(?:-([0-9]{8,})(?:-([0-9a-f]+))?)?")
 _READ_ATTEMPTS: Final = 10
 
@@ -66,11 +68,12 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
         files: The names of the Parquet files.
         rows: Their total row count, or None for a batch without a manifest.
         columns: The column names.
-        queues: The queues that have rows.
+        queues: The queues that have rows, or had rows that expired.
         ranges: The lowest and highest position and times by column, unless all values are NULL.
             Times are in ms.
         highest: The highest position in this and all earlier batches, or -1.
         merged_bytes: For a merged batch, the size that its batches had before any merge.
+        merged_times: For a merged batch, the range of their times before any row expired.
     """
 
     files: list[str]
@@ -80,6 +83,7 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     ranges: dict[str, tuple[int, int]] | None = None
     highest: int | None = None
     merged_bytes: int | None = None
+    merged_times: list[int] | None = None
 
 
 class BatchName(NamedTuple):
@@ -142,6 +146,10 @@ class Dataset:
         """The columns that the archive interprets."""
         return COLUMNS[self.directory.name.lower()]
 
+    def is_utc(self) -> bool:
+        """Return whether the files mark their timestamps as UTC."""
+        return self.directory.read_record(_UTC) is not None
+
     def names(self) -> list[BatchName]:
         """Return the committed and uncommitted directories, each before those that it replaces."""
         found = filter(None, map(BatchName.parse, self.directory.names()))
@@ -186,6 +194,10 @@ class Dataset:
 
     def begin(self, number: int) -> Directory:
         """Record that a new batch is uncommitted until it has a manifest. Return its directory."""
+        if not self.names():  # all datasets of an archive have the same timestamp type
+            datasets = (Dataset(self.directory / f"../{name}") for name in COLUMNS)
+            if all(not each.names() or each.is_utc() for each in datasets):
+                self.directory.write_record(_UTC, {"utc": True})
         recorded = self.directory.read_record(_MANIFESTS_FROM)
         if recorded is None or number < recorded["batch"]:
             self.directory.write_record(_MANIFESTS_FROM, {"batch": number})

@@ -166,6 +166,9 @@ class Directory(ABC):
     def sync(self) -> None:  # noqa: B027
         """Flush the files to stable storage. Remote file systems do that when a file is closed."""
 
+    def remove(self, name: str) -> None:  # noqa: B027
+        """Delete a file, if it exists and the session has a means to do so."""
+
     def _unless_deleted(self, read: Callable[[], T]) -> T | None:
         """Call `read`, but return None if it fails because a compaction has deleted the entry."""
         try:
@@ -214,6 +217,9 @@ class LocalDirectory(ManagedDirectory):
     def sizes(self) -> dict[str, int]:  # noqa: D102
         return {file.name: file.stat().st_size for file in self._files()}
 
+    def remove(self, name: str) -> None:  # noqa: D102
+        remove_file(Path(self.path, name), missing_ok=True)
+
     def delete(self) -> None:  # noqa: D102
         with suppress(FileNotFoundError):
             remove_tree(Path(self.path))
@@ -257,9 +263,6 @@ class RemoteDirectory(Directory):
     @abstractmethod
     def upload(self, file: Path) -> None:
         """Copy a local file into the directory, replacing a file of the same name."""
-
-    def remove(self, name: str) -> None:
-        """Delete a file, if the session has a means to do so."""
 
 
 class HadoopDirectory(RemoteDirectory, ManagedDirectory):

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import json
 import threading
+from collections.abc import Iterator
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -29,9 +30,19 @@ from embedq.spark.pipelines.reading import read_batches, verify
 from embedq.spark.pipelines.storage import Directory, not_shared, read_parquet
 
 if TYPE_CHECKING:
-    from pyspark.sql import Column, DataFrame, Observation
+    from pyspark.sql import Column, DataFrame, Observation, SparkSession
 
 _COUNT_TIMEOUT_S: Final = 300.0
+#: The uncompressed size of a row group. It bounds the memory of a reader.
+ROW_GROUP_BYTES: Final = 16 << 20
+#: Parquet counts a finished page by its compressed size, so no page may end before its row group.
+_ROW_GROUP_OPTIONS: Final = {
+    "parquet.block.size": ROW_GROUP_BYTES,
+    "parquet.page.size": 2 * ROW_GROUP_BYTES,
+    "parquet.page.row.count.limit": ROW_GROUP_BYTES,
+    "parquet.page.size.row.check.min": 1,
+    "parquet.page.size.row.check.max": 4,
+}
 
 
 def append(dataset: Dataset, rows: DataFrame, number: int) -> int:
@@ -52,7 +63,7 @@ def append(dataset: Dataset, rows: DataFrame, number: int) -> int:
     """
     columns, highest = dataset.columns, highest_position(dataset)
     directory = dataset.begin(max(number, dataset.last_number() + 1))
-    manifest = write_files(directory, rows, columns)
+    manifest = write_files(directory, rows, dataset)
     ranges = manifest.ranges or {}
     if ranges and ranges[columns.position][0] <= highest:
         manifest = retry_if_compacted(
@@ -76,7 +87,7 @@ def _omit_archived(
         archived = read_parquet(files, rows.select(*columns.keys).schema)
         same = [rows[key].eqNullSafe(archived[key]) for key in columns.keys]
         rows = rows.join(archived, same, "anti")
-    return write_files(directory, rows, columns)
+    return write_files(directory, rows, dataset)
 
 
 def highest_position(dataset: Dataset) -> int:
@@ -95,7 +106,7 @@ def highest_position(dataset: Dataset) -> int:
     return -1
 
 
-def write_files(directory: Directory, rows: DataFrame, columns: Columns) -> Manifest:
+def write_files(directory: Directory, rows: DataFrame, dataset: Dataset) -> Manifest:
     """Replace the contents of an uncommitted directory, verify them, and return their manifest."""
     from pyspark.sql import Observation, functions as f  # noqa: PLC0415
 
@@ -103,8 +114,9 @@ def write_files(directory: Directory, rows: DataFrame, columns: Columns) -> Mani
     # Spark 4.0 returns an observed array as a Java object.
     queues = f.to_json(f.sort_array(f.collect_set("queue")))
     totals = f.count(f.lit(1)).alias("rows"), queues.alias("queues")
-    observed = rows.observe(observation, *totals, *_range_aggregates(columns))
-    observed.write.mode("overwrite").parquet(directory.uri)
+    observed = rows.observe(observation, *totals, *_range_aggregates(dataset.columns))
+    with _timestamp_options(rows.sparkSession, dataset) as options:
+        observed.write.options(**_ROW_GROUP_OPTIONS, **options).parquet(directory.uri, "overwrite")
     metrics, files = _metrics(observation, directory), directory.names()
     read, visible = metrics["rows"], directory.count_rows([directory / name for name in files])
     if visible != read:
@@ -113,6 +125,22 @@ def write_files(directory: Directory, rows: DataFrame, columns: Columns) -> Mani
             f"but the driver sees {visible:,}"
         )
     return Manifest(files, read, rows.columns, json.loads(metrics["queues"]), _ranges(metrics))
+
+
+@contextmanager
+def _timestamp_options(spark: SparkSession, dataset: Dataset) -> Iterator[dict[str, str]]:
+    """Yield the write options that select the timestamp type of a dataset.
+
+    Spark before 4.2 ignores the option, so there it is a session setting until the block exits.
+    A classic session is then a copy: Spark creates one for each stream, and so does `compact`.
+    """
+    name, utc = "spark.sql.parquet.outputTimestampType", "TIMESTAMP_MICROS"
+    options = {name: utc} if dataset.is_utc() else {}
+    with ExitStack() as stack:
+        if options and spark.version.startswith(("4.0.", "4.1.")):
+            stack.callback(spark.conf.set, name, str(spark.conf.get(name)))
+            spark.conf.set(name, utc)
+        yield options
 
 
 def commit(directory: Directory, manifest: Manifest) -> None:

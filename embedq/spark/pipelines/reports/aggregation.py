@@ -57,7 +57,7 @@ def aggregate(result: ReportInput, progress: Progress) -> ReportData:
         if not loaded.where(is_retried_job).isEmpty():  # other reports avoid the shuffle
             deliveries = _without_restarts(loaded).persist()
         total, queues = _by_queue(deliveries)
-        data = ReportData(source=result.source, total=total, queues=queues)
+        data = ReportData(source=result.source, total=total, queues=queues, notices=result.notices)
         # The other inputs come first, so that a compaction has little time to delete their files.
         if total.unsuccessful:
             progress("grouping failures")

@@ -61,7 +61,7 @@ def no_deliveries(data: ReportData) -> str:
 
 def omissions(data: ReportData) -> list[str]:
     """Return a notice for each kind of data that the history lacks."""
-    notices = []
+    notices = list(data.notices)
     if queues := data.without_history:
         names = ", ".join(text(name, _NAME_CHARS) for name in queues[:_NAMED_QUEUES])
         if len(queues) > _NAMED_QUEUES:

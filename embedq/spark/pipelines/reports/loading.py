@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -10,7 +11,7 @@ from embedq.errors import InvalidOption
 from embedq.spark.datasource.options import ReadOptions, parse_read_options
 from embedq.spark.datasource.reader import Subscription
 from embedq.spark.datasource.scanner import open_scanner
-from embedq.spark.pipelines.batches import Dataset
+from embedq.spark.pipelines.batches import SUMMARY, Dataset
 from embedq.spark.pipelines.periods import Period
 from embedq.spark.pipelines.reading import has_dataset, read_period
 from embedq.spark.pipelines.storage import Directory
@@ -39,6 +40,12 @@ _FAILURE_OUTCOMES: Final = (*RETRY_OUTCOMES, "dead")
 _UNSUPPORTED_OPTIONS: Final = ("states", "startingOffsets", "endingOffsets")
 #: Options that a report ignores.
 _IGNORED_OPTIONS: Final = ("include", "group", "maxhold", "maxoffsetspertrigger")
+_NO_SUCCESSFUL_RUN: Final = (
+    "No run that archives the history has succeeded in this directory, so deliveries may be "
+    "missing. Run the archive pipeline, correct any error, and create the report again."
+)
+
+_log = logging.getLogger("embedq.spark")
 
 
 class ReportInput(NamedTuple):
@@ -50,6 +57,7 @@ class ReportInput(NamedTuple):
     source: str
     #: The queues without `retain=`, or None for an archive, which does not record them.
     unretained: Collection[str] | None = None
+    notices: tuple[str, ...] = ()
 
 
 def load_archive(folder: Directory, period: Period) -> ReportInput:
@@ -62,9 +70,13 @@ def load_archive(folder: Directory, period: Period) -> ReportInput:
             argument="source",
         )
     # One DataFrame serves deliveries and failures, because each one looks up every file.
-    history = read_period(
-        Dataset(folder / "history"), period, f"{_DELIVERY_SCHEMA}, {_ERROR_SCHEMA}"
-    )
+    dataset = Dataset(folder / "history")
+    history = read_period(dataset, period, f"{_DELIVERY_SCHEMA}, {_ERROR_SCHEMA}")
+    # The releases that wrote no summary also wrote no manifests.
+    newest = next(dataset.newest_first(), None)
+    has_run = dataset.directory.read_record(SUMMARY) or (newest and newest.manifest.rows is None)
+    if not has_run:
+        _log.warning("%s: %s", folder, _NO_SUCCESSFUL_RUN)
     letters = None
     # Archived dead letters remain in the archive after a redrive.
     if has_dataset(folder, "dead"):
@@ -74,6 +86,7 @@ def load_archive(folder: Directory, period: Period) -> ReportInput:
         history.where(history.outcome.isin(*_FAILURE_OUTCOMES)),
         letters,
         f"archive directory {folder.name!r}",
+        notices=() if has_run else (_NO_SUCCESSFUL_RUN,),
     )
 
 

@@ -174,6 +174,7 @@ class ReportData(msgspec.Struct, frozen=True, kw_only=True):
     steps: list[StepStats] = []
     step_groups: list[StepStats] = []
     without_history: list[str] = []
+    notices: tuple[str, ...] = ()
     queue_count: int = 0
     consumer_count: int = 0
     worker_count: int = 0
