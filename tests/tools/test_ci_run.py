@@ -22,6 +22,7 @@ def run(tmp_path):
     (tmp_path / ".ci").mkdir()
     shutil.copy(ROOT / ".ci" / "run", tmp_path / ".ci")
     (tmp_path / ".ci" / "install-programs").touch()
+    (tmp_path / ".ci" / "install-s3").touch()
     (tmp_path / ".ci" / "install-wine").write_text(WINE)
     (tmp_path / ".ci" / "install-postgresql").write_text("EMBEDQ_TEST_POSTGRES=bin\n")
     names = [f"bin/{name}" for name in ("python3", "micromamba", "postgres")]
