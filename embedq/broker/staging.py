@@ -52,6 +52,10 @@ _ORIGIN_SUFFIX: Final = "\n"
 #: How long a sink's latest batch number is kept: one year, or one day for a single-use sink.
 SINK_RETENTION_MS: Final = 365 * 24 * 3600 * 1000
 SINGLE_USE_RETENTION_MS: Final = 24 * 3600 * 1000
+RESTART_HINT: Final = (
+    "use a new sinkId with a new checkpoint, and the read option startingOffsets=earliest to "
+    "skip no rows"
+)
 
 
 class PlainBodies(msgspec.Struct, frozen=True, array_like=True, tag=0, gc=False):
@@ -445,12 +449,7 @@ def _check_replay(queue: QueueState, earlier: SinkRow, record: SinkRow, older: s
 
 
 def _batch_conflict(message: str) -> InvalidOption:
-    return InvalidOption(
-        message,
-        hint="use a new sinkId with a new checkpoint, and the read option "
-        "startingOffsets=earliest to skip no rows",
-        argument="sinkId",
-    )
+    return InvalidOption(message, hint=RESTART_HINT, argument="sinkId")
 
 
 def stage_abort(engine: Core, sink: str, tokens: Sequence[str] | None = None) -> int:

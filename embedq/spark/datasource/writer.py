@@ -44,6 +44,7 @@ from pyspark.sql.types import (
 )
 
 from embedq.broker.staging import (
+    RESTART_HINT,
     SINGLE_USE_PREFIX,
     MessageSpec,
     MessageSpecs,
@@ -505,7 +506,7 @@ class Sink:
         is_unproven = origin.digest and (batch, origin.digest) != (newest, earlier.digest)
         is_rewound = origin.query is not None and origin.query == earlier.query
         end = earlier.end if is_rewound else None
-        hint = _restart_hint(newest, repr(json.dumps(end)) if end else "earliest")
+        hint = _restart_hint(newest, repr(json.dumps(end))) if end else RESTART_HINT
         has_new_rows = end and origin.end and origin.end["seq"] > end["seq"]
         if is_unproven and is_rewound and (older == "error" or has_new_rows):
             message = f"{problem}, got batch {batch} with other offsets from an older checkpoint"
