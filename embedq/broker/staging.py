@@ -13,6 +13,7 @@ from zlib import crc32
 
 import msgspec
 
+from embedq.broker.batching import Batches
 from embedq.broker.call_records import commit_once
 from embedq.broker.core import Core, ExclusiveOpsTask, StoreOnlyTask
 from embedq.broker.encoding import Named, check_batch, checksum
@@ -254,7 +255,7 @@ class PublishTask(Task):
                     index.put_plain(*item)
             if group.waiters:
                 group.waiters.wake(op.stored)
-                self._engine.maintenance.wake_at(index.next_due())
+                self._engine.maintenance.wake_for(group)
 
 
 def _first_seq(item: PublishedRow | tuple[int, int]) -> int:
@@ -458,7 +459,7 @@ def stage_abort(engine: Core, sink: str, tokens: Sequence[str] | None = None) ->
     return commit_once(engine, ExclusiveOpsTask([op]), lambda: op.removed) or 0
 
 
-def sweep_staged(engine: Core) -> None:
+def sweep_staged(engine: Core) -> Batches:
     """Delete the chunks of tasks that have staged nothing for `stage_kept_s` seconds."""
     cutoff = engine.now_ms() - round(engine.limits.stage_kept_s * 1000)
     newest: dict[tuple[str, str], list[StageRow]] = {}
@@ -470,8 +471,8 @@ def sweep_staged(engine: Core) -> None:
             old.setdefault(sink, []).extend(rows)
     names = {queue.id: queue.name for queue in list(engine.queues.values())}
     for sink, rows in old.items():
-        op = Unstage(sink, sorted({row.token for row in rows}))
-        engine.writer.run(ExclusiveOpsTask([op]))
+        for token in sorted({row.token for row in rows}):
+            yield ExclusiveOpsTask([Unstage(sink, [token])])
         engine.events.emit(
             "stage_swept",
             queue=names.get(rows[0].queue, str(rows[0].queue)),

@@ -187,15 +187,13 @@ class State:
         return latest.due if message.key is None and latest is not None else None
 
     def delayed_time(self, group: int, message: Stored) -> int | None:
-        """Return when a message without ordering key becomes deliverable, unless it is a retry."""
-        if message.key is not None or self.retry_time(group, message) is not None:
+        """Return a message's own due time, unless it is a retry without an ordering key."""
+        if self.retry_time(group, message) is not None:
             return None
         return message.due
 
     def in_stream(self, group: int, message: Stored) -> bool:
         """Return whether `load`, rather than `load_due`, returns this message."""
-        if message.key is not None:
-            return True
         return message.due is None and self.retry_time(group, message) is None
 
     def describe(self, group: int, message: Stored) -> Waiting:
@@ -300,15 +298,6 @@ def _unique_holder(state: State, queue: int, key: tuple[str, str]) -> int | None
 def _is_pending(state: State, queue: int, seq: int) -> bool:
     groups = [group for group in state.groups_of(queue) if group.name == "default"]
     return seq in state.messages and not any(state.is_settled(group, seq) for group in groups)
-
-
-@apply.register
-def _(op: ops.PruneDedup, state: State) -> None:
-    over = [key for key, (_, until) in state.dedup.items() if until <= op.now]
-    over.sort(key=lambda key: state.dedup[key][1])
-    for key in over[: op.limit]:
-        del state.dedup[key]
-    op.removed = len(over[: op.limit])
 
 
 @apply.register
@@ -628,13 +617,7 @@ def _(op: ops.Rewind, state: State) -> None:
 
 
 def _raise_floor(state: State, group: GroupRow, floor: int, settled: int) -> None:
-    new = replace(group, floor=max(group.floor, floor), settled=settled)
-    state.groups[group.id] = new
-    if state.is_retained(group.queue):
-        return
-    for seq, rows in list(state.deliveries.items()):
-        if group.floor < seq <= new.floor:
-            state.set_rows(seq, [row for row in rows if row.group != group.id])
+    state.groups[group.id] = replace(group, floor=max(group.floor, floor), settled=settled)
 
 
 @apply.register
@@ -782,14 +765,6 @@ def _(op: ops.Unstage, state: State) -> None:
 
 
 @apply.register
-def _(op: ops.PruneSinks, state: State) -> None:
-    over = [key for key, row in state.sinks.items() if row.expires <= op.now]
-    for key in over:
-        del state.sinks[key]
-    op.removed = len(over)
-
-
-@apply.register
 def _(op: ToTail, state: State) -> None:
     row = state.open_row(op.group, op.seq)
     op.due = None
@@ -926,14 +901,6 @@ def _(op: ops.RecordUsage, state: State) -> None:
     for window, deliveries, expires in op.usage:
         (before,) = state.jobs.usage.get((op.group, expires, window), (0,))
         state.jobs.usage[op.group, expires, window] = (before + deliveries,)
-
-
-@apply.register
-def _(op: ops.PruneUsage, state: State) -> None:
-    over = sorted(key for key in state.jobs.usage if key[1] <= op.now)[: op.limit]
-    for key in over:
-        del state.jobs.usage[key]
-    op.removed = len(over)
 
 
 class OracleStore:

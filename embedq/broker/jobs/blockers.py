@@ -137,7 +137,7 @@ def _view_of(group: GroupState, seq: int, ordering_key: str | None) -> _GroupVie
     return _GroupView(
         [each for each in group.leases if each != seq],
         limiter.computed_keys(seq) if isinstance(limiter, Limiter) else {},
-        None if ordering_key is None else index.keys.get(ordering_key),
+        None if ordering_key is None else index.keys.active.get(ordering_key),
         isolating,
         len(group.waiters),
     )
@@ -162,7 +162,7 @@ def _reasons(reader: DatabaseReader, record: JobRecord, view: _GroupView) -> lis
         holder = read(queries.first_of_key, message)
     if message.paused:
         reasons.append(Blocker("paused"))
-    older = read(blocking_predecessors, [record.seq]).get(record.seq)
+    older = read(blocking_predecessors, [record.seq], now).get(record.seq)
     if holder is not None and holder != record.seq:
         reasons.append(Blocker("ordering_key", holder=read(queries.with_name, holder)))
     elif older and (is_due or not read(can_supersede, record.seq, older, now)):

@@ -139,6 +139,12 @@ def seqs_within(db: Connection, queue: int, spans: Iterable[Range], limit: int) 
     return sorted(seqs)
 
 
+def delivered(db: Connection, group: int, after: int, upto: int, limit: int) -> list[int]:
+    """Return the seqs of a group's first `limit` deliveries in (after, upto]."""
+    query = "SELECT seq FROM delivery WHERE seq>? AND seq<=? AND +grp=? ORDER BY seq LIMIT ?"
+    return [seq for (seq,) in db.execute(query, (after, upto, group, limit))]
+
+
 def count_within(db: Connection, queue: int, spans: Iterable[Range], after: int, upto: int) -> int:
     """Count a queue's messages that are both in the spans and in (after, upto]."""
     parts = [(max(low, after), min(high, upto), queue) for low, high in spans]
