@@ -24,7 +24,7 @@ from embedq.spark.datasource.columns import BatchBuilder, Names, raw_columns
 from embedq.spark.datasource.options import ReadOptions
 from embedq.spark.datasource.positions import Offset, OffsetJson
 from embedq.spark.datasource.scanner import HostScanner, Scanner, open_host, open_scanner
-from embedq.storage.read.scan import ScanInfo, ScanRequest
+from embedq.storage.read.scan import REPLACEABLE, ScanInfo, ScanRequest
 
 _log = logging.getLogger("embedq.spark")
 
@@ -36,6 +36,10 @@ _PROBE_ROWS: Final = 256
 _LONG_RANGE_TASKS: Final = 64
 #: A task extends across unused seqs until its range has this many messages of any queue.
 _MIN_TASK_ROWS: Final = 1000
+#: A stream waits for a replaceable call for at most this long after its put, and for at most this
+#: share of the time for which the later rows are kept.
+_MAX_WAIT_MS: Final = 3_600_000
+_MAX_WAIT_SHARE: Final = 0.1
 
 
 @dataclass
@@ -143,6 +147,33 @@ class Subscription:
                     return True
                 request = request.remaining_after(part)
         return False
+
+    def stable_end(self, after: int, through: int, now_ms: int) -> int:
+        """End a range before the first call whose arguments a debounced call can still replace."""
+        owners = tuple(queue for queue in self.info.debounced if queue in self.queues)
+        kept = [*map(self.info.retain_ms.get, self.queues), 1000 * (self._options.max_hold_s or 0)]
+        limit = min([_MAX_WAIT_MS, *(each * _MAX_WAIT_SHARE for each in kept if each)])
+        columns = ("put_at", "due_at")
+        request = ScanRequest(
+            "messages", owners, after, through, columns, _PROBE_ROWS, (REPLACEABLE,)
+        )
+        end, passed = through, 0
+        while owners and request.after < end:
+            part = self._scanner.read(request, ())
+            lists = (part.numbers[name].split(b"\n") for name in ("position", *columns))
+            for seq, put_at, due in zip(*lists, strict=True) if part.rows else ():
+                if max(now_ms, int(due or 0)) - int(put_at) <= limit:
+                    end = int(seq) - 1
+                    break
+                passed += 1
+            request = request.remaining_after(part)
+        if passed:
+            _log.warning(
+                "reading %d calls that wait for more than %g s; if a debounced call replaces "
+                "their arguments later, only a batch read of the queue returns the new ones",
+                *(passed, limit / 1000),
+            )
+        return end
 
     def last_position(self, after: int) -> int | None:
         """Find the last subscribed row above a position, by bisection."""

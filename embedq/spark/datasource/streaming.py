@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, cast
 from pyspark.sql.datasource import DataSourceStreamReader, InputPartition
 from pyspark.sql.types import StructType
 
+from embedq.clock import SystemClock, to_ms
 from embedq.errors import InvalidOption, NotRetained, UnsupportedOption
 from embedq.spark.datasource.options import ReadOptions
 from embedq.spark.datasource.positions import Offset, OffsetJson
@@ -256,9 +257,19 @@ if spark_version() >= (4, 2):
                     # Spark runs a batch whenever the offset changes.
                     self._empty = (subscription.incarnation, after, end)
                     end = min(end, subscription.deleted)
-                elif isinstance(limit, ReadMaxRows):
-                    end = min(end, subscription.position_after(unscanned, limit.max_rows))
+                else:
+                    end = self._batch_end(subscription, unscanned, end, limit) or after
             return subscription.offset(max(after, end)).to_json()
+
+        @staticmethod
+        def _batch_end(
+            subscription: Subscription, after: int, end: int, limit: ReadLimit
+        ) -> int | None:
+            """Limit a range that has rows. Return None if the stream must wait for the first."""
+            if isinstance(limit, ReadMaxRows):
+                end = min(end, subscription.position_after(after, limit.max_rows))
+            stable = subscription.stable_end(after, end, to_ms(SystemClock().time()))
+            return stable if stable == end or subscription.has_rows(after, stable) else None
 
         def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802
             """Return the limit set by `maxOffsetsPerTrigger`."""
