@@ -50,12 +50,13 @@ def location(request, tmp_path):
 
 
 @pytest.mark.parametrize("rows", ["c d", "c"])
-def test_retry_with_the_same_offsets_can_have_other_rows(location, tmp_path, caplog, rows):
-    for attempt in ("a b", rows):
+def test_other_rows_with_the_same_offsets_only_cause_a_warning(location, tmp_path, caplog, rows):
+    for attempt in ("a b", "b a", rows):
+        assert "skipping" not in caplog.text
         with Broker(location) as broker:
             publish(broker, 0, attempt, **plan(tmp_path / "query", 2))
             assert stored(broker) == [b"a", b"b"]
-    assert "skipping" not in caplog.text
+    assert "use a distinct sinkId for each write" in caplog.text
 
 
 def test_without_offsets_only_the_same_rows_are_skipped_silently(broker, caplog):

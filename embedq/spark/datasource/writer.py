@@ -482,41 +482,40 @@ class Sink:
             if newest is None or batch > newest:
                 self._retry_while_full(admin, lambda: publish(options.older))
             else:
-                self._skip(admin, sink, (batch, newest), origin, publish)
+                earlier = Origin.published(admin, options.queue, sink, newest)
+                self._skip(sink, batch, newest, origin, earlier, publish)
 
     def _skip(
         self,
-        admin: Admin,
         sink: str,
-        numbers: tuple[int, int],
+        batch: int,
+        newest: int,
         origin: Origin,
+        earlier: Origin,
         publish: Callable[[str], Published],
     ) -> None:
-        """Discard a batch whose number is not above the newest one.
+        """Discard a batch whose number is not above the newest one. Warn if its rows may differ.
 
-        Equal offsets or equal rows prove a retry. If only the rows can be compared and they
-        differ, the cause can be a nondeterministic column, so the result is a warning.
+        Different rows alone are not an error, because a column can be nondeterministic.
         """
-        (batch, newest), queue, older = numbers, self._options.queue, self._options.older
-        earlier = Origin.published(admin, queue, sink, newest)
-        if origin.offsets and origin.offsets == earlier.offsets:
-            publish("skip")
-            return
+        queue, older, hint = self._options.queue, self._options.older, RESTART_HINT
         problem = f"queue {queue!r}: sink {sink!r} has already published batch {newest}"
-        is_unproven = origin.digest and (batch, origin.digest) != (newest, earlier.digest)
-        is_rewound = origin.query is not None and origin.query == earlier.query
-        end = earlier.end if is_rewound else None
-        hint = _restart_hint(newest, repr(json.dumps(end))) if end else RESTART_HINT
-        has_new_rows = end and origin.end and origin.end["seq"] > end["seq"]
-        if is_unproven and is_rewound and (older == "error" or has_new_rows):
-            message = f"{problem}, got batch {batch} with other offsets from an older checkpoint"
-            raise InvalidOption(message, hint=hint, argument="sinkId")
+        may_differ = origin.digest and (batch, origin.digest) != (newest, earlier.digest)
+        if origin.offsets and origin.offsets == earlier.offsets:
+            older, hint = "skip", "use a distinct sinkId for each write"
+        elif origin.query and origin.query == earlier.query:
+            if earlier.end:
+                hint = _restart_hint(newest, repr(json.dumps(earlier.end)))
+            has_new_rows = earlier.end and origin.end and origin.end["seq"] > earlier.end["seq"]
+            if may_differ and (older == "error" or has_new_rows):
+                problem += f", got batch {batch} with other offsets from an older checkpoint"
+                raise InvalidOption(problem, hint=hint, argument="sinkId")
         try:
             publish(older)
         except InvalidOption as error:  # the hint of an older host can lose rows
             raise InvalidOption(error.message, hint=hint, argument="sinkId") from None
-        if is_unproven:
-            message = "%s; skipping batch %d, whose rows may differ. If it is not a retry: %s"
+        if may_differ:
+            message = "%s; skipping batch %d, whose rows may differ. If it is not a retry, %s"
             _log.warning(message, problem, batch, hint)
 
     def _check_previous(self, admin: Admin, sink: str, batch: int) -> None:
