@@ -30,7 +30,6 @@ from embedq.storage.read.jobs import (
     predecessors,
     unique_keys,
 )
-from embedq.storage.rows import Row
 from embedq.storage.writer import Task
 from embedq.support.log_entries import LogEntry
 
@@ -63,13 +62,18 @@ def _is_unstarted(lease: Lease) -> bool:
     return lease.prefetched_by is not None and lease.prefetched_by.finished([lease]) == [False]
 
 
-def apply(
-    engine: Core, queue: QueueState, releases: Sequence[Task], replaced: Mapping[int, Row]
-) -> None:
+def apply(engine: Core, queue: QueueState, releases: Sequence[Task], put: PutRows) -> None:
     """Apply `recall_holders`, and move the replaced calls to their new due times."""
     for task in releases:
         task.apply()
-    for seq, row in replaced.items():
+    for seq, row in put.replaced.items():
+        if seq in put.streamed and (queue.policy.retain_ms or len(queue.groups) > 1):
+            text = (
+                f"queue {queue.name!r}: replaced the arguments of the call "
+                f"{engine.ids.encode(seq)}, which precedes the queue's first debounced call; a "
+                "Spark stream or archive that has already read it keeps the old arguments"
+            )
+            engine.events.log(LogEntry("embedq", logging.WARNING, text))
         if row.expires is not None:
             engine.maintenance.expiry.rescan(row.expires)
         for group in queue.groups:

@@ -343,7 +343,7 @@ class RowsPut(PutTask):
                 index = group.index
                 index.put_row(seq, row.priority, row.due, row.key, row.max_attempts, op.put_at)
         if op.replaced or self._releases:
-            debounce.apply(self._engine, queue, self._releases, op.replaced)
+            debounce.apply(self._engine, queue, self._releases, op)
         for group in queue.groups:
             if group.waiters:
                 group.waiters.wake(len(op.stored) - len(handed.get(group, ())))

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from pyspark.sql.datasource import DataSourceReader, InputPartition
 from pyspark.sql.types import StructType
 
+from embedq.clock import SystemClock, to_ms
 from embedq.errors import MessagesGone, QueueNotFound
 from embedq.spark.datasource.columns import BatchBuilder, Names, raw_columns
 from embedq.spark.datasource.options import ReadOptions
@@ -148,8 +149,9 @@ class Subscription:
                 request = request.remaining_after(part)
         return False
 
-    def stable_end(self, after: int, through: int, now_ms: int) -> int:
+    def stable_end(self, after: int, through: int, *, can_wait: bool = True) -> int:
         """End a range before the first call whose arguments a debounced call can still replace."""
+        now_ms = to_ms(SystemClock.time())
         owners = tuple(queue for queue in self.info.debounced if queue in self.queues)
         kept = [*map(self.info.retain_ms.get, self.queues), 1000 * (self._options.max_hold_s or 0)]
         limit = min([_MAX_WAIT_MS, *(each * _MAX_WAIT_SHARE for each in kept if each)])
@@ -162,16 +164,17 @@ class Subscription:
             part = self._scanner.read(request, ())
             lists = (part.numbers[name].split(b"\n") for name in ("position", *columns))
             for seq, put_at, due in zip(*lists, strict=True) if part.rows else ():
-                if max(now_ms, int(due or 0)) - int(put_at) <= limit:
+                if can_wait and max(now_ms, int(due or 0)) - int(put_at) <= limit:
                     end = int(seq) - 1
                     break
                 passed += 1
             request = request.remaining_after(part)
         if passed:
             _log.warning(
-                "reading %d calls that wait for more than %g s; if a debounced call replaces "
-                "their arguments later, only a batch read of the queue returns the new ones",
-                *(passed, limit / 1000),
+                "reading %d calls whose arguments a debounced call can still replace, because %s; "
+                "only a batch read of the queue will return the new arguments",
+                passed,
+                f"they wait for over {limit / 1000:g} s" if can_wait else "Spark is before 4.2",
             )
         return end
 

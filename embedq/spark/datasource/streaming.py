@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, cast
 from pyspark.sql.datasource import DataSourceStreamReader, InputPartition
 from pyspark.sql.types import StructType
 
-from embedq.clock import SystemClock, to_ms
 from embedq.errors import InvalidOption, NotRetained, UnsupportedOption
 from embedq.spark.datasource.options import ReadOptions
 from embedq.spark.datasource.positions import Offset, OffsetJson
@@ -56,7 +55,10 @@ class _StreamReader(PartitionReader, DataSourceStreamReader):
             subscription, after = self._resume(scanner, start)
             if mismatch := subscription.mismatch(end):
                 report_loss(self._options, mismatch)
-            return subscription.partitions(after, subscription.locate(end), new=start.new)
+            through = subscription.locate(end)
+            if isinstance(self, UnlimitedStreamReader):  # an earlier end could repeat rows
+                subscription.stable_end(after, through, can_wait=False)
+            return subscription.partitions(after, through, new=start.new)
 
     def commit(self, end: OffsetJson) -> None:
         """Release the rows of a finished batch. Spark calls this when the next batch begins."""
@@ -268,7 +270,7 @@ if spark_version() >= (4, 2):
             """Limit a range that has rows. Return None if the stream must wait for the first."""
             if isinstance(limit, ReadMaxRows):
                 end = min(end, subscription.position_after(after, limit.max_rows))
-            stable = subscription.stable_end(after, end, to_ms(SystemClock().time()))
+            stable = subscription.stable_end(after, end)
             return stable if stable == end or subscription.has_rows(after, stable) else None
 
         def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802

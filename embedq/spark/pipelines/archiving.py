@@ -35,6 +35,10 @@ BATCH_ROWS: Final = 500_000
 _SUBSCRIPTION_OPTIONS: Final = ("subscribe", "subscribepattern", "states")
 #: The record of the difference between the archive's batch numbers and Spark's.
 _NUMBERING: Final = "numbering.json"
+_STOPPED_EARLY: Final = (
+    "the archive %r stops at offset %d, before a call whose arguments a debounced call can still "
+    "replace; run it again after that call has run, to add it and the later messages"
+)
 
 _log = logging.getLogger("embedq.spark")
 
@@ -127,6 +131,7 @@ def archive(
 
     offset = state.run(source, report)
     state.record_run(settings, offset)
+    state.check_end(source, offset or state.summary.get("offset", {}))
     if offset:
         # Spark commits a batch to the source only when the next one begins.
         commit_offset(parse_read_options(source), offset)
@@ -152,6 +157,8 @@ class _Archive:
         self.planned, self.finished = self._last_logged("offsets"), self._last_logged("commits")
         has_batches = self.dataset.last_number() >= 0
         self.summary = (has_batches and self.dataset.directory.read_record(SUMMARY)) or {}
+        #: The position that the run should reach, if a debounced call can stop it earlier.
+        self._expected = 0
 
     def columns(self) -> list[str] | None:
         """Return the columns of the last committed batch, or None if there is none."""
@@ -178,6 +185,7 @@ class _Archive:
 
     def check_source(self, settings: dict[str, str]) -> dict[str, str]:
         """Warn of the queues and rows that the query will skip, and return its options."""
+        from embedq.spark.datasource.reader import Subscription  # noqa: PLC0415
         from embedq.spark.pipelines import continuity  # noqa: PLC0415  # loads PySpark
 
         options, has_checkpoint = parse_read_options(settings), self.planned >= 0
@@ -185,6 +193,8 @@ class _Archive:
             if pattern := continuity.skip_unretained(scanner, options):
                 settings = settings | {"subscribepattern": pattern}
                 options = options._replace(pattern=pattern)
+            if (subscription := Subscription(scanner, options)).info.debounced:
+                self._expected = subscription.ending_position()
             if (has_checkpoint and options.fail_on_data_loss) or not (end := self._end()):
                 return settings
             gap = continuity.describe_gap(scanner, options, end, has_checkpoint=has_checkpoint)
@@ -196,6 +206,16 @@ class _Archive:
                 "failOnDataLoss=false" if has_checkpoint else "the archive has no checkpoint",
             )
         return settings
+
+    def check_end(self, source: Mapping[str, str], offset: Mapping[str, Any]) -> None:
+        """Warn if the run has left messages that existed when it began."""
+        from embedq.spark.datasource.reader import Subscription  # noqa: PLC0415
+
+        options, end = parse_read_options(source), offset.get("seq", 0)
+        if end < self._expected:
+            with open_scanner(options) as scanner:
+                if Subscription(scanner, options).has_rows(end, self._expected):
+                    _log.warning(_STOPPED_EARLY, str(self.dataset.directory), end)
 
     def run(self, source: Mapping[str, str], report: Callable[[int], None]) -> dict[str, Any]:
         """Run the query, report the row count of each batch, and return the end offset."""

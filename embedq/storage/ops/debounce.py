@@ -20,7 +20,8 @@ _STARTED: Final = is_in(("delivery", *JOURNAL_TABLES), "m.seq")
 #: The deliveries below a group's floor may have been deleted.
 _IS_PASSED: Final = exists("consumer_group o WHERE o.queue=m.queue AND o.floor>=m.seq")
 _UNSTARTED_HOLDER: Final = f"""
-SELECT m.seq,m.put_at,m.okey,m.priority,m.headers,coalesce(m.due,0)<=? AND {_IS_PASSED}
+SELECT m.seq,m.put_at,m.okey,m.priority,m.headers,coalesce(m.due,0)<=? AND {_IS_PASSED},
+m.put_at<(SELECT value FROM meta WHERE key=?)
 FROM (SELECT seq FROM job_key WHERE queue=? AND key=? ORDER BY seq DESC LIMIT 1) k
 {lookup("msg m", "m.seq=k.seq")}
 LEFT JOIN consumer_group g ON g.queue=m.queue AND g.name='{JOB_GROUP}'
@@ -33,7 +34,7 @@ _WITH_KEY: Final = "SELECT seq FROM job_key WHERE queue=? AND key=? ORDER BY seq
 _PREVIOUS: Final = (
     "SELECT seq FROM job_key WHERE queue=? AND key=? AND seq<? ORDER BY seq DESC LIMIT 1"
 )
-_MARK_QUEUE: Final = "INSERT INTO meta(key,value) VALUES (?,1) ON CONFLICT DO NOTHING"
+_MARK_QUEUE: Final = "INSERT INTO meta(key,value) VALUES (?,?) ON CONFLICT DO NOTHING"
 _SET_KEY: Final = "UPDATE job_key SET key=? WHERE seq=?"
 _HAS_STATE: Final = is_in(
     ("job_step", "job_step_error", "job_wait", "job_state", "job_signal"), "d.seq"
@@ -46,23 +47,24 @@ FROM delivery d WHERE seq=? AND +due>? AND NOT {_HAS_STATE}
 
 def replace_waiting(
     tx: Transaction, queue: int, row: Row, now: int, is_leased: Callable[[int], bool]
-) -> tuple[int, Row] | None:
+) -> tuple[int, Row, bool] | None:
     """Return the seq and the new content of the replaced call, or None if `row` must be inserted.
 
-    `is_leased` covers the claims whose deliveries are stored later in the same commit.
+    `is_leased` covers the claims whose deliveries are stored later in the same commit. The third
+    value is whether the call precedes the queue's first debounced call, when streams did not wait.
     """
-    tx.execute(_MARK_QUEUE, (f"{DEBOUNCED}{queue}",))
-    found = tx.execute(_UNSTARTED_HOLDER, (now, queue, row.unique_key)).fetchone()
+    tx.execute(_MARK_QUEUE, (mark := f"{DEBOUNCED}{queue}", now))
+    found = tx.execute(_UNSTARTED_HOLDER, (now, mark, queue, row.unique_key)).fetchone()
     if found is None:
         return None
-    seq, first_put, key, priority, headers, is_passed = found
+    seq, first_put, key, priority, headers, is_passed, precedes_mark = found
     keeps_order = key == row.key and (key is None or priority == row.priority)
     if is_passed or is_leased(seq) or not (keeps_order and _is_newer(row.headers, headers)):
         return None
     due = min(row.due or now, first_put + row.max_delay_ms)
     options = (row.priority, due, row.expires, row.max_attempts, row.headers)
     tx.execute(_REPLACE, (row.crc, *options, row.body, seq))
-    return seq, row._replace(due=due)
+    return seq, row._replace(due=due), bool(precedes_mark)
 
 
 def link_older_calls(tx: Transaction, queue: int, key: str, seq: int) -> None:

@@ -88,6 +88,7 @@ class PutRows(Op):
         "rows",
         "seqs",
         "stored",
+        "streamed",
     )
 
     def __init__(self, queue: int, put_at: int, rows: Sequence[Row]) -> None:
@@ -100,6 +101,8 @@ class PutRows(Op):
         self.seqs: list[int] = []
         self.stored: list[int] = []
         self.replaced: dict[int, Row] = {}
+        #: The replaced calls that a stream may have read.
+        self.streamed: set[int] = set()
 
     def execute(self, tx: Transaction) -> None:
         self.seqs, self.stored, self.replaced = [], [], {}
@@ -142,7 +145,9 @@ class PutRows(Op):
         found = replace_waiting(tx, self.queue, row, self.put_at, self.is_leased)
         if found is None:
             return None
-        seq, self.replaced[seq] = found
+        seq, self.replaced[seq], precedes_mark = found
+        if precedes_mark:
+            self.streamed.add(seq)
         return seq
 
 

@@ -63,7 +63,7 @@ _RESUMED: Final = (
     f"AND r.attempt=(d.attempt & ~{ATTEMPT_MASK}) AND r.outcome IS NULL AND r.ended>r.started)"
 )
 
-#: Prefix of the meta key that marks a queue which has had a debounced call. Its id follows.
+#: Prefix of the meta key that has the time of a queue's first debounced call. Its id follows.
 DEBOUNCED: Final = "debounced:"
 #: No debounced call replaces a job that has a row in one of these tables.
 JOURNAL_TABLES: Final = ("job_step", "job_step_error", "job_wait", "job_state")
