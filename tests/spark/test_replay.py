@@ -191,3 +191,34 @@ def test_recurring_replay_detects_a_restore(spark, broker, tmp_path, archived):
         add_and_replay("backup.db", b"later")
     expected = [b"saved", b"lost", b"new"] + [b"later"] * (not archived)
     assert [copy.body for copy in copies(broker)] == expected
+
+
+@pytest.mark.parametrize("choice", [{"dead": True}, {"outcomes": ["dead"]}], ids=str)
+def test_replay_from_an_archive_detects_an_old_message_that_fails_after_a_restore(
+    spark, broker, tmp_path, choice
+):
+    from embedq.spark.pipelines import archive
+
+    folder, until = tmp_path / "archive", datetime.fromisoformat("2200-01-01T00:00:00+00:00")
+
+    def archive_and_replay(path):
+        options = {"path": str(tmp_path / path), "subscribe": "events", "failOnDataLoss": "false"}
+        for include in ["dead"] if "dead" in choice else ["history", "messages"]:
+            archive(spark, options, folder, include=include)
+        return replaying.replay(spark, folder, target(broker), until=until, **choice)
+
+    with Broker(tmp_path / "source.db") as source:
+        queue = source.queue("events", bytes, retain="1d")
+        queue.put_many([b"old", b"other"])
+        source.backup(tmp_path / "backup.db")
+        queue.get(60).ack()
+        queue.get(60).reject()
+    assert archive_and_replay("source.db").put == 1
+    with Broker(tmp_path / "backup.db") as source:
+        source.queue("events", bytes).get(60).reject()
+    try:
+        archive_and_replay("backup.db")
+    except MessagesGone as error:
+        since = datetime.fromisoformat(error.hint.rpartition("since=")[2])
+        replaying.replay(spark, folder, target(broker), since=since, **choice)
+    assert b"old" in [copy.body for copy in copies(broker)]

@@ -67,14 +67,14 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
         query: The id of the streaming query.
         offsets: A hash of the query id and of the offsets at which the batch starts and ends.
         end: The end offset, if the only source is an embedq database.
-        put_at: For a replay, the latest put time among the matching messages, in microseconds.
+        time: For a replay, when the last matching row received its position, in microseconds.
     """
 
     digest: int | None = None
     query: str | None = None
     offsets: str | None = None
     end: OffsetJson | None = None
-    put_at: int | None = None
+    time: int | None = None
 
     @classmethod
     def planned(cls, checkpoint: str | None, batch: int) -> Origin:

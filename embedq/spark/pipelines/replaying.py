@@ -244,7 +244,7 @@ def _unknown_queue(name: str, source: str, names: Sequence[str]) -> InvalidOptio
 
 
 def select(reader: ReplaySource, filters: ReplayFilter, period: Period) -> DataFrame:
-    """Return the matching messages with their `position` and `put_at`.
+    """Return the matching messages with their `position`, its `time`, and `put_at`.
 
     Messages that match the same filter later always have higher positions. `body` is NULL if the
     history refers to a message that is no longer stored.
@@ -254,7 +254,7 @@ def select(reader: ReplaySource, filters: ReplayFilter, period: Period) -> DataF
     if filters.feed == "history":
         rows = _delivered(reader, filters, period)
     elif filters.feed == "dead":
-        columns = [*_MESSAGE, "number"]
+        columns = [*_MESSAGE, "number", "died_at"]
         if filters.fingerprints:
             columns += ["reason", "detail", *_ERROR]
         letters = reader.feed("dead", columns, period)
@@ -264,34 +264,28 @@ def select(reader: ReplaySource, filters: ReplayFilter, period: Period) -> DataF
         # A message that was dead-lettered in several groups is selected once. A restored database
         # issues ids again, so the put time is part of a message's identity.
         first = [f.min_by(name, "number").alias(name) for name in _COPIED_COLUMNS if name != "id"]
-        rows = letters.groupBy("id", "put_at").agg(*first, f.min("number").alias("position"))
+        first += [f.min("number").alias("position"), f.min("died_at").alias("time")]
+        rows = letters.groupBy("id", "put_at").agg(*first)
     else:
-        rows = reader.feed("messages", ["seq", *_MESSAGE], period).withColumnRenamed(
-            "seq", "position"
-        )
+        rows = reader.feed("messages", ["seq", *_MESSAGE], period)
+        rows = rows.withColumns({"position": rows.seq, "time": rows.put_at})
     if filters.queues:
         rows = rows.where(f.col("queue").isin(list(filters.queues)))
-    return period.filter(rows, "put_at").select("position", *_COPIED_COLUMNS, "put_at")
+    return period.filter(rows, "put_at").select("position", "time", *_MESSAGE)
 
 
 def _delivered(reader: ReplaySource, filters: ReplayFilter, period: Period) -> DataFrame:
     """Return each message with a matching delivery, at the position of the first."""
     from pyspark.sql import Window, functions as f  # noqa: PLC0415
 
-    columns = [
-        "id",
-        "queue",
-        "closed",
-        "outcome",
-        "put_at",
-        *(_ERROR if filters.fingerprints else ()),
-    ]
-    ended = reader.feed("history", columns, period)
+    columns = ["id", "queue", "closed", "ended_at", "outcome", "put_at"]
+    ended = reader.feed("history", columns + _ERROR if filters.fingerprints else columns, period)
     ended = ended.where(ended.outcome.isin(list(filters.outcomes)))
     if filters.fingerprints:
         found = with_fingerprints(ended, "outcome", "outcome")
         ended = found.where(found.fingerprint.isin(list(filters.fingerprints)))
-    firsts = ended.groupBy("id", "queue", "put_at").agg(f.min("closed").alias("position"))
+    first = f.min("closed").alias("position"), f.min("ended_at").alias("time")
+    firsts = ended.groupBy("id", "queue", "put_at").agg(*first)
     # The history lacks the put time of a deleted message. Such a row matches by id alone.
     is_only = f.count("put_at").over(Window.partitionBy("id")) == 0
     firsts = firsts.withColumn("keep", firsts.put_at.isNotNull() | is_only).where("keep")
@@ -391,7 +385,7 @@ def replay(
     target = _Target(resolve_options(to, {}, "to"), name or "")
     reader = ReplaySource(spark, resolve_source(source, overrides))
     target.name = name or filters.name(reader.place)
-    offset, last_put = target.read_progress()
+    offset, last_time = target.read_progress()
     source_queues = reader.queues(filters)
     if target.queue in source_queues and not same_queue:
         raise InvalidOption(
@@ -408,14 +402,12 @@ def replay(
             matching = matching.where(matching.position <= snapshot.head)
         rows = _copies(matching, include_copies=target.queue not in source_queues).persist()
         try:
-            # `until` can admit later put times at old positions without a restore.
-            is_checked = snapshot is None and until is None
-            return rows, *_count(rows, last_position, last_put if is_checked else None)
+            return rows, *_count(rows, last_position, last_time if snapshot is None else None)
         except BaseException:
             rows.unpersist()
             raise
 
-    selected, found, gone, put_at = retry_if_compacted(list(reader.datasets.values()), load)
+    selected, found, gone, time = retry_if_compacted(list(reader.datasets.values()), load)
     try:
         if (
             not found
@@ -436,7 +428,7 @@ def replay(
         put = 0
         for batch in batches:
             end = Offset(batch.through) if snapshot is None else snapshot.offset(batch.through)
-            target.write(pending, batch, Origin(end=end.to_json(), put_at=put_at))
+            target.write(pending, batch, Origin(end=end.to_json(), time=time))
             put += batch.messages
             if progress is not None:
                 progress(put, total)
@@ -465,7 +457,7 @@ class _Target:
         return f"replay:{self.name}"
 
     def read_progress(self) -> tuple[Offset, int | None]:
-        """Return the replayed offset, or -1, and put time. Raises QueueNotFound or NoHost."""
+        """Return the replayed offset, or -1, and its time. Raises QueueNotFound or NoHost."""
         settings = self._options
         place = settings.get("endpoint") or settings["path"]
         with connect(place, settings.get("keys") or None, "replay") as admin:
@@ -473,7 +465,7 @@ class _Target:
             newest = admin.newest_batch(self.queue, self._sink)
             origin = Origin.published(admin, self.queue, self._sink, newest)
         self._newest = -1 if newest is None else newest
-        return Offset.parse(origin.end) if origin.end else Offset(self._newest), origin.put_at
+        return Offset.parse(origin.end) if origin.end else Offset(self._newest), origin.time
 
     def write(self, rows: DataFrame, batch: _Batch, origin: Origin) -> None:
         """Publish one batch in position order, unless it is already published."""
@@ -506,26 +498,28 @@ def _copies(selected: DataFrame, *, include_copies: bool) -> DataFrame:
     )
 
 
-def _count(selected: DataFrame, position: int, put_at: int | None) -> tuple[int, int, int | None]:
-    """Return the numbers of rows and of missing bodies, and the latest put time.
+def _count(selected: DataFrame, position: int, time: int | None) -> tuple[int, int, int | None]:
+    """Return the numbers of rows and of missing bodies, and the latest time of a position.
 
-    An archive does not store epochs. Raises MessagesGone if a row up to `position` was put after
-    `put_at`, because a restored database has then assigned the position again.
+    An archive does not store epochs. Raises MessagesGone if a position up to `position` was
+    assigned after `time`, because a restored database has then assigned it again.
     """
     from pyspark.sql import functions as f  # noqa: PLC0415
 
-    micros = f.unix_micros("put_at")
-    reused = f.min(f.when((selected.position <= position) & (micros > f.lit(put_at)), micros))
-    row = selected.agg(f.count(f.lit(1)), f.count("body"), f.max(micros), reused).head()
-    assert row is not None  # noqa: S101  # an aggregate without groups has one row
-    if row[3] is not None:
-        since = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=row[3])
+    micros, is_passed = f.unix_micros("time"), selected.position <= position
+    is_later = micros > f.lit(time)
+    first_new = f.min(f.when(is_later | ~is_passed, f.unix_micros("put_at")))
+    totals = f.count(f.lit(1)), f.count("body"), f.max(micros), f.bool_or(is_passed & is_later)
+    [(found, bodies, latest, is_reused, first_put)] = selected.agg(*totals, first_new).collect()
+    if is_reused:
+        since = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=first_put or 0)
         raise MessagesGone(
-            f"the replay has reached position {position}, but the archive has newer messages at "
-            "or before it: their database was restored or replaced",
-            hint=f"to copy them, pass a new name= and since={since.isoformat()}",
+            f"the replay has reached position {position}, but the archive has newer rows at or "
+            "before it: their database was restored or replaced",
+            hint="to copy them and every other match that was put from then on, even if it was "
+            f"already copied, pass a new name= and since={since.isoformat()}",
         )
-    return row[0], row[0] - row[1], row[2]
+    return found, found - bodies, latest
 
 
 def _plan_batches(rows: DataFrame) -> Iterator[_Batch]:
