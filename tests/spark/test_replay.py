@@ -8,7 +8,7 @@ import pytest
 
 from embedq import Broker
 from embedq.broker.host import open_engine
-from embedq.errors import InvalidOption, NotRetained, QueueNotFound
+from embedq.errors import InvalidOption, MessagesGone, NotRetained, QueueNotFound
 from embedq.message import ErrorInfo
 from embedq.spark.pipelines import replaying
 from embedq.support.fingerprints import fingerprint
@@ -159,3 +159,66 @@ def test_invalid_arguments_put_nothing(spark, broker, tmp_path):
         with pytest.raises(error, match=text):
             replaying.replay(spark, source, to, **choice)
     assert broker.queue("unretained").stats().stored == 0
+
+
+@pytest.mark.parametrize("archived", [False, True], ids=["database", "archive"])
+def test_recurring_replay_detects_a_restore(spark, broker, tmp_path, archived):
+    from embedq.spark.pipelines import archive
+
+    def add_and_replay(path, body):
+        with Broker(tmp_path / path) as source:
+            queue = source.queue("events", bytes, retain="1d")
+            queue.put(body)
+            queue.get(60).reject()
+            if body == b"saved":
+                source.backup(tmp_path / "backup.db")
+                queue.put(b"lost")
+                queue.get(60).reject()
+        options = {"path": str(tmp_path / path), "subscribe": "events"}
+        if archived:
+            archive(spark, options, tmp_path / "archive", include="dead", failOnDataLoss=False)
+        given = tmp_path / "archive" if archived else options
+        replaying.replay(spark, given, target(broker), dead=True, name="daily")
+
+    add_and_replay("source.db", b"saved")
+    if archived:
+        with pytest.raises(MessagesGone, match="restored") as caught:
+            add_and_replay("backup.db", b"new")
+        since = datetime.fromisoformat(caught.value.hint.rpartition("since=")[2])
+        replaying.replay(spark, tmp_path / "archive", target(broker), dead=True, since=since)
+    else:
+        add_and_replay("backup.db", b"new")
+        add_and_replay("backup.db", b"later")
+    expected = [b"saved", b"lost", b"new"] + [b"later"] * (not archived)
+    assert [copy.body for copy in copies(broker)] == expected
+
+
+@pytest.mark.parametrize("choice", [{"dead": True}, {"outcomes": ["dead"]}], ids=str)
+def test_replay_from_an_archive_detects_an_old_message_that_fails_after_a_restore(
+    spark, broker, tmp_path, choice
+):
+    from embedq.spark.pipelines import archive
+
+    folder, until = tmp_path / "archive", datetime.fromisoformat("2200-01-01T00:00:00+00:00")
+
+    def archive_and_replay(path):
+        options = {"path": str(tmp_path / path), "subscribe": "events", "failOnDataLoss": "false"}
+        for include in ["dead"] if "dead" in choice else ["history", "messages"]:
+            archive(spark, options, folder, include=include)
+        return replaying.replay(spark, folder, target(broker), until=until, **choice)
+
+    with Broker(tmp_path / "source.db") as source:
+        queue = source.queue("events", bytes, retain="1d")
+        queue.put_many([b"old", b"other"])
+        source.backup(tmp_path / "backup.db")
+        queue.get(60).ack()
+        queue.get(60).reject()
+    assert archive_and_replay("source.db").put == 1
+    with Broker(tmp_path / "backup.db") as source:
+        source.queue("events", bytes).get(60).reject()
+    try:
+        archive_and_replay("backup.db")
+    except MessagesGone as error:
+        since = datetime.fromisoformat(error.hint.rpartition("since=")[2])
+        replaying.replay(spark, folder, target(broker), since=since, **choice)
+    assert b"old" in [copy.body for copy in copies(broker)]
