@@ -99,6 +99,13 @@ def test_filters(spark, broker):
     assert replayed(until=timedelta(hours=1)) == []
 
 
+def test_repeated_replay_of_failures_warns_about_a_relative_end(spark, broker, caplog):
+    given = broker.queue("orders").spark_options()
+    for is_repeated in (False, True):
+        replaying.replay(spark, given, target(broker), dead=True, until=timedelta(milliseconds=1))
+        assert ("too recent for until=" in caplog.text) == is_repeated
+
+
 def test_interrupted_replay_resumes(spark, broker, monkeypatch):
     monkeypatch.setattr(replaying, "BATCH_ROWS", 4)
     given = broker.queue("orders").spark_options()
@@ -184,7 +191,7 @@ def test_recurring_replay_detects_a_restore(spark, broker, tmp_path, archived):
     if archived:
         with pytest.raises(MessagesGone, match="restored") as caught:
             add_and_replay("backup.db", b"new")
-        since = datetime.fromisoformat(caught.value.hint.rpartition("since=")[2])
+        since = datetime.fromisoformat(caught.value.hint.split("'")[-2])
         replaying.replay(spark, tmp_path / "archive", target(broker), dead=True, since=since)
     else:
         add_and_replay("backup.db", b"new")

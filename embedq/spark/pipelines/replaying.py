@@ -394,6 +394,12 @@ def replay(
             argument="same_queue",
         )
 
+    if offset.seq >= 0 and isinstance(until, timedelta) and filters.feed != "messages":
+        _log.warning(
+            "replay %r skips a message that failed before the last copied one but was then too "
+            "recent for until=; to copy all matches, pass since= and until= as datetimes",
+            target.name,
+        )
     last_position, snapshot = reader.resume(filters.feed, offset), reader.snapshot
 
     def load() -> tuple[DataFrame, int, int, int | None]:
@@ -517,7 +523,8 @@ def _count(selected: DataFrame, position: int, time: int | None) -> tuple[int, i
             f"the replay has reached position {position}, but the archive has newer rows at or "
             "before it: their database was restored or replaced",
             hint="to copy them and every other match that was put from then on, even if it was "
-            f"already copied, pass a new name= and since={since.isoformat()}",
+            "already copied, pass a new name= and "
+            f"since=datetime.fromisoformat({since.isoformat()!r}) in this and later calls",
         )
     return found, found - bodies, latest
 

@@ -244,7 +244,8 @@ def failing(data: ReportData) -> list[Finding]:
         return findings
     if not total.deliveries:
         return [Finding(no_deliveries(data))]
-    return [Finding(f"No failures in {count(total.deliveries)} deliveries.")]
+    noun = "delivery" if total.deliveries == 1 else "deliveries"
+    return [Finding(f"No failures in {count(total.deliveries)} {noun}.")]
 
 
 def _rate(total: DeliveryStats) -> Finding:
