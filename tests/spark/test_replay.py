@@ -226,6 +226,6 @@ def test_replay_from_an_archive_detects_an_old_message_that_fails_after_a_restor
     try:
         archive_and_replay("backup.db")
     except MessagesGone as error:
-        since = datetime.fromisoformat(error.hint.rpartition("since=")[2])
+        since = datetime.fromisoformat(error.hint.split("'")[-2])
         replaying.replay(spark, folder, target(broker), since=since, **choice)
     assert b"old" in [copy.body for copy in copies(broker)]
