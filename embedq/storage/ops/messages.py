@@ -216,7 +216,6 @@ class Cancel(Op, msgspec.Struct):
                 tx.workflows.note_ended(self.removed)
 
 
-#: Uses dedup_expires.
 @cache
 def delete_messages_in(size: int) -> str:
     """Delete messages by seq."""
