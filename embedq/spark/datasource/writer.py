@@ -444,13 +444,15 @@ class Sink:
             else:
                 return published
 
-    def _publish(self, batch: int, messages: Sequence[WriterCommitMessage | None]) -> None:
-        """Publish a batch, unless it repeats a published one."""
+    def _publish(
+        self, batch: int, messages: Sequence[WriterCommitMessage | None]
+    ) -> Published | None:
+        """Publish a batch, unless it repeats a published one. Return None if there is none."""
         options = self._options
         written = [message for message in messages if isinstance(message, TaskResult)]
         sink = options.sink or next((result.sink for result in written if result.sink), None)
         if options.direct or sink is None:
-            return
+            return None
         parts = [result.part for result in written if result.part is not None]
         query = next((result.query for result in written if result.query), None)
         origin = msgspec.structs.replace(
@@ -480,10 +482,9 @@ class Sink:
                 self._check_previous(admin, sink, batch)
             newest = admin.newest_batch(options.queue, sink)
             if newest is None or batch > newest:
-                self._retry_while_full(admin, lambda: publish(options.older))
-            else:
-                earlier = Origin.published(admin, options.queue, sink, newest)
-                self._skip(sink, batch, newest, origin, earlier, publish)
+                return self._retry_while_full(admin, lambda: publish(options.older))
+            earlier = Origin.published(admin, options.queue, sink, newest)
+            return self._skip(sink, batch, newest, origin, earlier, publish)
 
     def _skip(
         self,
@@ -493,7 +494,7 @@ class Sink:
         origin: Origin,
         earlier: Origin,
         publish: Callable[[str], Published],
-    ) -> None:
+    ) -> Published:
         """Discard a batch whose number is not above the newest one. Warn if its rows may differ.
 
         Different rows alone are not an error, because a column can be nondeterministic.
@@ -511,12 +512,13 @@ class Sink:
                 problem += f", got batch {batch} with other offsets from an older checkpoint"
                 raise InvalidOption(problem, hint=hint, argument="sinkId")
         try:
-            publish(older)
+            skipped = publish(older)
         except InvalidOption as error:  # the hint of an older host can lose rows
             raise InvalidOption(error.message, hint=hint, argument="sinkId") from None
         if may_differ:
             message = "%s; skipping batch %d, whose rows may differ. If it is not a retry, %s"
             _log.warning(message, problem, batch, hint)
+        return skipped
 
     def _check_previous(self, admin: Admin, sink: str, batch: int) -> None:
         """Raise MessagesGone if the database lacks a batch that Spark will not repeat."""
