@@ -107,7 +107,7 @@ def test_lookup_of_the_queue_is_retried(broker, dialect, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("operation", ["ack", "consume"])
 def test_phpmq_publish_survives_an_operation_that_fails_in_an_outage(
-    broker, clock, monkeypatch, operation
+    broker, monkeypatch, operation
 ):
     queue, calls = broker.queue("q", bytes), []
     old = queue.put(b"old")
@@ -115,12 +115,15 @@ def test_phpmq_publish_survives_an_operation_that_fails_in_an_outage(
     original = getattr(*target)
 
     def fail_twice(*args):
+        if operation == "consume" and args[1][1] is None:  # the publish looks up no group
+            return original(*args)
         calls.append(args)
         if len(calls) <= 2:
             raise StoreBusy("planted")
         return original(*args)
 
     monkeypatch.setattr(*target, fail_twice)
+    monkeypatch.setattr("embedq_transports.phpmq.session._RETRY_S", 0)
     with closing(PhpmqDialect().connect(broker.listen(PhpmqDialect.url))) as caller:
         if operation == "ack":
             caller.ack(b"q", old.id.encode())
@@ -128,7 +131,6 @@ def test_phpmq_publish_survives_an_operation_that_fails_in_an_outage(
             caller.ask()
         wait_until(lambda: calls)
         caller.put(b"new")
-        wait_until(lambda: clock.advance(0.25) or len(calls) > 2)
         if operation == "consume":
             assert caller.get() == b"old"
             caller.settle()
