@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import multiprocessing
 import os
@@ -19,6 +20,7 @@ import pytest
 from embedq import Broker
 from embedq.errors import UsageError
 from embedq.events import Notice
+from embedq.ipc.host.recovery import SessionCleanup
 from embedq.ipc.progress.table import ProgressTable
 from embedq.lifecycle import Outcome
 from embedq.workers.worker_handle import State, WorkerHandle
@@ -236,8 +238,13 @@ def test_late_exit_report_is_stored_with_the_attempt(
         settled.wait(1.0)
         return report(worker, *arguments)
 
+    async def settle_late(*arguments, settle=SessionCleanup._settle):
+        await asyncio.to_thread(settled.wait, 1.0)
+        return await settle(*arguments)
+
     settled = threading.Event()
     monkeypatch.setattr(WorkerHandle, "_exit_report", report_late)
+    monkeypatch.setattr(SessionCleanup, "_settle", settle_late)
     source = ENDED_BY_SIGKILL.format(role=role, timeout=timeout, statement=statement)
     with (
         Broker(tmp_path / "app.db") if role == "client" else nullcontext(),

@@ -201,20 +201,22 @@ class SessionCleanup:
         if session.supervisor is None:
             return None
         deadline = self._loop.time() + _BLOCKED_SUPERVISOR_S
-        session.awaits_exit_report = True
-        try:
-            while True:
-                report = self._report_future(session.token)
-                await asyncio.wait([report], timeout=_REPORT_TIMEOUT_S)
-                if report.done():
-                    return report.result()
-                if not self._is_present(session.supervisor) or self._loop.time() >= deadline:
-                    return None
-        finally:
-            session.awaits_exit_report = False
+        while True:
+            report = self._report_future(session.token)
+            await asyncio.wait([report], timeout=_REPORT_TIMEOUT_S)
+            if report.done():
+                return report.result()
+            if not self._is_present(session.supervisor) or self._loop.time() >= deadline:
+                return None
 
     async def after_exit(self, session: Session) -> None:
         """Settle the leases of a client process that exited, and emit `worker_died`."""
+        try:
+            await self._settle_exit(session)
+        finally:
+            session.is_exiting = False
+
+    async def _settle_exit(self, session: Session) -> None:
         recovered = self._recovered_summary(session)
         report = await self._wait_for_report(session)
         self._reports.pop(session.token, None)

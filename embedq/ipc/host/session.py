@@ -88,8 +88,8 @@ class Session:
         #: True once the connection has closed. `address` stays set until its frames are read.
         self.connection_closed = False
         self.ended = False
-        #: True while the host waits for the supervisor's report on the exit of this client.
-        self.awaits_exit_report = False
+        #: True from the exit of the client until its leases are settled with the cause.
+        self.is_exiting = False
         #: True until the client's leases from previous hosts have been reissued.
         self.recovering = recovering
         #: Why the session ended.
@@ -159,7 +159,7 @@ class Session:
 
     def is_alive(self) -> bool:
         """Return whether to keep renewing leases. Called with the writer lock held."""
-        return not self.ended or self.awaits_exit_report
+        return not self.ended or self.is_exiting
 
     def allocate_slots(self, slots: int) -> None:
         """Set the size of the progress table. No slot may be in use."""

@@ -418,6 +418,7 @@ class SessionManager:
     def _on_client_exit(self, session: Session) -> None:
         self._end_if_closed(session)
         if not session.ended:
+            session.is_exiting = True  # first, so that no lease expires in between
             self._remove(session)
             self.cleanup.spawn(self.cleanup.after_exit(session))
             self._notify_if_empty()
