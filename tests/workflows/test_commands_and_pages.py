@@ -234,7 +234,9 @@ def test_pages_link_the_parent_and_the_children(run, client, backfill):
         client.page("/jobs", state="suspended")
     )
     page = client.page("/job", id=parent.id)
-    assert "waits for 1 of 30 children in gather 'days'" in text_of(page)
+    assert "Gather days 28 of 30 children succeeded, 1 failed or cancelled · times out" in text_of(
+        page
+    )
     assert "28 of 30 succeeded · 1 failed or cancelled · 1 unfinished" in text_of(page)
     [url] = {each for each in links(page, "/jobs") if "parent=" in each}
     children = client.all_rows(url)

@@ -102,9 +102,9 @@ def test_commands_and_pages_show_the_open_waits(run, client, branches):
     ]
     for name in ("nap", "parts", "race", "approved", "stop", "go"):
         assert repr(name) in branches.why_waiting()
-        assert repr(name) in page
+        assert name in page
     assert "dropped" not in branches.why_waiting()
-    assert "First race · signals stop, go · 0 of 1 ended" in page
+    assert "First race signals: 'stop', 'go'; 0 of 1 child succeeded" in page
     assert text_of(client.page("/jobs", name="branches")).count("Waiting for:") == 3
     assert entries_of(run, branches)["dropped"]["outcome"] == "abandoned"
     assert re.search(
@@ -253,4 +253,4 @@ def test_browser_east_of_utc_shows_the_last_datetime(broker):
     handle = waiting_for(job.enqueue(), "renewal")
     with open_page(embedq.web.app(broker, token=TOKEN), timezone_id="Asia/Tokyo") as page:
         page.goto(f"job?id={handle.id}")
-        assert "9999-12-31 23:59:59 UTC" in page.locator("#why").inner_text()
+        assert "9999-12-31 23:59:59 UTC" in page.locator("aside").inner_text()

@@ -103,6 +103,18 @@ function patch(current, next) {
   });
 }
 
+let logPosition = 0;
+
+// Scroll a job's log to its latest attempt, unless the reader has scrolled it.
+function showLatestAttempt() {
+  const log = document.querySelector("pre.log");
+  if (log?.scrollTop !== logPosition) return;
+  const heading = log.querySelector("strong:last-of-type");
+  const margin = parseFloat(getComputedStyle(log).paddingTop);
+  log.scrollTop += heading.getBoundingClientRect().top - log.getBoundingClientRect().top - margin;
+  logPosition = log.scrollTop;
+}
+
 // Return the reason if the page could not be updated, and otherwise "".
 async function refresh() {
   let response, page;
@@ -118,6 +130,7 @@ async function refresh() {
   const focused = document.activeElement;
   for (const id of ["navigation", "content"]) patch(byId(id), page.getElementById(id));
   if (focused !== document.activeElement) focused.focus({ preventScroll: true });
+  showLatestAttempt();
   return "";
 }
 
@@ -210,6 +223,7 @@ function onKey(event) {
 document.addEventListener("DOMContentLoaded", () => {
   if (!byId("navigation")) return; // not signed in
   showLocalTimes(document);
+  showLatestAttempt();
   const url = new URL(location.href);
   if (url.searchParams.has("done")) {
     // A reload must not repeat the result of the last action.

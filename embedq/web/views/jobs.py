@@ -6,6 +6,7 @@ import secrets
 from http import HTTPStatus
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
 from starlette.responses import Response
 
 from embedq.access.records import JOB_GROUP, JobRecord
@@ -63,10 +64,14 @@ def job_detail(context: Context) -> Response:
     history, now = reader.job_timeline(record.seq), reader.now_ms()
     timeline = TimelineBuilder(record, context.redact, reader.ids, signatures, now).build(history)
     unnamed, named = named_arguments(shown, signatures.get(shown.name, ()))
+    # The explanation names only the open waits that the timeline omits.
+    listed = {each.name for each in timeline.entries if each.outcome in {"waiting", "retrying"}}
+    unlisted = [wait for wait in shown.waits if wait.name not in listed]
     return context.render(
         "job.html",
         job=job_status(shown, reader.ids),
-        why=explain(shown, reader, hide=context.redact.job),
+        why=explain(replace(shown, wait=None, waits=unlisted), reader, hide=context.redact.job),
+        listed_waits=len(shown.waits) - len(unlisted),
         timeline=timeline,
         axis=time_axis(timeline.entries),
         offers_run=actions.can_run_now(record),
