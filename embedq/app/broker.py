@@ -509,6 +509,10 @@ class Broker:
     ) -> Any:
         """Declare a function as a background job. Use it as a decorator, with or without options.
 
+        By default, a job has its own queue and runs one call at a time in each worker: on a thread,
+        or on an event loop if it is `async def`. A call has five attempts, priority 0, and no
+        timeout or rate limit. Its result is kept for one day.
+
         Args:
             function: A `def` or `async def` function, or a job to declare under a further `name`,
                 such as its name before a rename. That declaration inherits the job's options.
@@ -521,12 +525,12 @@ class Broker:
             queue: The queue name. By default, each job has a queue with its own name.
             retry: The `RetryPolicy` for failed attempts. The default allows five attempts within
                 15 seconds; see `RetryPolicy.for_duration` for a longer period.
-            timeout: The time limit of one attempt of this job.
-            priority: The default priority, from 0 to 9.
+            timeout: The time limit of one attempt of this job. By default, there is none.
+            priority: The priority of its calls, from 0 (the default) to 9 (the highest).
             result_ttl: How long a successful job and its result are kept (default 1 day).
             retain: How long the job's queue keeps finished calls and their history, including
                 step durations. It is stored like the option of `Broker.queue`.
-            store_result: If false, the return value is discarded and the result is None.
+            store_result: Whether to store the return value (default true). If not, it is None.
             strict_replay: If true, an async job whose replay cannot follow the stored order of its
                 steps and waits becomes a dead letter, instead of continuing with a warning.
             job_logs: Overrides the broker's `job_logs` setting: a level such as "info", or "off".
