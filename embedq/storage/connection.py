@@ -78,7 +78,7 @@ def open_writer(
             cached_statements=_CACHED_STATEMENTS,
         )
     except sqlite3.DatabaseError as error:
-        raise _opening_error(error, path) from error
+        raise translate_file_error(error, path) from error
     try:
         _wait_for_wal_index(connection)
         if inspect is not None:
@@ -86,7 +86,7 @@ def open_writer(
         _configure(connection, path, durability, page_size)
     except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
         connection.close()
-        raise _opening_error(error, path) from error
+        raise translate_file_error(error, path) from error
     except BaseException:
         connection.close()
         raise
@@ -175,10 +175,9 @@ def open_reader(path: str, *, busy_timeout_s: float = 1.0) -> sqlite3.Connection
     return connection
 
 
-def _opening_error(error: sqlite3.DatabaseError | UnicodeDecodeError, path: str) -> EmbedqError:
-    if isinstance(error, UnicodeDecodeError):
-        return translate_error(error, path)
-    if error.sqlite_errorcode & 0xFF == sqlite3.SQLITE_NOTADB:
+def translate_file_error(error: Exception, path: str) -> EmbedqError:
+    """Like `translate_error`, for a file that is not known to be a database."""
+    if is_not_a_database(error):
         return NotAnEmbedqFile(
             f"{path} is not an SQLite database, or its first page is damaged",
             hint="check the path; if this was an embedq database, "

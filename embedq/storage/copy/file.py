@@ -9,17 +9,17 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from embedq.clock import SystemClock
-from embedq.errors import InvalidOption, NotAnEmbedqFile, StoreCorrupt
+from embedq.errors import InvalidOption, StoreCorrupt
 from embedq.platform.files import is_in_use, sync_file, sync_folder
 from embedq.platform.retry import remove_file, replace_file
 from embedq.storage import inspect, schema
 from embedq.storage.connection import (
     ERRORS,
-    is_not_a_database,
     open_immutable,
     open_reader,
     open_writer,
     translate_error,
+    translate_file_error,
 )
 from embedq.storage.copy.tables import Progress, Row, Table, require_empty, tables
 from embedq.storage.disk.files import create_private, prepare, translate_os_error
@@ -64,13 +64,7 @@ class _File:
         try:
             yield
         except ERRORS as error:
-            if is_not_a_database(error):
-                raise NotAnEmbedqFile(
-                    f"{self.name} is not an SQLite database, or its first page is damaged",
-                    hint="check the path; if this was an embedq database, "
-                    "run `embedq salvage SOURCE TARGET`",
-                ) from error
-            raise translate_error(error, self.name) from error
+            raise translate_file_error(error, self.name) from error
 
     def query(self, statement: str) -> list[Row]:
         """Implement `Source.query`."""

@@ -18,7 +18,7 @@ from embedq.errors import InvalidOption, NotAnEmbedqFile, StoreCorrupt
 from embedq.ids import MessageIds
 from embedq.storage import schema
 from embedq.storage.backup import BackupReport, backup
-from embedq.storage.connection import open_immutable, open_reader, translate_error
+from embedq.storage.connection import open_immutable, open_reader, translate_file_error
 from embedq.storage.read.legacy import emulate_current_format
 from embedq.storage.read.reuse import snapshot
 from embedq.storage.read.standalone import StandaloneReader
@@ -69,7 +69,7 @@ class ReadOnlyStore(StandaloneReader):
         try:
             return self._read(query)
         except sqlite3.Error as error:
-            raise self._translate(error) from error
+            raise translate_file_error(error, self.path) from error
         except UnicodeDecodeError as error:
             raise StoreCorrupt(f"{self.path}: stored text is not valid UTF-8") from error
 
@@ -106,15 +106,6 @@ class ReadOnlyStore(StandaloneReader):
             log = 0
         return (*self._signature(), log)
 
-    def _translate(self, error: sqlite3.Error) -> Exception:
-        if getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_NOTADB:
-            return NotAnEmbedqFile(
-                f"{self.path} is not an SQLite database, or its first page is damaged",
-                hint="check the path; if this was an embedq database, "
-                "run `embedq salvage SOURCE TARGET`",
-            )
-        return translate_error(error, self.path)
-
     def quick_check(self, limit: int = 10) -> list[str]:
         """Return the errors found by `PRAGMA quick_check`."""
         sql = f"PRAGMA quick_check({int(limit)})"
@@ -150,7 +141,7 @@ class ReadOnlyStore(StandaloneReader):
                         clock=self.clock,
                     )
         except sqlite3.Error as error:
-            raise self._translate(error) from error
+            raise translate_file_error(error, self.path) from error
 
     def _open_for_backup(self) -> sqlite3.Connection:
         # A WAL reader must create files. If the folder is read-only, no host can be running.
