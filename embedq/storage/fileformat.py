@@ -99,7 +99,7 @@ def _length_of(code: int) -> int:
 
 def _value(code: int, data: bytes) -> Value:
     if code >= _BLOB:
-        return _text(data) if code % 2 else data
+        return decode_text(data) if code % 2 else data
     if code == 0:
         return None
     if code < _REAL:
@@ -109,7 +109,8 @@ def _value(code: int, data: bytes) -> Value:
     return code - _ZERO
 
 
-def _text(data: bytes) -> str | BadText:
+def decode_text(data: bytes) -> str | BadText:
+    """Decode a text value, or mark it as invalid."""
     try:
         return data.decode()
     except UnicodeDecodeError:

@@ -28,7 +28,7 @@ from embedq.storage.disk.files import (
     create_private,
     translate_os_error,
 )
-from embedq.storage.fileformat import BadText, Pages, Value
+from embedq.storage.fileformat import Pages, decode_text
 from embedq.storage.salvage.image import Image, make_image
 from embedq.storage.salvage.rebuilder import Rebuilder
 from embedq.storage.salvage.scanner import (
@@ -162,8 +162,12 @@ def salvage(
             part = stack.enter_context(_temporary_file(new, ".part"))
             report("copying", 0)
             salvaged = _rebuild(make_image(old, copy), part, new, now, report)
-            if not any(salvaged.counts[table] for table in ("queue", "msg", "dead")):
-                _reject_unreadable(old, salvaged)
+            has_data = any(salvaged.counts[table] for table in ("queue", "msg", "dead"))
+            if not has_data and not salvaged.whole:
+                raise StoreCorrupt(
+                    f"no embedq data could be read from {old}",
+                    hint="restore a backup; if there is none, keep the file and its -wal",
+                )
             report("syncing", 0)
             sync_file(part)
             _check_paths(old, new)
@@ -228,10 +232,12 @@ def _rebuild(image: Image, part: Path, new: Path, now: int, report: Progress) ->
         connection.execute("BEGIN")
         rebuilder = Rebuilder(connection, shapes, now)
         salvaged = SalvageReport(new, whole=tables >= set(schema.tables_of(version)))
-        read = _read_intact if salvaged.whole else _read_damaged
-        missing = read(image, shapes, roots, _counting(rebuilder, report))
+        add = _counting(rebuilder, report)
         if salvaged.whole:
+            missing = _read_intact(image, shapes, add)
             rebuilder.recover_stranded()
+        else:
+            missing = _read_damaged(image, shapes, roots, add)
         rebuilder.finish()
         format2.convert_rows(connection)  # a damaged header does not show the true version
         connection.execute("COMMIT")
@@ -270,7 +276,7 @@ def _tables_if_intact(image: Image) -> set[str]:
         return set()
     try:
         with closing(open_immutable(image.path)) as connection:
-            connection.text_factory = _text  # the output may quote damaged names
+            connection.text_factory = decode_text  # the output may quote damaged names
             if connection.execute("PRAGMA integrity_check(1)").fetchone()[0] != "ok":
                 return set()
             return _names(connection)
@@ -308,14 +314,11 @@ def _known_names() -> list[set[str]]:
     return names
 
 
-def _read_intact(
-    image: Image, shapes: dict[str, Shape], roots: dict[str, int], add: Callable[[Row], None]
-) -> Missing:
+def _read_intact(image: Image, shapes: dict[str, Shape], add: Callable[[Row], None]) -> Missing:
     """Read the rows of a structurally intact image with SQLite."""
-    del roots
     missing = Missing({}, {})
     with closing(open_immutable(image.path)) as connection:
-        connection.text_factory = _text
+        connection.text_factory = decode_text
         stored = schema.definitions(connection)
         for table, shape in shapes.items():
             for values in connection.execute(f"SELECT * FROM {table}") if table in stored else ():
@@ -327,13 +330,6 @@ def _read_intact(
         for values in connection.execute(f"SELECT name, seq FROM {NUMBERS}"):
             add(Row(NUMBERS, values))
     return missing
-
-
-def _text(data: bytes) -> Value:
-    try:
-        return data.decode()
-    except UnicodeDecodeError:
-        return BadText(data)
 
 
 def _read_damaged(
@@ -377,11 +373,3 @@ def _complete_report(
     for table, end in (("msg", rebuilder.last_seq), ("dead", rebuilder.last_letter)):
         lost = gaps(missing.holes.get(table, ()), missing.spans.get(table, ()), end)
         salvaged.lost += [Lost(table, first or 1, last or end) for first, last in lost]
-
-
-def _reject_unreadable(old: Path, salvaged: SalvageReport) -> None:
-    if not salvaged.whole:
-        raise StoreCorrupt(
-            f"no embedq data could be read from {old}",
-            hint="restore a backup; if there is none, keep the file and its -wal",
-        )

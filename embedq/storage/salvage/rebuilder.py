@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import sqlite3
 import zlib
-from collections.abc import Iterator
 from typing import Final
 
 from embedq.errors import StoreCorrupt
@@ -333,7 +332,7 @@ class Rebuilder:
         )
         queues = [row[0] for row in self._execute("SELECT id FROM queue ORDER BY id")]
         names = list(self._columns["msg"])
-        for reason, action, *values in self._suspects():
+        for reason, action, *values in self._execute("SELECT * FROM suspect ORDER BY rowid"):
             row = dict(zip(names, values, strict=True))
             if self._is_stored(Row("msg", tuple(values))):
                 continue
@@ -355,9 +354,6 @@ class Rebuilder:
                 ":priority,:okey,:max_attempts,:headers,:body)",
                 row | {"grp": group, "died": self._now, "reason": Reason.CORRUPT, "detail": text},
             )
-
-    def _suspects(self) -> Iterator[tuple[str, int, *tuple[Value, ...]]]:
-        yield from self._execute("SELECT * FROM suspect ORDER BY rowid")
 
     def left_out(self) -> list[int]:
         """Return the seqs of damaged messages that were skipped as possibly deleted."""
