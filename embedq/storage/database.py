@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any, Protocol
 
 from embedq.errors import StorageError
@@ -48,3 +49,12 @@ class ServerError(Exception):
     def __init__(self, translated: StorageError) -> None:
         super().__init__(translated.message)
         self.translated = translated
+
+
+@contextmanager
+def translate_server_errors() -> Iterator[None]:
+    """Replace a ServerError with its StorageError."""
+    try:
+        yield
+    except ServerError as error:
+        raise error.translated from None

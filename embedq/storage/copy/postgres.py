@@ -12,7 +12,7 @@ from typing import Final
 
 from embedq.errors import EmbedqError, InvalidOption, StoreFailed
 from embedq.storage.copy.tables import BATCH_BYTES, BATCH_ROWS, Row, Table, require_empty, tables
-from embedq.storage.database import ServerError
+from embedq.storage.database import translate_server_errors
 from embedq.storage.postgres import election, lost_ids, schema
 from embedq.storage.postgres.connection import PostgresConnection
 from embedq.storage.postgres.legacy import emulate_current_format
@@ -77,12 +77,9 @@ class PostgresDatabase:
 
     @contextmanager
     def _connection(self) -> Iterator[PostgresConnection]:
-        with self._mutex:
-            try:
-                yield self._db
-                self._db.wait()
-            except ServerError as error:
-                raise error.translated from None
+        with self._mutex, translate_server_errors():
+            yield self._db
+            self._db.wait()
 
     def query(self, statement: str, parameters: Row = ()) -> list[Row]:
         """Implement `Source.query`."""
@@ -190,14 +187,12 @@ class PostgresDatabase:
 
 @contextmanager
 def _locked(url: str, *, writes: bool = True) -> Iterator[PostgresDatabase]:
-    try:
-        with (
-            closing(election.acquire(url, writes=writes)) as connection,
-            closing(PostgresDatabase(connection)) as database,
-        ):
-            yield database
-    except ServerError as error:
-        raise error.translated from None
+    with (
+        translate_server_errors(),
+        closing(election.acquire(url, writes=writes)) as connection,
+        closing(PostgresDatabase(connection)) as database,
+    ):
+        yield database
 
 
 @contextmanager

@@ -8,7 +8,7 @@ from typing import Final
 
 from embedq.clock import SystemClock
 from embedq.errors import StoreBusy, UnsupportedOption
-from embedq.storage.database import ServerError
+from embedq.storage.database import translate_server_errors
 from embedq.storage.postgres import election, schema
 from embedq.storage.postgres.connection import PostgresConnection
 
@@ -27,11 +27,8 @@ def rotate_secret(url: str) -> None:
         UnsupportedOption: The store has not been migrated yet.
         StoreBusy: That host still holds the lock.
     """
-    try:
-        with closing(PostgresConnection(url, writes=True)) as db:
-            _rotate(db)
-    except ServerError as error:
-        raise error.translated from None
+    with translate_server_errors(), closing(PostgresConnection(url, writes=True)) as db:
+        _rotate(db)
 
 
 def _rotate(db: PostgresConnection) -> None:

@@ -16,7 +16,7 @@ from zlib import crc32
 
 from embedq.errors import EmbedqError, StoreInUse
 from embedq.limits import LIMITS, Limits
-from embedq.storage.database import ServerError
+from embedq.storage.database import ServerError, translate_server_errors
 from embedq.storage.postgres.connection import PostgresConnection, PostgresCursor
 from embedq.storage.postgres.driver import SILENCE_S
 from embedq.storage.schema import APPLICATION_ID
@@ -183,14 +183,11 @@ def reserve(url: str) -> Iterator[None]:
     """Make waiting processes leave the lock to this one. Raises StoreInUse if it is too late."""
     settings = {"idle_session_timeout": f"{_RESERVATION_S}s"}
     query = "SELECT pg_try_advisory_lock(CAST(? AS INTEGER),CAST(? AS INTEGER))"
-    try:
-        with closing(PostgresConnection(url, settings, writes=True)) as db:
-            is_first = db.execute(query, (_RESERVATION_CLASS, _lock_key(db)[1])).fetchone()[0]
-            if not is_first or current_host(db) is not None:
-                raise StoreInUse(f"database {db.url} already has a host, or one is starting")
-            yield
-    except ServerError as error:
-        raise error.translated from None
+    with translate_server_errors(), closing(PostgresConnection(url, settings, writes=True)) as db:
+        is_first = db.execute(query, (_RESERVATION_CLASS, _lock_key(db)[1])).fetchone()[0]
+        if not is_first or current_host(db) is not None:
+            raise StoreInUse(f"database {db.url} already has a host, or one is starting")
+        yield
 
 
 def is_reserved(db: PostgresConnection) -> bool:
@@ -232,8 +229,5 @@ def watch_host(db: PostgresConnection, backend: int, endpoint: str | None) -> Po
 
 def find_host(url: str, *, writes: bool = False) -> PublishedHost | None:
     """Like `current_host`, on a new connection. Raises EmbedqError."""
-    try:
-        with closing(PostgresConnection(url, writes=writes)) as db:
-            return current_host(db)
-    except ServerError as error:
-        raise error.translated from None
+    with translate_server_errors(), closing(PostgresConnection(url, writes=writes)) as db:
+        return current_host(db)

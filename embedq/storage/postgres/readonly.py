@@ -11,7 +11,7 @@ from embedq.errors import InvalidOption
 from embedq.ids import MessageIds
 from embedq.lifecycle import Outcome
 from embedq.storage import statements as sql
-from embedq.storage.database import Connection, ServerError
+from embedq.storage.database import Connection, translate_server_errors
 from embedq.storage.postgres import election, schema
 from embedq.storage.postgres.connection import PostgresConnection
 from embedq.storage.postgres.legacy import emulate_current_format, with_views
@@ -42,10 +42,8 @@ class _SharedPool:
         weakref.finalize(self, self._pool.close)
 
     def read(self, query: Callable[[Any], T]) -> T:
-        try:
+        with translate_server_errors():
             return self._pool.read(lambda db: query(emulate_current_format(db)))
-        except ServerError as error:
-            raise error.translated from None
 
     def close_idle(self) -> None:
         self._pool.close_idle()

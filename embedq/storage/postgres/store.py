@@ -27,7 +27,7 @@ from embedq.errors import (
 from embedq.limits import LIMITS, Limits
 from embedq.storage import reentry, statements as sql
 from embedq.storage.connection import DECODE_ERRORS, Durability, translate_error
-from embedq.storage.database import Connection, ServerError
+from embedq.storage.database import Connection, ServerError, translate_server_errors
 from embedq.storage.ops import (
     AddDeadLetters,
     DeclareGroup,
@@ -86,7 +86,7 @@ def open_postgres_store(
         StoreInUse: This or another process is already the host.
         EmbedqError: See `driver.connect` and `schema.ensure`.
     """
-    try:
+    with translate_server_errors():
         connection = election.acquire(url, limits)
         try:
             schema.ensure(connection)
@@ -98,8 +98,6 @@ def open_postgres_store(
         except BaseException:
             connection.close()
             raise
-    except ServerError as error:
-        raise error.translated from None
 
 
 class _MakeDurable(Op):
