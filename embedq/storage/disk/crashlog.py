@@ -176,19 +176,17 @@ def crash_report(files: DatabaseFiles, previous: PreviousOwner, epoch: int) -> C
     """Describe how the previous host, which had the given epoch, terminated."""
     crash_log = read(files.crash_log_path)
     # Ignore a log from another epoch or process: it is stale or was copied here.
-    matches = (
-        crash_log is not None
-        and crash_log.epoch == epoch
-        and previous.pid in {None, crash_log.pid}
-    )
+    fatal = frames = ""
+    if crash_log and crash_log.epoch == epoch and previous.pid in {None, crash_log.pid}:
+        fatal, frames = crash_log.fatal, crash_log.frames
     stopped = previous.crash_log.startswith(STOPPED)
     return CrashReport(
         pid=previous.pid,
         same_boot=previous.same_boot,
         record="" if stopped else previous.crash_log,
         stopped=previous.crash_log.removeprefix(STOPPED) if stopped else "",
-        fatal=crash_log.fatal if crash_log is not None and matches else "",
-        frames=crash_log.frames if crash_log is not None and matches else "",
+        fatal=fatal,
+        frames=frames,
     )
 
 
