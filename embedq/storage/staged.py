@@ -76,15 +76,13 @@ _decode_chunk = msgspec.msgpack.Decoder(_BindableChunk | RowChunk).decode
 
 def decode_chunk(data: bytes, crc: int, token: str) -> Chunk:
     """Decode a stored chunk. Raises StageLost if it is damaged."""
+    cause = None
     if crc32(data) == crc:
         try:
             chunk: Chunk = _decode_chunk(data)
-        except msgspec.MsgspecError as error:
-            cause: Exception | None = error
-        else:
             return chunk
-    else:
-        cause = None
+        except msgspec.MsgspecError as error:
+            cause = error
     message = f"a chunk staged by task {token} is damaged; nothing was published"
     raise StageLost(message) from cause
 
