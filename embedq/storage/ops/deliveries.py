@@ -314,22 +314,10 @@ class Fail(Op, msgspec.Struct):
     error: bytes | None = None
 
     def execute(self, tx: Transaction) -> None:
-        _record_failure(tx, self, self.outcome)
-        closing = tx.closing_of(self.group)
-        tx.execute(
-            FAIL,
-            (
-                self.ended,
-                self.outcome,
-                self.due,
-                self.error,
-                closing,
-                self.outcome,
-                self.seq,
-                self.group,
-                self.attempt,
-            ),
-        )
+        group, seq, attempt, outcome = self.group, self.seq, self.attempt, self.outcome
+        record_failure(tx, group, seq, self.ended, self.error or outcome, (attempt, attempt))
+        ending = (self.ended, outcome, self.due, self.error, tx.closing_of(group))
+        tx.execute(FAIL, (*ending, outcome, seq, group, attempt))
 
 
 @cache
@@ -387,19 +375,15 @@ class ToTail(Op, msgspec.Struct):
     due: int | None = None
 
     def execute(self, tx: Transaction) -> None:
-        key = (self.seq, self.group, self.attempt)
+        group, seq, attempt = self.group, self.seq, self.attempt
         self.due = None
-        if tx.execute(IS_OPEN, key).fetchone() is None:
+        if tx.execute(IS_OPEN, (seq, group, attempt)).fetchone() is None:
             return
         self.due = due = tail.due_of(self.priority, tx.take_seqs(1))
-        if self.outcome is not None:
-            _record_failure(tx, self, self.outcome)
-            closing = tx.closing_of(self.group)
-            tx.execute(
-                FAIL, (self.ended, self.outcome, due, self.error, closing, self.outcome, *key)
-            )
-            return
-        postpone(tx, self.group, self.seq, self.attempt, self.ended, due)
+        if self.outcome is None:
+            postpone(tx, group, seq, attempt, self.ended, due)
+        else:
+            Fail(group, seq, attempt, self.ended, self.outcome, due, self.error).execute(tx)
 
 
 def postpone(tx: Transaction, group: int, seq: int, attempt: int, now: int, due: int) -> None:
@@ -407,10 +391,6 @@ def postpone(tx: Transaction, group: int, seq: int, attempt: int, now: int, due:
     tx.execute(sql.RELEASE, (seq, group, attempt))
     if not tx.execute(SET_TAIL_POSITION, {"due": due, "seq": seq, "grp": group}).rowcount:
         tx.execute(ADD_TAIL_POSITION, (seq, group, tx.epoch, now, now, due))
-
-
-def _record_failure(tx: Transaction, op: Fail | ToTail, outcome: Outcome) -> None:
-    record_failure(tx, op.group, op.seq, op.ended, op.error or outcome, (op.attempt, op.attempt))
 
 
 REISSUE = (
