@@ -40,7 +40,7 @@ def log_dead_letter(
     detail = safe_redactor(engine.redact)(detail)
     text = f"was dead-lettered: {op.reason} ({detail})"
     fields = {"reason": str(op.reason), "detail": detail}
-    _write(engine, group, op.seq, job, text, "dead", fields=fields, error=error)
+    _write(engine, group, op.seq, text, "dead", fields, job=job, error=error)
 
 
 def log_expiry(engine: Core, group: GroupState, seq: int, detail: str, job: str) -> None:
@@ -48,7 +48,7 @@ def log_expiry(engine: Core, group: GroupState, seq: int, detail: str, job: str)
     if _log.isEnabledFor(logging.WARNING):
         text = f"was dead-lettered: {Reason.EXPIRED} ({detail})"
         fields = {"reason": str(Reason.EXPIRED), "detail": detail}
-        _write(engine, group, seq, job, text, "dead", fields=fields)
+        _write(engine, group, seq, text, "dead", fields, job=job)
 
 
 def log_crash(
@@ -69,15 +69,7 @@ def log_crash(
             "retrying it in isolation"
         )
         fields = {"attempt": attempt, "crashes": crashes, "cause": cause}
-        _write(
-            engine,
-            group,
-            seq,
-            job_of_message(engine, group, seq),
-            text,
-            "crashed_delivery",
-            fields=fields,
-        )
+        _write(engine, group, seq, text, "crashed_delivery", fields)
 
 
 def log_kill(
@@ -90,15 +82,7 @@ def log_kill(
             "and its worker was killed"
         )
         fields = {"attempt": attempt, "timeout_s": timeout_s, "consumer": ""}
-        _write(
-            engine,
-            group,
-            seq,
-            job_of_message(engine, group, seq),
-            text,
-            "handler_timeout",
-            fields=fields,
-        )
+        _write(engine, group, seq, text, "handler_timeout", fields)
 
 
 def _attempt(attempt: int, limit: int) -> str:
@@ -109,13 +93,15 @@ def _write(
     engine: Core,
     group: GroupState,
     seq: int,
-    job: str,
     text: str,
     event: str,
-    *,
     fields: Mapping[str, object],
+    *,
+    job: str | None = None,
     error: tuple[str, str, str] | None = None,
 ) -> None:
+    if job is None:
+        job = job_of_message(engine, group, seq)
     queue, id_ = group.queue.name, engine.ids.encode(seq)
     subject = f"message {id_} of job {job}" if job else f"message {id_}"
     engine.events.log(
