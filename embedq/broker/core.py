@@ -15,7 +15,7 @@ from embedq.broker.recalls import Recalls
 from embedq.broker.redaction import Redact
 from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.clock import Clock
-from embedq.errors import InvalidOption, short_repr
+from embedq.errors import invalid_value
 from embedq.events import Events
 from embedq.ids import MessageIds
 from embedq.limits import Limits
@@ -269,8 +269,5 @@ def emit_message_event(
 def check_progress(progress: object) -> None:
     """Raise InvalidOption unless `progress` is None or callable."""
     if progress is not None and not callable(progress):
-        raise InvalidOption(
-            f"progress must be callable, got {short_repr(progress)}",
-            hint="pass a function that takes (done, total)",
-            argument="progress",
-        )
+        hint = "pass a function that takes (done, total)"
+        raise invalid_value("progress", progress, "callable", hint)

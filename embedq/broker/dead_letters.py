@@ -22,7 +22,7 @@ from embedq.broker.redaction import Redact, redact_error, safe_redactor
 from embedq.broker.refill import advance_key
 from embedq.broker.state import GroupState, QueueState
 from embedq.clock import parse_duration
-from embedq.errors import InvalidOption, UniqueKeyHeld, UnknownMessage, short_repr
+from embedq.errors import InvalidOption, UniqueKeyHeld, UnknownMessage, invalid_value, short_repr
 from embedq.headers import decode_headers
 from embedq.ids import MessageIds
 from embedq.lifecycle import Reason
@@ -100,11 +100,8 @@ class DeadLetterFilter(msgspec.Struct, frozen=True):
                 argument="reason",
             )
         if self.error is not None and not isinstance(self.error, str):
-            raise InvalidOption(
-                f"error must be a str, got {short_repr(self.error)}",
-                hint="pass a substring of the last error's type or message",
-                argument="error",
-            )
+            hint = "pass a substring of the last error's type or message"
+            raise invalid_value("error", self.error, "a str", hint)
         if self.group is not None:
             check_group_name(self.group)
         if self.limit is not None:
@@ -184,26 +181,19 @@ def _since_ms(since: Since, now_ms: int) -> int:
 def check_limit(limit: int) -> None:
     """Raise InvalidOption unless `limit` is a positive integer."""
     if type(limit) is not int or limit < 1:
-        raise InvalidOption(
-            f"limit must be a positive integer, got {short_repr(limit)}",
-            hint="to list all dead letters, page through them with after=",
-            argument="limit",
-        )
+        hint = "to list all dead letters, page through them with after="
+        raise invalid_value("limit", limit, "a positive integer", hint)
 
 
 def _check_flag(value: object, argument: str) -> None:
     if not isinstance(value, bool):
-        message = f"{argument} must be True or False, got {short_repr(value)}"
-        raise InvalidOption(message, argument=argument)
+        raise invalid_value(argument, value, "True or False")
 
 
 def _check_after(after: int) -> None:
     if type(after) is not int or not 0 <= after < 1 << 63:
-        raise InvalidOption(
-            f"after must be a dead letter's number or 0, got {short_repr(after)}",
-            hint="pass the `number` of the last dead letter on the previous page",
-            argument="after",
-        )
+        hint = "pass the `number` of the last dead letter on the previous page"
+        raise invalid_value("after", after, "a dead letter's number or 0", hint)
 
 
 class DeadLetterReader:
@@ -523,7 +513,7 @@ def redrive_dead_letters(
 ) -> list[int]:
     """Run `DeadLetters.redrive` on the host and return the new seqs."""
     if not isinstance(by, str):
-        raise InvalidOption(f"by must be a str, got {short_repr(by)}", argument="by")
+        raise invalid_value("by", by, "a str")
     check_progress(progress)
     seqs: list[int] = []
     skipped: list[tuple[int, int]] = []

@@ -24,7 +24,7 @@ from embedq.broker.state import Lease
 from embedq.broker.store_waits import StoreWaits
 from embedq.clock import from_ms, parse_duration
 from embedq.decisions import DeliveryOutcome, Reject, Retry
-from embedq.errors import InvalidOption, StaleLease, short_repr
+from embedq.errors import InvalidOption, StaleLease, invalid_value, short_repr
 from embedq.lifecycle import Reason
 from embedq.limits import LIMITS, Limits, delay_limit_hint, raised_only
 from embedq.message import ErrorInfo
@@ -531,21 +531,14 @@ def _error_info(error: BaseException | str | None, limits: Limits) -> ErrorInfo 
     if isinstance(error, str):
         return ErrorInfo.capped("nack", error, limit=limits.error_bytes)
     if not isinstance(error, BaseException):
-        raise InvalidOption(
-            f"error must be an exception or a str, got {short_repr(error)}",
-            hint="pass the caught exception or a description",
-            argument="error",
-        )
+        hint = "pass the caught exception or a description"
+        raise invalid_value("error", error, "an exception or a str", hint)
     return ErrorInfo.from_exception(error, limit=limits.error_bytes)
 
 
 def _rejection(reason: str, error: BaseException | str | None, limits: Limits) -> Rejected:
     if not isinstance(reason, str):
-        raise InvalidOption(
-            f"reason must be a str, got {short_repr(reason)}",
-            hint="pass an exception as error=",
-            argument="reason",
-        )
+        raise invalid_value("reason", reason, "a str", "pass an exception as error=")
     return Rejected(Reason.REJECTED, reason, _error_info(error, limits), "consumer")
 
 

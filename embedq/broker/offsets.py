@@ -15,7 +15,7 @@ from embedq.broker.core import Core, RemoveSettledTask
 from embedq.broker.refill import rebuild_index
 from embedq.broker.registry import DeclareGroupTask, check_start, find_group, get_group, get_queue
 from embedq.broker.state import GroupState, QueueState
-from embedq.errors import InvalidOption, MessagesGone, short_repr
+from embedq.errors import InvalidOption, MessagesGone, invalid_value
 from embedq.names import check_group_name
 from embedq.storage.ops import AdvanceOffset, MarkOffsetGroup, Op, PruneScanned, Rewind
 from embedq.storage.writer import Task
@@ -196,9 +196,7 @@ class SeekTask(Task):
 def seek_group(engine: Core, group: GroupState, seq: int) -> None:
     """Move a consumer group backward. See `Admin.seek`."""
     if type(seq) is not int or seq < 0:
-        raise InvalidOption(
-            f"seq must be a non-negative integer, got {short_repr(seq)}", argument="seq"
-        )
+        raise invalid_value("seq", seq, "a non-negative integer")
     if group.hold_ms is not None:
         raise InvalidOption(
             f"cannot seek in group {group.name!r} of queue {group.queue.name!r}: "

@@ -28,6 +28,7 @@ from embedq.errors import (
     LimitExceeded,
     QueueFull,
     StageLost,
+    invalid_value,
     short_repr,
 )
 from embedq.limits import LIMITS, Limits
@@ -366,9 +367,7 @@ def stage_publish(
     if query is not None:
         check_key(query, "query")
     if older not in {"error", "skip"}:
-        raise InvalidOption(
-            f"older must be 'error' or 'skip', got {short_repr(older)}", argument="older"
-        )
+        raise invalid_value("older", older, "'error' or 'skip'")
     if batch < 0:
         raise InvalidOption(
             f"batch must not be negative, got {short_repr(batch)}", argument="batch"

@@ -117,11 +117,8 @@ class Batch(Sequence[T_co], Generic[T_co]):
             InvalidOption: `error` is not an exception instance.
         """
         if not isinstance(error, BaseException):
-            raise InvalidOption(
-                f"error must be an exception instance, got {short_repr(error)}",
-                hint="to give a reason as a string, use batch.reject()",
-                argument="error",
-            )
+            hint = "to give a reason as a string, use batch.reject()"
+            raise invalid_value("error", error, "an exception instance", hint)
         self._set_outcome(index, error)
 
     def reject(self, index: int, reason: str = "") -> None:

@@ -11,7 +11,7 @@ import msgspec
 
 from embedq.broker.monitoring.durations import percentile
 from embedq.clock import from_ms
-from embedq.errors import InvalidOption, short_repr
+from embedq.errors import invalid_value
 from embedq.storage.read import history
 from embedq.storage.read.history import ALL_QUEUES, PERIODS, JobActivity
 from embedq.storage.read.reader import DatabaseReader
@@ -64,11 +64,8 @@ class QueueInterval(Serializable, msgspec.Struct, frozen=True, kw_only=True):
 def check_period(period: object) -> None:
     """Raise InvalidOption unless `period` names a period."""
     if not isinstance(period, str) or period not in PERIODS:
-        raise InvalidOption(
-            f"period must be 'hour', 'day' or 'week', got {short_repr(period)}",
-            hint="pass one of these words instead of a duration; history is kept for one week",
-            argument="period",
-        )
+        hint = "pass one of these words instead of a duration; history is kept for one week"
+        raise invalid_value("period", period, "'hour', 'day' or 'week'", hint)
 
 
 def _starts(reader: DatabaseReader, period: str) -> range:
