@@ -341,7 +341,9 @@ class Delivery(Generic[T]):
 
     async def _asettle(self, disposition: Disposition) -> None:
         self._check_open()
-        self._record_result(disposition, await self._backend.asettle([(self.lease, disposition)]))
+        if await self._backend.asettle([(self.lease, disposition)]):
+            raise self._stale_error()
+        self.disposition = disposition
 
     def _check_open(self) -> None:
         if self.disposition is not None:
@@ -350,11 +352,6 @@ class Delivery(Generic[T]):
                 f"({type(self.disposition).__name__.lower()})",
                 hint="settle each delivery only once; a with block settles it on exit",
             )
-
-    def _record_result(self, disposition: Disposition, stale: list[Lease]) -> None:
-        if stale:
-            raise self._stale_error()
-        self.disposition = disposition
 
     def _stale_error(self) -> StaleLease:
         return StaleLease(
