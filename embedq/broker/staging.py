@@ -8,6 +8,7 @@ deletes the sink's other staged chunks, which belong to failed task attempts.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import itemgetter
 from typing import Final, NamedTuple
 from zlib import crc32
 
@@ -216,6 +217,14 @@ class PublishTask(Task):
         self.op: Publish | None = None
         self.full: QueueFull | None = None
 
+    def run(self) -> Published:
+        """Commit the task and return its result. Raises QueueFull."""
+        self._engine.writer.run(self)
+        if self.full is not None:
+            raise self.full
+        stored = 0 if self.op is None else self.op.stored
+        return Published(repeated=self.op is None, rows=self._record.messages, stored=stored)
+
     def prepare(self) -> Sequence[Op]:
         """Check that the batch is new and fits in the queue."""
         self._drop = self.op = self.full = None
@@ -244,8 +253,8 @@ class PublishTask(Task):
             return  # the batch was repeated, did not fit, or held only duplicates
         now = self._engine.now_ms()
         added: list[PublishedRow | tuple[int, int]] = [*op.runs, *op.others]
-        added.sort(key=_first_seq)  # the index requires seq order
-        queue.count_stored(op.stored, _first_seq(added[0]), op.last)
+        added.sort(key=itemgetter(0))  # the index requires seq order
+        queue.count_stored(op.stored, added[0][0], op.last)
         if op.expiries:
             self._engine.maintenance.expiry.rescan(min(op.expiries))
         self._engine.recalls.recall(queue.id, max((row.priority for row in op.others), default=0))
@@ -259,10 +268,6 @@ class PublishTask(Task):
             if group.waiters:
                 group.waiters.wake(op.stored)
                 self._engine.maintenance.wake_for(group)
-
-
-def _first_seq(item: PublishedRow | tuple[int, int]) -> int:
-    return item[0]
 
 
 def stage_put(
@@ -299,23 +304,12 @@ def put_through(
     stage = Stage(queue.id, sink, token, 0, count, now, chunk)
     _recount_if_needed(engine, queue)
     check_fits(queue, count)
-    return _run_publish(
-        engine, PublishTask(engine, queue, record, [Part(token, 1, count)], stage), count
-    )
+    return PublishTask(engine, queue, record, [Part(token, 1, count)], stage).run()
 
 
 def _recount_if_needed(engine: Core, queue: QueueState) -> None:
     if needs_recount(engine, queue):
         engine.maintenance.recount()
-
-
-def _run_publish(engine: Core, task: PublishTask, count: int) -> Published:
-    engine.writer.run(task)
-    if task.full is not None:
-        raise task.full
-    if task.op is None:
-        return Published(repeated=True, rows=count, stored=0)
-    return Published(repeated=False, rows=count, stored=task.op.stored)
 
 
 def _check_stage_limits(engine: Core, queue: QueueState, sink: str, size: int) -> None:
@@ -387,7 +381,7 @@ def stage_publish(
         _check_replay(queue, earlier, record, older)
     second = record._replace(name=sink + _ORIGIN_SUFFIX, query=origin)
     store_origin = None if origin is None else Publish(second, (), now)
-    return _run_publish(engine, PublishTask(engine, queue, record, parts, store_origin), count)
+    return PublishTask(engine, queue, record, parts, store_origin).run()
 
 
 def batch_origin(engine: Core, queue: QueueState, sink: str, batch: int) -> str | None:
