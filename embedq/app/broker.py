@@ -509,9 +509,9 @@ class Broker:
     ) -> Any:
         """Declare a function as a background job. Use it as a decorator, with or without options.
 
-        By default, a job has its own queue and runs one call at a time in each worker: on a thread,
-        or on an event loop if it is `async def`. A call has five attempts, priority 0, and no
-        timeout or rate limit. Its result is kept for one day.
+        By default, a job has its own queue and runs one call at a time in each worker: on a
+        thread, or on an event loop if it is `async def`. A call has five attempts, priority 0, and
+        no timeout or rate limit. Its result is kept for one day.
 
         Args:
             function: A `def` or `async def` function, or a job to declare under a further `name`,
