@@ -137,7 +137,6 @@ class Connection:
         on_push: Called with each notification, such as an Event or a Shutdown frame.
         on_late_claim: Called with the group ID and the leases if the host responds to a claim
             that has already failed, for example with NoHost.
-        on_lost: Called when the connection is lost.
         on_tick: Called periodically while connected. Returns the seconds until the next call.
         on_missing: Called repeatedly while there is no host.
         on_failure: Called by `abort`, on the calling thread.
@@ -156,7 +155,6 @@ class Connection:
         on_welcome: Callable[[protocol.Welcome], object] = lambda _: None,
         on_push: Callable[[Response], object] = lambda _: None,
         on_late_claim: Callable[[int, list[protocol.WireLease]], object] = lambda *_: None,
-        on_lost: Callable[[], object] = lambda: None,
         on_tick: Callable[[], float] = lambda: TICK_S,
         on_missing: Callable[[], object] = lambda: None,
         on_failure: Callable[[StoreFailed], object] = lambda _: None,
@@ -176,7 +174,6 @@ class Connection:
         self._on_welcome = on_welcome
         self._on_push = on_push
         self._on_late_claim = on_late_claim
-        self._on_lost = on_lost
         self._on_tick = on_tick
         self._on_missing = on_missing
         self._on_failure = on_failure
@@ -845,7 +842,6 @@ class Connection:
     def _handle_disconnect(self) -> None:
         self.welcome = None
         self._deferred.clear()  # the requests are resent
-        self._on_lost()
         if self.is_handover:
             with self._lock:
                 self._requests.mark_unsent()
