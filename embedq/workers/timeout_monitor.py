@@ -24,7 +24,8 @@ class Notifier:
 
     def __init__(self) -> None:
         self._changed = threading.Condition(new_rlock())
-        self._version = 0
+        #: The notification count. Read it before checking a condition, then pass it to `wait`.
+        self.version = 0
         self._waiting = 0
         #: The monitor's thread, while it waits for a handler to start.
         self.idle_monitor: ServiceThread | None = None
@@ -32,7 +33,7 @@ class Notifier:
     def notify(self) -> None:
         """Wake all callers of `wait`."""
         with self._changed:
-            self._version += 1
+            self.version += 1
             self._changed.notify_all()
 
     def notify_if_waiting(self) -> None:
@@ -40,17 +41,12 @@ class Notifier:
         if self._waiting:
             self.notify()
 
-    @property
-    def version(self) -> int:
-        """The notification count. Read it before checking a condition, then pass it to `wait`."""
-        return self._version
-
     def wait(self, seen: int, timeout: float | None) -> bool:
         """Wait until `version` differs from `seen`. Return False on timeout."""
         with self._changed:
             self._waiting += 1
             try:
-                return self._changed.wait_for(lambda: self._version != seen, timeout)
+                return self._changed.wait_for(lambda: self.version != seen, timeout)
             finally:
                 self._waiting -= 1
 

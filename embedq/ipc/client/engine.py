@@ -223,7 +223,8 @@ class RemoteEngine:
         self._find_host = find or self._default_host
         self._name = name or f"client-{os.getpid()}{suffix}"
         self._supervisor = supervisor
-        self._epoch = 0
+        #: The epoch of the most recent host.
+        self.epoch = 0
         self._clock_offset_ms = self._hello_ms = 0
         self._progress: ProgressTable | None = None
         #: Whether the host reads that table. The host of a PostgreSQL store can be elsewhere.
@@ -302,7 +303,7 @@ class RemoteEngine:
             session=self.token,
             name=self._name,
             pid=os.getpid(),
-            epoch=self._epoch,
+            epoch=self.epoch,
             held=self.held_leases.present(),
             marks=None if self._progress is None else str(self._progress.path),
             boss=self._supervisor,
@@ -317,9 +318,9 @@ class RemoteEngine:
                 self._progress.rewrite(welcome.epoch, self.held_leases.progress_words())
         self.session = welcome.session
         self.handshakes += 1
-        if self._epoch not in {0, welcome.epoch}:
+        if self.epoch not in {0, welcome.epoch}:
             self._resend_max_attempts()
-        self._epoch = welcome.epoch
+        self.epoch = welcome.epoch
         # The host read its clock during the handshake. A time in that range is no clock offset.
         nearest_ms = min(max(welcome.now_ms, self._hello_ms), int(self.clock.time() * 1000))
         self._clock_offset_ms = welcome.now_ms - nearest_ms
@@ -473,11 +474,6 @@ class RemoteEngine:
     def now_ms(self) -> int:
         """Return the host's wall clock time in milliseconds."""
         return int(self.clock.time() * 1000) + self._clock_offset_ms
-
-    @property
-    def epoch(self) -> int:
-        """The epoch of the most recent host."""
-        return self._epoch
 
     @property
     def progress_table(self) -> ProgressTable | None:
@@ -936,7 +932,7 @@ class RemoteEngine:
         """Set a lease to expire `seconds` from now. Raises StaleLease."""
         if not lease.is_held:
             raise StaleLease(f"lease on message {lease.seq} has expired or was already settled")
-        token = LeaseToken(lease.group.id, lease.seq, lease.counter)
+        token = _token(lease)
         self._connection.request(lambda n, _: protocol.Extend(n, token, round(seconds * 1000)))
         lease.deadline = self.monotonic() + seconds
 
@@ -959,7 +955,7 @@ class RemoteEngine:
 
     def announce(self) -> None:
         """Emit the `connected` event."""
-        self.events.emit("connected", path=self.path, host=self.host_pid, epoch=self._epoch)
+        self.events.emit("connected", path=self.path, host=self.host_pid, epoch=self.epoch)
 
     def abort(self, component: str, error: BaseException) -> None:
         """Fail this client because the internal thread `component` cannot continue."""
