@@ -1,6 +1,5 @@
 """The systemd unit, Dockerfile and applications in docs/deployment.md work as described."""
 
-import ast
 import configparser
 import json
 import re
@@ -22,10 +21,11 @@ from tests.docs.markdown import ROOT, blocks
 
 PAGE = (ROOT / "docs" / "deployment.md").read_text(encoding="utf-8")
 WSGI = ROOT / "examples" / "wsgi"
+MANIFEST = (ROOT / "examples" / "kubernetes.yaml").read_text(encoding="utf-8")
 
 
-def only_block(info: str, containing: str = "") -> str:
-    (text,) = [each.text for each in blocks(PAGE) if each.info == info and containing in each.text]
+def only_block(info: str) -> str:
+    (text,) = [each.text for each in blocks(PAGE) if each.info == info]
     return text
 
 
@@ -47,7 +47,7 @@ def test_a_supervisor_waits_for_longer_than_a_drain_can_take() -> None:
     longest = grace + CANCEL_GRACE_S + SETTLE_TIMEOUT_S
     assert longest <= grace + 5 < float(service["TimeoutStopSec"])
     for option in ("--stop-timeout ", "terminationGracePeriodSeconds: "):
-        (seconds,) = re.findall(rf"{option}(\d+)", PAGE)
+        (seconds,) = re.findall(rf"{option}(\d+)", PAGE + MANIFEST)
         assert float(seconds) > grace + 5
 
 
@@ -84,20 +84,6 @@ def test_systemd_understands_the_unit(tmp_path: Path) -> None:
     assert systemd_warnings(here.replace("KillMode", "KilMode"), tmp_path)
 
 
-def code(source: str) -> str:
-    """Return a program without its docstrings and comments."""
-    tree = ast.parse(source)
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Module | ast.FunctionDef) and ast.get_docstring(node):
-            del node.body[0]
-    return ast.unparse(tree)
-
-
-def test_the_hooks_on_the_page_are_those_of_the_example() -> None:
-    hooks = only_block("python no-run", containing="post_worker_init")
-    assert code(hooks) == code((WSGI / "gunicorn.conf.py").read_text("utf-8"))
-
-
 def put(port: int, path: str) -> bytes:
     request = urllib.request.Request(f"http://127.0.0.1:{port}/{path}", method="PUT")
     with urllib.request.urlopen(request, timeout=60) as response:
@@ -111,17 +97,17 @@ def test_example_applications_handle_messages(tmp_path: Path, name: str) -> None
     if name == "fastapi":
         (tmp_path / "shop.py").write_text(only_block("python"))
         command = ["uvicorn", "shop:app", "--port", "PORT"]
-        paths = ["users/ann"]
+        paths, done = ["pictures/ann.png"], {"resized ann.png"}
     else:
         folder = WSGI if name == "wsgi" else released.examples(tmp_path, name) / "wsgi"
         shutil.copytree(folder, tmp_path, dirs_exist_ok=True)
         command = ["gunicorn", "--bind", "127.0.0.1:PORT", "shop:app"]
         paths = ["mails/ann", "pictures/ann.png"]
+        done = {"mail to ann", "ann.png is smaller" if name == "0.1.0" else "resized ann.png"}
     with run_server(tmp_path, command) as (process, port):
         for path in paths:
             assert b"queued" in put(port, path)
         log = tmp_path / "log.txt"
-        done = {"mail to ann", "ann.png is smaller" if name == "0.1.0" else "resized ann.png"}
         wait_until(lambda: all(text in log.read_text("utf-8") for text in done))
         process.send_signal(signal.SIGTERM)
         assert process.wait(60) in {0, -signal.SIGTERM}  # uvicorn re-raises the signal

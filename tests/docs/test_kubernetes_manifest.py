@@ -1,4 +1,4 @@
-"""The command, environment and probes of the manifest in docs/deployment.md work in a pod.
+"""The command, environment and probes of examples/kubernetes.yaml work in a pod.
 
 The pod consists of Linux namespaces, with the manifest's user and a read-only root.
 """
@@ -15,12 +15,12 @@ import yaml
 
 from embedq.ipc import keys
 from tests.app.test_containers import CONTAINER, can_have_namespaces
-from tests.docs.test_deployment_page import only_block
+from tests.docs.test_deployment_page import MANIFEST, only_block
 from tests.polling import wait_until
 from tests.processes import PYTHONPATH, TIMEOUT_S, run
 from tests.storage.volumes import apply_fs_group, project_secret
 
-CLAIM, DEPLOYMENT = yaml.safe_load_all(only_block("yaml"))
+CLAIM, DEPLOYMENT = yaml.safe_load_all(MANIFEST)
 POD = DEPLOYMENT["spec"]["template"]["spec"]
 (WORKER,) = POD["containers"]
 TASKS = """

@@ -31,7 +31,8 @@ def section(heading):
 
 def first_column(heading):
     first_table = section(heading).partition("|\n\n")[0]
-    return set(re.findall(r"^\| `(.+?)`", first_table, re.MULTILINE))
+    cells = re.findall(r"^\| (`.+?) \|", first_table, re.MULTILINE)
+    return set(re.findall(r"`(.+?)`", " ".join(cells)))
 
 
 @pytest.fixture

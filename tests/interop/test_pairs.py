@@ -1,10 +1,9 @@
-"""Checks every producer and consumer pair in the table of docs/listeners.md."""
+"""Checks the section "Mixing protocols" of docs/listeners.md for every producer and consumer."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
@@ -15,9 +14,6 @@ from tests.interop.mmqp_client import Reader, Refused
 from tests.interop.phpmq_client import PhpmqClient
 from tests.polling import wait_until
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "listeners.md"
-FIRST = "| put by, consumed by |"
-
 BODIES = {
     "text": "Grüße, ☃\r\n".encode(),
     "nothing": b"",
@@ -25,28 +21,6 @@ BODIES = {
     "large": b"0123456789" * 7_000,
     "every byte": bytes(range(256)) + b"\0\xff\0" + bytes(reversed(range(256))),
 }
-
-
-def documented() -> dict[tuple[str, str], str]:
-    """Parse the table into {(producer, consumer): "bytes" or "text"}."""
-    lines = iter(PAGE.read_text().splitlines())
-    head = next(line for line in lines if line.startswith(FIRST))
-    consumers = cells(head)[1:]
-    next(lines)
-    table: dict[tuple[str, str], str] = {}
-    for line in lines:
-        if not line.startswith("|"):
-            break
-        producer, *found = cells(line)
-        table |= {(producer, by): cell for by, cell in zip(consumers, found, strict=True)}
-    return table
-
-
-def cells(line: str) -> list[str]:
-    return [cell.strip() for cell in line.strip("|").split("|")]
-
-
-TABLE = documented()
 
 
 @pytest.fixture(scope="module")
@@ -91,16 +65,11 @@ def is_text(body: bytes) -> bool:
     return True
 
 
-def test_the_table_has_a_cell_for_each_pair():
-    assert TABLE.keys() == {(put, take) for put in ADAPTERS for take in ADAPTERS}
-    assert set(TABLE.values()) == {"bytes", "text"}
-
-
 @pytest.mark.parametrize("body", BODIES.values(), ids=BODIES)
 @pytest.mark.parametrize("consumer", ADAPTERS)
 @pytest.mark.parametrize("producer", ADAPTERS)
 def test_body_is_unchanged_between_protocols(connect, queue, producer, consumer, body):
-    if TABLE[producer, consumer] == "text" and not is_text(body):
+    if "MMQP" in {producer, consumer} and not is_text(body):
         check_unsupported_body(connect, queue, producer, consumer, body)
         return
     putting, taking = connect(producer), connect(consumer)

@@ -1,0 +1,63 @@
+# One worker with its database on a persistent volume. See docs/kubernetes.md.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: shop-data
+spec:
+  accessModes: [ReadWriteOnce]
+  resources:
+    requests:
+      storage: 1Gi
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: shop
+spec:
+  replicas: 1
+  strategy:
+    type: Recreate
+  selector:
+    matchLabels: {app: shop}
+  template:
+    metadata:
+      labels: {app: shop}
+    spec:
+      terminationGracePeriodSeconds: 45
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: worker
+          image: registry.example.com/shop:1.0
+          command: [python, -m, embedq, run, "shop.tasks:broker"]
+          env:
+            - {name: EMBEDQ_PATH, value: /data/embedq/shop.db}
+            - {name: EMBEDQ_GRACE, value: 30s}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+          startupProbe:
+            exec: &health
+              command:
+                - python
+                - -c
+                - |
+                  import embedq
+                  with embedq.Broker(role="client") as broker:
+                      raise SystemExit(broker.stats().trouble)
+            timeoutSeconds: 10
+            failureThreshold: 30
+          livenessProbe:
+            exec: *health
+            periodSeconds: 30
+            timeoutSeconds: 10
+      volumes:
+        - name: data
+          persistentVolumeClaim: {claimName: shop-data}
