@@ -1,0 +1,231 @@
+"""Each recipe of docs/recipes.md does what the page says."""
+
+import importlib.util
+import itertools
+import sys
+from contextlib import ExitStack
+from unittest.mock import Mock, call
+
+import pytest
+from cryptography.fernet import Fernet
+
+from embedq import JobFailed, Reject, gather, step, wait_for
+from embedq.testing import Sandbox
+from tests import processes
+from tests.docs.markdown import ROOT, blocks
+
+SETUP, *SECTIONS = (ROOT / "docs" / "recipes.md").read_text("utf-8").split("\n## ")
+RECIPES = {section.partition("\n")[0]: section for section in SECTIONS}
+CHANGED_WORKFLOW = "Changing a workflow while jobs wait"
+
+
+def source_of(title):
+    return "\n\n".join(block.text for block in blocks(f"{SETUP}\n{RECIPES[title]}"))
+
+
+@pytest.fixture
+def load(tmp_path, monkeypatch):
+    """Return a function that imports code as the module `shop`, with application functions."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("SHOP_KEY", Fernet.generate_key().decode())
+    numbers = itertools.count()
+
+    with ExitStack() as stack:
+
+        def load(source, **functions):
+            path = tmp_path / f"shop_{next(numbers)}.py"
+            path.write_text(source, "utf-8")
+            spec = importlib.util.spec_from_file_location("shop", path)
+            module = importlib.util.module_from_spec(spec)
+            vars(module).update(functions)
+            monkeypatch.setitem(sys.modules, "shop", module)
+            spec.loader.exec_module(module)
+            stack.callback(module.broker.stop)
+            return module
+
+        yield load
+
+
+@pytest.fixture
+def sandbox():
+    with Sandbox() as sandbox:
+        yield sandbox
+
+
+def payments_across_a_deployment(load, new_source):
+    """Let order 1 wait under the old code, then finish it and order 2 under the new code."""
+    payments = []
+
+    def recorder(name):
+        return lambda order: payments.append((name, order))
+
+    old = load(next(blocks(SETUP)).text)
+
+    @old.broker.job(name="shop.fulfil")
+    def fulfil(order: int) -> None:
+        step("charge", recorder("charge"), order)
+        wait_for("shipped")
+
+    with old.broker:
+        waiting = fulfil.enqueue(1)
+        old.broker.join(timeout=60)
+        assert waiting.status().state == "suspended"
+
+    new = load(new_source, authorize=recorder("authorize"), capture=recorder("capture"))
+    with new.broker:
+        handles = [new.broker.get_job(waiting.id), new.fulfil.enqueue(2)]
+        new.broker.join(timeout=60)
+        for handle in handles:
+            handle.signal("shipped")
+            handle.result(timeout=60)
+    return payments
+
+
+@pytest.mark.slow
+def test_a_waiting_order_is_charged_once(load):
+    payments = payments_across_a_deployment(load, source_of(CHANGED_WORKFLOW))
+    assert payments == [("charge", 1), ("authorize", 2), ("capture", 2)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("condition", ["True", 'step("version", lambda: 2) == 2'])
+def test_a_waiting_order_is_charged_twice_without_the_check(load, condition):
+    check = 'not step("already-charged", has_finished, "charge")'
+    payments = payments_across_a_deployment(
+        load, source_of(CHANGED_WORKFLOW).replace(check, condition)
+    )
+    assert {("charge", 1), ("capture", 1)} <= set(payments)
+
+
+def test_streamed_output_is_reset_by_a_retry_and_resumed_from_a_position(sandbox, load):
+    words = [str(number) for number in range(120)]
+    outages = [ConnectionError("the model is unavailable")]
+
+    def generate(question):
+        yield words[0]
+        if outages:
+            raise outages.pop()
+        yield from words[1:]
+
+    shop = load(source_of("Streaming output"), generate=generate)
+    handle = shop.answer.enqueue("count")
+    sandbox.run_until_idle()
+    reader = shop.follow(handle.id)
+    (_, reset), (position, first) = next(reader), next(reader)
+    assert (reset, first) == ({"reset": True}, {"text": "0"})
+    assert not handle.status().finished
+
+    handle.result()
+    expected = [reset, *({"text": word} for word in words)]
+    assert [item for _, item in reader] == expected
+    assert [item for _, item in shop.follow(handle.id, position)] == expected
+    assert shop.output(handle.id).delete() == 2 + len(expected)
+
+
+@pytest.fixture
+def alerts(sandbox, load):
+    """Return a job that always fails, and the mock that receives the alerts."""
+    notify = Mock(return_value=None)
+    shop = load(source_of("One alert for many failures"), notify=notify)
+
+    @shop.broker.job(name="sync")
+    def sync() -> None:
+        raise Reject("the server is down")
+
+    return sync, notify
+
+
+def test_many_failures_send_one_alert(sandbox, alerts):
+    sync, notify = alerts
+    for _ in range(20):
+        sync.enqueue()
+    sandbox.advance("59s")
+    assert notify.mock_calls == []
+    sandbox.advance("1h")
+    assert notify.mock_calls == [call("sync is failing: rejected: the server is down")]
+
+
+def test_continuing_failures_send_an_alert_every_five_minutes(sandbox, alerts):
+    sync, notify = alerts
+    for _ in range(24):
+        sync.enqueue()
+        sandbox.advance("30s")
+    assert notify.call_count == 2
+
+
+def test_each_job_receives_its_own_result_from_a_shared_batch(sandbox, load):
+    predict = Mock(side_effect=lambda texts: [text.upper() for text in texts])
+    shop = load(source_of("Batches with a result for each item"), predict=predict)
+    shop.texts.pause()
+    cancelled, *handles = [shop.classify.enqueue(text) for text in "abcd"]
+    shop.texts.put(("0" * 32, "purged"))
+    sandbox.run_until_idle()
+    assert cancelled.cancel()
+    shop.texts.resume()
+    assert [handle.result() for handle in handles] == ["B", "C", "D"]
+    assert predict.call_count == 1
+
+
+def test_the_jobs_of_a_failing_batch_fail_at_their_timeout(sandbox, load):
+    predict = Mock(side_effect=ConnectionError)
+    shop = load(source_of("Batches with a result for each item"), predict=predict)
+    with pytest.raises(JobFailed, match="TimeoutError"):
+        shop.classify.enqueue("a").result()
+
+
+def test_an_encrypted_argument_is_not_in_the_database(load, tmp_path):
+    iban = "DE02120300000000202051"
+    shop = load(source_of("Encrypted arguments"), check_iban=lambda text: text == iban)
+    encrypted = shop.encrypt(iban)
+    with shop.broker:
+        assert shop.verify.enqueue(encrypted).result(timeout=60) is True
+    stored = b"".join(path.read_bytes() for path in tmp_path.glob("shop.db*") if path.is_file())
+    assert encrypted.encode() in stored
+    assert iban.encode() not in stored
+
+
+def test_a_workflow_must_encrypt_in_a_step(sandbox, load):
+    shop = load(source_of("Encrypted arguments"), check_iban=bool)
+
+    @shop.broker.job
+    def onboard(*, in_step: bool) -> list[bool]:
+        encrypted = step("encrypt", shop.encrypt, "DE02") if in_step else shop.encrypt("DE02")
+        return gather("verify", [shop.verify.call(encrypted)])
+
+    assert onboard.enqueue(in_step=True).result() == [True]
+    with pytest.raises(JobFailed, match="UsageError"):
+        onboard.enqueue(in_step=False).result()
+
+
+def test_a_shared_decorator_applies_its_options_to_each_job(sandbox, load):
+    shop = load(source_of("Default options"))
+
+    @shop.job
+    def upload() -> None:
+        raise ConnectionError
+
+    assert shop.resize.enqueue("a.png", 80).result() == "a.png@80"
+    handle = upload.enqueue()
+    sandbox.advance("20m")
+    assert handle.status().state == "retrying"
+    assert handle.status().attempts > 5
+
+
+@pytest.mark.slow
+def test_mypy_checks_the_arguments_of_a_job_with_default_options(tmp_path):
+    calls = 'resize.enqueue("a.png", 80)\nresize.enqueue("a.png", "wide")\n'
+    path = tmp_path / "shop.py"
+    path.write_text(source_of("Default options") + calls, "utf-8")
+    options = ["--config-file=", "--follow-imports=silent", f"--cache-dir={tmp_path / 'cache'}"]
+    done = processes.run(
+        [sys.executable, "-m", "mypy", *options, path],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=240,
+    )
+    errors = [
+        line.partition("error: ")[2] for line in done.stdout.splitlines() if "error: " in line
+    ]
+    assert len(errors) == 1, done.stdout + done.stderr
+    assert errors[0].startswith('Argument 2 to "enqueue" of "Job" has incompatible type "str"')
