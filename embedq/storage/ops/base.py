@@ -108,7 +108,7 @@ class Transaction:
 class Op:
     """Base class of operations. Fields described under "Result" are set by `Store.commit`.
 
-    Most are msgspec structs, which are ten times faster to define at import than dataclasses.
+    They are msgspec structs, which are ten times faster to define at import than dataclasses.
     """
 
     __slots__ = ()

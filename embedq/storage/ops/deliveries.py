@@ -89,7 +89,7 @@ def start_again(rows: int) -> str:
     )
 
 
-class Start(Op):
+class Start(Op, msgspec.Struct, eq=False):
     """Open deliveries: first attempts for the seqs in `fresh`, and the redeliveries in `again`.
 
     They get consecutive fencing counters from `counter`, `fresh` first. The messages must exist
@@ -104,36 +104,15 @@ class Start(Op):
     caller reads them with `Store.messages`.
     """
 
-    __slots__ = (
-        "again",
-        "counter",
-        "fresh",
-        "group",
-        "messages",
-        "put",
-        "reads",
-        "session",
-        "started",
-    )
-
-    def __init__(
-        self,
-        group: int,
-        started: int,
-        session: int | None,
-        counter: int,
-        fresh: list[int],
-        again: list[Redelivery],
-    ) -> None:
-        self.group = group
-        self.started = started
-        self.session = session
-        self.counter = counter
-        self.fresh = fresh
-        self.again = again
-        self.reads = False
-        self.put: PutPlain | PutRows | None = None
-        self.messages: list[Stored] | None = None
+    group: int
+    started: int
+    session: int | None
+    counter: int
+    fresh: list[int]
+    again: list[Redelivery]
+    reads: bool = False
+    put: PutPlain | PutRows | None = None
+    messages: list[Stored] | None = None
 
     def fresh_seqs(self) -> list[int]:
         """Return `fresh` as seqs. The store calls this after applying `put`."""
@@ -207,7 +186,7 @@ class Start(Op):
         return _START_PAGES
 
 
-class Ack(Op):
+class Ack(Op, msgspec.Struct, eq=False):
     """Settle open deliveries, ignoring messages that no longer exist.
 
     A message is deleted once every group has settled it, unless its queue has retention. The
@@ -216,14 +195,11 @@ class Ack(Op):
     of deleted messages.
     """
 
-    __slots__ = ("ended", "group", "removed", "seqs", "times")
-
-    def __init__(self, group: int, ended: int, seqs: list[int]) -> None:
-        self.group = group
-        self.ended = ended
-        self.seqs = seqs
-        self.times: list[tuple[int, int]] = []
-        self.removed = 0
+    group: int
+    ended: int
+    seqs: list[int]
+    times: list[tuple[int, int]] = []
+    removed: int = 0
 
     def add(self, seq: int, times: tuple[int, int]) -> None:
         """Add a delivery and its times."""

@@ -27,23 +27,18 @@ APPEND_PLAIN: Final = (
 )
 
 
-class PutPlain(Op):
+class PutPlain(Op, msgspec.Struct, eq=False):
     """Store plain messages, which have only a body and a kind, in order.
 
     `items` alternates crc and body. Result: `first`, the first of their consecutive seqs.
     """
 
-    __slots__ = ("count", "first", "items", "kind", "put_at", "queue")
-
-    def __init__(
-        self, queue: int, put_at: int, kind: int, items: list[int | bytes], count: int
-    ) -> None:
-        self.queue = queue
-        self.put_at = put_at
-        self.kind = kind
-        self.items = items
-        self.count = count
-        self.first = 0
+    queue: int
+    put_at: int
+    kind: int
+    items: list[int | bytes]
+    count: int
+    first: int = 0
 
     def execute(self, tx: Transaction) -> None:
         """Insert plain messages with multi-row statements."""
@@ -72,37 +67,24 @@ DEDUP_SET = (
 )
 
 
-class PutRows(Op):
+class PutRows(Op, msgspec.Struct, eq=False):
     """Store messages with options in order, skipping those whose dedup or unique key is held.
 
     Result: `seqs` has one seq per row (the original's for a duplicate), and `stored` has the
     indexes of the inserted rows. `replaced` has the new content of debounced calls, by seq.
     """
 
-    __slots__ = (
-        "is_leased",
-        "prefetched",
-        "put_at",
-        "queue",
-        "replaced",
-        "rows",
-        "seqs",
-        "stored",
-        "streamed",
-    )
-
-    def __init__(self, queue: int, put_at: int, rows: Sequence[Row]) -> None:
-        self.queue = queue
-        self.put_at = put_at
-        self.rows = rows
-        #: See `unique_holder` and `replace_waiting`.
-        self.prefetched: dict[int, bool] = {}
-        self.is_leased: Callable[[int], bool] = _never
-        self.seqs: list[int] = []
-        self.stored: list[int] = []
-        self.replaced: dict[int, Row] = {}
-        #: The replaced calls that a stream may have read.
-        self.streamed: set[int] = set()
+    queue: int
+    put_at: int
+    rows: Sequence[Row]
+    #: See `unique_holder` and `replace_waiting`.
+    prefetched: dict[int, bool] = {}
+    is_leased: Callable[[int], bool] = lambda _: False
+    seqs: list[int] = []
+    stored: list[int] = []
+    replaced: dict[int, Row] = {}
+    #: The replaced calls that a stream may have read.
+    streamed: set[int] = set()
 
     def execute(self, tx: Transaction) -> None:
         self.seqs, self.stored, self.replaced = [], [], {}
@@ -151,10 +133,6 @@ class PutRows(Op):
         return seq
 
 
-def _never(_seq: int) -> bool:
-    return False
-
-
 def _insert_rows(tx: Transaction, flat: list[object]) -> None:
     for start, size in sql.split_rows(len(flat) // 12):
         tx.execute(sql.insert_rows(size), flat[12 * start : 12 * (start + size)])
@@ -164,11 +142,7 @@ def _insert_rows(tx: Transaction, flat: list[object]) -> None:
 class JoinRows(PutRows):
     """Concatenate the results of earlier puts in the same commit. It stores nothing itself."""
 
-    __slots__ = ("puts",)
-
-    def __init__(self, puts: Sequence[PutRows]) -> None:
-        super().__init__(0, 0, ())
-        self.puts = puts
+    puts: Sequence[PutRows] = ()
 
     def execute(self, tx: Transaction) -> None:  # noqa: ARG002
         self.seqs, self.stored = [], []

@@ -106,7 +106,7 @@ SESSION_SAVE_RESULTS = either(
 )
 
 
-class SavePutResults(Op):
+class SavePutResults(Op, msgspec.Struct, eq=False):
     """Store the results of a session's recent puts, so that retries are idempotent.
 
     The stored results are replaced by `known` plus those of earlier puts in the same batch:
@@ -114,19 +114,10 @@ class SavePutResults(Op):
     number, put). Does nothing for a session without a token.
     """
 
-    __slots__ = ("known", "plain", "rows", "session")
-
-    def __init__(
-        self,
-        session: int,
-        known: Mapping[int, PutResult],
-        plain: Sequence[tuple[int, PutPlain, int, int]] = (),
-        rows: Sequence[tuple[int, PutRows]] = (),
-    ) -> None:
-        self.session = session
-        self.known = known
-        self.plain = plain
-        self.rows = rows
+    session: int
+    known: Mapping[int, PutResult]
+    plain: Sequence[tuple[int, PutPlain, int, int]] = ()
+    rows: Sequence[tuple[int, PutRows]] = ()
 
     def encode(self) -> bytes:
         """Encode all results. The puts must have been applied."""

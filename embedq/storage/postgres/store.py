@@ -14,6 +14,8 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+import msgspec
+
 from embedq.clock import SystemClock
 from embedq.errors import (
     EmbedqError,
@@ -100,14 +102,13 @@ def open_postgres_store(
             raise
 
 
-class _MakeDurable(Op):
+class _MakeDurable(Op, msgspec.Struct):
     """Set `synchronous_commit` for one transaction."""
 
-    def __init__(self, level: str) -> None:
-        self._level = level
+    level: str
 
     def execute(self, tx: Transaction) -> None:
-        tx.execute(_SET_DURABILITY, (self._level,))
+        tx.execute(_SET_DURABILITY, (self.level,))
 
 
 class PostgresStore(SqlStore):
