@@ -293,30 +293,6 @@ class QueueState:
     `stored` and `dead` count its messages and dead letters. `last` is an upper bound for its seqs.
     """
 
-    __slots__ = (
-        "blocked_puts",
-        "dead",
-        "discard_put",
-        "floor",
-        "gaps",
-        "groups",
-        "has_large_bodies",
-        "has_unique_keys",
-        "has_waiters",
-        "id",
-        "joiners",
-        "last",
-        "name",
-        "needs_collect",
-        "overdue_cursor",
-        "paused",
-        "policy",
-        "puts",
-        "reserved",
-        "scan_start",
-        "stored",
-    )
-
     def __init__(self, row: QueueRow) -> None:
         self.id = row.id
         self.name = row.name

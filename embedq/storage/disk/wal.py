@@ -63,19 +63,6 @@ class WriteAheadLog:
     interval limits what a power failure can lose.
     """
 
-    __slots__ = (
-        "_clock",
-        "_connection",
-        "_min_commits",
-        "_postponed",
-        "_since",
-        "checkpoint_pages",
-        "commits",
-        "health",
-        "next",
-        "written",
-    )
-
     def __init__(
         self, connection: sqlite3.Connection, checkpoint_pages: int, clock: Clock
     ) -> None:
