@@ -325,8 +325,6 @@ class ReleaseToTailTask(ReleaseTask):
 class DropLeasesTask(ReleaseTask):
     """End the leases of messages that were deleted before they could be delivered."""
 
-    __slots__ = ()
-
     def apply(self) -> None:
         """End the leases and unblock their ordering keys."""
         for lease in self._valid:

@@ -232,8 +232,6 @@ class BarrierTask(CompositeTask):
 class RemoveSettledTask(Task):
     """Commit an operation that deletes fully settled messages, and update the queue's counts."""
 
-    __slots__ = ("_op", "_queue")
-
     def __init__(self, queue: QueueState, op: PruneSettled | PruneScanned) -> None:
         super().__init__(64)
         self._queue = queue

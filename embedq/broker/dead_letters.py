@@ -453,8 +453,6 @@ class DeadLetters(DeadLetterReader):
 class RedriveTask(Task):
     """Move dead letters back to their queue as new messages."""
 
-    __slots__ = ("_engine", "_queue", "_rows", "op")
-
     def __init__(self, engine: Core, queue: QueueState, rows: Sequence[DeadRow]) -> None:
         super().__init__(sum(len(row.body) for row in rows))
         self._engine = engine
@@ -487,8 +485,6 @@ class RedriveTask(Task):
 
 class PurgeDeadTask(Task):
     """Delete dead letters."""
-
-    __slots__ = ("_queue", "op")
 
     def __init__(self, queue: QueueState, rows: Sequence[DeadRow]) -> None:
         super().__init__(64)

@@ -22,8 +22,6 @@ from embedq.storage.writer import Task
 class _DeleteQueueTask(Task):
     """Delete a queue whose jobs up to the seq `after` have been deleted."""
 
-    __slots__ = ("_engine", "_queue", "after", "op")
-
     exclusive = True  # earlier puts must have updated the queue's seq range
 
     def __init__(self, engine: Core, queue: QueueState, after: int = 0) -> None:

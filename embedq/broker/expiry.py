@@ -36,8 +36,6 @@ class ExpireMessagesTask(Task):
     Leased messages are skipped, so that consumers can finish, and are listed in `leased`.
     """
 
-    __slots__ = ("_by_queue", "_cancels", "_engine", "_expiries", "leased")
-
     exclusive = True  # `prepare` reads the expiry times from the store
 
     def __init__(self, engine: Core, expired: Sequence[tuple[QueueState, int]]) -> None:

@@ -155,8 +155,6 @@ class Interruptions:
 class _RecordTask(Task):
     """Close interrupted deliveries as failed attempts."""
 
-    __slots__ = ("_engine", "_found", "_on_recorded", "_planned", "_redact")
-
     exclusive = True  # `prepare` reads the deliveries from the store
 
     def __init__(

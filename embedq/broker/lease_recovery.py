@@ -107,8 +107,6 @@ def _recovered_counter(engine: Core, row: DeliveryRow) -> int:
 class ReissueTask(Task):
     """Reissue a reconnecting client's valid leases under the current epoch."""
 
-    __slots__ = ("_engine", "_epoch", "_open", "_presented", "_recovered", "_session", "leases")
-
     exclusive = True  # `prepare` reads the open deliveries from the store
 
     def __init__(

@@ -451,8 +451,6 @@ class Maintenance:
 class SaveCounts(Task):
     """Save counts and floors, so that the next host does not have to recompute them."""
 
-    __slots__ = ("_close_session", "_engine", "_exact", "_op", "_queues")
-
     exclusive = True  # floors must reflect all earlier tasks
 
     def __init__(
@@ -492,8 +490,6 @@ class SaveCounts(Task):
 
 class RetentionTask(Task):
     """Delete messages that a group settled longer ago than the retention period."""
-
-    __slots__ = ("_group", "op")
 
     def __init__(self, group: GroupState, op: PruneRetained) -> None:
         super().__init__(64)

@@ -24,8 +24,6 @@ from embedq.storage.writer import Task
 class DeclareOffsetGroupTask(DeclareGroupTask):
     """Create an offset group or change its maximum hold time."""
 
-    __slots__ = ("_after", "_hold_ms")
-
     def __init__(
         self, engine: Core, queue: QueueState, name: str, start: str, hold_ms: int, after: int = 0
     ) -> None:
@@ -52,8 +50,6 @@ class DeclareOffsetGroupTask(DeclareGroupTask):
 
 class AdvanceOffsetTask(Task):
     """Advance an offset group over one range of seqs."""
-
-    __slots__ = ("_group", "op")
 
     exclusive = True  # messages settled in the same commit would be counted twice
 
@@ -166,8 +162,6 @@ def expire_read_messages(engine: Core) -> Batches:
 
 class SeekTask(Task):
     """Make the settled messages of a consumer group deliverable again, from a seq onward."""
-
-    __slots__ = ("_engine", "_group", "_op")
 
     exclusive = True  # `apply` rebuilds the ready index
 

@@ -33,8 +33,6 @@ _options = attrgetter("kind", *set(Draft.__struct_fields__) - {"kind", "body", "
 class _OutboxTask(Task):
     """Base class of tasks that handle the rows whose keys are not known yet."""
 
-    __slots__ = ("_count", "_engine", "_generation", "_messages", "_outbox", "_selected_in")
-
     exclusive = True  # `prepare` must see the keys of all earlier tasks
 
     def __init__(
@@ -65,8 +63,6 @@ class _OutboxTask(Task):
 
 class RelayTask(_OutboxTask):
     """Store as many leading rows as fit into their queue."""
-
-    __slots__ = ("_now", "_put", "_queue", "_rows")
 
     def __init__(
         self,
@@ -139,8 +135,6 @@ def _are_plain(messages: Sequence[OutboxMessage]) -> bool:
 
 class CancelCallTask(_OutboxTask):
     """Store a call as a cancelled job, unless it has been relayed."""
-
-    __slots__ = ("_queue",)
 
     def __init__(
         self, engine: Core, outbox: str, generation: int, queue: str, message: OutboxMessage

@@ -42,8 +42,6 @@ class CancelTask(Task):
     settled are also skipped.
     """
 
-    __slots__ = ("_engine", "_op", "_queue", "_seqs", "_settled", "leased", "removed")
-
     exclusive = True  # `prepare` reads the settlements from the store
 
     def __init__(self, engine: Core, queue: QueueState, seqs: Sequence[int]) -> None:
@@ -99,8 +97,6 @@ def cancel_messages(engine: Core, queue: QueueState, seqs: Sequence[int]) -> lis
 
 class PurgeTask(CancelTask):
     """Delete messages from all groups, including leased ones, whose leases become stale."""
-
-    __slots__ = ("_revoked",)
 
     def prepare(self) -> Sequence[Op]:
         """Record the affected leases and which groups have settled each message."""
@@ -203,8 +199,6 @@ def _next_batch(engine: Core, queue: QueueState, after: int, upto: int) -> list[
 
 class RemoveGroupTask(Task):
     """Remove a group, with its deliveries of `seqs` and of its leased messages."""
-
-    __slots__ = ("_group", "_seqs")
 
     exclusive = True  # the number of groups decides whether an ack deletes its message
 

@@ -23,8 +23,6 @@ from embedq.storage.writer import Task
 class DeclareQueueTask(Task):
     """Create a queue or replace its policy. With no policy, an existing queue is unchanged."""
 
-    __slots__ = ("_engine", "_name", "_op", "_policy")
-
     exclusive = True  # the retention setting decides whether an ack deletes its message
 
     def __init__(self, engine: Core, name: str, policy: QueuePolicy | None) -> None:
@@ -48,8 +46,6 @@ class DeclareQueueTask(Task):
 
 class DeclareGroupTask(Task):
     """Create a consumer group if it does not exist."""
-
-    __slots__ = ("_engine", "_op", "_queue", "_start")
 
     exclusive = True  # the number of groups decides whether an ack deletes its message
 

@@ -119,8 +119,6 @@ def _error_type(error: bytes | None) -> str:
 class LeaseExpiryTask(NackTask):
     """Fail the attempts of expired leases and retry them immediately."""
 
-    __slots__ = ()
-
     def __init__(self, engine: Core, group: GroupState, leases: Sequence[Lease]) -> None:
         super().__init__(engine, group, leases, Outcome.TIMED_OUT, None, 0)
 
@@ -152,8 +150,6 @@ def expire_leases(engine: Core) -> int:
 
 class CrashTask(SettleTask):
     """Fail attempts whose worker died. Each message becomes a suspect or a dead letter."""
-
-    __slots__ = ("_cause", "_error", "_planned")
 
     def __init__(
         self, engine: Core, group: GroupState, leases: Sequence[Lease], cause: ErrorInfo

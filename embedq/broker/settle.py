@@ -123,17 +123,6 @@ def _reject_task(engine: Core, lease: Lease, disposition: Rejected) -> RejectTas
 class SettleByIdTask(Task):
     """Settle a message for a group, whether or not it is leased."""
 
-    __slots__ = (
-        "_ack",
-        "_dead_letter",
-        "_disposition",
-        "_engine",
-        "_group",
-        "_seq",
-        "_settlement",
-        "missing",
-    )
-
     exclusive = True  # `prepare` reads the message's state from the store
 
     def __init__(

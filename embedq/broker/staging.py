@@ -195,8 +195,6 @@ class PublishTask(Task):
     If `stage` is given, it runs first in the same commit.
     """
 
-    __slots__ = ("_drop", "_engine", "_parts", "_queue", "_record", "_stage_ops", "full", "op")
-
     exclusive = True  # `prepare` reads the sink's record and the oldest messages from the store
 
     def __init__(

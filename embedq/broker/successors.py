@@ -33,8 +33,6 @@ class KeyHead(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _ClaimSuccessorsTask(Task):
-    __slots__ = ("_engine", "_group", "_heads", "_limit", "counters")
-
     exclusive = True  # `prepare` reads the store
 
     def __init__(self, engine: Core, group: GroupState, heads: list[KeyHead], limit: int) -> None:
@@ -74,8 +72,6 @@ class _ClaimSuccessorsTask(Task):
 
 
 class _SettleSuccessorsTask(Task):
-    __slots__ = ("_ack", "_acked", "_engine", "_group", "_released")
-
     exclusive = True  # `prepare` reads the store
 
     def __init__(

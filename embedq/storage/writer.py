@@ -31,7 +31,10 @@ from embedq.support.locks import new_lock
 
 
 class Task:
-    """A unit of work for the writer. All its methods are called with the writer lock held."""
+    """A unit of work for the writer. All its methods are called with the writer lock held.
+
+    Only the subclasses that an ordinary put, claim or settlement creates declare `__slots__`.
+    """
 
     __slots__ = ("done", "error", "gate", "size")
 

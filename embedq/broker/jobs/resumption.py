@@ -83,8 +83,6 @@ class _CancelChildrenTask(PurgeTask):
     Another thread may have handled some of them since they were listed.
     """
 
-    __slots__ = ("_listed", "compensating")
-
     def __init__(self, engine: Core, queue: QueueState, seqs: list[int]) -> None:
         super().__init__(engine, queue, seqs)
         self._listed = seqs

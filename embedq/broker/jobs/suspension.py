@@ -223,8 +223,6 @@ def _rows(engine: Core, request: WaitRequest, children: Children | None) -> _Row
 class _EndRunTask(Task):
     """End a job's lease without using an attempt, and leave the job to the workflow tracker."""
 
-    __slots__ = ("_engine", "_group", "_seq", "_token", "lease")
-
     exclusive = True  # `prepare` reads the wait from the store
 
     def __init__(self, engine: Core, group: GroupState, seq: int, token: int, size: int) -> None:
@@ -259,8 +257,6 @@ class _EndRunTask(Task):
 class _ContinueTask(_EndRunTask):
     """Replace the call of a job, delete its journal and make it ready, in one commit."""
 
-    __slots__ = ("_body", "_headers")
-
     def __init__(
         self,
         engine: Core,
@@ -284,8 +280,6 @@ class _OpenWaitsTask(_EndRunTask):
     Children are stored even in a full queue: waiting for space would occupy the worker that has to
     make space.
     """
-
-    __slots__ = ("_abandoned", "_puts", "_suspends", "_waits")
 
     def __init__(
         self,

@@ -91,8 +91,6 @@ def start_step(engine: Core, queue: str, seq: int, token: int, name: str) -> boo
 class FencedTask(StoreOnlyTask):
     """Commit operations only if a lease is still current."""
 
-    __slots__ = ("_group", "_ops", "_seq", "_token", "stale")
-
     def __init__(self, group: GroupState, seq: int, token: int, ops: Sequence[Op]) -> None:
         super().__init__(ops[0])
         self._ops = ops
@@ -112,8 +110,6 @@ class CancelJobTask(PurgeTask):
 
     With `cleanup`, a job that may have work to undo is only asked to stop.
     """
-
-    __slots__ = ("_cancels", "_cleanup", "_force")
 
     def __init__(
         self, engine: Core, queue: QueueState, seq: int, *, force: bool, cleanup: bool = False

@@ -243,8 +243,6 @@ def _add_totals(totals: dict[str, JobTotals], minutes: Iterable[AddHistory]) -> 
 class SaveHistory(Task):
     """Commit the next part of the unsaved history."""
 
-    __slots__ = ("_minutes", "_recorder")
-
     exclusive = True  # its failure must not fail a settlement
 
     def __init__(self, recorder: HistoryRecorder) -> None:

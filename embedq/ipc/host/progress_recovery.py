@@ -127,18 +127,6 @@ def _record_interruptions(
 class _RecoverProgress(Task):
     """Settle the open deliveries of exited sessions that were not running."""
 
-    __slots__ = (
-        "_acks",
-        "_engine",
-        "_hosts",
-        "_open",
-        "_progress",
-        "_released",
-        "_results",
-        "_rows",
-        "_times",
-    )
-
     exclusive = True
 
     def __init__(
