@@ -61,11 +61,9 @@ class DeadLetterSource(Protocol):
 
     def dead(self, queue: int, after: int, limit: int) -> list[DeadRow]:
         """Return up to `limit` dead letters of a queue with ids above `after`, oldest first."""
-        ...
 
     def dead_letter(self, seq: int, group: int) -> DeadRow | None:
         """Return the dead letter of a message in a group, or None."""
-        ...
 
 
 class DeadLetterFilter(msgspec.Struct, frozen=True):

@@ -22,7 +22,6 @@ class Named(Protocol):
     @property
     def name(self) -> str:
         """The queue name."""
-        ...
 
 
 def checksum(headers: bytes | None, body: bytes) -> int:

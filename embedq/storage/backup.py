@@ -59,11 +59,9 @@ class Lock(Protocol):
 
     def acquire(self) -> bool:
         """Block until the lock is acquired."""
-        ...
 
     def release(self) -> None:
         """Release the lock."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)

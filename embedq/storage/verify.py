@@ -51,7 +51,6 @@ class Readable(Protocol):
 
     def read(self, query: Callable[[sqlite3.Connection], T]) -> T:
         """Run `query` on one short snapshot."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)

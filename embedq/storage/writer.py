@@ -69,7 +69,6 @@ class RecoveryListener(Protocol):
 
     def interrupted(self) -> None:
         """Rebuild the state from the store, because the outcome of a commit is unknown."""
-        ...
 
 
 def split_batch(batch: list[Task]) -> list[list[Task]]:
