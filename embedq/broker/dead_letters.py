@@ -98,8 +98,12 @@ class DeadLetterFilter(msgspec.Struct, frozen=True):
                 argument="reason",
             )
         if self.error is not None and not isinstance(self.error, str):
-            hint = "pass a substring of the last error's type or message"
-            raise invalid_value("error", self.error, "a str", hint)
+            raise invalid_value(
+                "error",
+                self.error,
+                "a str",
+                "pass a substring of the last error's type or message",
+            )
         if self.group is not None:
             check_group_name(self.group)
         if self.limit is not None:

@@ -528,8 +528,9 @@ def _error_info(error: BaseException | str | None, limits: Limits) -> ErrorInfo 
     if isinstance(error, str):
         return ErrorInfo.capped("nack", error, limit=limits.error_bytes)
     if not isinstance(error, BaseException):
-        hint = "pass the caught exception or a description"
-        raise invalid_value("error", error, "an exception or a str", hint)
+        raise invalid_value(
+            "error", error, "an exception or a str", "pass the caught exception or a description"
+        )
     return ErrorInfo.from_exception(error, limit=limits.error_bytes)
 
 

@@ -117,8 +117,12 @@ class Batch(Sequence[T_co], Generic[T_co]):
             InvalidOption: `error` is not an exception instance.
         """
         if not isinstance(error, BaseException):
-            hint = "to give a reason as a string, use batch.reject()"
-            raise invalid_value("error", error, "an exception instance", hint)
+            raise invalid_value(
+                "error",
+                error,
+                "an exception instance",
+                "to give a reason as a string, use batch.reject()",
+            )
         self._set_outcome(index, error)
 
     def reject(self, index: int, reason: str = "") -> None:
