@@ -155,11 +155,11 @@ class CallHandler:
 
     def _handler(self, session: Session, request: protocol.Call) -> Handler:
         if request.verb == WORKER_DIED:
-            self._on_worker_exit(_argument(request, WorkerExit))
+            self._on_worker_exit(decode_argument(request, WorkerExit))
             return _return_nil
         if request.verb == WORKERS_BUSY:
             if request.n > session.busy_report:  # a resent report follows a newer one
-                session.busy_workers = _argument(request, frozenset[bytes])
+                session.busy_workers = decode_argument(request, frozenset[bytes])
                 session.busy_report = request.n
             return _return_nil
         handler = self._handlers.get(request.verb)
@@ -218,7 +218,8 @@ def is_serialized(handler: Handler) -> bool:
     return bool(getattr(handler, "serialized", False))
 
 
-def _argument(request: protocol.Call, kind: type[T]) -> T:
+def decode_argument(request: protocol.Call, kind: type[T]) -> T:
+    """Decode the argument of a call that is not an RPC method. Raises InvalidPayload."""
     try:
         return msgspec.msgpack.decode(request.args, type=kind)
     except msgspec.MsgspecError as error:

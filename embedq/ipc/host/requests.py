@@ -8,7 +8,6 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
 from embedq.broker.aio import LoopWaiter, aput_idempotent, arun_idempotent, current_bridge
@@ -26,12 +25,11 @@ from embedq.errors import (
     EmbedqError,
     GroupNotFound,
     InvalidOption,
-    InvalidPayload,
     QueueNotFound,
     StaleLease,
 )
 from embedq.ipc import protocol
-from embedq.ipc.host.calls import CallHandler, OnWorkerExit
+from embedq.ipc.host.calls import CallHandler, OnWorkerExit, decode_argument
 from embedq.ipc.host.combined_claims import ClaimCombiner
 from embedq.ipc.host.leases import deliver, settle_pairs, stale_positions
 from embedq.ipc.host.permits import RemotePrefetching
@@ -438,10 +436,7 @@ class RequestHandler:
         if request.verb != protocol.PUT_BATCHES:
             self._start_call(session, request)
         elif not session.is_in_flight(request.n):
-            try:
-                put = msgspec.msgpack.decode(request.args, type=protocol.PutBatches)
-            except msgspec.MsgspecError as error:
-                raise InvalidPayload(f"invalid arguments for {request.verb}: {error}") from error
+            put = decode_argument(request, protocol.PutBatches)
             session.advance_watermark(put.seen)
             if (recorded := session.request_log.results.get(request.n)) is not None:
                 self.respond(session, _recorded_rows_result(request.n, recorded))
