@@ -13,17 +13,19 @@ from sphinx.application import Sphinx
 
 #: The sections of the sidebar and their pages, relative to docs/. Every page must be listed.
 NAVIGATION = {
-    "Introduction": "getting-started choosing guarantees ../examples/README",
+    "Introduction": "getting-started choosing migrating guarantees ../examples/README",
     "Jobs": """
         jobs retries finding-jobs schedules workflows rate-limits outbox testing frameworks
-        django-tasks
+        django-tasks recipes
     """,
     "Queues": "queues producing consumers message-bodies",
-    "Production": "deployment configuration postgresql shutdown security performance windows",
+    "Production": """
+        deployment kubernetes configuration postgresql shutdown security performance windows
+    """,
     "Operations": """
         dashboard operations monitoring logging import-export backup-and-recovery upgrading
     """,
-    "Network": "listeners protocols/* ../transports/README",
+    "Network": "http-api listeners protocols/* ../transports/README",
     "Spark": "spark spark-pipelines",
     "Reference": "reference/api reference/cli reference/*",
     "Project": "../CHANGELOG ../SECURITY ../CONTRIBUTING",
@@ -45,8 +47,9 @@ smartquotes = False
 
 html_theme = "furo"
 html_title = f"embedq {release}"
-html_static_path = ["site.css"]
+html_static_path = ["site.css", "site.js"]
 html_css_files = ["site.css"]
+html_js_files = ["site.js"]
 html_copy_source = False
 html_show_copyright = False
 html_use_index = False
@@ -78,8 +81,7 @@ def write_index(app: Sphinx, error: Exception | None) -> None:
 
 
 def setup(app: Sphinx) -> None:
-    """Register the event handlers, and show blocks of other languages as plain text."""
+    """Register the event handlers, and show the output of examples as plain text."""
     app.connect("source-read", prepare_source)
     app.connect("build-finished", write_index)
-    for language in ("output", "mermaid"):
-        app.add_lexer(language, TextLexer)
+    app.add_lexer("output", TextLexer)

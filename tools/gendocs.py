@@ -17,6 +17,7 @@ sys.path.insert(0, str(ROOT))
 
 import click  # noqa: E402
 
+from docs_diagram import state_diagram  # noqa: E402
 from docs_signatures import fields_of, property_of, signature_of  # noqa: E402
 from embedq import catalogue, decisions, errors, lifecycle, limits  # noqa: E402
 from embedq.cli import exits, program  # noqa: E402
@@ -100,14 +101,6 @@ def render_lifecycle() -> str:
     states = comments_of(lifecycle, "State")
     outcomes = comments_of(lifecycle, "Outcome")
     reasons = comments_of(lifecycle, "Reason")
-    arrows: dict[tuple[str, str], list[str]] = {}
-    for row in lifecycle.TRANSITIONS:
-        ends = (row.source or "[*]", row.target or "[*]")
-        arrows.setdefault(ends, []).append(row.event.value)
-    diagram = "\n".join(
-        f"    {source} --> {target}: {', '.join(events)}"
-        for (source, target), events in arrows.items()
-    )
     rows = [
         (
             f"`{row.event}`",
@@ -125,10 +118,11 @@ def render_lifecycle() -> str:
         "A message has one state in each consumer group. `-` means that it does not exist.",
         _table(("state", "meaning"), [(f"`{s}`", states[s.name]) for s in lifecycle.State]),
         "## Transitions",
+        "![The states of a message and the transitions between them](lifecycle.svg)",
+        "An arrow that starts at a dashed box applies to every state in that box.",
         "No other transitions occur. *Attempt* shows whether the delivery counts towards "
         "`max_attempts`, and *outcome* is the value recorded in the history.",
         _table(("event", "from", "to", "attempt", "outcome", "note"), rows),
-        f"```mermaid\nstateDiagram-v2\n{diagram}\n```",
         "## Outcomes",
         f"Outcomes of {lifecycle.FINAL} and higher are final. Lower ones lead to a retry.",
         _table(
@@ -320,6 +314,13 @@ def _markdown(member: object) -> str:
     return re.sub(pattern, section, inspect.getdoc(member) or "")
 
 
+def _described(signature: str, description: str) -> list[str]:
+    """Order the parts of a member. Overloads and the types of options follow the description."""
+    if "Unpack[" in signature or len(re.findall(r"(?m)^(?:async )?def ", signature)) > 1:
+        return [description, "Signature:", _code(signature)]
+    return [_code(signature), description]
+
+
 def _api_entry(path: str) -> Iterable[str]:
     target = pkgutil.resolve_name(path)
     name, text = target.__name__, _markdown(target)
@@ -347,8 +348,7 @@ def _api_entry(path: str) -> Iterable[str]:
         if inspect.isfunction(function) and function.__doc__:
             describe = signature_of if function is member else property_of
             yield f"### {name}.{attribute}"
-            yield _code(describe(attribute, function))
-            yield _markdown(function)
+            yield from _described(describe(attribute, function), _markdown(function))
             if f"a{attribute}" in members:
                 yield f"Async variant: `a{attribute}`."
 
@@ -382,6 +382,7 @@ def _number(value: float) -> str:
 PAGES: Final[dict[str, Callable[[], str]]] = {
     "api.md": render_api,
     "lifecycle.md": render_lifecycle,
+    "lifecycle.svg": lambda: state_diagram(lifecycle.TRANSITIONS),
     "errors.md": render_errors,
     "limits.md": render_limits,
     "events.md": render_events,
