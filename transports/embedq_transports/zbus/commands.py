@@ -21,7 +21,6 @@ from embedq_transports.zbus.context import (
     Client,
     RequestContext,
     channel_not_found,
-    error_response,
     queue_not_found,
 )
 from embedq_transports.zbus.filters import Filter
@@ -109,11 +108,7 @@ class CommandHandler:
         request.block()
         request.is_refreshed = True
 
-        def resume(error: EmbedqError | None) -> None:
-            if error is None:
-                session.run(request)
-            else:
-                request.complete(error_response(error, request))
+        resume = request.on_success(lambda _: session.run(request))
 
         def on_refreshed(error: EmbedqError | None) -> None:
             if error is None and removed is not None:
@@ -158,7 +153,7 @@ class CommandHandler:
             return None
         elif command not in ("create", "remove") and _queue(mq) in self._registry.removed:
             if request.is_refreshed:
-                request.complete(error_response(QueueNotFound(mq), request))
+                request.fail(QueueNotFound(mq))
             else:
                 self._refresh(request, _queue(mq))  # It may have been created again.
             return None
@@ -219,7 +214,7 @@ class CommandHandler:
             if error is None or isinstance(error, QueueNotFound | GroupNotFound):
                 request.reply(200, f"OK, REMOVE ({where})")  # Removal is idempotent.
             else:
-                request.complete(error_response(error, request))
+                request.fail(error)
 
         if channel is None:
             self._remove_queue(self._broker, queue, on_removed)
@@ -343,7 +338,7 @@ class CommandHandler:
             if isinstance(stats, QueueNotFound) and mq is not None:
                 stats = []
             if isinstance(stats, EmbedqError):
-                request.complete(error_response(stats, request))
+                request.fail(stats)
                 return
             visible = [
                 _describe_queue(each, registry, positions)
@@ -405,7 +400,7 @@ class _PutCallback:
     def __call__(self, result: Receipt | EmbedqError) -> None:
         session, request = self._session, self._request
         if isinstance(result, EmbedqError):
-            request.complete(error_response(result, request))
+            request.fail(result)
         else:
             self._registry.queue(self._queue).last_pub_ms = session.connection.broker.now_ms()
             request.reply(200, f"OK, PUB (mq={self._mq})", ack=self._ack, receipt=result)
@@ -466,7 +461,7 @@ class CreateCommand:
         was_removed = self._queue in self._registry.removed
         broker.call(
             lambda: self._declare(admin, was_removed=was_removed),
-            self._on_declared,
+            request.on_success(self._on_declared),
             right="manage",
             queue=self._queue,
         )
@@ -503,11 +498,8 @@ class CreateCommand:
             return "end" if self._offset == END else "beginning"
         return "beginning" if {self._type, self._existing_type} & {DISK, DB} else "auto"
 
-    def _on_declared(self, result: tuple[bool, bool] | EmbedqError) -> None:
+    def _on_declared(self, result: tuple[bool, bool]) -> None:
         request, registry = self._request, self._registry
-        if isinstance(result, EmbedqError):
-            request.complete(error_response(result, request))
-            return
         is_new, checksum_matches = result
         registry.removed.discard(self._queue)
         state = registry.queue(self._queue)
@@ -519,10 +511,9 @@ class CreateCommand:
         if self._mask is not None:
             state.mask = self._mask
 
-        def on_persisted(error: EmbedqError | None) -> None:
-            if error is not None:
-                request.complete(error_response(error, request))
-            elif not checksum_matches:
+        @request.on_success
+        def on_persisted(_: None) -> None:
+            if not checksum_matches:
                 text = (
                     f"no message with id {self._checksum} is stored at offset {self._offset}; "
                     "check both, and set retain on the queue to keep consumed messages"
@@ -564,7 +555,7 @@ class CreateCommand:
         if error is None:
             self._request.reply(200, f"OK, CREATE (mq={self._mq},channel={self._channel})")
         else:
-            self._request.complete(error_response(error, self._request))
+            self._request.fail(error)
 
 
 def _has_id(row: Any, checksum: str) -> bool:  # noqa: ANN401  # storage types are private

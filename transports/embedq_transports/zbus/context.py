@@ -5,7 +5,7 @@ from __future__ import annotations
 import uuid
 from collections import deque
 from collections.abc import Callable
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from embedq.errors import (
     EmbedqError,
@@ -32,6 +32,7 @@ from embedq_transports.zbus.options import ListenerConfig
 FlushCallback = Callable[[bool], object]
 
 _EMPTY_MESSAGE = Message({}, {})
+T = TypeVar("T")
 
 
 class ResponseSlot:
@@ -198,6 +199,19 @@ class RequestContext:
             )
         self._fill(data, on_flushed)
 
+    def fail(self, error: EmbedqError) -> None:
+        """Complete the request with the response for a failed operation."""
+        status, text = error_status(error), error.message
+        if isinstance(error, QueueNotFound):
+            status, text = 404, queue_not_found(self.message.text("mq") or "")
+        elif isinstance(error, GroupNotFound):
+            status, text = 404, channel_not_found(self.message.text("channel") or "")
+        self.complete(text_response(status, text, self.wire_id))
+
+    def on_success(self, then: Callable[[T], object]) -> Callable[[T | EmbedqError], object]:
+        """Return a callback that passes a result to `then`, but fails the request on an error."""
+        return lambda found: self.fail(found) if isinstance(found, EmbedqError) else then(found)
+
     def _fill(self, data: bytes, on_flushed: FlushCallback | None = None) -> None:
         self.is_done = True
         self._session.responses.fill(self._slot, data, on_flushed)
@@ -222,18 +236,6 @@ class RequestContext:
             extra = "" if receipt is None else f"{MESSAGE_ID}: {receipt.id}\r\n"
             keep_alive = not self._slot.last
             self._fill(encode_http_text(status, text, self.wire_id, extra, keep_alive=keep_alive))
-
-
-def error_response(error: EmbedqError, request: RequestContext) -> Response:
-    """Build the response for a failed operation."""
-    message = request.message
-    if isinstance(error, QueueNotFound):
-        return text_response(404, queue_not_found(message.text("mq") or ""), request.wire_id)
-    if isinstance(error, GroupNotFound):
-        return text_response(
-            404, channel_not_found(message.text("channel") or ""), request.wire_id
-        )
-    return text_response(error_status(error), error.message, request.wire_id)
 
 
 def error_status(error: EmbedqError) -> int:

@@ -11,7 +11,7 @@ from embedq.message import Receipt
 from embedq.names import check_queue_name, from_wire
 from embedq.net.timers import Timer
 from embedq_transports.zbus.codec.responses import TRANSPORT_HEADERS, Response
-from embedq_transports.zbus.context import Client, RequestContext, error_response
+from embedq_transports.zbus.context import Client, RequestContext
 from embedq_transports.zbus.mapping import client_name, to_draft
 from embedq_transports.zbus.registry import Registry
 
@@ -62,14 +62,11 @@ class RpcHandler:
             return
         request.block()
 
-        def on_queues(queues: list[str] | EmbedqError) -> None:
-            if isinstance(queues, EmbedqError):
-                request.complete(error_response(queues, request))
-            else:
-                self._queues = set(queues) - self._registry.removed
-                self._dispatch(request, url, self._queues)
+        def on_queues(queues: list[str]) -> None:
+            self._queues = set(queues) - self._registry.removed
+            self._dispatch(request, url, self._queues)
 
-        session.connection.broker.queues(on_queues)
+        session.connection.broker.queues(request.on_success(on_queues))
 
     def forget_queues(self) -> None:
         """Make the next call list the queues again."""
@@ -103,10 +100,7 @@ class RpcHandler:
         clear = request.message.flag("clearbind", default=True)
         request.block()
 
-        def on_queues(queues: list[str] | EmbedqError) -> None:
-            if isinstance(queues, EmbedqError):
-                request.complete(error_response(queues, request))
-                return
+        def on_queues(queues: list[str]) -> None:
             visible = set(queues) - registry.removed
             for url in urls:
                 # A binding must not divert the calls of a queue that the client cannot manage.
@@ -127,7 +121,9 @@ class RpcHandler:
                 registry.bindings = bindings
                 request.reply(200, f"OK, BIND URL (mq={mq})")
 
-        broker.call(broker.admin.queues, on_queues, right="manage", queue=queue)
+        broker.call(
+            broker.admin.queues, request.on_success(on_queues), right="manage", queue=queue
+        )
 
     def _publish(self, request: RequestContext, queue: str) -> None:
         session, message = self._session, request.message
@@ -143,13 +139,13 @@ class RpcHandler:
                 self._registry.hold_credentials,
             )
         except EmbedqError as error:
-            request.complete(error_response(error, request))
+            request.fail(error)
             return
 
         def on_stored(result: Receipt | EmbedqError) -> None:
             if isinstance(result, EmbedqError):
                 self._stop_waiting(request)
-                request.complete(error_response(result, request))
+                request.fail(result)
             elif session.is_websocket:
                 request.complete(None)  # The reply is pushed as a separate message.
             else:

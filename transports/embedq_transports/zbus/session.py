@@ -34,7 +34,6 @@ from embedq_transports.zbus.context import (
     FlushCallback,
     RequestContext,
     ResponseQueue,
-    error_response,
 )
 from embedq_transports.zbus.filters import BadFilter
 from embedq_transports.zbus.options import ListenerConfig
@@ -292,7 +291,7 @@ class ZbusSession(Session):
         except BadFilter as error:
             request.complete(text_response(400, str(error), request.wire_id))
         except EmbedqError as error:
-            request.complete(error_response(error, request))
+            request.fail(error)
 
     def suspend(self) -> None:
         """Make later requests wait until resume() is called."""

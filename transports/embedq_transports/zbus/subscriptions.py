@@ -24,7 +24,6 @@ from embedq_transports.zbus.context import (
     Client,
     RequestContext,
     channel_not_found,
-    error_response,
     error_status,
     queue_not_found,
 )
@@ -101,18 +100,12 @@ class Subscriptions:
             return
         request.block()
 
-        def on_found(error: EmbedqError | None) -> None:
-            if error is not None:
-                request.complete(error_response(error, request))
-                return
+        def on_found(_: None) -> None:
             # Other processes must know the subscriber before it is confirmed.
-            callback = partial(connection.pass_result, on_reported)
+            callback = partial(connection.pass_result, request.on_success(on_reported))
             self._registry.metadata.refresh(connection.site, callback, (*key, tag_filter.text))
 
-        def on_reported(error: EmbedqError | None) -> None:
-            if error is not None:
-                request.complete(error_response(error, request))
-                return
+        def on_reported(_: None) -> None:
             if key in self._subscribers:
                 update(self._subscribers[key])
                 return
@@ -139,7 +132,7 @@ class Subscriptions:
             self._unpark(state)
 
         connection.site.network.names.forget(*key)  # Another process may have recreated it.
-        connection.broker.find(*key, on_found)
+        connection.broker.find(*key, request.on_success(on_found))
 
     def _set_window(self, subscriber: Subscriber, window: int | None, state: ChannelState) -> None:
         if subscriber.subscription is not None:
@@ -233,7 +226,7 @@ class Subscriptions:
                 where = f"mq={mq},channel={channel},offset={offset}"
                 request.reply(200, f"OK, {command.upper()} ({where})", ack=reply)
             else:
-                request.complete(error_response(error, request))
+                request.fail(error)
 
         connection = self._session.connection
 
@@ -410,7 +403,7 @@ class TakeCommand:
         if error is None:
             self._claim()
         else:
-            self._request.complete(error_response(error, self._request))
+            self._request.fail(error)
 
     def _claim(self) -> None:
         limit = min(_TAKE_BATCH, self.limit - len(self._claimed))
@@ -425,7 +418,7 @@ class TakeCommand:
         if isinstance(result, EmbedqError):
             for delivery in self._claimed:
                 delivery.release()
-            self._request.complete(error_response(result, self._request))
+            self._request.fail(result)
             return
         self._claimed += result
         self._bytes += sum(len(each.body) for each in result)
