@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Final
 
 from embedq.errors import EmbedqError, InvalidOption
@@ -25,6 +26,7 @@ def stored_position(admin: Admin, queue: str, group: str) -> int:
         return 0  # The group was just removed, or the host runs 0.1.0, which lacks this call.
 
 
+@dataclass(eq=False, repr=False)
 class Seek:
     """Moves a channel to an offset, then calls `callback`.
 
@@ -32,31 +34,24 @@ class Seek:
     `is_new` tells whether the channel was created by the same command.
     """
 
-    def __init__(
-        self,
-        broker: Access,
-        registry: Registry,
-        queue: str,
-        group: str,
-        *,
-        offset: int,
-        is_new: bool,
-        callback: Callback,
-    ) -> None:
-        self._broker = broker
-        self._queue = queue
-        self._group = group
-        self._queue_state = registry.queue(queue)
-        self._channel = registry.channel(queue, group)
-        self._offset = offset
-        self._is_new = is_new
-        self._callback = callback
+    _broker: Access
+    _registry: Registry
+    _queue: str
+    _group: str
+    _: KW_ONLY
+    offset: int
+    is_new: bool
+    callback: Callback
+
+    def __post_init__(self) -> None:
+        self._queue_state = self._registry.queue(self._queue)
+        self._channel = self._registry.channel(self._queue, self._group)
 
     def start(self) -> None:
         """Start the move."""
-        if self._is_new and self._offset <= 0:
-            self._callback(None)  # The group was created at the beginning or the end.
-        elif self._offset == END:
+        if self.is_new and self.offset <= 0:
+            self.callback(None)  # The group was created at the beginning or the end.
+        elif self.offset == END:
             self._broker.call(self._purge, self._on_purged)
         else:
             self._skip()
@@ -68,10 +63,10 @@ class Seek:
 
     def _on_purged(self, position: int | EmbedqError) -> None:
         if isinstance(position, EmbedqError):
-            self._callback(position)
+            self.callback(position)
         else:
             self._queue_state.advance(self._channel, position)
-            self._callback(None)
+            self.callback(None)
 
     def _skip(self) -> None:
         """Acknowledge the ready messages before the offset.
@@ -79,35 +74,35 @@ class Seek:
         This also precedes a rewind: a take completes only after earlier acks are committed, and
         an ack that committed after the rewind would consume its message again.
         """
-        limit = _SKIP_BATCH if self._offset > 0 else 1
+        limit = _SKIP_BATCH if self.offset > 0 else 1
         self._broker.take(self._queue, limit, self._on_claimed, group=self._group)
 
     def _on_claimed(self, result: list[Delivery] | EmbedqError) -> None:
         if isinstance(result, EmbedqError):
-            self._callback(result)
+            self.callback(result)
             return
         for delivery in result:
-            if delivery.seq < self._offset:
+            if delivery.seq < self.offset:
                 self._queue_state.advance(self._channel, delivery.seq + 1)
                 delivery.ack()
             else:
                 delivery.release()
-        if any(delivery.seq < self._offset for delivery in result):
+        if any(delivery.seq < self.offset for delivery in result):
             self._skip()
         else:
             self._channel.position = 0  # From here on, the stored position applies.
-            self._broker.call(self._rewind, self._callback)
+            self._broker.call(self._rewind, self.callback)
 
     def _rewind(self) -> None:
         """Replay the stored messages from the offset. Runs on a worker thread."""
-        admin, queue, offset = self._broker.admin, self._queue, max(self._offset, 0)
+        admin, queue, offset = self._broker.admin, self._queue, max(self.offset, 0)
         consumed = self._queue_state.consumed
         if consumed is None:
             # Nothing is known about earlier runs, so a gap may be deleted messages. Retention
             # deletes the oldest first, so an older stored message shows that it is only a gap.
             position = stored_position(admin, queue, self._group)
             has_older = any(row.seq < offset for row in admin.peek(queue, 1, 0))
-            consumed = 0 if self._is_new or has_older or not offset else position
+            consumed = 0 if self.is_new or has_older or not offset else position
         first = admin.peek(queue, 1, max(offset - 1, 0))
         if offset < consumed and not (first and first[0].seq < consumed):
             raise InvalidOption(
@@ -116,5 +111,5 @@ class Seek:
                 argument="offset",
             )
         # A position of 0 is a 0.1.0 host, which can only move forward.
-        if first and not self._is_new and stored_position(admin, queue, self._group):
+        if first and not self.is_new and stored_position(admin, queue, self._group):
             admin.seek(queue, self._group, first[0].seq)

@@ -81,6 +81,7 @@ class Subscriptions:
         """Create or update a subscription. Raises BadInteger or BadFilter."""
         session, message = self._session, request.message
         window = message.number("window")
+        credit = None if window is None else max(0, window)
         filter_text = message.text("filter")
         tag_filter = Filter(filter_text or "")
         ack = message.flag("ack", default=True)
@@ -93,7 +94,10 @@ class Subscriptions:
                 existing.filter = tag_filter
             existing.acknowledges = message.flag(ACKNOWLEDGE, default=existing.acknowledges)
             request.reply(200, f"OK, SUB (mq={mq},channel={channel})", ack=ack)
-            self._set_window(existing, window, self._registry.channel(*key))
+            state = self._registry.channel(*key)
+            if existing.subscription is not None:
+                existing.subscription.credit = credit
+            self._unpark(state)
 
         if existing is not None and filter_text in (None, existing.filter.text):
             update(existing)
@@ -123,7 +127,7 @@ class Subscriptions:
                 key[0],
                 lambda delivery: self._on_delivery(subscriber, queue, state, delivery),
                 group=key[1],
-                credit=None if window is None else max(0, window),
+                credit=credit,
                 create=False,
                 failed=lambda error: self._on_error(subscriber, error),
             )
@@ -133,11 +137,6 @@ class Subscriptions:
 
         connection.site.network.names.forget(*key)  # Another process may have recreated it.
         connection.broker.find(*key, request.on_success(on_found))
-
-    def _set_window(self, subscriber: Subscriber, window: int | None, state: ChannelState) -> None:
-        if subscriber.subscription is not None:
-            subscriber.subscription.credit = None if window is None else max(0, window)
-        self._unpark(state)
 
     def _on_delivery(
         self, subscriber: Subscriber, queue: QueueState, state: ChannelState, delivery: Delivery
@@ -256,14 +255,10 @@ class Subscriptions:
 
     def removed(self, subscriber: Subscriber) -> None:
         """End a subscription whose channel or queue was removed."""
-        queue_removed = subscriber.key[0] in self._registry.removed
-        self._cancel(
-            subscriber,
-            404,
-            queue_not_found(subscriber.mq)
-            if queue_removed
-            else channel_not_found(subscriber.channel),
-        )
+        if subscriber.key[0] in self._registry.removed:
+            self._cancel(subscriber, 404, queue_not_found(subscriber.mq))
+        else:
+            self._cancel(subscriber, 404, channel_not_found(subscriber.channel))
 
     def _cancel(self, subscriber: Subscriber, status: int, text: str) -> None:
         """End a subscription and notify the client once, regardless of its window."""

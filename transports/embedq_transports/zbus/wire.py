@@ -94,11 +94,8 @@ class ServerWire:
         """Signal EOF. A partial message yields a Fault."""
         truncated = self.pending
         self.closed = True
-        return (
-            [Fault("truncated", "connection closed in the middle of a message")]
-            if truncated
-            else []
-        )
+        text = "connection closed in the middle of a message"
+        return [Fault("truncated", text)] if truncated else []
 
     def close(self) -> None:
         """Stop decoding and discard buffered data."""
@@ -132,6 +129,7 @@ class ServerWire:
             else:
                 self.closed = True
             return
+        last, head_only = not request.keep_alive, request.method == "HEAD"
         try:
             message = parse_http_message(
                 request.method,
@@ -147,12 +145,11 @@ class ServerWire:
                 None if (value := fields.get(name)) is None else header_text(value)
                 for name in ("id", "origin")
             )
-            last, head_only = not request.keep_alive, request.method == "HEAD"
             events.append(
                 Malformed(str(error), wire_id, last=last, head_only=head_only, origin=origin or "")
             )
             return
-        fields, last, head_only = message.fields, not request.keep_alive, request.method == "HEAD"
+        fields = message.fields
         origin_headers = (fields.get("host"), fields.get("origin"), fields.get("sec-fetch-site"))
         if origin_headers != self._accepted:
             reason = self._check_origin(origin_headers, websocket=False)

@@ -41,9 +41,9 @@ def from_http(data: bytes, content_type: str | None, limits: ZbusLimits) -> tupl
     if name.startswith(("text/", "application/json")):
         return TEXT, _text(data, parameters.get("charset"))
     if name == FORM:
-        return JSON, _json(_form(data, parameters.get("charset"), limits))
+        return JSON, msgspec.json.encode(_form(data, parameters.get("charset"), limits))
     if name == MULTIPART:
-        return JSON, _json(_multipart(data, parameters.get("boundary"), limits))
+        return JSON, msgspec.json.encode(_multipart(data, parameters.get("boundary"), limits))
     return BYTES, data
 
 
@@ -87,8 +87,6 @@ def to_http(kind: int, body: bytes, content_type: str | None) -> bytes:
     Text with a JSON content type becomes a JSON string unless it is already valid JSON, since JSON
     published over HTTP is stored as text.
     """
-    if kind == JSON:
-        return body
     if kind != TEXT:
         return body
     name, parameters = parse_content_type(content_type)
@@ -128,9 +126,7 @@ def _parse_content_type(value: str) -> tuple[str, Mapping[str, str]]:
         return name.strip().lower(), {}
     mime = Mime()
     mime["Content-Type"] = value.replace("\r", " ").replace("\n", " ")
-    parameters = {}
-    for key, given in (mime.get_params(failobj=[]) or [])[1:]:
-        parameters[key.lower()] = given
+    parameters = {key.lower(): given for key, given in (mime.get_params(failobj=[]) or [])[1:]}
     return name.strip().lower(), parameters
 
 
@@ -143,10 +139,6 @@ def _is_json(body: bytes) -> bool:
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return False
     return True
-
-
-def _json(value: object) -> bytes:
-    return msgspec.json.encode(value)
 
 
 def _codec(charset: str | None) -> codecs.CodecInfo | None:

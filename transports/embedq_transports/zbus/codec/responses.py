@@ -18,7 +18,6 @@ from embedq_transports.zbus.codec.websocket import text_frame
 
 #: Content types of server-generated bodies.
 TEXT_TYPE: Final = "text/plain; charset=utf8"
-JSON_TYPE: Final = "application/json; charset=utf8"
 #: The response header with the broker's id of a published message.
 MESSAGE_ID: Final = "message-id"
 #: Status of a `take` from an empty channel.
@@ -120,9 +119,7 @@ def encode_http(
             sent.append((lower, name, value))
     if len(sent) > 1:
         sent.sort(key=itemgetter(0))
-    content_type = declared_type or (
-        JSON_TYPE if response.kind == JSON else default_type(response.kind)
-    )
+    content_type = declared_type or default_type(response.kind)
     body = to_http(response.kind, response.body, declared_type or None)
     status = _http_status(response.status, body)
     lines = [_status_line(status)]
