@@ -54,16 +54,15 @@ class CommandRunner:
         name = channel_name(self._command.channel)
         is_join = self._command.content is Content.JOIN and self._client.may("consume", None)
 
-        def on_refreshed(error: EmbedqError | None) -> None:
-            if error is None:
-                self._execute()
-            else:
-                self._respond(error_status(error))
-
         if self._command.content is Content.LEAVE:
             self._execute()
         else:
-            self._registry.refresh(on_refreshed, interest(name) if name and is_join else None)
+            joining = interest(name) if name and is_join else None
+            self._registry.refresh(self._on_success(self._execute), joining)
+
+    def _on_success(self, then: Callable[[], object]) -> Callable[[EmbedqError | None], object]:
+        """Return a callback that calls `then`, or responds with the status of an error."""
+        return lambda error: then() if error is None else self._respond(error_status(error))
 
     def _execute(self) -> None:
         match self._command.content:
@@ -125,21 +124,14 @@ class CommandRunner:
         ):
             self._respond(Content.DUPLICATE)
         else:
-            options = self._command.options
-            self._registry.persist(
-                make_entry(name, None, options), partial(self._channel_written, name, options)
-            )
+            entry = make_entry(name, None, self._command.options)
+            self._registry.persist(entry, self._on_success(partial(self._channel_written, name)))
 
-    def _channel_written(
-        self, name: str, options: QueueOptions, error: EmbedqError | None
-    ) -> None:
-        if error is not None:
-            self._respond(error_status(error))
-            return
+    def _channel_written(self, name: str) -> None:
         channel = self._registry.ensure_channel(name)
         if channel is not None:
             channel.is_declared = True
-            channel.options = options
+            channel.options = self._command.options
             for queue in channel.queues.values():
                 queue.set_options(queue.options)
         self._respond(Content.OK)
@@ -206,20 +198,17 @@ class CommandRunner:
             if config.status is QueueStatus.STOPPED:
                 admin.purge(name)
 
-        def on_written(error: EmbedqError | None) -> None:
-            if error is None:
-                parent = registry.ensure_channel(channel)
-                if parent is not None:
-                    registry.ensure_queue(parent, content_type).set_options(options)
-            self._respond(Content.OK if error is None else error_status(error))
+        def on_written() -> None:
+            parent = registry.ensure_channel(channel)
+            if parent is not None:
+                registry.ensure_queue(parent, content_type).set_options(options)
+            self._respond(Content.OK)
 
-        def on_configured(error: EmbedqError | None) -> None:
-            if error is None:
-                registry.persist(make_entry(channel, content_type, options), on_written)
-            else:
-                self._respond(error_status(error))
+        def on_configured() -> None:
+            entry = make_entry(channel, content_type, options)
+            registry.persist(entry, self._on_success(on_written))
 
-        registry.site.broker.call(configure, on_configured)
+        registry.site.broker.call(configure, self._on_success(on_configured))
 
     def _remove_queue(self) -> None:
         queue = self._registry.queue(self._command.channel, self._command.queue or 0)
@@ -243,39 +232,32 @@ class CommandRunner:
     def _remove_one(self, queue: Queue, callback: Callable[[], object]) -> None:
         registry, admin = self._registry, self._registry.site.broker.admin
 
-        def on_written(error: EmbedqError | None) -> None:
-            if error is None:
-                registry.remove_queue(queue)
-                callback()
-            else:
-                self._respond(error_status(error))
+        def on_written() -> None:
+            registry.remove_queue(queue)
+            callback()
 
-        def on_purged(error: EmbedqError | None) -> None:
-            tombstone = make_entry(
+        def on_purged() -> None:
+            entry = make_entry(
                 queue.channel.name, queue.content_type, QueueOptions(), removed=True
             )
-            if error is None:
-                registry.persist(tombstone, on_written)
-            else:
-                on_written(error)
+            registry.persist(entry, self._on_success(on_written))
 
         def purge() -> None:
             admin.purge(queue.name)
 
-        registry.site.broker.call(purge, on_purged)
+        registry.site.broker.call(purge, self._on_success(on_purged))
 
     def _channel_removed(self, channel: Channel) -> None:
-        def on_written(error: EmbedqError | None) -> None:
-            if error is None:
-                channel.is_declared = False
-                channel.options = QueueOptions()
-                for member in list(channel.members):
-                    channel.leave(member)
-                self._registry.prune(channel)
-            self._respond(Content.OK if error is None else error_status(error))
+        def on_written() -> None:
+            channel.is_declared = False
+            channel.options = QueueOptions()
+            for member in list(channel.members):
+                channel.leave(member)
+            self._registry.prune(channel)
+            self._respond(Content.OK)
 
         tombstone = make_entry(channel.name, None, QueueOptions(), removed=True)
-        self._registry.persist(tombstone, on_written)
+        self._registry.persist(tombstone, self._on_success(on_written))
 
 
 def _broker_settings(config: QueueConfig, previous: QueueConfig | None) -> dict[str, object]:
