@@ -76,10 +76,8 @@ class CommandRunner:
                 self._remove_channel()
             case Content.CREATE_QUEUE:
                 self._create_queue()
-            case Content.UPDATE_QUEUE:
-                self._update_queue()
             case _:
-                self._remove_queue()
+                self._update_or_remove_queue()
 
     def _join(self) -> int:
         if not self._registry.is_online(self._client):
@@ -89,7 +87,8 @@ class CommandRunner:
         registry = self._registry
         channel = registry.channel(self._command.channel)
         if channel is None and registry.config.create:
-            channel = self._ensure_channel()
+            name = channel_name(self._command.channel)
+            channel = None if name is None else registry.ensure_channel(name)
         if channel is None:
             return Content.NOT_FOUND
         if self._client not in channel.members and not self._client.may_join(channel):
@@ -105,10 +104,6 @@ class CommandRunner:
             return Content.NOT_FOUND
         self._registry.prune(channel)
         return Content.OK
-
-    def _ensure_channel(self) -> Channel | None:
-        name = channel_name(self._command.channel)
-        return None if name is None else self._registry.ensure_channel(name)
 
     def _may_manage(self, queue: str | None = None) -> bool:
         return self._client.may(_MANAGE, queue)
@@ -164,15 +159,17 @@ class CommandRunner:
         else:
             self._configure_queue(name, content_type, self._command.options, None)
 
-    def _update_queue(self) -> None:
+    def _update_or_remove_queue(self) -> None:
         queue = self._registry.queue(self._command.channel, self._command.queue or 0)
         if queue is None:
             self._respond(Content.NOT_FOUND)
         elif not self._may_manage(queue.name):
             self._respond(Content.UNAUTHORIZED)
-        else:
+        elif self._command.content is Content.UPDATE_QUEUE:
             options = merge_options((self._command.options, queue.options))
             self._configure_queue(queue.channel.name, queue.content_type, options, queue)
+        else:
+            self._remove([queue], None)
 
     def _configure_queue(
         self, channel: str, content_type: int, options: QueueOptions, queue: Queue | None
@@ -209,15 +206,6 @@ class CommandRunner:
             registry.persist(entry, self._on_success(on_written))
 
         registry.site.broker.call(configure, self._on_success(on_configured))
-
-    def _remove_queue(self) -> None:
-        queue = self._registry.queue(self._command.channel, self._command.queue or 0)
-        if queue is None:
-            self._respond(Content.NOT_FOUND)
-        elif not self._may_manage(queue.name):
-            self._respond(Content.UNAUTHORIZED)
-        else:
-            self._remove([queue], None)
 
     def _remove(self, queues: Sequence[Queue], channel: Channel | None) -> None:
         """Remove the queues in turn, then `channel` if one is given."""

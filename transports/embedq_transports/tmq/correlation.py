@@ -8,24 +8,23 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final, TypeVar
 
 #: Maximum number of tracked requests. The oldest are evicted first.
 _MAX_REQUESTS: Final = 10_000
 
 
+@dataclass(eq=False, repr=False, slots=True)
 class PendingRequest:
     """A message whose producer awaits a Response. `channel` is the channel's lookup key."""
 
-    __slots__ = ("channel", "deadline", "message_id", "producer", "pull")
-
-    def __init__(self, channel: str, message_id: bytes, producer: bytes) -> None:
-        self.channel = channel
-        self.message_id = message_id
-        self.producer = producer
-        self.deadline = 0.0
-        #: If pulled: the consumer, the pull's id, and the source that the consumer was shown.
-        self.pull: tuple[object, bytes, bytes] | None = None
+    channel: str
+    message_id: bytes
+    producer: bytes
+    deadline: float = 0.0
+    #: If pulled: the consumer, the pull's id, and the source that the consumer was shown.
+    pull: tuple[object, bytes, bytes] | None = None
 
 
 #: A pull's id and the target of the Response: a channel key (str) or a client id (bytes).

@@ -404,16 +404,11 @@ class FrameHandler:
         if request.message_id:
             self._session.send(status_for(request, status))
         else:
-            self._count("unanswered", status)
+            self._connection.site.count("unanswered", str(int(status)))
 
     def _respond_if_required(self, request: Frame, status: int) -> None:
         if request.response_required:
             self._respond(request, status)
-
-    def _count(self, counter: str, label: object) -> None:
-        self._connection.site.count(
-            counter, str(int(label)) if isinstance(label, int) else str(label)
-        )
 
     def _command(self, frame: Frame) -> None:
         command = read_command(frame)
@@ -483,7 +478,7 @@ class FrameHandler:
         ):
             self._put(frame, queue)
         elif self._session.is_refreshed:
-            self._count("dropped", "route")
+            self._connection.site.count("dropped", "route")
         else:
             self._refresh(frame)
 
@@ -588,13 +583,13 @@ class FrameHandler:
             frame = replace(frame, message_id=self._registry.new_id())
         forwarded = relayed(frame)
         if forwarded is None:
-            self._count("dropped", "ttl")
+            self._connection.site.count("dropped", "ttl")
             return True
         ready = [client for client in clients if not client.is_full]
         for client in ready:
             client.send(forwarded)
         if len(ready) < len(clients):
-            self._count("dropped", "slow")
+            self._connection.site.count("dropped", "slow")
         return bool(ready)
 
     def _delivery(self, frame: Frame) -> None:
@@ -620,12 +615,12 @@ class FrameHandler:
             # Not forwarded: producers before Twino 2.8 take any Delivery frame for success.
             in_flight.nack(self._session, frame.payload.decode())
         else:
-            in_flight.ack(self._notify_producer(frame, in_flight.queue, in_flight))
+            in_flight.ack(self._notify_producer(frame, in_flight))
 
     def _notify_producer(
-        self, frame: Frame, queue: Queue, in_flight: InFlightMessage
+        self, frame: Frame, in_flight: InFlightMessage
     ) -> Callable[[EmbedqError | None], object]:
-        registry, source = self._registry, in_flight.source
+        registry, source, queue = self._registry, in_flight.source, in_flight.queue
         # The producer expects its own message id, not the id of a pull.
         frame = replace(frame, message_id=in_flight.producer_message_id)
         if queue.config.hide_names:
@@ -652,7 +647,7 @@ class FrameHandler:
         if client is not None:
             self._relay(frame, [client])
         else:
-            self._count("dropped", "response")
+            self._connection.site.count("dropped", "response")
 
     def _find_request(self, frame: Frame, client: Member | None) -> PendingRequest | None:
         """Return the channel message that a Response refers to, if any.
