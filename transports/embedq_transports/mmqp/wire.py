@@ -110,7 +110,8 @@ class ServerWire:
         self._tail = b""  # optional trailing bytes of the last request, in order
         self._if_quiet: Request | None = None
         self._quiet_at = 0
-        self._closed = False
+        #: Whether further input is discarded.
+        self.closed = False
         self._queue = self._user = self._password = ""
         self._command = b""
         self._counted = Poll("", 0)  # the current poll, unless a group follows
@@ -119,14 +120,9 @@ class ServerWire:
         self._scanned = 0
 
     @property
-    def closed(self) -> bool:
-        """Whether further input is discarded."""
-        return self._closed
-
-    @property
     def pending(self) -> bool:
         """Whether a request is incomplete."""
-        return not self._closed and (self._step != self._start or self._at < len(self._buffer))
+        return not self.closed and (self._step != self._start or self._at < len(self._buffer))
 
     @property
     def waits_for_quiet(self) -> bool:
@@ -135,7 +131,7 @@ class ServerWire:
 
     def feed(self, data: bytes | bytearray | memoryview) -> list[Event]:
         """Decode more input and return the completed events. Bad input never raises."""
-        if self._closed:
+        if self.closed:
             return []
         self._buffer += data
         return self._advance()
@@ -172,7 +168,7 @@ class ServerWire:
     def _advance(self) -> list[Event]:
         events: list[Event] = []
         try:
-            while not self._closed and len(self._buffer) >= self._need:
+            while not self.closed and len(self._buffer) >= self._need:
                 self._if_quiet = None
                 request = self._step()
                 if request is not None:
@@ -196,7 +192,7 @@ class ServerWire:
             self._quiet_at -= used
 
     def _close(self) -> None:
-        self._closed = True
+        self.closed = True
         self._if_quiet = None
         self._buffer = bytearray()
         self._at = 0

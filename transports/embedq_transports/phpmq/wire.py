@@ -320,7 +320,8 @@ class Wire:
             WINDOW: limits.number_digits,
             TTL: limits.number_digits,
         }
-        self._form = form
+        #: The connection's form, or None until it has been detected.
+        self.form = form
         self._separator = form.separator if form else b""
         # The current message: its shape, its complete packages, and the package being read.
         self._shape: Shape | None = None
@@ -332,33 +333,17 @@ class Wire:
         self._rest = bytearray()
         self._need = 1
         self._offset = self._position = self._start = 0
-        self._speaks_ttl = self._closed = False
-        self._evidence = b""
-
-    @property
-    def form(self) -> Form | None:
-        """The connection's form, or None until it has been detected."""
-        return self._form
-
-    @property
-    def speaks_ttl(self) -> bool:
-        """Whether the client has used the 2018 dialect, and so accepts a TTL in dispatches."""
-        return self._speaks_ttl
+        #: Whether the client has used the 2018 dialect, and so accepts a TTL in dispatches.
+        self.speaks_ttl = False
+        #: Whether `end` was called or a fault occurred.
+        self.closed = False
+        #: Up to 64 bytes of the input that caused the fault, for logging.
+        self.evidence = b""
 
     @property
     def pending(self) -> bool:
         """Whether a message is incomplete."""
         return bool(self._rest) or self._shape is not None
-
-    @property
-    def closed(self) -> bool:
-        """Whether `end` was called or a fault occurred."""
-        return self._closed
-
-    @property
-    def evidence(self) -> bytes:
-        """Up to 64 bytes of the input that caused the fault, for logging."""
-        return self._evidence
 
     def feed(self, data: bytes | bytearray | memoryview) -> list[Event]:
         """Decode more input and return the completed events. Bad input never raises.
@@ -366,7 +351,7 @@ class Wire:
         Input after a `Fault` is ignored, because the protocol cannot resynchronize.
         """
         data = bytes(data)
-        if self._closed:
+        if self.closed:
             return []
         if self._rest:
             self._rest += data
@@ -380,7 +365,7 @@ class Wire:
                 pass
         except _DecodeError as error:
             position = self._position
-            self._evidence = data[position : position + _EVIDENCE_BYTES]
+            self.evidence = data[position : position + _EVIDENCE_BYTES]
             self._close()
             events.append(Fault(error.code, self._offset + position, str(error)))
             return events
@@ -390,8 +375,8 @@ class Wire:
 
     def end(self) -> list[Event]:
         """Signal EOF. An incomplete message is dropped and produces a `Fault`."""
-        truncated = self.pending and not self._closed
-        self._evidence = self._evidence or bytes(self._rest[:_EVIDENCE_BYTES])
+        truncated = self.pending and not self.closed
+        self.evidence = self.evidence or bytes(self._rest[:_EVIDENCE_BYTES])
         start = self._start if self._shape else self._offset
         self._close()
         text = "the connection closed in the middle of a message, which was dropped"
@@ -402,7 +387,7 @@ class Wire:
         return self._packages(data, shape, events) if shape else self._header(data)
 
     def _close(self) -> None:
-        self._closed = True
+        self.closed = True
         self._rest, self._shape, self._contents = bytearray(), None, {}
 
     def _header(self, data: bytes) -> bool:
@@ -421,7 +406,7 @@ class Wire:
                 return False
         position += HEADER_BYTES
         separator = self._separator
-        if self._form is None:
+        if self.form is None:
             try:
                 found = detect_separator(data, position)
             except FormError as error:
@@ -484,7 +469,7 @@ class Wire:
         if separator and self._separator_allowed and not self._skip_separator(data):
             return 0
         position = self._position
-        form = self._form or self._find_form(data, shape)
+        form = self.form or self._find_form(data, shape)
         end = position + form.width if form else len(data)
         if form is None or len(data) < end + len(separator):
             return self._wait_for_package(data, form)
@@ -539,7 +524,7 @@ class Wire:
             form = detect_form(data, self._position, self._separator, shape.kind, self._limits)
         except FormError as error:
             raise _DecodeError(FaultCode.FORM, str(error)) from None
-        self._form = form
+        self.form = form
         return form
 
     def _has_separator(self, separator: bytes, data: bytes, position: int) -> bool:
@@ -558,11 +543,11 @@ class Wire:
             window = int(contents[WINDOW] or b"0")
             return Consume(queue, min(window, self._limits.window_max))
         if message is Ack or message is DeadLetter or message is Receipt:
-            self._speaks_ttl |= message is DeadLetter
+            self.speaks_ttl |= message is DeadLetter
             return message(queue, id)
         ttl = None
         if TTL in contents:
-            self._speaks_ttl = True
+            self.speaks_ttl = True
             ttl = min(int(contents[TTL] or b"0"), self._limits.ttl_max_s)
         if message is Publish:
             return Publish(queue, content, ttl)

@@ -134,23 +134,15 @@ class Wire:
         self._offset = 0
         self._skip = self._skip_start = 0
         self._skipped: Event = Unknown(0, 0)
-        self._closed = False
-        self._evidence = b""
+        #: Whether `end` was called or a fault occurred.
+        self.closed = False
+        #: Up to 64 bytes of the packet that caused the fault, for logging.
+        self.evidence = b""
 
     @property
     def pending(self) -> bool:
         """Whether a packet is incomplete."""
         return bool(self._rest) or self._skip > 0
-
-    @property
-    def closed(self) -> bool:
-        """Whether `end` was called or a fault occurred."""
-        return self._closed
-
-    @property
-    def evidence(self) -> bytes:
-        """Up to 64 bytes of the packet that caused the fault, for logging."""
-        return self._evidence
 
     def feed(self, data: bytes | bytearray | memoryview) -> list[Event]:
         """Decode more input and return the completed events. Bad input never raises.
@@ -158,7 +150,7 @@ class Wire:
         Input after a `Fault` is ignored, because the protocol cannot resynchronize.
         """
         data = bytes(data)
-        if self._closed or not data:
+        if self.closed or not data:
             return []
         events: list[Event] = []
         if self._skip:
@@ -170,21 +162,21 @@ class Wire:
             data, self._rest = bytes(self._rest), bytearray()
         position = self._read(data, events)
         self._offset += position
-        if not self._closed:
+        if not self.closed:
             self._rest += data[position:]
         return events
 
     def end(self) -> list[Event]:
         """Signal EOF. An incomplete packet is dropped and produces a `Fault`."""
-        if self._closed:
+        if self.closed:
             return []
         events: list[Event] = []
         if self.pending:
-            self._evidence = bytes(self._rest[:_EVIDENCE_BYTES])
+            self.evidence = bytes(self._rest[:_EVIDENCE_BYTES])
             start = self._skip_start if self._skip else self._offset
             text = "the connection closed in the middle of a packet, which was dropped"
             self._fail(FaultCode.TRUNCATED, start, text, events)
-        self._closed = True
+        self.closed = True
         return events
 
     def _read(self, data: bytes, events: list[Event]) -> int:
@@ -225,7 +217,7 @@ class Wire:
             self._need = HEADER_BYTES if len(head) > 1 else 2
             return
         code = FaultCode.SIZE if head[:2] == MAGIC else FaultCode.MAGIC
-        self._evidence = data[position : position + _EVIDENCE_BYTES]
+        self.evidence = data[position : position + _EVIDENCE_BYTES]
         self._fail(code, self._offset + position, text, events)
 
     def _skip_payload(self, data: bytes, events: list[Event]) -> bytes:
@@ -247,7 +239,7 @@ class Wire:
 
     def _fail(self, code: FaultCode, offset: int, text: str, events: list[Event]) -> None:
         events.append(Fault(code, offset, text))
-        self._closed = True
+        self.closed = True
         self._rest, self._skip = bytearray(), 0
 
 

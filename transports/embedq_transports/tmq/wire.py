@@ -150,12 +150,8 @@ class _Wire(ABC):
     def __init__(self, dialect: Dialect, payload_bytes: int) -> None:
         self._frames = _FrameBuffer(dialect, payload_bytes)
         self._has_preamble = False
-        self._closed = False
-
-    @property
-    def closed(self) -> bool:
-        """Whether a Fault has occurred. Further data is discarded."""
-        return self._closed
+        #: Whether a Fault has occurred. Further data is discarded.
+        self.closed = False
 
     @property
     def pending(self) -> bool:
@@ -173,7 +169,7 @@ class _Wire(ABC):
 
     def feed(self, data: bytes | bytearray | memoryview) -> list[Event]:
         """Decode data and return the completed events. Invalid data yields a Fault."""
-        if self._closed:
+        if self.closed:
             return []
         frames = self._frames
         frames.buffer += data
@@ -185,9 +181,9 @@ class _Wire(ABC):
 
     def end(self) -> list[Event]:
         """Signal EOF. A partial frame yields a Fault."""
-        if self._closed or not self._frames.buffered:
+        if self.closed or not self._frames.buffered:
             return []
-        self._closed = True
+        self.closed = True
         text = f"connection closed {self._frames.buffered} bytes into a frame"
         return [Fault(FaultCode.TRUNCATED, text)]
 
@@ -200,7 +196,7 @@ class _Wire(ABC):
         status: int = 0,
         request: Frame | None = None,
     ) -> Fault:
-        self._closed = True
+        self.closed = True
         return Fault(code, text, response, status, request)
 
     def _read_preamble(self, events: list[Event]) -> bool:
