@@ -203,14 +203,10 @@ _QUEUE_PACKAGE: Final = b"P01"
 _ZEROS: Final = b"0" * (_DIGITS_35 - 9)
 
 
-class FormError(ValueError):
-    """The input does not start a PHPMQ message in any form."""
-
-
 def detect_separator(data: bytes, position: int) -> bytes | None:
     """Detect the separator that follows the message header at `position`.
 
-    Returns None if more input is needed. Raises FormError.
+    Returns None if more input is needed. Raises _DecodeError.
     """
     following = data[position : position + 2]
     if following[:1] == b"P":
@@ -221,7 +217,7 @@ def detect_separator(data: bytes, position: int) -> bytes | None:
         return b"\r\n"
     if following in {b"", b"\r"}:
         return None
-    raise FormError("expected P, LF or CRLF after the message header")
+    raise _DecodeError(FaultCode.FORM, "expected P, LF or CRLF after the message header")
 
 
 def detect_form(
@@ -230,7 +226,7 @@ def detect_form(
     """Detect the form from the first package header, which starts at `position`.
 
     Returns None if more input is needed, but never waits beyond the first message. Raises
-    FormError.
+    _DecodeError.
     """
     if separator:
         width = _width_of_line(data, position, separator)
@@ -242,12 +238,10 @@ def detect_form(
 def _width_of_line(data: bytes, position: int, separator: bytes) -> int | None:
     """Return the width of a separated form, which is the length of the header's line."""
     end = data.find(separator, position, position + WIDTHS[-1] + len(separator))
-    if end < 0:
-        if len(data) - position >= WIDTHS[-1] + len(separator):
-            raise FormError("expected a package header line of 32, 35 or 36 bytes")
+    if end < 0 and len(data) - position < WIDTHS[-1] + len(separator):
         return None
-    if end - position not in WIDTHS:
-        raise FormError("expected a package header line of 32, 35 or 36 bytes")
+    if end < 0 or end - position not in WIDTHS:
+        raise _DecodeError(FaultCode.FORM, "expected a package header line of 32, 35 or 36 bytes")
     return end - position
 
 
@@ -265,7 +259,9 @@ def _width_of_bare(data: bytes, position: int, message: int, limits: WireLimits)
         return WIDTHS[0]
     in_both = following[: _DIGITS_35 - _DIGITS_32]
     if in_both and not in_both.isdigit():
-        raise FormError("expected more digits or the next package after 29 zeros")
+        raise _DecodeError(
+            FaultCode.FORM, "expected more digits or the next package after 29 zeros"
+        )
     if len(following) < _DIGITS_36 - _DIGITS_32:
         return None
     if not following[-1:].isdigit():
@@ -407,10 +403,7 @@ class Wire:
         position += HEADER_BYTES
         separator = self._separator
         if self.form is None:
-            try:
-                found = detect_separator(data, position)
-            except FormError as error:
-                raise _DecodeError(FaultCode.FORM, str(error)) from None
+            found = detect_separator(data, position)
             if found is None:
                 self._need = len(data) - self._position + 1
                 return False
@@ -520,12 +513,8 @@ class Wire:
     def _find_form(self, data: bytes, shape: Shape) -> Form | None:
         if not data.startswith(b"P", self._position):
             return None
-        try:
-            form = detect_form(data, self._position, self._separator, shape.kind, self._limits)
-        except FormError as error:
-            raise _DecodeError(FaultCode.FORM, str(error)) from None
-        self.form = form
-        return form
+        self.form = detect_form(data, self._position, self._separator, shape.kind, self._limits)
+        return self.form
 
     def _has_separator(self, separator: bytes, data: bytes, position: int) -> bool:
         """Return whether the separator is complete. Raise if other bytes are in its place."""
