@@ -40,9 +40,9 @@ def check_transport(candidate: object, source: str) -> Transport:
     missing = [
         name
         for name, kind in _REQUIRED_ATTRIBUTES.items()
-        if not isinstance(_attribute(candidate, name), kind)
+        if not isinstance(getattr(candidate, name, None), kind)
     ]
-    if isinstance(candidate, type) or not callable(_attribute(candidate, "open")):
+    if isinstance(candidate, type) or not callable(getattr(candidate, "open", None)):
         missing.append("open")
     if missing:
         raise InvalidOption(
@@ -55,7 +55,3 @@ def check_transport(candidate: object, source: str) -> Transport:
             argument="transport",
         )
     return cast("Transport", candidate)
-
-
-def _attribute(candidate: object, name: str) -> object:
-    return getattr(candidate, name, None)

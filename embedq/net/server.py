@@ -29,7 +29,7 @@ from embedq.net.limits import NetLimits
 from embedq.net.network import Network
 from embedq.net.queues import QueueCreator
 from embedq.net.stream import Stream, WriteCallback
-from embedq.net.timers import Timer, cancel_all
+from embedq.net.timers import Timer
 from embedq.net.tls import TLS
 from embedq.support.fork import immortalise, on_fork
 
@@ -399,7 +399,9 @@ class Connection(AliasOverrides):
         self._closed = self._closing = True
         if self.cause is None:
             self.cause = "end" if error is None else "reset"
-        cancel_all(self._timers)
+        for timer in self._timers:
+            timer.cancel()
+        self._timers.clear()
         for task in self._tasks:
             task.cancel()
         session, cause = self._session, self.cause
@@ -892,7 +894,8 @@ class Site(AliasOverrides):
         """Implement `Connection.login`."""
         logins = self._logins
 
-        def complete(identity: Identity | None) -> None:
+        def authenticated(identity: Identity | None) -> None:
+            connection.resume_reading("login")
             if identity is not None:
                 connection.admit(identity)
             else:
@@ -905,11 +908,6 @@ class Site(AliasOverrides):
             connection.run_callback(lambda: then(connection.identity))
             return
         connection.pause_reading("login")
-
-        def authenticated(identity: Identity | None) -> None:
-            connection.resume_reading("login")
-            complete(identity)
-
         connection.start(logins.authenticate(credentials, authenticated))
 
     def check_timeouts(self) -> None:

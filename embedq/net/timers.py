@@ -68,10 +68,3 @@ class Timers:
     def _due(self) -> None:
         self._armed = None
         self.run_due()
-
-
-def cancel_all(timers: set[Timer]) -> None:
-    """Cancel all timers and empty the set."""
-    for timer in timers:
-        timer.cancel()
-    timers.clear()
