@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from enum import StrEnum
 from typing import Final
@@ -200,9 +201,11 @@ def _read_value(name: str, value: str) -> _Value:
     if name in _INTEGER_OPTIONS:
         return _number(name, value)
     if name == "content_type":
-        return _content_type(name, value)
+        return _number(name, value, CONTENT_TYPE_MAX)
     if name == "allowed_queues":
-        return tuple(_content_type(name, part.strip()) for part in value.split(",") if part)
+        return tuple(
+            _number(name, part.strip(), CONTENT_TYPE_MAX) for part in value.split(",") if part
+        )
     lower = value.lower()
     if name == "queue_status" and lower in _STATUSES:
         return _STATUSES[lower]
@@ -211,17 +214,10 @@ def _read_value(name: str, value: str) -> _Value:
     raise _invalid_value(name, value)
 
 
-def _number(name: str, value: str) -> int:
-    if not _NUMBER.fullmatch(value):
+def _number(name: str, value: str, limit: float = math.inf) -> int:
+    if not _NUMBER.fullmatch(value) or int(value) > limit:
         raise _invalid_value(name, value)
     return int(value)
-
-
-def _content_type(name: str, value: str) -> int:
-    number = _number(name, value)
-    if number > CONTENT_TYPE_MAX:
-        raise _invalid_value(name, value)
-    return number
 
 
 def _invalid_value(name: str, value: str) -> ValueError:

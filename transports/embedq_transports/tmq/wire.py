@@ -31,7 +31,7 @@ from embedq_transports.tmq.payloads import Hello, read_hello
 
 # Frame types that the server handles. Others are dropped and counted.
 _HANDLED_KINDS: Final = frozenset(Kind) - {Kind.OTHER, Kind.REDIRECT}
-_FAMILY: Final = len(b"TMQ")
+_FAMILY: Final = b"TMQ"
 
 
 class FaultCode(StrEnum):
@@ -202,13 +202,8 @@ class _Wire(ABC):
     def _read_preamble(self, events: list[Event]) -> bool:
         frames = self._frames
         prefix = bytes(frames.buffer[: len(PREAMBLE)])
-        matched = len(PREAMBLE)
-        for index, byte in enumerate(prefix):
-            if byte != PREAMBLE[index]:
-                matched = index
-                break
-        if matched < len(PREAMBLE):
-            events.append(self._wrong_preamble(matched))
+        if not PREAMBLE.startswith(prefix):
+            events.append(self._wrong_preamble(prefix))
             return False
         if len(prefix) < len(PREAMBLE):
             return False
@@ -217,9 +212,9 @@ class _Wire(ABC):
         events.append(Greeted())
         return True
 
-    def _wrong_preamble(self, matched: int) -> Fault:
+    def _wrong_preamble(self, prefix: bytes) -> Fault:
         # Report the supported version to TMQ clients only.
-        if matched >= _FAMILY:
+        if prefix.startswith(_FAMILY):
             text = "unsupported TMQ version: expected TMQ/1.01"
             return self._fault(FaultCode.OTHER_VERSION, text, self._version_response())
         text = "invalid preamble: expected TMQ/1.01"
