@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from embedq.access.records import STATES, JobFilter, is_short_id
 from embedq.cli import database, output
+from embedq.cli.options import GlobalOptions, combine
 from embedq.cli.values import parse_period
 from embedq.errors import InvalidOption, JobNotFound
 from embedq.jobs.inspection.search import jobs_with_short_id, make_filter
@@ -16,12 +17,11 @@ from embedq.jobs.inspection.suggestions import name_hint, values_alone
 
 if TYPE_CHECKING:
     from embedq.access.view import View
-    from embedq.cli.options import GlobalOptions
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 state_option = click.option("--state", type=click.Choice(STATES), help="Filter by state.")
-_OPTIONS = (
+#: Adds every filter except `--state` to a command.
+filter_options = combine(
     click.option("--name", help="Filter by job name."),
     click.option("--queue", help="Filter by queue."),
     click.option("--parent", metavar="ID", help="Only the children of this job."),
@@ -43,13 +43,6 @@ _OPTIONS = (
         help="Only jobs with a failed attempt (in the period, if one is given), in any state.",
     ),
 )
-
-
-def filter_options(command: F) -> F:
-    """Add every filter except `--state` to a command."""
-    for option in reversed(_OPTIONS):
-        command = option(command)
-    return command
 
 
 def job_filter(view: View, options: Mapping[str, Any]) -> JobFilter:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, TypeVar
 
 import click
@@ -34,45 +35,41 @@ def _store_value(context: click.Context, parameter: click.Parameter, value: obje
     return value
 
 
-def db_option(command: F) -> F:
-    """Add --db."""
-    return click.option(
-        "--db",
-        metavar="PATH",
-        expose_value=False,
-        callback=_store_value,
-        help="The database file or PostgreSQL URL. Default: EMBEDQ_PATH, then path in "
-        "[tool.embedq].",
-    )(command)
+def combine(*decorators: Callable[[Any], Any]) -> Callable[[F], F]:
+    """Return one decorator that is equivalent to writing `decorators` above a command."""
+
+    def decorate(command: F) -> F:
+        for each in reversed(decorators):
+            command = each(command)
+        return command
+
+    return decorate
 
 
-def json_option(command: F) -> F:
-    """Add --json."""
-    return click.option(
-        "--json", is_flag=True, expose_value=False, callback=_store_value, help="Print JSON."
-    )(command)
+#: Declares an option whose value is stored in the GlobalOptions.
+_stored_option = partial(click.option, expose_value=False, callback=_store_value)
 
-
-def no_redact_option(command: F) -> F:
-    """Add --no-redact, which `database.redactor` observes."""
-    return click.option(
-        "--no-redact",
-        is_flag=True,
-        expose_value=False,
-        callback=_store_value,
-        help="Show the data as it is stored, including secrets.",
-    )(command)
-
-
-def redaction_options(command: F) -> F:
-    """Add --no-redact and --redact-data, which `database.output_redactor` observes."""
-    return click.option(
+db_option = _stored_option(
+    "--db",
+    metavar="PATH",
+    help="The database file or PostgreSQL URL. Default: EMBEDQ_PATH, then path in [tool.embedq].",
+)
+json_option = _stored_option("--json", is_flag=True, help="Print JSON.")
+#: Adds --no-redact, which `database.redactor` observes.
+no_redact_option = _stored_option(
+    "--no-redact", is_flag=True, help="Show the data as it is stored, including secrets."
+)
+#: Adds --no-redact and --redact-data, which `database.output_redactor` observes.
+redaction_options = combine(
+    _stored_option(
         "--redact-data",
         is_flag=True,
-        expose_value=False,
-        callback=_store_value,
         help="Also redact bodies, arguments and results with --json. Implied by redact_args.",
-    )(no_redact_option(command))
+    ),
+    no_redact_option,
+)
+#: Adds --db and --json, and passes the GlobalOptions to the command as its first argument.
+with_global_options = combine(db_option, json_option, pass_global_options)
 
 
 def log_level_option(default: str) -> Callable[[F], F]:
@@ -83,16 +80,6 @@ def log_level_option(default: str) -> Callable[[F], F]:
     return click.option(
         "--log-level", type=choice, metavar="LEVEL", help=f"{LEVEL_HELP} Default: {default}."
     )
-
-
-def global_options(command: F) -> F:
-    """Add --db and --json."""
-    return db_option(json_option(command))
-
-
-def with_global_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add --db and --json, and pass the GlobalOptions to the command as its first argument."""
-    return global_options(pass_global_options(command))
 
 
 def parse_seconds(text: str, name: str) -> float:

@@ -15,7 +15,7 @@ import click
 import embedq
 from embedq import platform
 from embedq.cli.exits import MEANINGS, Exit, exit_code
-from embedq.cli.options import db_option, json_option
+from embedq.cli.options import combine, db_option, json_option
 from embedq.cli.output import (
     OutputFailed,
     PipeClosed,
@@ -342,21 +342,15 @@ Commands can be used while an application is running. Read-only commands read th
 directly. The others connect to the application, or open the database if it is not running.
 """
 
-program = db_option(
-    json_option(
-        click.version_option(
-            embedq.__version__, prog_name="embedq", message="%(prog)s %(version)s"
-        )(
-            Program(
-                COMMANDS,
-                name="embedq",
-                help=_HELP,
-                no_args_is_help=True,
-                context_settings={
-                    "help_option_names": ["-h", "--help"],
-                    "max_content_width": _WIDTH,
-                },
-            )
-        )
+_version_option = click.version_option(
+    embedq.__version__, prog_name="embedq", message="%(prog)s %(version)s"
+)
+program = combine(db_option, json_option, _version_option)(
+    Program(
+        COMMANDS,
+        name="embedq",
+        help=_HELP,
+        no_args_is_help=True,
+        context_settings={"help_option_names": ["-h", "--help"], "max_content_width": _WIDTH},
     )
 )

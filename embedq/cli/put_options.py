@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from embedq.cli.options import parse_seconds
+from embedq.cli.options import combine, parse_seconds
 from embedq.cli.values import parse_attempts, parse_time
 from embedq.clock import SystemClock
 from embedq.errors import InvalidOption
@@ -16,7 +16,6 @@ from embedq.limits import LIMITS
 if TYPE_CHECKING:
     from embedq.app.options import PutOptions
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 #: The keyword arguments of `CsvReader` and their flags.
 CSV_OPTIONS: Final = {
@@ -28,99 +27,86 @@ CSV_OPTIONS: Final = {
 }
 
 
-def csv_options(command: F) -> F:
-    """Add the options in `CSV_OPTIONS` to a command."""
-    return _decorate(
-        command,
-        click.option(
-            "--type",
-            "types",
-            metavar="COLUMN=TYPE",
-            multiple=True,
-            help=(
-                "With --csv, convert a column to int, float, bool or json. Repeatable. "
-                "Default: text."
-            ),
+#: Adds the options in `CSV_OPTIONS` to a command.
+csv_options = combine(
+    click.option(
+        "--type",
+        "types",
+        metavar="COLUMN=TYPE",
+        multiple=True,
+        help=(
+            "With --csv, convert a column to int, float, bool or json. Repeatable. Default: text."
         ),
-        click.option(
-            "--delimiter",
-            metavar="CHAR",
-            help="With --csv, a character or 'tab'. Default: detected.",
-        ),
-        click.option(
-            "--decimal", type=click.Choice([".", ","]), help="With --csv, the decimal separator."
-        ),
-        click.option(
-            "--header-row",
-            metavar="N",
-            type=click.IntRange(1),
-            help="With --csv, the line that has the column names.",
-        ),
-        click.option(
-            "--columns",
-            metavar="NAMES",
-            help="With --csv, comma-separated names for a file without a header row.",
-        ),
-    )
+    ),
+    click.option(
+        "--delimiter",
+        metavar="CHAR",
+        help="With --csv, a character or 'tab'. Default: detected.",
+    ),
+    click.option(
+        "--decimal", type=click.Choice([".", ","]), help="With --csv, the decimal separator."
+    ),
+    click.option(
+        "--header-row",
+        metavar="N",
+        type=click.IntRange(1),
+        help="With --csv, the line that has the column names.",
+    ),
+    click.option(
+        "--columns",
+        metavar="NAMES",
+        help="With --csv, comma-separated names for a file without a header row.",
+    ),
+)
 
 
-def message_options(command: F) -> F:
-    """Add the options that `parse_message_options` reads to a command."""
-    return _decorate(
-        command,
-        click.option(
-            "--delay", metavar="DURATION", help="Delay delivery, for example by 30s, 5m or 1h30m."
+#: Adds the options that `parse_message_options` reads to a command.
+message_options = combine(
+    click.option(
+        "--delay", metavar="DURATION", help="Delay delivery, for example by 30s, 5m or 1h30m."
+    ),
+    click.option(
+        "--at",
+        metavar="TIME",
+        help=(
+            "Earliest delivery time: ISO 8601 such as 2027-01-31T08:00 (local time unless "
+            "a zone is given), or a Unix timestamp."
         ),
-        click.option(
-            "--at",
-            metavar="TIME",
-            help=(
-                "Earliest delivery time: ISO 8601 such as 2027-01-31T08:00 (local time unless "
-                "a zone is given), or a Unix timestamp."
-            ),
-        ),
-        click.option(
-            "--ttl",
-            metavar="DURATION",
-            help="Dead-letter the message if it is not delivered in time.",
-        ),
-        click.option(
-            "--priority",
-            type=click.IntRange(0, LIMITS.priority_max),
-            default=0,
-            help="Higher priorities are delivered first.",
-        ),
-        click.option(
-            "--dedup-key",
-            metavar="KEY",
-            help=(
-                "Skip the put if this key was used within the dedup window (default: 10 minutes)."
-            ),
-        ),
-        click.option(
-            "--ordering-key",
-            metavar="KEY",
-            help="Deliver messages with the same key one at a time, in order.",
-        ),
-        click.option(
-            "--header",
-            "headers",
-            metavar="NAME=VALUE",
-            multiple=True,
-            help="Add a header. Repeatable.",
-        ),
-        click.option(
-            "--max-attempts",
-            metavar="N",
-            help="Attempt limit: 1 to 255, or 'endless'. Default: the queue's limit.",
-        ),
-    )
-
-
-def _decorate(command: F, *options: Callable[[F], F]) -> F:
-    for option in reversed(options):
-        command = option(command)
-    return command
+    ),
+    click.option(
+        "--ttl",
+        metavar="DURATION",
+        help="Dead-letter the message if it is not delivered in time.",
+    ),
+    click.option(
+        "--priority",
+        type=click.IntRange(0, LIMITS.priority_max),
+        default=0,
+        help="Higher priorities are delivered first.",
+    ),
+    click.option(
+        "--dedup-key",
+        metavar="KEY",
+        help="Skip the put if this key was used within the dedup window (default: 10 minutes).",
+    ),
+    click.option(
+        "--ordering-key",
+        metavar="KEY",
+        help="Deliver messages with the same key one at a time, in order.",
+    ),
+    click.option(
+        "--header",
+        "headers",
+        metavar="NAME=VALUE",
+        multiple=True,
+        help="Add a header. Repeatable.",
+    ),
+    click.option(
+        "--max-attempts",
+        metavar="N",
+        help="Attempt limit: 1 to 255, or 'endless'. Default: the queue's limit.",
+    ),
+)
 
 
 def check_csv_options(options: dict[str, Any], *, csv: bool) -> None:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -22,7 +21,7 @@ from embedq.cli.formatting import (
     timestamp,
     truncate,
 )
-from embedq.cli.options import GlobalOptions, redaction_options, with_global_options
+from embedq.cli.options import GlobalOptions, combine, redaction_options, with_global_options
 from embedq.cli.output import confirm
 from embedq.cli.values import parse_identifier, parse_past_time
 from embedq.errors import InvalidOption, UnknownMessage
@@ -36,29 +35,25 @@ if TYPE_CHECKING:
     from embedq.broker.dead_letters import DeadLetterReader
     from embedq.message import AttemptRecord, DeadLetter, Receipt
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 _MOVED_BY: Final = "command line"
 _LIST_LIMIT: Final = 10_000
 
 
-def _filter_options(command: F) -> F:
-    for option in (
-        click.option("--error", metavar="TEXT", help="Filter by text in the last error."),
-        click.option("--group", help="Filter by consumer group."),
-        click.option(
-            "--since",
-            metavar="TIME",
-            help="Filter by earliest time of dead-lettering: 2027-01-31, 22:00, or 2h (an age).",
-        ),
-        click.option(
-            "--reason",
-            type=click.Choice([str(reason) for reason in Reason], case_sensitive=False),
-            help="Filter by reason.",
-        ),
-    ):
-        command = option(command)
-    return command
+_filter_options = combine(
+    click.option(
+        "--reason",
+        type=click.Choice([str(reason) for reason in Reason], case_sensitive=False),
+        help="Filter by reason.",
+    ),
+    click.option(
+        "--since",
+        metavar="TIME",
+        help="Filter by earliest time of dead-lettering: 2027-01-31, 22:00, or 2h (an age).",
+    ),
+    click.option("--group", help="Filter by consumer group."),
+    click.option("--error", metavar="TEXT", help="Filter by text in the last error."),
+)
 
 
 def _parse_filters(filters: dict[str, str | None]) -> dict[str, Any]:
@@ -269,15 +264,16 @@ def _json_attempt(record: AttemptRecord) -> dict[str, object]:
     }
 
 
-def _selection_options(command: F) -> F:
-    for option in (
-        click.option("--limit", type=click.IntRange(1), help="Maximum number of dead letters."),
-        click.option(
-            "--all", "select_all", is_flag=True, help="Select all dead letters of the queue."
-        ),
-    ):
-        command = option(command)
-    return _filter_options(command)
+#: Adds the parameters that `redrive` and `purge` share.
+_selection_options = combine(
+    click.argument("queue"),
+    click.argument("ids", metavar="[ID|NO]...", nargs=-1),
+    _filter_options,
+    click.option(
+        "--all", "select_all", is_flag=True, help="Select all dead letters of the queue."
+    ),
+    click.option("--limit", type=click.IntRange(1), help="Maximum number of dead letters."),
+)
 
 
 def _check_selection(
@@ -306,8 +302,6 @@ def _ids_by_group(
 
 
 @click.command()
-@click.argument("queue")
-@click.argument("ids", metavar="[ID|NO]...", nargs=-1)
 @_selection_options
 @click.option("--strict", is_flag=True, help="Exit with code 4 if a job was skipped.")
 @with_global_options
@@ -370,8 +364,6 @@ def redrive(
 
 
 @click.command("purge")
-@click.argument("queue")
-@click.argument("ids", metavar="[ID|NO]...", nargs=-1)
 @_selection_options
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @with_global_options

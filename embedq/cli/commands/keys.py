@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Final
 
 import click
 
@@ -16,21 +17,15 @@ from embedq.errors import EmbedqError, InvalidOption, StoreFailed
 from embedq.support.printable import escape_controls
 from embedq.support.textfile import expand_path, read_text
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    F = TypeVar("F", bound=Callable[..., Any])
-
 _DEFAULT_DIRECTORY: Final = "keys"
 
 
-def _keys_option(command: F) -> F:
-    return click.option(
-        "--keys",
-        "folder",
-        metavar="FOLDER",
-        help="The key directory. Default: EMBEDQ_KEYS, then keys in [tool.embedq], then ./keys.",
-    )(command)
+_keys_option = click.option(
+    "--keys",
+    "folder",
+    metavar="FOLDER",
+    help="The key directory. Default: EMBEDQ_KEYS, then keys in [tool.embedq], then ./keys.",
+)
 
 
 def _key_directory(given: str | None) -> Path:

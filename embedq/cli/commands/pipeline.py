@@ -20,7 +20,13 @@ from embedq.cli import database, output
 from embedq.cli.database import find_queue
 from embedq.cli.exits import stop_at_sigterm
 from embedq.cli.formatting import ABSENT, iso, number, pluralize, table, timestamp, truncate
-from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.options import (
+    GlobalOptions,
+    combine,
+    db_option,
+    json_option,
+    pass_global_options,
+)
 from embedq.cli.output import Steps
 from embedq.cli.values import UserPath, parse_period
 from embedq.errors import InvalidOption
@@ -36,8 +42,8 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def _pipeline_options(command: F) -> F:
-    """Add --master, --conf, --quiet and the global options. --master becomes part of `conf`."""
+def _with_master(command: F) -> F:
+    """Pass --master to the command as part of `conf`."""
 
     @wraps(command)
     def with_master(
@@ -46,23 +52,28 @@ def _pipeline_options(command: F) -> F:
         settings = conf if master is None else (*conf, f"spark.master={master}")
         return command(*args, conf=settings, **more)
 
-    decorated: Any = with_master
-    for option in (
-        click.option("--quiet", is_flag=True, help="Do not show progress."),
-        click.option(
-            "--conf",
-            metavar="NAME=VALUE",
-            multiple=True,
-            help="A Spark setting, such as spark.driver.memory=4g. Repeatable.",
-        ),
-        click.option(
-            "--master",
-            metavar="URL",
-            help="The Spark master, such as spark://host:7077. By default, Spark runs locally.",
-        ),
-    ):
-        decorated = option(decorated)
-    return cast("F", global_options(decorated))
+    return cast("F", with_master)
+
+
+#: Adds --master, --conf, --quiet and the global options, and passes the GlobalOptions.
+_pipeline_options = combine(
+    db_option,
+    json_option,
+    click.option(
+        "--master",
+        metavar="URL",
+        help="The Spark master, such as spark://host:7077. By default, Spark runs locally.",
+    ),
+    click.option(
+        "--conf",
+        metavar="NAME=VALUE",
+        multiple=True,
+        help="A Spark setting, such as spark.driver.memory=4g. Repeatable.",
+    ),
+    click.option("--quiet", is_flag=True, help="Do not show progress."),
+    _with_master,
+    pass_global_options,
+)
 
 
 _archive_option = click.option(
@@ -82,7 +93,7 @@ def _period_options(rows: str) -> Callable[[F], F]:
         help=f"Only {rows} at or after this time: 2027-01-31T08:00, or 1h for an hour ago.",
     )
     until = click.option("--until", metavar="TIME", help=f"Only {rows} before this time.")
-    return lambda command: since(until(command))
+    return combine(since, until)
 
 
 class _Session(NamedTuple):
@@ -207,7 +218,6 @@ _DATASETS = ("history", "messages", "dead")
     "and an existing one keeps its columns.",
 )
 @_pipeline_options
-@pass_global_options
 def archive(
     common: GlobalOptions,
     queues: tuple[str, ...],
@@ -274,7 +284,6 @@ def archive(
     "--keep", metavar="DURATION", help="Permanently remove the rows older than this, such as 90d."
 )
 @_pipeline_options
-@pass_global_options
 def compact(
     common: GlobalOptions, folder: str, keep: str | None, conf: tuple[str, ...], *, quiet: bool
 ) -> None:
@@ -320,7 +329,6 @@ def compact(
 @_period_options("deliveries that ended")
 @click.option("--title", metavar="TEXT", help="The report title.")
 @_pipeline_options
-@pass_global_options
 def report(
     common: GlobalOptions,
     queues: tuple[str, ...],
@@ -383,7 +391,6 @@ _MOVED_BY = "command line"
     help="Maximum number of causes.",
 )
 @_pipeline_options
-@pass_global_options
 def triage(
     common: GlobalOptions,
     queues: tuple[str, ...],
@@ -477,7 +484,6 @@ class _Redriver:
     help="A fingerprint shown by `triage`. Repeatable.",
 )
 @_pipeline_options
-@pass_global_options
 def redrive(
     common: GlobalOptions,
     queue: str,
@@ -529,7 +535,6 @@ _OUTCOMES = [outcome.name.lower() for outcome in Outcome]
 @click.option("--name", help="The replay name. A new name copies all messages again.")
 @click.option("--same-queue", is_flag=True, help="Allow the destination to be a source queue.")
 @_pipeline_options
-@pass_global_options
 def replay(
     common: GlobalOptions,
     /,

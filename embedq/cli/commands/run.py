@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -12,7 +12,13 @@ from embedq.app.host_preference import prefer_sidecar
 from embedq.cli import database, output
 from embedq.cli.application import NoApplication, load
 from embedq.cli.exits import restore_sigterm
-from embedq.cli.options import GlobalOptions, log_level_option, parse_seconds, with_global_options
+from embedq.cli.options import (
+    GlobalOptions,
+    combine,
+    log_level_option,
+    parse_seconds,
+    with_global_options,
+)
 from embedq.cli.output import restore_logging
 from embedq.errors import QueueNotFound
 from embedq.support.command_output import flush_printed_lines
@@ -25,35 +31,27 @@ if TYPE_CHECKING:
     from embedq.workers.shutdown import Report
     from embedq.workers.spec import ConsumerSpec
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def _run_options(command: F) -> F:
-    """Add the parameters that `run` and `worker` share."""
-    decorators = (
-        click.argument("application", metavar="MODULE:BROKER"),
-        click.option(
-            "--queues",
-            metavar="NAMES",
-            help="Run only the consumers of these queues, such as orders,mail.",
-        ),
-        click.option(
-            "--processes",
-            metavar="N",
-            type=click.IntRange(1, PROCESSES_MAX),
-            help="Worker processes per consumer; overrides the consumer's setting.",
-        ),
-        click.option(
-            "--grace", metavar="DURATION", help="How long handlers may take to finish at shutdown."
-        ),
-        click.option(
-            "--burst", is_flag=True, help="Exit when the consumers have no messages left."
-        ),
-        log_level_option("the application's configuration, or warning"),
-    )
-    for decorate in reversed(decorators):
-        command = decorate(command)
-    return command
+#: Adds the parameters that `run` and `worker` share.
+_run_options = combine(
+    click.argument("application", metavar="MODULE:BROKER"),
+    click.option(
+        "--queues",
+        metavar="NAMES",
+        help="Run only the consumers of these queues, such as orders,mail.",
+    ),
+    click.option(
+        "--processes",
+        metavar="N",
+        type=click.IntRange(1, PROCESSES_MAX),
+        help="Worker processes per consumer; overrides the consumer's setting.",
+    ),
+    click.option(
+        "--grace", metavar="DURATION", help="How long handlers may take to finish at shutdown."
+    ),
+    click.option("--burst", is_flag=True, help="Exit when the consumers have no messages left."),
+    log_level_option("the application's configuration, or warning"),
+)
 
 
 @click.command()
