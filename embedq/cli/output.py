@@ -55,8 +55,7 @@ def echo(text: str) -> None:
 
 def print_json(value: object) -> None:
     """Print one JSON document."""
-    with _writing():
-        click.echo(_json(value, indent=2))
+    echo(_json(value, indent=2))
 
 
 def print_result(data: object, text: str, *, as_json: bool) -> None:
@@ -66,8 +65,7 @@ def print_result(data: object, text: str, *, as_json: bool) -> None:
 
 def print_json_line(value: object) -> None:
     """Print one JSON document on one line."""
-    with _writing():
-        click.echo(_json(value))
+    echo(_json(value))
 
 
 def write_bytes(data: bytes) -> None:

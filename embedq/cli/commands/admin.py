@@ -61,10 +61,8 @@ def purge(common: GlobalOptions, queue: str, group: str | None, *, yes: bool) ->
     ):
         database.require_queue(backend, queue)  # for the hint that lists existing queues
         removed = backend.admin.purge(queue, group, progress=bar)
-    if common.json:
-        output.print_json({"queue": queue, "group": group, "removed": removed})
-    else:
-        output.echo(f"{pluralize(removed, 'message')} removed")
+    result = {"queue": queue, "group": group, "removed": removed}
+    output.print_result(result, f"{pluralize(removed, 'message')} removed", as_json=common.json)
 
 
 @click.command()

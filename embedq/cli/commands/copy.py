@@ -55,22 +55,19 @@ def copy(common: GlobalOptions, source: str, target: str) -> None:
     with output.Steps(as_json=common.json) as steps:
         counts, warnings = copy_database(source, target, steps)
     seconds = clock.monotonic() - started
-    if common.json:
-        output.print_json(
-            {
-                "source": source,
-                "target": target,
-                "counts": counts,
-                "warnings": warnings,
-                "seconds": round(seconds, 3),
-            }
-        )
-        return
-    for text in warnings:
-        output.note(f"warning: {text}", as_json=False)
-    output.echo(
+    for warning in warnings:
+        output.note(f"warning: {warning}", as_json=common.json)
+    result = {
+        "source": source,
+        "target": target,
+        "counts": counts,
+        "warnings": warnings,
+        "seconds": round(seconds, 3),
+    }
+    text = (
         f"{escape_controls(target)}: {pluralize(counts['msg'], 'message')}, "
         f"{pluralize(counts['dead'], 'dead letter')}, {pluralize(counts['job'], 'finished job')}, "
         f"{pluralize(counts['schedule'], 'schedule')}; "
         f"{pluralize(sum(counts.values()), 'row')} copied and verified in {seconds:.1f} s"
     )
+    output.print_result(result, text, as_json=common.json)

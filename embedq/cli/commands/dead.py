@@ -354,13 +354,10 @@ def redrive(
             "call; purge the dead letters, or redrive after that call unless it is debounced",
             as_json=common.json,
         )
-    if common.json:
-        data = [{"id": receipt.id, "seq": receipt.seq} for receipt in receipts]
-        output.print_json({"queue": queue, "redriven": len(receipts), "messages": data})
-    else:
-        output.echo(
-            f"{pluralize(len(receipts), 'dead letter')} redriven to {escape_controls(queue)}"
-        )
+    data = [{"id": receipt.id, "seq": receipt.seq} for receipt in receipts]
+    result = {"queue": queue, "redriven": len(receipts), "messages": data}
+    text = f"{pluralize(len(receipts), 'dead letter')} redriven to {escape_controls(queue)}"
+    output.print_result(result, text, as_json=common.json)
 
 
 @click.command("purge")

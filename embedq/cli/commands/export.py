@@ -145,10 +145,9 @@ def export(
         _check_target(path, view, overwrite=overwrite)
         with _atomic_file(path) as temporary:
             _write_file(temporary, file_format, dataset, records(bar))
-    if common.json:
-        output.print_json({"path": target, "format": file_format, "rows": count})
-    else:
-        output.echo(f"{pluralize(count, dataset.noun)} exported to {escape_controls(target)}")
+    result = {"path": target, "format": file_format, "rows": count}
+    text = f"{pluralize(count, dataset.noun)} exported to {escape_controls(target)}"
+    output.print_result(result, text, as_json=common.json)
 
 
 def _choose_format(given: str | None, path: Path | None) -> str:

@@ -189,12 +189,10 @@ def _cancel_one(common: GlobalOptions, job_id: str, *, force: bool, cleanup: boo
     if state != "cancelled" and not is_accepted:
         hint = "pass --force or --cleanup to cancel a running job" if state == "running" else None
         raise JobError(f"cannot cancel job {job_id}: its state is {state}", hint=hint, state=state)
-    if common.json:
-        output.print_json({"id": job_id, "state": state})
-    elif state == "cancelled":
-        output.echo(f"job {job_id} is cancelled")
-    else:
-        output.echo(f"job {job_id} was asked to cancel with cleanup; its state is {state}")
+    text = f"job {job_id} is cancelled"
+    if state != "cancelled":
+        text = f"job {job_id} was asked to cancel with cleanup; its state is {state}"
+    output.print_result({"id": job_id, "state": state}, text, as_json=common.json)
 
 
 def _select(
@@ -262,10 +260,9 @@ def _apply(
             problem = "does not exist" if first is None else f"has the state {first.state}"
             message = f"{summary} and {len(skipped)} skipped: job {skipped[0]} {problem}"
             raise JobError(message, hint=expected, changed=changed, skipped=skipped, **details)
-    if common.json:
-        output.print_json({"changed": changed, "skipped": skipped, **details})
-    else:
-        output.echo(f"{summary}, {len(skipped)} skipped" if skipped else summary)
+    text = f"{summary}, {len(skipped)} skipped" if skipped else summary
+    result = {"changed": changed, "skipped": skipped, **details}
+    output.print_result(result, text, as_json=common.json)
 
 
 def _note_reopenable(common: GlobalOptions, reopenable: Mapping[str, list[str]]) -> None:

@@ -85,12 +85,10 @@ def new(common: GlobalOptions, name: str, host: str | None, folder: str | None) 
         if trusted is not None:
             keys.trust(directory, trusted)
     secret = directory / f"{name}{keys.SECRET}"
-    if common.json:
-        output.print_json({"name": name, "public": pair.public.hex(), "secret_file": str(secret)})
-        return
-    output.echo(pair.public.hex())
+    result = {"name": name, "public": pair.public.hex(), "secret_file": str(secret)}
+    output.print_result(result, pair.public.hex(), as_json=common.json)
     text = f"secret key saved in {escape_controls(str(secret))}; keep it on this machine"
-    output.note(text, as_json=False)
+    output.note(text, as_json=common.json)
 
 
 @click.command()
@@ -110,10 +108,9 @@ def allow(common: GlobalOptions, name: str, key: str, folder: str | None) -> Non
     public, directory = _parse_key(key), _key_directory(folder)
     with _key_errors(directory):
         file = keys.allow(directory, name, public)
-    if common.json:
-        output.print_json({"name": name, "public": public.hex(), "file": str(file)})
-        return
-    output.echo(f"{name} may connect; delete {escape_controls(str(file))} to revoke access")
+    result = {"name": name, "public": public.hex(), "file": str(file)}
+    text = f"{name} may connect; delete {escape_controls(str(file))} to revoke access"
+    output.print_result(result, text, as_json=common.json)
 
 
 @click.command("list")
@@ -154,7 +151,5 @@ def rotate(common: GlobalOptions) -> None:
             argument="path",
         )
     rotate_secret(database.existing_path(common))
-    if common.json:
-        output.print_json({"path": path, "rotated": True})
-        return
-    output.echo(f"rotated the client secret of {escape_controls(path)}")
+    text = f"rotated the client secret of {escape_controls(path)}"
+    output.print_result({"path": path, "rotated": True}, text, as_json=common.json)

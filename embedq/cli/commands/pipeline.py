@@ -359,18 +359,15 @@ def report(
     given = _archive_or_queues(common, source, queues)
     with _spark_session(common, conf, quiet=quiet) as (spark, steps):
         done = write(spark, given, folder, progress=steps, **more)
-    if common.json:
-        output.print_json(
-            {
-                "page": str(done.page),
-                "plots": [str(path) for path in done.plots],
-                "tables": [str(path) for path in done.tables],
-                "deliveries": done.deliveries,
-            }
-        )
-    else:
-        deliveries = "delivery" if done.deliveries == 1 else "deliveries"
-        output.echo(f"{number(done.deliveries)} {deliveries}: {escape_controls(str(done.page))}")
+    result = {
+        "page": str(done.page),
+        "plots": [str(path) for path in done.plots],
+        "tables": [str(path) for path in done.tables],
+        "deliveries": done.deliveries,
+    }
+    deliveries = "delivery" if done.deliveries == 1 else "deliveries"
+    text = f"{number(done.deliveries)} {deliveries}: {escape_controls(str(done.page))}"
+    output.print_result(result, text, as_json=common.json)
 
 
 _MOVED_BY = "command line"
@@ -503,10 +500,8 @@ def redrive(
     with _spark_session(common, conf, quiet=quiet) as (spark, steps):
         steps(f"redriving {escape_controls(queue)}")
         moved = move(spark, options, _Redriver(common, queue), fingerprints, by=_MOVED_BY)
-    if common.json:
-        output.print_json({"queue": queue, "redriven": moved})
-    else:
-        output.echo(f"{pluralize(moved, 'dead letter')} redriven to {escape_controls(queue)}")
+    text = f"{pluralize(moved, 'dead letter')} redriven to {escape_controls(queue)}"
+    output.print_result({"queue": queue, "redriven": moved}, text, as_json=common.json)
     return 0 if moved else 1
 
 

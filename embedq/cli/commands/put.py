@@ -142,12 +142,9 @@ def put(
     with database.open_backend(common, create=True) as backend:
         _warn_if_not_a_call(common, backend, queue, data)
         (receipt,) = _store(backend, queue, put_options, bodies)
-    if common.json:
-        output.print_json(_json_receipt(receipt, queue))
-    else:
-        output.echo(receipt.id)
-        if receipt.duplicate:
-            output.note("not stored again: duplicate dedup key", as_json=False)
+    output.print_result(_json_receipt(receipt, queue), receipt.id, as_json=common.json)
+    if receipt.duplicate:
+        output.note("not stored again: duplicate dedup key", as_json=common.json)
 
 
 def _check_mode(options: dict[str, Any], kind: int | None, *, lines: bool, csv: bool) -> None:

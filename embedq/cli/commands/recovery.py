@@ -134,20 +134,17 @@ def backup(common: GlobalOptions, target: str, *, overwrite: bool) -> None:
     view = ReadOnlyStore(database.existing_path(common))
     with output.Progress("copying pages", as_json=common.json) as bar:
         report = view.backup(target, overwrite=overwrite, progress=bar)
-    if common.json:
-        output.print_json(
-            {
-                "path": str(report.path),
-                "pages": report.pages,
-                "messages": report.messages,
-                "seconds": round(report.seconds, 3),
-            }
-        )
-    else:
-        output.echo(
-            f"{escape_controls(str(report.path))}: {pluralize(report.messages, 'message')}, "
-            f"{pluralize(report.pages, 'page')}, {report.seconds:.1f} s"
-        )
+    result = {
+        "path": str(report.path),
+        "pages": report.pages,
+        "messages": report.messages,
+        "seconds": round(report.seconds, 3),
+    }
+    text = (
+        f"{escape_controls(str(report.path))}: {pluralize(report.messages, 'message')}, "
+        f"{pluralize(report.pages, 'page')}, {report.seconds:.1f} s"
+    )
+    output.print_result(result, text, as_json=common.json)
 
 
 @click.command()
