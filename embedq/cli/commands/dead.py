@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from embedq.broker.dead_letters import DeadLetterReader, DeadLetters
 from embedq.cli import database, output
 from embedq.cli.database import find_queue
 from embedq.cli.formatting import (
@@ -32,7 +33,6 @@ from embedq.support.printable import escape_controls
 
 if TYPE_CHECKING:
     from embedq.access.view import View
-    from embedq.broker.dead_letters import DeadLetterReader
     from embedq.message import AttemptRecord, DeadLetter, Receipt
 
 
@@ -62,8 +62,6 @@ def _parse_filters(filters: dict[str, str | None]) -> dict[str, Any]:
 
 
 def _reader(view: View, queue: str) -> DeadLetterReader:
-    from embedq.broker.dead_letters import DeadLetterReader  # noqa: PLC0415
-
     return DeadLetterReader(find_queue(view, queue), view, view.ids, view.now_ms)
 
 
@@ -322,8 +320,6 @@ def redrive(
     interruption, run the same command again to move the rest. A failed job is skipped while an
     unfinished call or a newer debounced one holds its unique key, with a warning.
     """
-    from embedq.broker.dead_letters import DeadLetters  # noqa: PLC0415
-
     _check_selection(ids, filters, select_all=select_all)
     label = f"redriving {escape_controls(queue)}"
     with (
@@ -376,8 +372,6 @@ def purge(
     **filters: str | None,
 ) -> None:
     """Permanently delete dead letters of QUEUE, selected by ID or NO, by filter or with --all."""
-    from embedq.broker.dead_letters import DeadLetters  # noqa: PLC0415
-
     _check_selection(ids, filters, select_all=select_all)
     confirm(f"Remove dead letters of {queue!r}?", yes=yes)
     with (

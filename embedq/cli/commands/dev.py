@@ -286,14 +286,11 @@ class Supervisor:
             self._failure_watch.enter_context(
                 self._host.holder.node.stop_on_failure(self._request_stop)
             )
-            self._log("host", f"{path}; watching {self._folders()}")
+            self._log("host", f"{path}; watching {', '.join(map(str, self._sources.folders))}")
         elif path != self._path:
             raise InvalidOption(
                 f"the database path changed to {path}", hint="restart this command"
             )
-
-    def _folders(self) -> str:
-        return ", ".join(map(str, self._sources.folders))
 
     def _on_failed(self, child: Child, message: dict[str, Any]) -> None:
         if child is self._current:  # the import succeeded, but the broker failed to start

@@ -390,12 +390,10 @@ def _check_contents(
     dead = sum(queue.dead for queue in snapshot.queues)
     content = f"{pluralize(messages, 'message')}, {pluralize(dead, 'dead letter')}"
     facts.append(("content", f"{content} in {pluralize(len(snapshot.queues), 'queue')}"))
-    oldest = min(
-        (q for q in snapshot.queues if q.oldest_at is not None), key=_oldest_at, default=None
-    )
-    if oldest is not None:
-        seconds = (snapshot.at_ms - _oldest_at(oldest)) / 1000
-        text = f"{age(seconds)} in {oldest.name}, put {iso(oldest.oldest_at)}"
+    if times := {q.name: q.oldest_at for q in snapshot.queues if q.oldest_at is not None}:
+        oldest = min(times, key=times.__getitem__)
+        seconds = (snapshot.at_ms - times[oldest]) / 1000
+        text = f"{age(seconds)} in {oldest}, put {iso(times[oldest])}"
         facts.append(("oldest message", text))
     queues, groups = view.catalogue()
     names = {row.id: row.name for row in queues}
@@ -436,10 +434,6 @@ def _check_outboxes(view: StandaloneReader, facts: Facts) -> Iterator[Finding]:
             yield Finding(Severity.WARNING, text, hint)
     if summaries:
         facts.append(("outboxes", "; ".join(summaries)))
-
-
-def _oldest_at(queue: QueueCount) -> int:
-    return queue.oldest_at or 0
 
 
 def _check_queue(queue: QueueCount) -> Iterator[Finding]:
@@ -492,15 +486,13 @@ def _check_group(
                 "check for a stuck handler; set timeout= on the consumer, or restart to redeliver",
             )
     if group.interrupted:
-        deliveries = (
-            "1 delivery" if group.interrupted == 1 else f"{group.interrupted:,} deliveries"
-        )
+        noun = "delivery" if group.interrupted == 1 else "deliveries"
         hint = "no action needed: they will be redelivered, one at a time"
         if not alive:
             hint = "start the application: it redelivers those whose handler had not finished"
         yield Finding(
             Severity.NOTE,
-            f"group {name}: {deliveries} interrupted by a host crash",
+            f"group {name}: {group.interrupted:,} {noun} interrupted by a host crash",
             hint,
         )
 

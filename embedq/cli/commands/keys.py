@@ -14,6 +14,7 @@ from embedq.cli import database, output
 from embedq.cli.formatting import table
 from embedq.cli.options import GlobalOptions, with_global_options
 from embedq.errors import EmbedqError, InvalidOption, StoreFailed
+from embedq.ipc import keys
 from embedq.support.printable import escape_controls
 from embedq.support.textfile import expand_path, read_text
 
@@ -56,8 +57,6 @@ def _key_errors(folder: Path) -> Iterator[None]:
 
 def _parse_key(text: str) -> bytes:
     """Parse a public key given in hexadecimal or as the path of a .public file."""
-    from embedq.ipc import keys  # noqa: PLC0415
-
     file = Path(text)
     if file.suffix == keys.PUBLIC:
         return keys.parse(read_text(file, "key file"), f"the content of {file}")
@@ -76,8 +75,6 @@ def new(common: GlobalOptions, name: str, host: str | None, folder: str | None) 
     key to `embedq keys new NAME --host KEY` on each client, and each client's public key to
     `embedq keys allow NAME KEY` on the host.
     """
-    from embedq.ipc import keys  # noqa: PLC0415
-
     trusted = None if host is None else _parse_key(host)
     directory = _key_directory(folder)
     with _key_errors(directory):
@@ -103,8 +100,6 @@ def allow(common: GlobalOptions, name: str, key: str, folder: str | None) -> Non
     change takes effect immediately. To revoke access, delete the file that this command creates;
     the client's next connection is then refused.
     """
-    from embedq.ipc import keys  # noqa: PLC0415
-
     public, directory = _parse_key(key), _key_directory(folder)
     with _key_errors(directory):
         file = keys.allow(directory, name, public)
@@ -118,8 +113,6 @@ def allow(common: GlobalOptions, name: str, key: str, folder: str | None) -> Non
 @with_global_options
 def list_keys(common: GlobalOptions, folder: str | None) -> None:
     """List the clients that are authorized to connect to this host."""
-    from embedq.ipc import keys  # noqa: PLC0415
-
     directory = _key_directory(folder)
     with _key_errors(directory):
         found = sorted(

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 from functools import wraps
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
 
@@ -33,6 +33,7 @@ from embedq.errors import InvalidOption
 from embedq.ipc.address import is_key_variable
 from embedq.lifecycle import Outcome, Reason
 from embedq.names import check_queue_name
+from embedq.spark import pipelines
 from embedq.support.printable import escape_controls
 
 if TYPE_CHECKING:
@@ -96,25 +97,18 @@ def _period_options(rows: str) -> Callable[[F], F]:
     return combine(since, until)
 
 
-class _Session(NamedTuple):
-    """The Spark session and progress display of a running pipeline."""
-
-    spark: Any
-    steps: Steps
-
-
 @contextmanager
 def _spark_session(
     common: GlobalOptions, conf: Sequence[str], *, quiet: bool
-) -> Iterator[_Session]:
-    """Run Spark for the duration of the block. Ctrl-C and SIGTERM also stop it."""
+) -> Iterator[tuple[Any, Steps]]:
+    """Yield a Spark session and a progress display. Ctrl-C and SIGTERM also stop Spark."""
     from embedq.spark.sessions import temporary_session  # noqa: PLC0415
 
     settings = _parse_conf(conf)
     with stop_at_sigterm(), Steps(as_json=common.json or quiet) as steps:
         steps("starting Spark")
         with temporary_session("embedq pipeline", settings) as spark:
-            yield _Session(spark, steps)
+            yield spark, steps
 
 
 def _parse_conf(conf: Sequence[str]) -> dict[str, str]:
@@ -241,7 +235,6 @@ def archive(
       embedq pipeline archive orders --to archive
       embedq pipeline archive --include history --include messages --to archive
     """  # noqa: D301
-    from embedq.spark.pipelines import archive as write  # noqa: PLC0415
     from embedq.spark.pipelines.storage import is_uri  # noqa: PLC0415
 
     options = _source_options(common, queues)
@@ -264,7 +257,9 @@ def archive(
                 rows += more
                 steps(label, rows)
 
-            done[dataset] = write(spark, {**options, "include": dataset}, folder, progress=show)
+            done[dataset] = pipelines.archive(
+                spark, {**options, "include": dataset}, folder, progress=show
+            )
     if common.json:
         data = {
             dataset: {"batches": result.batches, "rows": result.rows}
@@ -351,14 +346,12 @@ def report(
       embedq pipeline report --to report
       embedq pipeline report --from archive --since 1d --to report
     """  # noqa: D301
-    from embedq.spark.pipelines import report as write  # noqa: PLC0415
-
     more: dict[str, Any] = parse_period(since, until)
     if title is not None:
         more["title"] = title
     given = _archive_or_queues(common, source, queues)
     with _spark_session(common, conf, quiet=quiet) as (spark, steps):
-        done = write(spark, given, folder, progress=steps, **more)
+        done = pipelines.report(spark, given, folder, progress=steps, **more)
     result = {
         "page": str(done.page),
         "plots": [str(path) for path in done.plots],
@@ -406,13 +399,11 @@ def triage(
     Pass a fingerprint to `embedq pipeline redrive` or `embedq pipeline replay`. With --from, the
     command counts the dead letters of an archive written with --include dead.
     """
-    from embedq.spark.pipelines import triage as find  # noqa: PLC0415
-
     period = parse_period(since, until)
     given = _archive_or_queues(common, source, queues)
     with _spark_session(common, conf, quiet=quiet) as (spark, steps):
         steps("reading dead letters")
-        causes = find(spark, given, states=reason, **period)
+        causes = pipelines.triage(spark, given, states=reason, **period)
     shown = causes[:limit]
     if common.json:
         letters = sum(cause.letters for cause in causes)
@@ -494,12 +485,10 @@ def redrive(
     Each new message has a redriven-from header. Exits with code 1 if no dead letter matches. To
     select by id, reason, age or error text without Spark, use `embedq dead redrive`.
     """
-    from embedq.spark.pipelines import redrive as move  # noqa: PLC0415
-
-    options = _source_options(common, [queue])
+    options, letters = _source_options(common, [queue]), _Redriver(common, queue)
     with _spark_session(common, conf, quiet=quiet) as (spark, steps):
         steps(f"redriving {escape_controls(queue)}")
-        moved = move(spark, options, _Redriver(common, queue), fingerprints, by=_MOVED_BY)
+        moved = pipelines.redrive(spark, options, letters, fingerprints, by=_MOVED_BY)
     text = f"{pluralize(moved, 'dead letter')} redriven to {escape_controls(queue)}"
     output.print_result({"queue": queue, "redriven": moved}, text, as_json=common.json)
     return 0 if moved else 1
@@ -553,8 +542,6 @@ def replay(
       embedq pipeline replay orders --to orders-again --outcome failed --outcome timed_out
       embedq pipeline replay orders --to orders-again --from archive
     """  # noqa: D301
-    from embedq.spark.pipelines import replay as put  # noqa: PLC0415
-
     check_queue_name(target)
     # Ages stay relative, so that repeating the command has the same deduplication identity.
     selection.update(parse_period(selection["since"], selection["until"]))
@@ -571,7 +558,7 @@ def replay(
     ):
         label = f"replaying into {escape_controls(target)}"
         steps(label)
-        done = put(
+        done = pipelines.replay(
             spark,
             given,
             to,

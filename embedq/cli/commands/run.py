@@ -143,7 +143,7 @@ def _run(
 
 
 def _shutdown_summary(report: Report, *, burst: bool) -> str:
-    counts = {"finished": report.finished, "released": report.released, "stuck": report.stuck}
+    counts = json_report(report)
     summary = ", ".join(f"{number} {outcome}" for outcome, number in counts.items() if number)
     idle = "all handlers finished" if burst else "no handlers were running"
     return f"stopped   {summary or idle}"

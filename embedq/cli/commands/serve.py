@@ -9,7 +9,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from queue import SimpleQueue
-from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
 import click
@@ -151,12 +150,7 @@ class CertificateReloader:
             self._previous_handler = signal.signal(HANGUP, lambda *_: self._requests.put(True))
         return self
 
-    def __exit__(
-        self,
-        _kind: type[BaseException] | None,
-        _error: BaseException | None,
-        _trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         if HANGUP is not None and self._previous_handler is not None:
             signal.signal(HANGUP, self._previous_handler)
         self._requests.put(False)

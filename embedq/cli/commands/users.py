@@ -10,6 +10,7 @@ from embedq.cli import output
 from embedq.cli.options import GlobalOptions, with_global_options
 from embedq.cli.values import UserPath
 from embedq.errors import InvalidOption, UsageError
+from embedq.net.auth import change_user
 from embedq.platform.pipes import has_terminal
 from embedq.platform.shell import is_terminal
 from embedq.support.textfile import decode_text
@@ -30,8 +31,6 @@ def add(common: GlobalOptions, file: str, name: str, rights: str | None, *, stdi
 
     A missing FILE is created, readable only by its owner. Listeners reload it automatically.
     """
-    from embedq.net.auth import change_user  # noqa: PLC0415
-
     if stdin:
         password = decode_text(sys.stdin.buffer.readline(), "standard input").rstrip("\n")
     elif not (has_terminal() or is_terminal(sys.stdin)):
@@ -53,8 +52,6 @@ def add(common: GlobalOptions, file: str, name: str, rights: str | None, *, stdi
 @with_global_options
 def remove(common: GlobalOptions, file: str, name: str) -> None:
     """Remove the user NAME from FILE. Existing connections stay open."""
-    from embedq.net.auth import change_user  # noqa: PLC0415
-
     if not change_user(file, name, None):
         raise InvalidOption(
             f"{file} has no user {name!r}",
