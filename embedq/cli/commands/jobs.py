@@ -90,10 +90,8 @@ def list_jobs(
     cancelled with cleanup is followed by "(cleanup requested)" or "(cleaning up)".
     """
     view = database.open_reader(common)
-    now, seq = (
-        view.now_ms(),
-        None if before is None else job_seq(view.ids, full_id(common, before)),
-    )
+    now = view.now_ms()
+    seq = None if before is None else job_seq(view.ids, full_id(common, before))
     redactor = database.redactor(common, view)
     seconds = None if timeout is None else parse_seconds(timeout, "--timeout")
     selection = job_filter(view, with_full_parent(common, filters))
@@ -160,27 +158,19 @@ def show(common: GlobalOptions, job_id: str) -> None:
     """
     view, job_id = database.open_reader(common), full_id(common, job_id)
     seq = job_seq(view.ids, job_id, view.outbox_job)
-    redactor, stored = (
-        database.output_redactor(common, view),
-        existing(find_job(view, seq), job_id),
-    )
-    record, signatures, history = (
-        redactor.job(stored),
-        view.job_signatures(),
-        view.job_timeline(stored.seq),
-    )
+    redactor = database.output_redactor(common, view)
+    stored = existing(find_job(view, seq), job_id)
+    record = redactor.job(stored)
+    signatures = view.job_signatures()
+    history = view.job_timeline(stored.seq)
     timeline = timelines.TimelineBuilder(
         stored, redactor, view.ids, signatures, view.now_ms()
     ).build(history)
     reasons = explanations.explain(record, view, hide=redactor.job)
-    status, why = (
-        job_status(record, view.ids),
-        explanations.as_text(reasons, view.ids, view.now_ms()),
-    )
-    workers, logs = (
-        timelines.failure_workers(record, history),
-        displayed_records(view, stored, redactor),
-    )
+    status = job_status(record, view.ids)
+    why = explanations.as_text(reasons, view.ids, view.now_ms())
+    workers = timelines.failure_workers(record, history)
+    logs = displayed_records(view, stored, redactor)
     if common.json:
         document = status.to_dict()
         document.update(

@@ -95,11 +95,9 @@ class TimelineBuilder:
         """Return the timeline. That of an expired job is empty."""
         entries = [] if self._job.expired else list(map(self._entry, stored.entries))
         omitted = stored.total - len(entries) if entries else 0
-        cancellation, warnings = (
-            self._cancellation(stored),
-            map(self._hide.text, self._job.warnings),
-        )
-        return Timeline(entries, omitted, cancellation, stored.continuations, list(warnings))
+        cancellation = self._cancellation(stored)
+        warnings = list(map(self._hide.text, self._job.warnings))
+        return Timeline(entries, omitted, cancellation, stored.continuations, warnings)
 
     def _cancellation(self, stored: TimelineRecord) -> str | None:
         if stored.cleanup is None or self._job.state == "succeeded":
