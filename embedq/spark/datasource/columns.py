@@ -7,6 +7,7 @@ headers, errors, steps and attempt counts are decoded row by row.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -159,22 +160,6 @@ def _is_sorted(positions: pa.Array) -> bool:
     return bool((values[1:] >= values[:-1]).all())
 
 
-def _number(name: str) -> Callable[[RawColumns], pa.Array]:
-    return lambda raw: raw.number(name)
-
-
-def _int32(name: str) -> Callable[[RawColumns], pa.Array]:
-    return lambda raw: raw.number(name).cast(pa.int32(), safe=False)
-
-
-def _text(name: str) -> Callable[[RawColumns], pa.Array]:
-    return lambda raw: raw.text(name)
-
-
-def _time(name: str) -> Callable[[RawColumns], pa.Array]:
-    return lambda raw: _to_timestamps(raw.number(name))
-
-
 def _to_timestamps(ms: pa.Array) -> pa.Array:
     return pc.multiply(ms, _MICROS_PER_MS).view(pa.timestamp("us", tz="UTC"))
 
@@ -199,10 +184,6 @@ def _id(raw: RawColumns) -> pa.Array:
 _MAP: Final = pa.map_(pa.string(), pa.field("value", pa.string(), nullable=False))
 
 
-def _headers(raw: RawColumns) -> pa.Array:
-    return raw.decode_rows("headers", _read_headers, _MAP)
-
-
 def _read_headers(value: bytes) -> list[tuple[str, str]] | None:
     try:
         return list(decode_headers(value).items())
@@ -214,19 +195,8 @@ def _constant_queue(raw: RawColumns) -> pa.Array:
     return pa.array([raw.names.queue], pa.string()).take(pa.array(np.zeros(raw.rows, np.int32)))
 
 
-def _error(field: str) -> Callable[[RawColumns], pa.Array]:
-    def build(raw: RawColumns) -> pa.Array:
-        return raw.decode_rows(
-            "error", lambda value: getattr(ErrorInfo.decode(value), field), pa.string()
-        )
-
-    return build
-
-
-def _last_error(field: str) -> Callable[[RawColumns], pa.Array]:
-    return lambda raw: raw.decode_rows(
-        "attempts", lambda value: _last_error_field(value, field), pa.string()
-    )
+def _error_field(value: bytes, field: str) -> object:
+    return getattr(ErrorInfo.decode(value), field)
 
 
 def _last_error_field(value: bytes, field: str) -> str | None:
@@ -269,10 +239,6 @@ _STEPS: Final = pa.list_(
 )
 
 
-def _steps(raw: RawColumns) -> pa.Array:
-    return raw.decode_rows("steps", read_steps, _STEPS)
-
-
 _OUTCOMES: Final = {int(outcome): outcome.name.lower() for outcome in Outcome}
 
 
@@ -287,17 +253,46 @@ class Column(NamedTuple):
 
 _LONG, _INT, _STRING, _TIME = LongType(), IntegerType(), StringType(), TimestampType()
 _MAP_TYPE: Final = MapType(_STRING, _STRING, valueContainsNull=False)
-_SEQ: Final = Column(_LONG, ("seq",), _number("seq"))
+
+
+def _number(name: str) -> Column:
+    return Column(_LONG, (name,), lambda raw: raw.number(name))
+
+
+def _int32(name: str) -> Column:
+    return Column(_INT, (name,), lambda raw: raw.number(name).cast(pa.int32(), safe=False))
+
+
+def _text(name: str, *, nullable: bool = False) -> Column:
+    return Column(_STRING, (name,), lambda raw: raw.text(name), nullable)
+
+
+def _time(name: str, *, nullable: bool = False) -> Column:
+    return Column(_TIME, (name,), lambda raw: _to_timestamps(raw.number(name)), nullable)
+
+
+def _decoded(name: str, type: DataType, arrow: pa.DataType, decode: Callable[..., Any]) -> Column:
+    return Column(type, (name,), lambda raw: raw.decode_rows(name, decode, arrow), True)
+
+
+def _error_columns(name: str, read: Callable[..., object]) -> dict[str, Column]:
+    return {
+        f"error_{field}": _decoded(name, _STRING, pa.string(), partial(read, field=field))
+        for field in ("type", "message", "traceback")
+    }
+
+
+_SEQ: Final = _number("seq")
 _IDENTIFIER: Final = Column(_STRING, ("seq",), _id)
-_PUT_AT: Final = Column(_TIME, ("put_at",), _time("put_at"))
+_PUT_AT: Final = _time("put_at")
 _QUEUE: Final = Column(_STRING, ("queue",), _lookup("queue", lambda names: names.queues))
 _GROUP: Final = Column(_STRING, ("group",), _lookup("group", lambda names: names.groups), True)
 _MESSAGE: Final = {
-    "key": Column(_STRING, ("key",), _text("key"), True),
+    "key": _text("key", nullable=True),
     "kind": Column(_STRING, ("kind",), _kind),
     "body": Column(BinaryType(), ("body",), lambda raw: raw.binary("body")),
-    "headers": Column(_MAP_TYPE, ("headers",), _headers, True),
-    "priority": Column(_INT, ("priority",), _int32("priority")),
+    "headers": _decoded("headers", _MAP_TYPE, _MAP, _read_headers),
+    "priority": _int32("priority"),
     "put_at": _PUT_AT,
     IS_DOCUMENT: Column(BooleanType(), ("body",), lambda raw: is_document(raw.binary("body"))),
     HAS_ONLY_STRINGS: Column(
@@ -310,10 +305,10 @@ _STEP_TYPE: Final = (
 _DUE: Final = ("due_at", "job_headers")
 #: History columns that the default schema has only with the option `jobColumns`.
 JOB_COLUMNS: Final = {
-    "job": Column(_STRING, ("job",), _text("job"), True),
+    "job": _text("job", nullable=True),
     "due_at": Column(_TIME, _DUE, _due_at, True),
     "lateness_s": Column(DoubleType(), (*_DUE, "attempt", "started_at"), _lateness, True),
-    "steps": Column(ArrayType(_STEP_TYPE), ("steps",), _steps, True),
+    "steps": _decoded("steps", ArrayType(_STEP_TYPE), _STEPS, read_steps),
 }
 
 COLUMNS: Final[dict[ScanSource, dict[str, Column]]] = {
@@ -322,25 +317,23 @@ COLUMNS: Final[dict[ScanSource, dict[str, Column]]] = {
         "queue": _QUEUE,
         "id": _IDENTIFIER,
         **_MESSAGE,
-        "due_at": Column(_TIME, ("due_at",), _time("due_at"), True),
-        "expires_at": Column(_TIME, ("expires_at",), _time("expires_at"), True),
+        "due_at": _time("due_at", nullable=True),
+        "expires_at": _time("expires_at", nullable=True),
     },
     "history": {
         "queue": Column(_STRING, (), _constant_queue),
         "seq": _SEQ,
         "id": _IDENTIFIER,
         "group": _GROUP,
-        "attempt": Column(_INT, ("attempt",), _int32("attempt")),
-        "worker": Column(_STRING, ("worker",), _text("worker"), True),
-        "started_at": Column(_TIME, ("started_at",), _time("started_at")),
-        "ended_at": Column(_TIME, ("ended_at",), _time("ended_at"), True),
+        "attempt": _int32("attempt"),
+        "worker": _text("worker", nullable=True),
+        "started_at": _time("started_at"),
+        "ended_at": _time("ended_at", nullable=True),
         "outcome": Column(_STRING, ("outcome",), _lookup("outcome", lambda _: _OUTCOMES), True),
-        "crashes": Column(_INT, ("crashes",), _int32("crashes")),
-        "error_type": Column(_STRING, ("error",), _error("type"), True),
-        "error_message": Column(_STRING, ("error",), _error("message"), True),
-        "error_traceback": Column(_STRING, ("error",), _error("traceback"), True),
+        "crashes": _int32("crashes"),
+        **_error_columns("error", _error_field),
         "put_at": _PUT_AT._replace(nullable=True),
-        "closed": Column(_LONG, ("closed",), _number("closed")),
+        "closed": _number("closed"),
         **JOB_COLUMNS,
     },
     "dead": {
@@ -348,15 +341,13 @@ COLUMNS: Final[dict[ScanSource, dict[str, Column]]] = {
         "seq": _SEQ,
         "id": _IDENTIFIER,
         "group": _GROUP,
-        "died_at": Column(_TIME, ("died_at",), _time("died_at")),
-        "reason": Column(_STRING, ("reason",), _text("reason")),
-        "detail": Column(_STRING, ("detail",), _text("detail")),
-        "moved_by": Column(_STRING, ("moved_by",), _text("moved_by")),
-        "number": Column(_LONG, ("number",), _number("number")),
+        "died_at": _time("died_at"),
+        "reason": _text("reason"),
+        "detail": _text("detail"),
+        "moved_by": _text("moved_by"),
+        "number": _number("number"),
         "attempts": Column(_INT, ("attempts",), _attempts),
-        "error_type": Column(_STRING, ("attempts",), _last_error("type"), True),
-        "error_message": Column(_STRING, ("attempts",), _last_error("message"), True),
-        "error_traceback": Column(_STRING, ("attempts",), _last_error("traceback"), True),
+        **_error_columns("attempts", _last_error_field),
         **_MESSAGE,
     },
 }
@@ -377,17 +368,13 @@ def check_schema(kind: ScanSource, schema: StructType) -> None:
         column = known.get(field.name)
         if column is None:
             raise _schema_error(f"unknown column {field.name!r} in the schema for include={kind}")
-        if not _same(field.dataType, column.type):
+        if field.dataType.simpleString() != column.type.simpleString():
             raise _schema_error(
                 f"column {field.name!r} must be {column.type.simpleString()}, "
                 f"got {field.dataType.simpleString()}"
             )
     if not schema.fields:
         raise _schema_error("the schema has no columns")
-
-
-def _same(one: DataType, other: DataType) -> bool:
-    return one.simpleString() == other.simpleString()
 
 
 def _schema_error(message: str) -> InvalidOption:
