@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import Final, NamedTuple
+from collections.abc import Iterable
+from typing import Final, Literal, NamedTuple
 
 from embedq.spark.pipelines.reports.formatting import count, seconds, share, span, text, timestamp
 from embedq.spark.pipelines.reports.model import (
@@ -46,8 +46,8 @@ def slow(data: ReportData) -> list[Finding]:
     job, end_to_end = _slowest_job(data), _longest_end_to_end(data)
     subject = "Apart from delays, suspensions and retries, messages" if end_to_end else "Messages"
     findings = [_waiting_or_running(total, subject), *end_to_end, *job]
-    findings += _dominant_queue(data, "wait time", _wait_total, _wait_detail)
-    findings += [] if job else _dominant_queue(data, "run time", _run_total, _run_detail)
+    findings += _dominant_queue(data, "wait")
+    findings += [] if job else _dominant_queue(data, "run")
     findings += _worst_span(data)
     return findings
 
@@ -168,48 +168,23 @@ def _waiting_or_running(total: DeliveryStats, subject: str) -> Finding:
     )
 
 
-def _dominant_queue(
-    data: ReportData,
-    label: str,
-    metric: Callable[[DeliveryStats], float],
-    detail: Callable[[DeliveryStats], str],
-) -> list[Finding]:
+def _dominant_queue(data: ReportData, kind: Literal["wait", "run"]) -> list[Finding]:
     """Name the queue with the largest share of a metric, if there are several queues."""
-    total = metric(data.total)
+    total = getattr(data.total, kind).total
     if not total or data.queue_count < 2:  # noqa: PLR2004
         return []
-    worst = max(data.queues, key=metric)
-    if metric(worst) < max(_MIN_SHARE, _MIN_MEAN_RATIO / data.queue_count) * total:
-        return [
-            Finding(
-                f"No queue dominates {label}; the largest share is {share(metric(worst), total)}."
-            )
-        ]
+    worst = max(data.queues, key=lambda stats: getattr(stats, kind).total)
+    time = getattr(worst, kind)
+    part = share(time.total, total)
+    if time.total < max(_MIN_SHARE, _MIN_MEAN_RATIO / data.queue_count) * total:
+        return [Finding(f"No queue dominates {kind} time; the largest share is {part}.")]
     return [
         Finding(
-            f"{share(metric(worst), total)} of total {label} is in",
+            f"{part} of total {kind} time is in",
             text(worst.queue, _NAME_CHARS),
-            f": {detail(worst)}.",
+            f": p50 {seconds(time.p50)}, p99 {seconds(time.p99)}.",
         )
     ]
-
-
-def _wait_total(stats: DeliveryStats) -> float:
-    return stats.wait.total
-
-
-def _run_total(stats: DeliveryStats) -> float:
-    return stats.run.total
-
-
-def _wait_detail(stats: DeliveryStats) -> str:
-    wait = stats.wait
-    return f"p50 {seconds(wait.p50)}, p99 {seconds(wait.p99)}"
-
-
-def _run_detail(stats: DeliveryStats) -> str:
-    run = stats.run
-    return f"p50 {seconds(run.p50)}, p99 {seconds(run.p99)}"
 
 
 def _worst_span(data: ReportData) -> list[Finding]:
