@@ -95,6 +95,7 @@ def page(
 ) -> str:
     """Return the page as HTML."""
     causes = group_by_fingerprint(data.failures, lambda row: row.deliveries)
+    group = ["queue", "group"]
     return _template().render(
         title=text(title, _NAME_CHARS),
         source=text(data.source, 2 * _NAME_CHARS),
@@ -110,9 +111,15 @@ def page(
         queues_end_to_end=_end_to_end(data.queues, "queue"),
         steps=_steps(data),
         pictures=pictures,
-        queues=_queues(data),
-        consumers=_consumers(data),
-        workers=_workers(data),
+        queues=_stats_table(
+            "Queues by delivery count", data.queues, data, ["queue"], data.queue_count
+        ),
+        consumers=_stats_table(
+            "Consumer groups by total run time", data.consumers, data, group, data.consumer_count
+        ),
+        workers=_stats_table(
+            "Workers by total run time", data.workers, data, ["worker", *group], data.worker_count
+        ),
         causes=[_cause(rows, data) for rows in causes[:_PAGE_CAUSES]],
         more_causes=_more_causes(causes, data),
         has_deliveries=data.total.deliveries > 0,
@@ -182,16 +189,8 @@ def _tiles(data: ReportData) -> list[Tile]:
 
 
 _STATS_COLUMNS: Final = (
-    ("deliveries", "number"),
-    ("failure rate", "number"),
-    ("dead", "number"),
-    ("wait p50", "number"),
-    ("wait p99", "number"),
-    ("wait max", "number"),
-    ("run p50", "number"),
-    ("run p99", "number"),
-    ("run max", "number"),
-    ("share of run time", "number"),
+    "deliveries, failure rate, dead, wait p50, wait p99, wait max, run p50, run p99, run max, "
+    "share of run time"
 )
 
 
@@ -201,11 +200,7 @@ def _stats_cells(item: DeliveryStats, largest: int, run_total: float) -> list[Ce
         _failure_rate(item.unsuccessful, item.deliveries),
         Cell(count(item.dead), is_bad=item.dead > 0),
         *(Cell(seconds(value)) for value in (item.wait.p50, item.wait.p99, item.wait.longest)),
-        *(Cell(seconds(value)) for value in (item.run.p50, item.run.p99, item.run.longest)),
-        Cell(
-            share(item.run.total, run_total),
-            fraction=item.run.total / run_total if run_total else 0,
-        ),
+        *_run_cells(item.run, item.run.p99, run_total),
     ]
 
 
@@ -232,27 +227,10 @@ def _stats_table(
     )
     return Table(
         caption,
-        [*((key, "name") for key in keys), *_STATS_COLUMNS],
+        [*((key, "name") for key in keys), *_numbers(_STATS_COLUMNS)],
         [[*names(item), *_stats_cells(item, largest, data.total.run.total)] for item in shown],
         footer,
     )
-
-
-def _queues(data: ReportData) -> Table:
-    caption = "Queues by delivery count"
-    return _stats_table(caption, data.queues, data, ["queue"], data.queue_count)
-
-
-def _consumers(data: ReportData) -> Table:
-    caption = "Consumer groups by total run time"
-    keys = ["queue", "group"]
-    return _stats_table(caption, data.consumers, data, keys, data.consumer_count)
-
-
-def _workers(data: ReportData) -> Table:
-    caption = "Workers by total run time"
-    keys = ["worker", "queue", "group"]
-    return _stats_table(caption, data.workers, data, keys, data.worker_count)
 
 
 def _jobs(data: ReportData) -> Table:
@@ -264,7 +242,7 @@ def _jobs(data: ReportData) -> Table:
             _failure_rate(job.unsuccessful, job.deliveries),
             Cell(count(job.dead), is_bad=job.dead > 0),
             *(Cell(seconds(value)) for value in (job.wait.p50, job.wait.p95)),
-            *_run_cells(job.run, data.total.run.total),
+            *_run_cells(job.run, job.run.p95, data.total.run.total),
         ]
         for job in data.jobs[:_PAGE_JOB_ROWS]
     ]
@@ -310,7 +288,7 @@ def _steps(data: ReportData) -> Table:
             Cell(count(step.runs)),
             _failure_rate(step.unsuccessful, step.runs),
             Cell(count(step.interrupted), is_bad=step.interrupted > 0),
-            *_run_cells(step.run, totals[step.job]),
+            *_run_cells(step.run, step.run.p95, totals[step.job]),
         ]
         for step in sorted(steps[:_PAGE_JOB_ROWS], key=lambda s: rank.get(s.job, len(rank)))
     ]
@@ -333,9 +311,9 @@ def _failure_rate(failures: int, runs: int) -> Cell:
     return Cell(share(failures, max(runs, failures)), is_bad=failures > 0)
 
 
-def _run_cells(run: Durations, whole: float) -> list[Cell]:
+def _run_cells(run: Durations, percentile: float | None, whole: float) -> list[Cell]:
     return [
-        *(Cell(seconds(value)) for value in (run.p50, run.p95, run.longest)),
+        *(Cell(seconds(value)) for value in (run.p50, percentile, run.longest)),
         Cell(share(run.total, whole), fraction=run.total / whole if whole else 0),
     ]
 
