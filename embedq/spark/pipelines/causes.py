@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 #: Sample message ids per cause.
 SAMPLES: Final = 3
-_COLUMNS: Final = (
+DEAD_LETTER_SCHEMA: Final = (
     "queue string, id string, `group` string, died_at timestamp, reason string, detail string, "
     "error_type string, error_message string, error_traceback string"
 )
@@ -114,7 +114,7 @@ def triage(
     dataset = require_dataset(open_archive(spark, options, "options"), "dead", "options")
 
     def count() -> list[Cause]:
-        letters = read_period(dataset, period, _COLUMNS)
+        letters = read_period(dataset, period, DEAD_LETTER_SCHEMA)
         if reasons:
             letters = letters.where(letters.reason.isin(reasons))
         return _count_causes(with_fingerprints(letters, "reason", "detail"))
@@ -140,13 +140,7 @@ def _count_causes(letters: DataFrame) -> list[Cause]:
         .collect()
     )
     return [
-        Cause(
-            **{
-                **row.asDict(),
-                "first": from_micros(row["first"]),
-                "last": from_micros(row["last"]),
-            }
-        )
+        Cause(**row.asDict() | {name: from_micros(row[name]) for name in ("first", "last")})
         for row in rows
     ]
 
@@ -203,7 +197,7 @@ def _read_dead_letters(spark: SparkSession, options: Mapping[str, str]) -> DataF
     """Return the dead letters with their fingerprints; `type` and `message` are never NULL."""
     register(spark)
     settings = {**options, "include": "dead"}
-    read = spark.read.format("embedq").options(**settings).schema(_COLUMNS).load()
+    read = spark.read.format("embedq").options(**settings).schema(DEAD_LETTER_SCHEMA).load()
     return with_fingerprints(read, "reason", "detail")
 
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from hashlib import sha256
 from itertools import pairwise
 from pathlib import Path
@@ -25,7 +25,7 @@ from embedq.spark.datasource.options import (
 from embedq.spark.datasource.positions import Offset, Origin
 from embedq.spark.datasource.scanner import connect, open_scanner
 from embedq.spark.pipelines.batches import COLUMNS, Dataset, retry_if_compacted
-from embedq.spark.pipelines.causes import with_fingerprints
+from embedq.spark.pipelines.causes import from_micros, with_fingerprints
 from embedq.spark.pipelines.periods import Period, TimeBound
 from embedq.spark.pipelines.reading import (
     archived_queues,
@@ -142,6 +142,8 @@ class ReplaySource:
         self._spark = spark
         self._options: dict[str, str] | None = None
         self._folder: Directory | None = None
+        #: The datasets of an archive.
+        self.datasets: dict[str, Dataset] = {}
         #: Source queues without `retain=`.
         self.unretained: list[str] = []
         #: The state of the database when the replay began, or None for an archive.
@@ -150,12 +152,7 @@ class ReplaySource:
             self._options = {name.lower(): value for name, value in source.items()}
         else:
             self._folder = open_archive(spark, source)
-        #: The datasets of an archive.
-        self.datasets = (
-            {}
-            if self._folder is None
-            else {include: Dataset(self._folder / include) for include in COLUMNS}
-        )
+            self.datasets = {include: Dataset(self._folder / include) for include in COLUMNS}
 
     @property
     def place(self) -> str:
@@ -176,10 +173,7 @@ class ReplaySource:
         with open_scanner(read_options) as place:
             subscription = Subscription(place, read_options)
         names = {subscription.info.queues[number]: number for number in subscription.queues}
-        missing = set(filters.queues) - names.keys()
-        if missing:
-            raise _unknown_queue(min(missing), "the source", sorted(names))
-        found = [name for name in names if not filters.queues or name in filters.queues]
+        found = _select_queues(filters, names, "the source")
         self.unretained = [name for name in found if names[name] not in subscription.info.retained]
         if filters.feed == "history" and self.unretained:
             raise NotRetained(
@@ -210,10 +204,7 @@ class ReplaySource:
     def _archived(self, filters: ReplayFilter) -> list[str]:
         dataset = self._dataset(filters.feed)
         names = sorted(retry_if_compacted([dataset], lambda: archived_queues(dataset)))
-        missing = set(filters.queues) - set(names)
-        if missing:
-            raise _unknown_queue(min(missing), str(self._folder), names)
-        return [name for name in names if not filters.queues or name in filters.queues]
+        return _select_queues(filters, names, str(self._folder))
 
     def feed(self, feed: ScanSource, columns: Sequence[str], period: Period) -> DataFrame:
         """Read one table. Rows whose message was put outside `period` may be omitted."""
@@ -235,12 +226,16 @@ class ReplaySource:
         return self.datasets[feed]
 
 
-def _unknown_queue(name: str, source: str, names: Sequence[str]) -> InvalidOption:
-    return InvalidOption(
-        f"queues must name queues in {source}, got {short_repr(name)}",
-        hint=f"choose from: {', '.join(names)}" if names else "choose a source that has rows",
-        argument="queues",
-    )
+def _select_queues(filters: ReplayFilter, names: Collection[str], source: str) -> list[str]:
+    """Return the names that the filter selects. Raise InvalidOption for an unknown queue."""
+    if missing := set(filters.queues) - set(names):
+        known = ", ".join(sorted(names))
+        raise InvalidOption(
+            f"queues must name queues in {source}, got {short_repr(min(missing))}",
+            hint=f"choose from: {known}" if names else "choose a source that has rows",
+            argument="queues",
+        )
+    return [name for name in names if not filters.queues or name in filters.queues]
 
 
 def select(reader: ReplaySource, filters: ReplayFilter, period: Period) -> DataFrame:
@@ -518,7 +513,7 @@ def _count(selected: DataFrame, position: int, time: int | None) -> tuple[int, i
     totals = f.count(f.lit(1)), f.count("body"), f.max(micros), f.bool_or(is_passed & is_later)
     [(found, bodies, latest, is_reused, first_put)] = selected.agg(*totals, first_new).collect()
     if is_reused:
-        since = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=first_put or 0)
+        since = from_micros(first_put or 0)
         raise MessagesGone(
             f"the replay has reached position {position}, but the archive has newer rows at or "
             "before it: their database was restored or replaced",

@@ -12,6 +12,7 @@ from embedq.spark.datasource.options import ReadOptions, parse_read_options
 from embedq.spark.datasource.reader import Subscription
 from embedq.spark.datasource.scanner import open_scanner
 from embedq.spark.pipelines.batches import SUMMARY, Dataset
+from embedq.spark.pipelines.causes import DEAD_LETTER_SCHEMA
 from embedq.spark.pipelines.periods import Period
 from embedq.spark.pipelines.reading import has_dataset, read_period
 from embedq.spark.pipelines.storage import Directory
@@ -29,10 +30,6 @@ _DELIVERY_SCHEMA: Final = (
 _ERROR_SCHEMA: Final = "error_type string, error_message string, error_traceback string"
 _FAILURE_SCHEMA: Final = (
     f"queue string, id string, `group` string, ended_at timestamp, outcome string, {_ERROR_SCHEMA}"
-)
-_DEAD_LETTER_SCHEMA: Final = (
-    "queue string, id string, `group` string, died_at timestamp, reason string, detail string, "
-    + _ERROR_SCHEMA
 )
 RETRY_OUTCOMES: Final = ("failed", "timed_out", "crashed")
 _FAILURE_OUTCOMES: Final = (*RETRY_OUTCOMES, "dead")
@@ -80,7 +77,7 @@ def load_archive(folder: Directory, period: Period) -> ReportInput:
     letters = None
     # Archived dead letters remain in the archive after a redrive.
     if has_dataset(folder, "dead"):
-        letters = read_period(Dataset(folder / "dead"), period, _DEAD_LETTER_SCHEMA)
+        letters = read_period(Dataset(folder / "dead"), period, DEAD_LETTER_SCHEMA)
     return ReportInput(
         history,
         history.where(history.outcome.isin(*_FAILURE_OUTCOMES)),
@@ -120,7 +117,7 @@ def load_queues(spark: SparkSession, options: Mapping[str, str]) -> ReportInput:
     return ReportInput(
         rows(_DELIVERY_SCHEMA),
         rows(_FAILURE_SCHEMA, states=",".join(_FAILURE_OUTCOMES)),
-        rows(_DEAD_LETTER_SCHEMA, include="dead", endingoffsets="latest"),
+        rows(DEAD_LETTER_SCHEMA, include="dead", endingoffsets="latest"),
         _describe_source(read_options),
         subscription.unretained,
     )
