@@ -81,7 +81,7 @@ def classic_settings(requested: Mapping[str, str]) -> dict[str, str]:
     """Add the master and its defaults to the settings of a session that runs its own driver."""
     if is_submitted():
         return {**_DEFAULTS, **requested}
-    cores = str(_cores())
+    cores = str(max(2, usable_cores()))  # at least two, so that jobs can overlap
     master = requested.get(MASTER) or f"local[{cores},{_TASK_ATTEMPTS}]"
     defaults = {**_DEFAULTS, MASTER: master}
     if is_local(defaults):
@@ -103,8 +103,3 @@ def launch_variables(settings: Mapping[str, str]) -> dict[str, str]:
     if is_local(settings):  # otherwise Spark looks for an external address and prints a warning
         variables["SPARK_LOCAL_IP"] = os.environ.get("SPARK_LOCAL_IP", LOOPBACK)
     return variables
-
-
-def _cores() -> int:
-    """Return the number of usable cores, but at least two so that jobs can overlap."""
-    return max(2, usable_cores())

@@ -313,23 +313,16 @@ def is_permanent(error: BaseException) -> bool:
     This includes a missing table or path, because Spark raises AnalysisException for every
     planning error. The retry policy's `retry_on` overrides this classification.
     """
-    from pyspark.errors import (  # noqa: PLC0415
-        AnalysisException,
-        IllegalArgumentException,
-        PySparkAttributeError,
-        PySparkNotImplementedError,
-        PySparkTypeError,
-        PySparkValueError,
-    )
+    from pyspark import errors  # noqa: PLC0415
 
     return isinstance(
         error,
-        AnalysisException  # includes ParseException
-        | IllegalArgumentException
-        | PySparkAttributeError
-        | PySparkNotImplementedError
-        | PySparkTypeError
-        | PySparkValueError,
+        errors.AnalysisException  # includes ParseException
+        | errors.IllegalArgumentException
+        | errors.PySparkAttributeError
+        | errors.PySparkNotImplementedError
+        | errors.PySparkTypeError
+        | errors.PySparkValueError,
     )
 
 

@@ -286,11 +286,8 @@ def encode_chunks(
         if not batch.num_rows:
             continue
         column = batch.column(columns.index(body))
-        kind = (
-            BYTES
-            if pa.types.is_binary(column.type) or pa.types.is_large_binary(column.type)
-            else TEXT
-        )
+        is_binary = pa.types.is_binary(column.type) or pa.types.is_large_binary(column.type)
+        kind = BYTES if is_binary else TEXT
         rows, sizes = _bodies(column, body)
         previous, plain = plain, _plain_kind(batch, columns, body, kind)
         if pending and plain != previous:

@@ -82,8 +82,9 @@ def _breakdowns(
     rows: DataFrame, total: DeliveryStats, queues: list[DeliveryStats]
 ) -> dict[str, Any]:
     """Return the `ReportData` fields that break deliveries down by various keys."""
-    counts = _counts(rows)
-    consumers, workers = _by_consumer(rows)
+    counts, delivered = _counts(rows), rows.where(f.col("attempt") > 0)
+    consumers = _grouped(delivered, "queue", "group")
+    workers = _grouped(delivered, "queue", "group", "worker")
     span, intervals, queue_intervals = _over_time(rows, total, queues)
     runs, waits = _slowest(rows)
     jobs = _by_job(rows)
@@ -244,12 +245,6 @@ def _counts(rows: DataFrame) -> Row:
         f.count(f.lit(1)).alias("consumers"),
         f.coalesce(f.sum("workers"), f.lit(0)).alias("workers"),
     ).collect()[0]
-
-
-def _by_consumer(rows: DataFrame) -> tuple[list[DeliveryStats], list[DeliveryStats]]:
-    """Return statistics per group and per worker, by descending total run time."""
-    delivered = rows.where(f.col("attempt") > 0)
-    return _grouped(delivered, "queue", "group"), _grouped(delivered, "queue", "group", "worker")
 
 
 def _grouped(rows: DataFrame, *keys: str, extra: Sequence[Column] = ()) -> list[DeliveryStats]:

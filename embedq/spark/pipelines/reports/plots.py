@@ -127,7 +127,7 @@ def plots(data: ReportData) -> list[Plot]:
 
 
 def _throughput(data: ReportData) -> Plot:
-    names = _busiest(data)
+    names = [item.queue for item in data.queues if item.queue is not None][:_COLOURED_QUEUES]
     starts = _starts(data)
     heights = {name: [0] * len(starts) for name in names}
     index = {start: n for n, start in enumerate(starts)}
@@ -238,15 +238,13 @@ def _ranges(data: ReportData) -> Plot:
 def _failures(data: ReportData) -> Plot:
     starts = _starts(data)
     kinds = ("failed", "timed_out", "crashed", "dead")
-    heights: dict[str, list[int]] = {
-        kind.replace("_", " "): [0] * len(starts) for kind in kinds if getattr(data.total, kind)
-    }
+    labels = {kind: kind.replace("_", " ") for kind in kinds if getattr(data.total, kind)}
+    heights = {label: [0] * len(starts) for label in labels.values()}
     index = {start: n for n, start in enumerate(starts)}
     for item in data.intervals:
         if item.since is not None:
-            for kind in kinds:
-                if kind.replace("_", " ") in heights:
-                    heights[kind.replace("_", " ")][index[item.since]] = getattr(item, kind)
+            for kind, label in labels.items():
+                heights[label][index[item.since]] = getattr(item, kind)
     total = data.total
 
     def draw(axes: Axes, theme: Theme) -> None:
@@ -337,11 +335,6 @@ def _stack(
     axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: count(round(value))))
     _dates(axes, edges)
     _legend(axes, theme, 2 if max(map(len, heights)) > _SHORT_NAME_CHARS else 3)
-
-
-def _busiest(data: ReportData) -> list[str]:
-    names = [item.queue for item in data.queues if item.queue is not None]
-    return names[:_COLOURED_QUEUES]
 
 
 def _starts(data: ReportData) -> list[datetime]:
