@@ -47,8 +47,8 @@ def copy_database(source: str, target: str, progress: Progress) -> CopyReport:
     if not locate(target).is_postgres:
         check_name(target, "copy target", "target")
         check_drive(target)
-    source = _resolve(source)
-    if source == _resolve(target):
+    source = locate(source).identity
+    if source == locate(target).identity:
         raise InvalidOption(
             f"the source and the target are the same database, {source}",
             hint="choose another file or schema as the target",
@@ -77,10 +77,6 @@ def copy_database(source: str, target: str, progress: Progress) -> CopyReport:
     if isinstance(reader, file.FileSource) and reader.invalid_texts:
         warnings.append(f"invalid UTF-8 was replaced by U+FFFD in {reader.invalid_texts} values")
     return CopyReport(counts, warnings)
-
-
-def _resolve(path: str) -> str:
-    return locate(path).identity
 
 
 def _open_source(stack: ExitStack, path: str) -> tuple[Source, bytes]:

@@ -10,9 +10,9 @@ import re
 import zlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
-from typing import Final, Literal, cast
+from typing import Any, Final, Literal, cast
 
 from embedq.access.location import Location, locate
 from embedq.broker.redaction import Patterns, Redact
@@ -185,14 +185,6 @@ def _parse_keys(value: object, label: str) -> str:
     return expand_home(text, label)
 
 
-def _parse_durability(value: object, label: str) -> str:
-    return _one_of(value, label, ("full", "normal"))
-
-
-def _parse_role(value: object, label: str) -> str:
-    return _one_of(value, label, ("auto", "host", "client"))
-
-
 def parse_grace(value: object, label: str) -> float:
     """Convert a grace period to seconds."""
     if isinstance(value, str):
@@ -247,11 +239,9 @@ def _one_of(value: object, label: str, allowed: tuple[str, ...]) -> str:
 
 _DEFAULT_HINT: Final = "correct the value, or remove the setting to use its default"
 #: Boolean spellings accepted in environment variables.
-_BOOLEANS: Final = {"1": True, "true": True, "yes": True, "on": True} | {
-    "0": False,
-    "false": False,
-    "no": False,
-    "off": False,
+_BOOLEANS: Final = {
+    **dict.fromkeys(("1", "true", "yes", "on"), True),
+    **dict.fromkeys(("0", "false", "no", "off"), False),
 }
 _SHELL_PREFIX: Final = re.compile(r"~[^/]*/|~$|\$(\w+|\{\w+\})(/|$)")
 #: A URL in quotes, as a Path or for JDBC, or libpq's keywords with one that no file name has.
@@ -263,8 +253,8 @@ _MISTYPED_URL: Final = (
 _URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+://")
 _PARSERS: Final[Mapping[str, Callable[[object, str], object]]] = {
     "path": _parse_path,
-    "durability": _parse_durability,
-    "role": _parse_role,
+    "durability": partial(_one_of, allowed=("full", "normal")),
+    "role": partial(_one_of, allowed=("auto", "host", "client")),
     "grace": parse_grace,
     "redact": _parse_redact,
     "redact_args": _parse_names,
@@ -323,7 +313,7 @@ def resolve(
         InsecureListener: `endpoint` is set without `keys`.
     """
     environment = os.environ if environment is None else environment
-    values: dict[str, object] = {}
+    values: dict[str, Any] = {}
     sources: dict[str, str] = {}
     folder = _working_directory() if folder is None else folder
     project, table = _find_pyproject(folder)
@@ -362,20 +352,7 @@ def resolve(
     _check_conflicts(values)
     if values["sidecar"]:
         _check_sidecar(values, sources)
-    return Settings(
-        path=cast("str", values["path"]),
-        durability=cast("Durability", values["durability"]),
-        role=cast("Role", values["role"]),
-        grace=cast("float", values["grace"]),
-        redact=cast("Redact | None", values["redact"]),
-        redact_args=cast("tuple[str, ...]", values["redact_args"]),
-        job_logs=cast("str", values["job_logs"]),
-        sidecar=cast("bool", values["sidecar"]),
-        endpoint=cast("str | None", values["endpoint"]),
-        keys=cast("str | None", values["keys"]),
-        public_endpoint=cast("str | None", values["public_endpoint"]),
-        sources=sources,
-    )
+    return Settings(**values, sources=sources)
 
 
 def _test_settings(path: str, directory: Path) -> dict[str, object]:
