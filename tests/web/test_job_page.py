@@ -53,6 +53,7 @@ def test_each_open_wait_is_stated_once(broker, client, monkeypatch, names, timel
 
     page = client.page("/job", id=suspended(job.enqueue(), len(names)).id)
     assert [text_of(page).count(name) for name in names] == [1] * len(names)
+    assert ". The timeline shows" in text_of(page)
     assert ('href="#open-wait"' in page, page.count('id="open-wait"')) == (True, 1)
 
 
@@ -89,7 +90,7 @@ def test_log_shows_the_latest_attempt_until_the_reader_scrolls(broker, dashboard
         raise OSError("connection reset")
 
     def wait_for_attempt(number):
-        wait_until(lambda: any(each.attempt == number for each in handle.logs()))
+        wait_until(lambda: (number, "row 59") in [(r.attempt, r.message) for r in handle.logs()])
         wait_until(lambda: handle.status().state == "retrying")
 
     def run_attempt(number):
@@ -115,3 +116,13 @@ def test_log_shows_the_latest_attempt_until_the_reader_scrolls(broker, dashboard
         run_attempt(4)
         assert page.evaluate("refresh()") == ""
         assert 0 <= offset_of(1) < 30 < offset_of(4)
+
+
+@pytest.mark.slow
+@pytest.mark.system
+def test_actions_for_a_suspended_job_fit_a_phone(dashboard, in_backoff):
+    with open_page(dashboard, viewport={"width": 375, "height": 700}) as page:
+        for url in ("jobs", f"job?id={in_backoff.id}"):
+            page.goto(url)
+            boxes = [each.bounding_box() for each in page.locator(".button:visible").all()]
+            assert max(box["x"] + box["width"] for box in boxes) <= 375, url
