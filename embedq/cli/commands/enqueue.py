@@ -7,7 +7,6 @@ import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing
-from difflib import get_close_matches
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -16,9 +15,7 @@ import click
 import msgspec
 from msgspec.structs import replace
 
-from embedq.app.options import make_draft
-from embedq.broker.features import Feature
-from embedq.broker.limits.options import JOB_HEADER, KEY_HEADER
+from embedq.app.named_calls import NamedProducer, call_options, find_job_queue
 from embedq.cli import database, output
 from embedq.cli.csv_input import CsvReader
 from embedq.cli.formatting import pluralize
@@ -32,18 +29,16 @@ from embedq.cli.put_options import (
     parse_message_options,
 )
 from embedq.cli.values import UserPath
-from embedq.errors import EmbedqError, InvalidOption, InvalidPayload, QueueNotFound, short_repr
+from embedq.errors import EmbedqError, InvalidOption, InvalidPayload, short_repr
 from embedq.jobs.encoding.codec import Call, parse_call
-from embedq.jobs.unique_keys import key_digest
 from embedq.limits import LIMITS
-from embedq.message import UniqueKey
 from embedq.names import check_key, check_queue_name
-from embedq.payload import JSON
 from embedq.platform.shell import quote
 
 if TYPE_CHECKING:
-    from embedq.broker.backend import Backend
     from embedq.message import Receipt
+
+__all__ = ["QUEUE_HELP", "enqueue", "find_job_queue"]
 
 QUEUE_HELP: Final = "The job's queue. Default: found from workers, stored calls and schedules."
 _KEYWORD: Final = re.compile(r"([^\W\d]\w*)=(.*)", re.DOTALL)
@@ -141,14 +136,8 @@ def _put_options(name: str, options: dict[str, Any], *, csv: bool) -> dict[str, 
         raise click.UsageError("use only one of --unique-key, --dedup-key and --csv")
     if options["encoding"] and not csv:
         raise click.UsageError("--encoding requires --csv")
-    found: dict[str, Any] = dict(parse_message_options(options))
-    found["headers"] = {**found.get("headers", {}), JOB_HEADER: name}
-    if options["limit_key"] is not None:
-        found["headers"][KEY_HEADER] = options["limit_key"]
-    if options["unique_key"] is not None:
-        check_key(options["unique_key"], "unique_key")
-        found["unique_key"] = UniqueKey(key_digest(name, options["unique_key"]))
-    return found
+    given = {key: options[key] for key in ("unique_key", "limit_key")}
+    return call_options(name, {**parse_message_options(options), **given})
 
 
 class _Producer:
@@ -161,17 +150,12 @@ class _Producer:
         self.queue = queue
 
     def store(self, batches: Iterable[list[bytes]]) -> Iterator[Receipt]:
-        """Commit each batch. A full queue is an error, because there may be no worker."""
+        """Commit each batch."""
         with database.open_backend(self._common, create=self.queue is not None) as backend:
-            backend.require(Feature.JOBS)
-            self.queue = self.queue or find_job_queue(backend, self.name)
-            state = backend.declare(self.queue, {})
-            backend.admin.job_register(self.queue)
-            window = state.policy.dedup_window_ms
+            producer = NamedProducer(backend, self.name, self.queue)
+            self.queue = producer.queue.name
             for bodies in batches:
-                template = make_draft(JSON, b"", backend.now_ms(), window, self._options)
-                drafts = [replace(template, body=body) for body in bodies]
-                yield from backend.put_drafts(state, drafts, 0.0)
+                yield from producer.put(bodies, self._options)
 
     def describe(self, receipt: Receipt) -> dict[str, object]:
         """Return the --json output for a call."""
@@ -181,34 +165,6 @@ class _Producer:
             "queue": self.queue,
             "duplicate": receipt.duplicate,
         }
-
-
-def find_job_queue(backend: Backend, name: str) -> str:
-    """Return a job's queue from workers, stored calls or schedules. Raises QueueNotFound."""
-    admin = backend.admin
-    declared = {
-        job: consumer.queue
-        for process in admin.processes()
-        for consumer in process.consumers
-        for job in consumer.jobs or ()
-    }
-    if name in declared:
-        return declared[name]
-    queues = admin.job_queues() if backend.supports(Feature.JOB_DISCOVERY) else admin.queues()
-    if name in queues and name not in declared.values():
-        return name
-    for record in admin.job_list(None, name, None, None, 1):
-        return record.queue
-    for schedule in admin.schedule_list():
-        if schedule.definition.job == name:
-            return schedule.definition.queue
-    similar = get_close_matches(name, [*declared, *queues], 1)
-    raise QueueNotFound(
-        f"cannot find the queue of job {name!r}: no running worker declares the job, and the "
-        f"database {backend.path} has no call or schedule of it",
-        hint=(f"did you mean {similar[0]}? Otherwise " if similar else "check the name, or ")
-        + "pass --queue; by default, a job's queue has the name of the job",
-    )
 
 
 def _enqueue_rows(
