@@ -179,8 +179,7 @@ class JobHandle(Serializable, Generic[R]):
             self._warn_of_deadlock(await self._arecord(deadline))
         allowed = await runtime.aprepare_wait(self._is_finished, _seconds(timeout))
         deadline = min(deadline, _deadline(allowed))
-        loop_id = id(asyncio.get_running_loop())
-        slots = _wait_slots.setdefault(loop_id, asyncio.Semaphore(_ASYNC_WAITS_MAX))
+        slots = wait_slots()
         while (record := await self._arecord(deadline)).state not in FINAL_STATES:
             seconds = self._remaining(record, deadline)
             with suppress(TimeoutError):
@@ -399,6 +398,14 @@ class JobHandle(Serializable, Generic[R]):
 
     def __repr__(self) -> str:
         return f"<JobHandle {self.id}>"
+
+
+def wait_slots() -> asyncio.Semaphore:
+    """Return the semaphore that limits the waits for jobs on the running event loop."""
+    import asyncio  # noqa: PLC0415  # lazy import
+
+    loop_id = id(asyncio.get_running_loop())
+    return _wait_slots.setdefault(loop_id, asyncio.Semaphore(_ASYNC_WAITS_MAX))
 
 
 def display_redactor(broker: JobBroker) -> redaction.Redactor:

@@ -27,6 +27,8 @@ def app(
     auth: Authenticator | Literal["none"] | None = None,
     read_only: bool = False,
     allowed_hosts: Iterable[str] = (),
+    api_token: str | Iterable[str] | None = None,
+    api_jobs: Iterable[str] = (),
 ) -> ASGIApp:
     """Return the dashboard as an ASGI application that can be mounted under any prefix.
 
@@ -38,9 +40,13 @@ def app(
         auth: A function or coroutine function that takes the Starlette `Request`. It returns True
             to allow the request, or a `Response` to send instead; any other value denies it.
             Pass "none" if middleware or a proxy already authenticates every request.
-        read_only: Disable all actions.
+        read_only: Disable all actions, including those of the API.
         allowed_hosts: Host names to accept in addition to localhost and IP addresses.
             "*.example.org" matches subdomains, and "*" matches any name.
+        api_token: Enables the JSON API for jobs below `/api/v1`, which accepts only this Bearer
+            token, or each token of a list. Its first request opens the broker, as `enqueue` does.
+        api_jobs: The names of the jobs that the API may access, with wildcards as in "shop.*".
+            Required with `api_token`.
 
     Raises:
         InvalidOption: No authentication was chosen, or an argument is invalid.
@@ -51,7 +57,7 @@ def app(
     from embedq.web.security import AccessPolicy  # noqa: PLC0415
     from embedq.web.source import BrokerSource  # noqa: PLC0415
 
-    policy = AccessPolicy(token=token, auth=auth, read_only=read_only, allowed_hosts=allowed_hosts)
+    policy = AccessPolicy(token, auth, allowed_hosts, api_token, api_jobs, read_only=read_only)
     return Dashboard(BrokerSource(broker), policy, broker)
 
 
@@ -62,6 +68,8 @@ def wsgi_app(
     auth: Authenticator | Literal["none"] | None = None,
     read_only: bool = False,
     allowed_hosts: Iterable[str] = (),
+    api_token: str | Iterable[str] | None = None,
+    api_jobs: Iterable[str] = (),
 ) -> WSGIApplication:
     """Return the dashboard as a WSGI application. Its prefix is the request's SCRIPT_NAME.
 
@@ -72,7 +80,7 @@ def wsgi_app(
     from embedq.web.blocking import BlockingDashboard  # noqa: PLC0415
     from embedq.web.security import AccessPolicy  # noqa: PLC0415
 
-    policy = AccessPolicy(token=token, auth=auth, read_only=read_only, allowed_hosts=allowed_hosts)
+    policy = AccessPolicy(token, auth, allowed_hosts, api_token, api_jobs, read_only=read_only)
     return BlockingDashboard(broker, policy)
 
 

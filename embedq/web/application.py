@@ -20,6 +20,7 @@ from embedq.access.view import reusing_connections
 from embedq.app.broker import Broker
 from embedq.support.lazy_modules import load_lazy_modules
 from embedq.web import security
+from embedq.web.api import PREFIX, JobApi
 from embedq.web.context import Context, SharedState
 from embedq.web.declarations import Declarations
 from embedq.web.source import Source
@@ -80,11 +81,21 @@ class Dashboard:
         self._declarations = None if broker is None else Declarations(broker)
         self.shared = SharedState(source, policy)
         self._policy = policy
+        self._api = JobApi(source, policy, broker)
         # A single route, so that no view can be reached without the access checks.
         self._router = Router([Route("/{path:path}", self._handle, methods=["GET", "POST"])])
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one ASGI connection."""
+        if self._policy.has_api and scope["type"] == "http":
+            path, root = scope["path"], scope.get("root_path", "").rstrip("/")
+            if path.startswith(f"{root}/"):  # some servers have already removed it
+                path = path.removeprefix(root)
+            if path.startswith(f"{PREFIX}/"):
+                request = Request(scope, receive)
+                response = await self._api.respond(request, path.removeprefix(PREFIX))
+                await response(scope, receive, send)
+                return
         await self._router(scope, receive, send)
 
     async def _handle(self, request: Request) -> Response:

@@ -7,6 +7,7 @@ import re
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from embedq.errors import InvalidOption, short_repr
+from embedq.web.api import PREFIX
 from embedq.web.application import is_route
 
 
@@ -29,7 +30,8 @@ def with_root_path(app: ASGIApp, prefix: str) -> ASGIApp:
     async def mounted(scope: Scope, receive: Receive, send: Send) -> None:
         path = scope["path"]
         # A prefix such as /dead is also the start of a route, so routes are checked first.
-        if is_route(path) or not f"{path}/".startswith(f"{prefix}/"):
+        is_api = path.startswith(f"{PREFIX}/") and not prefix.startswith(PREFIX)
+        if is_api or is_route(path) or not f"{path}/".startswith(f"{prefix}/"):
             path = prefix + path
         elif path == prefix:
             path += "/"

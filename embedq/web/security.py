@@ -9,9 +9,9 @@ import re
 import secrets
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from fnmatch import fnmatchcase
-from functools import partial
+from functools import lru_cache, partial
 from http import HTTPStatus
-from typing import Final, Literal, TypeVar
+from typing import Any, Final, Literal, TypeVar
 from urllib.parse import parse_qsl, quote
 
 from starlette.concurrency import run_in_threadpool
@@ -19,6 +19,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
+from embedq.clock import SystemClock
 from embedq.errors import InvalidOption, invalid_value, short_repr
 
 T = TypeVar("T")
@@ -38,6 +39,7 @@ SECURITY_HEADERS: Final = {
 }
 CSRF_COOKIE: Final = "embedq_csrf"
 FORM_BYTES: Final = 1 << 20
+_SESSION_S: Final = 30 * 86_400
 #: A key in the ASGI scope of a request that is handled without an event loop.
 BLOCKING: Final = "embedq.blocking"
 _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::(\d{1,5}))?", re.ASCII)
@@ -51,17 +53,22 @@ class AccessPolicy:
 
     def __init__(
         self,
-        *,
         token: str | None = None,
         auth: Authenticator | Literal["none"] | None = None,
-        read_only: bool = False,
         allowed_hosts: Iterable[str] = (),
+        api_token: str | Iterable[str] | None = None,
+        api_jobs: Iterable[str] = (),
+        *,
+        read_only: bool = False,
     ) -> None:
         _check_authentication(token, auth)
+        self._api_tokens, self._api_jobs = _as_list(api_token), _as_list(api_jobs)
+        self.has_api = api_token is not None
+        if self.has_api:
+            _check_api(self._api_tokens, self._api_jobs, token)
         self._token = token
         self._auth = auth
         self._hosts = ["localhost", *_host_patterns(allowed_hosts)]
-        self._session = hmac.new((token or "").encode(), b"embedq session", "sha256").hexdigest()
         self.read_only = read_only
         self.uses_token = token is not None
         self.has_async_auth = inspect.iscoroutinefunction(auth)
@@ -82,17 +89,35 @@ class AccessPolicy:
         return self._token is not None and _equal(candidate.strip(), self._token)
 
     def _has_bearer_token(self, request: Request) -> bool:
-        scheme, _, value = request.headers.get("authorization", "").partition(" ")
-        return scheme.lower() == "bearer" and self.is_token(value)
+        return self.is_token(_bearer_token(request))
+
+    def has_api_token(self, request: Request) -> bool:
+        """Return whether the request's Bearer token is one of the API tokens."""
+        candidate = _bearer_token(request)
+        return any(_equal(candidate, each) for each in self._api_tokens)
+
+    def exposes(self, job: str) -> bool:
+        """Return whether the API may access the job with this name."""
+        return bool(job) and any(fnmatchcase(job, each) for each in self._api_jobs)
 
     def has_session(self, request: Request) -> bool:
-        """Return whether the browser has signed in with the current token."""
+        """Return whether the browser has signed in with the current token within 30 days.
+
+        A cookie of release 0.5.0 or earlier is refused, because it has no time and cannot expire.
+        """
         cookie = request.cookies.get(session_cookie(request), "")
-        return self.uses_token and _equal(cookie, self._session)
+        issued = cookie.partition(".")[0]
+        is_signed = self.uses_token and _equal(cookie, self._session(issued))
+        return is_signed and SystemClock().time() - int(issued) < _SESSION_S
+
+    def _session(self, issued: str) -> str:
+        key, text = (self._token or "").encode(), f"embedq session {issued}".encode()
+        return f"{issued}.{hmac.new(key, text, 'sha256').hexdigest()}"
 
     def start_session(self, request: Request, response: Response) -> None:
         """Sign the browser in. The cookie is derived from the token but does not contain it."""
-        set_cookie(request, response, session_cookie(request), self._session)
+        cookie = self._session(str(int(SystemClock().time())))
+        set_cookie(request, response, session_cookie(request), cookie)
 
     async def authenticate(self, request: Request) -> bool | Response:
         """Return whether the request is allowed, or the response of the `auth` function."""
@@ -163,13 +188,19 @@ def set_cookie(request: Request, response: Response, name: str, value: str) -> N
     )
 
 
-async def read_form(request: Request) -> dict[str, str]:
-    """Parse a URL-encoded request body of limited size."""
+async def read_body(request: Request) -> bytes:
+    """Return a request body of at most `FORM_BYTES`."""
     body = bytearray()
     async for chunk in request.stream():
         body += chunk
         if len(body) > FORM_BYTES:
-            raise HTTPException(413, f"The form exceeds the limit of {FORM_BYTES:,} bytes.")
+            raise HTTPException(413, f"The body exceeds the limit of {FORM_BYTES:,} bytes.")
+    return bytes(body)
+
+
+async def read_form(request: Request) -> dict[str, str]:
+    """Parse a URL-encoded request body of limited size."""
+    body = await read_body(request)
     try:
         return dict(
             parse_qsl(body.decode(), keep_blank_values=True, errors="strict", max_num_fields=20)
@@ -179,10 +210,16 @@ async def read_form(request: Request) -> dict[str, str]:
         raise HTTPException(HTTPStatus.BAD_REQUEST, text) from error
 
 
+def _bearer_token(request: Request) -> str:
+    scheme, _, value = request.headers.get("authorization", "").partition(" ")
+    return value.strip() if scheme.lower() == "bearer" else ""
+
+
 def _equal(first: str, second: str) -> bool:
     return hmac.compare_digest(first.encode(), second.encode())
 
 
+@lru_cache(maxsize=16)
 def _is_ip(name: str) -> bool:
     try:
         ipaddress.ip_address(name)
@@ -198,15 +235,39 @@ def _check_authentication(token: object, auth: object) -> None:
             hint='pass token="...", auth=function, or auth="none" if middleware protects it',
             argument="auth",
         )
-    if token is not None and not (isinstance(token, str) and re.fullmatch("[!-~]+", token)):
-        raise InvalidOption(
-            "token must be a non-empty string of ASCII characters without spaces",
-            hint="generate one with secrets.token_urlsafe()",
-            argument="token",
-        )
+    if token is not None:
+        _check_token(token, "token")
     if not (auth is None or callable(auth) or (auth == "none" and token is None)):
         hint = "pass a shared secret as token="
         raise invalid_value("auth", auth, 'a function, or "none" without a token', hint)
+
+
+def _check_token(token: object, argument: str) -> None:
+    if not (isinstance(token, str) and re.fullmatch("[!-~]+", token)):
+        raise InvalidOption(
+            f"{argument} must be a non-empty string of ASCII characters without spaces",
+            hint="generate one with secrets.token_urlsafe()",
+            argument=argument,
+        )
+
+
+def _check_api(tokens: list[str], jobs: list[object], dashboard_token: str | None) -> None:
+    for each in tokens or [""]:
+        _check_token(each, "api_token")
+    if dashboard_token in tokens:
+        message = "api_token must differ from token, which opens the whole dashboard"
+        raise InvalidOption(message, hint="generate a separate token", argument="api_token")
+    if not jobs or not all(isinstance(each, str) and each for each in jobs):
+        raise InvalidOption(
+            "api_token requires api_jobs, a list of the job names that the API may access",
+            hint='pass api_jobs=["shop.*"], or --api-jobs "shop.*" to embedq web',
+            argument="api_jobs",
+        )
+
+
+def _as_list(value: Any) -> list[Any]:  # noqa: ANN401
+    is_collection = isinstance(value, Iterable) and not isinstance(value, str)
+    return list(value) if is_collection else [] if value is None else [value]
 
 
 def _host_patterns(hosts: Iterable[str]) -> list[str]:

@@ -1,11 +1,14 @@
 """Authentication, request checks, read-only mode and redaction."""
 
+import hmac
+
 import pytest
 from fastapi import FastAPI
 from starlette.responses import PlainTextResponse
 
 import embedq.web
 from embedq import Broker
+from embedq.clock import SystemClock
 from embedq.errors import InvalidOption, MissingExtra, StoreClosed
 from embedq.storage.read.reader import DatabaseReader
 from embedq.web.application import ACTIONS, PAGES
@@ -70,6 +73,24 @@ def test_sign_in_form_returns_to_the_page_and_sign_out_ends_the_session(anonymou
     response = anonymous.submit(anonymous.get("/jobs", state="failed").text, token=TOKEN)
     assert (response.status_code, response.url) == (200, "http://localhost/jobs?state=failed")
     assert anonymous.submit(response.text).status_code == 401
+
+
+def test_session_expires_after_30_days(anonymous, monkeypatch):
+    now = SystemClock().time()
+    anonymous.page("/", token=TOKEN)
+    for days, status in [(29.9, 200), (30.1, 401)]:
+        monkeypatch.setattr(SystemClock, "time", staticmethod(lambda d=days: now + d * 86_400))
+        assert anonymous.get("/").status_code == status
+    anonymous.page("/", token=TOKEN)
+
+
+def test_cookie_without_a_signed_time_is_rejected(anonymous, dashboard):
+    anonymous.page("/", token=TOKEN)
+    issued, signature = anonymous.http.cookies["embedq_session"].split(".")
+    of_release_0_5 = hmac.new(TOKEN.encode(), b"embedq session", "sha256").hexdigest()
+    cookies = [f"{issued}.{signature}", f"{int(issued) + 1}.{signature}", of_release_0_5]
+    clients = [Client(dashboard, {"Cookie": f"embedq_session={each}"}) for each in cookies]
+    assert [each.get("/").status_code for each in clients] == [200, 401, 401]
 
 
 def test_sign_in_redirects_only_to_dashboard_pages(anonymous):

@@ -36,6 +36,21 @@ _MIN_NETWORK_TOKEN: Final = 16
     help="The access token. Default: EMBEDQ_WEB_TOKEN, or a random token.",
 )
 @click.option(
+    "--api-token",
+    "api_tokens",
+    envvar="EMBEDQ_WEB_API_TOKEN",
+    multiple=True,
+    metavar="TOKEN",
+    help="Serve the JSON API for jobs with this token. Repeatable. Default: the space-separated "
+    "tokens in EMBEDQ_WEB_API_TOKEN, which other users cannot see in the process list.",
+)
+@click.option(
+    "--api-jobs",
+    multiple=True,
+    metavar="PATTERN",
+    help='Let the API access the jobs whose names match, such as "shop.*". Repeatable.',
+)
+@click.option(
     "--root-path",
     default="",
     metavar="PATH",
@@ -63,6 +78,8 @@ def web(
     host: str,
     port: int,
     token: str | None,
+    api_tokens: tuple[str, ...],
+    api_jobs: tuple[str, ...],
     root_path: str,
     read_only: bool,
     allowed_hosts: tuple[str, ...],
@@ -82,12 +99,14 @@ def web(
     prefix = parse_root_path(root_path)
     if not host:  # an empty address would bind all interfaces
         raise InvalidOption("--host must not be empty", hint="omit it to listen on 127.0.0.1")
+    if api_jobs and not api_tokens:
+        raise click.UsageError("--api-jobs requires EMBEDQ_WEB_API_TOKEN or --api-token")
     secret = secrets.token_urlsafe(24) if token is None else token
     policy = security.AccessPolicy(
-        token=secret, read_only=read_only, allowed_hosts=[host, *allowed_hosts]
+        secret, None, [host, *allowed_hosts], api_tokens or None, api_jobs, read_only=read_only
     )
     if not is_loopback(host):
-        _check_network_access(host, secret)
+        _check_network_access(host, min([secret, *api_tokens], key=len))
     settings = database.load_settings(common)
     opened = source.FileSource(
         database.existing_path(common),
@@ -111,9 +130,9 @@ def web(
 def _check_network_access(host: str, token: str) -> None:
     if len(token) < _MIN_NETWORK_TOKEN:
         raise InvalidOption(
-            f"--host {host} is reachable from other machines, so the token must have at least "
+            f"--host {host} is reachable from other machines, so each token must have at least "
             f"{_MIN_NETWORK_TOKEN} characters, got {len(token)}",
-            hint="omit --token to generate one",
+            hint="use a longer token, or omit --token to generate one for the dashboard",
             argument="token",
         )
     click.echo("warning: HTTP traffic is not encrypted; use a TLS proxy or SSH tunnel", err=True)

@@ -1,0 +1,298 @@
+"""The JSON API for jobs. `openapi.json` describes its routes."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import time
+from contextlib import suppress
+from functools import partial
+from http import HTTPStatus
+from importlib.resources import files
+from typing import Any, Final
+
+import msgspec
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import Response
+
+from embedq import errors
+from embedq.access.host_view import HostView
+from embedq.access.observer import NO_RESPONSE
+from embedq.access.records import FINAL_STATES, JobRecord
+from embedq.app.broker import Broker
+from embedq.app.named_calls import NamedProducer, call_options
+from embedq.clock import SystemClock
+from embedq.headers import decode_headers
+from embedq.jobs.encoding.codec import Call
+from embedq.jobs.handle import job_seq, wait_slots
+from embedq.jobs.inspection import actions
+from embedq.message import ErrorInfo
+from embedq.names import check_key
+from embedq.web import api_input
+from embedq.web.api_input import IDEMPOTENCY_KEY, REQUEST_HEADER, NewJob, Problem, read_json
+from embedq.web.security import BLOCKING, AccessPolicy, run_blocking, url_prefix
+from embedq.web.source import Source
+
+Document = dict[str, Any]
+
+PREFIX: Final = "/api/v1"
+#: The HTTP method of each path below `PREFIX`, and the method of `JobApi` that serves it.
+ROUTES: Final = {
+    re.compile("/jobs"): ("POST", "enqueue"),
+    re.compile("/jobs/([^/]+)"): ("GET", "status"),
+    re.compile("(?s)/jobs/([^/]+)/signals/(.+)"): ("POST", "signal"),
+    re.compile("/jobs/([^/]+)/cancel"): ("POST", "cancel"),
+    re.compile(r"/openapi\.json"): ("GET", "describe"),
+}
+_MAX_WAIT_S: Final = 60
+_RECONNECT_S: Final = 0.2
+_HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
+_RETRY: Final = {"Retry-After": "1"}
+_UNKNOWN_NAME: Final = "no job with this name is available; check the name and api_jobs"
+#: The part of a request that the `argument`, `what` or `limit` of an error refers to.
+_FIELDS: Final[dict[object, str]] = {
+    **{name: name for name in (*NewJob.__struct_fields__, IDEMPOTENCY_KEY)},
+    **dict.fromkeys(["header name", "header_bytes", "headers_bytes", "headers_count"], "headers"),
+    **dict.fromkeys(["body_bytes", "signal_bytes"], "body"),
+    "signal name": "name",
+}
+_log = logging.getLogger("embedq.web")
+
+
+class JobApi:
+    """Serves the paths below `PREFIX`. In a `BLOCKING` request, its coroutines never suspend."""
+
+    def __init__(self, source: Source, policy: AccessPolicy, broker: Broker | None) -> None:
+        self._source = source
+        self._policy = policy
+        self._broker = broker
+
+    async def respond(self, request: Request, path: str) -> Response:
+        """Check access and return the response for a path that is relative to `PREFIX`."""
+        status, headers, media_type = 200, _HEADERS.copy(), "application/json"
+        try:
+            document = await self._dispatch(request, path)
+            if path == "/jobs":
+                status = 201
+                headers["Location"] = f"{url_prefix(request)}{PREFIX}/jobs/{document['id']}"
+        except Exception as error:  # noqa: BLE001 - `_problem` logs unexpected errors
+            problem = error if isinstance(error, HTTPException) else _problem(error)
+            status, media_type = problem.status_code, "application/problem+json"
+            title, field = HTTPStatus(status).phrase, getattr(problem, "field", None)
+            document = {"title": title, "status": status, "detail": problem.detail, "field": field}
+            headers.update(problem.headers or {})
+        return Response(msgspec.json.encode(document), status, headers, media_type)
+
+    async def _dispatch(self, request: Request, path: str) -> Any:  # noqa: ANN401
+        self._policy.check_host(request)
+        if not self._policy.has_api_token(request):
+            detail = 'send the API token in the header "Authorization: Bearer TOKEN"'
+            raise Problem(401, detail, **{"WWW-Authenticate": 'Bearer realm="embedq API"'})
+        match = next(filter(None, (each.fullmatch(path) for each in ROUTES)), None)
+        if match is None:
+            raise Problem(404, f"this route does not exist; see {PREFIX}/openapi.json")
+        method, handler = ROUTES[match.re]
+        if request.method != method:
+            raise Problem(405, f"this route accepts only {method} requests", Allow=method)
+        if method == "POST" and self._policy.read_only:
+            raise Problem(403, "this server is read-only, and accepts only GET requests")
+        for name in request.query_params if request.scope["query_string"] else ():
+            if (handler, name) != ("status", "wait"):
+                raise Problem(400, "this route has no such query parameter; remove it", name)
+        return await getattr(self, handler)(request, *match.groups())
+
+    async def describe(self, request: Request) -> Document:
+        """Return the OpenAPI document."""
+        document = msgspec.json.decode(files("embedq.web").joinpath("openapi.json").read_bytes())
+        return {**document, "servers": [{"url": url_prefix(request) + PREFIX}]}
+
+    async def enqueue(self, request: Request) -> Document:
+        """Store a call, or find the earlier call with its key."""
+        new = await read_json(request, NewJob)
+        if not self._policy.exposes(check_key(new.job, "job")):
+            raise Problem(404, _UNKNOWN_NAME, "job")
+        options = new.options(request.headers.get(IDEMPOTENCY_KEY))
+        job = None if self._broker is None else self._broker.jobs.declared(new.job)
+        identity = (job.codec.instance, job.codec.imported_as) if job else (0, "")
+        call = Call(new.job, new.args, new.kwargs, *identity, typed=True)
+        stored: Any
+        if job is None:
+            stored = await run_blocking(request, partial(self._put_by_name, call, options))
+        else:
+            job = job.using(**options) if options else job
+            put_options = api_input.checked_put_options(job, call)
+            if self._may_be_full(job.queue):  # A put without a timeout is faster.
+                put_options = {**put_options, "timeout": 0}
+            put = job.queue, msgspec.Raw(msgspec.json.encode(call)), put_options, False
+            is_blocking = BLOCKING in request.scope
+            stored = job.producer.put(*put) if is_blocking else await job.producer.aput(*put)
+        if stored.duplicate:
+            digest = options.get("headers", {}).get(REQUEST_HEADER)
+            return await run_blocking(request, partial(self._repeated, stored.id, digest))
+        state = "delayed" if new.is_delayed() else "queued"
+        return _status(stored.id, new.job, state) | {"duplicate": False}
+
+    def _may_be_full(self, name: str) -> bool:
+        """Return False only for a queue without a limit. A client's settings can be outdated."""
+        found = None if self._broker is None else self._broker.holder.cached_queue(name)
+        return not (found and found[0].local_engine and found[1].policy.max_length is None)
+
+    def _put_by_name(self, call: Call, options: Document) -> object:
+        backend = self._source.connection()
+        try:
+            producer = NamedProducer(backend, call.job)
+        except errors.QueueNotFound:
+            if call.job not in HostView(backend).job_signatures():
+                raise Problem(404, _UNKNOWN_NAME, "job") from None
+            raise Problem(503, "no worker of this job is running; start one", **_RETRY) from None
+        return producer.put([msgspec.json.encode(call)], call_options(call.job, options))[0]
+
+    def _repeated(self, job_id: str, digest: str | None) -> Document:
+        try:
+            record = self._find(job_id)
+        except errors.JobNotFound:
+            raise Problem(410, "the job with this key has expired or was purged") from None
+        headers = decode_headers(record.headers or b"\x80")
+        if digest and digest != headers.get(REQUEST_HEADER, digest):
+            detail = "this key was used with other arguments or options; use a new key"
+            raise Problem(422, detail, IDEMPOTENCY_KEY)
+        return self._describe(job_id, record) | {"duplicate": True}
+
+    async def status(self, request: Request, job_id: str) -> Document:
+        """Return the status of a job, after waiting for its end if that is requested."""
+        deadline = SystemClock.monotonic() + _wait_seconds(request)
+        while True:
+            try:
+                record = await run_blocking(request, partial(self._find, job_id))
+                seconds = deadline - SystemClock.monotonic()
+                if record.state in FINAL_STATES or seconds <= 0:
+                    return await run_blocking(request, partial(self._describe, job_id, record))
+                backend = await run_blocking(request, self._source.connection)
+                if BLOCKING in request.scope:
+                    backend.wait_for_job(record.seq, seconds)
+                else:
+                    wait = partial(backend.acall, "job_wait", record.seq, seconds)
+                    await _while_connected(request, wait, seconds)
+            except NO_RESPONSE:  # A new host can start before the deadline.
+                if SystemClock.monotonic() >= deadline:
+                    raise
+                if BLOCKING in request.scope:
+                    time.sleep(_RECONNECT_S)  # noqa: ASYNC251
+                else:
+                    await _while_connected(request, asyncio.Event().wait, _RECONNECT_S)
+
+    async def signal(self, request: Request, job_id: str, name: str) -> Document:
+        """Send the body as a signal. An empty body means null."""
+        value = bytes(await read_json(request, msgspec.Raw, b"null"))
+
+        def send() -> Document:
+            self._find(job_id)
+            actions.signal(self._source.connection(), job_id, name, value)
+            return self._describe(job_id, self._find(job_id))
+
+        return await run_blocking(request, send)
+
+    async def cancel(self, request: Request, job_id: str) -> Document:
+        """Cancel a waiting job, or ask a job to compensate."""
+        body = await read_json(request, api_input.Cancellation, b"{}")
+        action = actions.cancel_with_cleanup if body.cleanup else actions.cancel
+
+        def send() -> Document:
+            is_accepted = action(self._source.connection(), [self._find(job_id).seq])
+            record = self._find(job_id)
+            if is_accepted or record.state == "cancelled":
+                return self._describe(job_id, record)
+            hint = '; send {"cleanup": true} to ask it to stop' * (record.state == "running")
+            raise Problem(409, f"cannot cancel the job: its state is {record.state}{hint}")
+
+        return await run_blocking(request, send)
+
+    def _find(self, job_id: str) -> JobRecord:
+        """Return a job that the API may access, or raise JobNotFound."""
+        view = HostView(self._source.connection())
+        record = view.job_get(job_seq(view.ids, job_id, view.outbox_job))
+        if record is None or not self._policy.exposes(record.name):
+            raise errors.JobNotFound(job_id)
+        return record
+
+    def _describe(self, job_id: str, record: JobRecord) -> Document:
+        """Describe a job under the caller's id, which remains valid after a redrive."""
+        status = _status(job_id, record.name, record.state)
+        error = record.errors[-1] if record.errors else None
+        if record.state == "succeeded":
+            if record.result is None:
+                raise Problem(500, "the stored result is damaged; run `embedq check`")
+            status["result"] = msgspec.Raw(record.result)
+        elif record.state == "failed" and error is None:  # for example, its ttl has passed
+            error = ErrorInfo(*record.reason.split(": ", 1))
+        if error or record.progress:
+            view = HostView(self._source.connection())
+            redactor = self._source.redactor(view.redaction_rules()).with_signatures(view)
+            hide = redactor.for_body(record.body)
+            if progress := record.progress:
+                message = hide.text(progress.message)
+                status["progress"] = msgspec.structs.replace(progress, message=message)
+            if error:  # Later lines can have a traceback, such as that of a failed child.
+                message = hide(error.message).partition("\n")[0]
+                status["error"] = {"type": error.type, "message": message}
+        return status
+
+
+def _status(job_id: str, name: str, state: str) -> Document:
+    details = dict.fromkeys(["progress", "result", "error"])
+    return {"id": job_id, "job": name, "state": state, **details}
+
+
+def _wait_seconds(request: Request) -> float:
+    with suppress(ValueError):
+        [text] = request.query_params.getlist("wait") or ["0"]
+        if 0 <= float(text) <= _MAX_WAIT_S:
+            return float(text)
+    raise Problem(400, f"wait must be a number of seconds from 0 to {_MAX_WAIT_S}", "wait")
+
+
+async def _while_connected(request: Request, wait: Any, seconds: float) -> None:  # noqa: ANN401
+    """Await `wait()` for at most `seconds`. Raises ClientDisconnect if the client leaves first."""
+
+    async def wait_in_slot() -> None:
+        async with wait_slots():
+            await wait()
+
+    async def watch_client() -> None:
+        while (await request.receive())["type"] != "http.disconnect":
+            pass
+        raise ClientDisconnect
+
+    tasks = asyncio.create_task(wait_in_slot()), asyncio.create_task(watch_client())
+    try:
+        done, _ = await asyncio.wait(tasks, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.gather(*done)
+    finally:
+        for task in tasks:
+            task.cancel()
+
+
+def _problem(error: Exception) -> Problem:  # noqa: PLR0911
+    """Convert an error. One that the caller has not caused can name paths, so it is logged."""
+    match error:
+        case ClientDisconnect():
+            return Problem(400, "the connection ended before the request was complete")
+        case errors.JobNotFound():
+            return Problem(404, "no job has this id, or its result has expired", "id")
+        case errors.JobError():
+            return Problem(409, error.message)
+        case errors.QueueFull():
+            return Problem(429, "the job's queue is full; try again later", **_RETRY)
+        case errors.UnsupportedOption():
+            return Problem(501, f"{error.message}; {error.hint}")
+        case errors.EmbedqError():
+            for name in error.details.keys() & {"argument", "what", "limit"}:
+                if field := _FIELDS.get(error.details[name]):
+                    return Problem(413 if field == "body" else 422, error.message, field)
+            _log.warning("an API request has failed: %s", error)
+            return Problem(503, f"the broker is unavailable ({error.code}); try again", **_RETRY)
+        case _:
+            _log.error("an API request has failed", exc_info=error)
+            return Problem(500, "the request has failed; the server's log has the cause")
