@@ -40,6 +40,7 @@ DEFAULT_SUITES = (
     "startup",
     "outbox",
     "web",
+    "http_api",
 )
 POSTGRES_SUITES = ("postgres", "postgres_route", "postgres_workers")
 SUITES = (*DEFAULT_SUITES, "job_features", "migration", "growth", *POSTGRES_SUITES, "spark")
