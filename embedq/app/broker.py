@@ -537,6 +537,7 @@ class Broker:
             rate: The maximum rate of starts across all processes, such as "10/s".
             rate_per_key: The maximum rate of starts for each limit key.
             concurrency_per_key: The maximum number of running calls for each limit key.
+            fair: Whether the limit keys take turns within a priority. Requires `limit_key`.
             limit_key: A function that receives the job's arguments and returns its limit key.
 
         Returns:

@@ -70,6 +70,7 @@ class ConsumerOptions(TypedDict, total=False):
     rate: str | None
     rate_per_key: str | None
     concurrency_per_key: int | None
+    fair: bool
     key_header: str
 
 

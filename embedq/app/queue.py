@@ -551,6 +551,7 @@ class Queue(Generic[T]):
             rate: The group's maximum delivery rate across all processes, such as "10/s".
             rate_per_key: The maximum delivery rate for each key.
             concurrency_per_key: The maximum number of running messages for each key.
+            fair: Whether the keys take turns within a priority. Requires `key_header`.
             key_header: The message header that contains the key (default "limit-key").
             spark: A function that returns the Spark session for the handler's jobs.
 

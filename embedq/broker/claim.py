@@ -632,6 +632,9 @@ def settle_undeliverable(engine: Core, bad: list[tuple[Lease, Stored | None]]) -
         else:
             emit_message_event(engine, "expired", group, lease.seq)
             expired.append(lease)
+    if (limiter := group.index.limiter) is not None:
+        with engine.writer.entry, engine.writer.lock:
+            limiter.keep_turns(lease.seq for lease, _ in bad)
     mismatch = "the stored checksum does not match the body"
     tasks = [
         DropLeasesTask(engine, group, deleted),

@@ -17,6 +17,7 @@ class Feature(Enum):
     DEBOUNCE = "debounced calls"
     FAILURE_HANDLERS = "on_failure handlers"
     FAILURE_RECORDS = "forwarding log records of failed attempts to a client"
+    FAIRNESS = "fair=True"
     DEAD_LETTER_IMPORT = "importing dead letters"
     HANDLER_TIMES = "the times of handlers in the history of prefetched messages"
     HISTORY = "job statistics and the history of queues"

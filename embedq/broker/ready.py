@@ -34,6 +34,7 @@ PRIORITY_LEVELS = LIMITS.priority_max + 1
 Position = tuple[int, int]
 #: Sorts before every (due, seq) pair.
 START: Position = (-1, -1)
+_BLOCK_SEQS = 1024
 
 
 class Entry:
@@ -73,6 +74,10 @@ class Entry:
         self.resumed_at = 0  # when the job's suspension ended, in ms
         self.crashed_epoch = 0  # epoch of the host that left the latest delivery open
         self.open_outcome = Outcome.CRASHED  # the outcome to record for that delivery
+
+
+#: The shared entry of the plain, fresh messages in the limiter's backlogs.
+FRESH = Entry()
 
 
 class Timeline:
@@ -245,6 +250,40 @@ class OrderingKeys:
         return head is not None and head.seq != new
 
 
+class SeqSet:
+    """A set of seqs that needs about one bit for each of a run of consecutive ones."""
+
+    def __init__(self) -> None:
+        #: A non-zero bit mask for each block of `_BLOCK_SEQS` seqs that has a member.
+        self.blocks: dict[int, int] = {}
+
+    def add(self, seq: int) -> None:
+        """Add a seq."""
+        block = seq // _BLOCK_SEQS
+        self.blocks[block] = self.blocks.get(block, 0) | 1 << seq % _BLOCK_SEQS
+
+    def discard(self, seq: int) -> bool:
+        """Remove a seq, and return whether it was present."""
+        block, bit = seq // _BLOCK_SEQS, 1 << seq % _BLOCK_SEQS
+        mask = self.blocks.get(block, 0)
+        if mask == bit:
+            del self.blocks[block]
+        elif mask & bit:
+            self.blocks[block] = mask ^ bit
+        return bool(mask & bit)
+
+    def discard_many(self, seqs: Iterable[int]) -> None:
+        """Remove the seqs that are present."""
+        for seq in seqs if self.blocks else ():
+            self.discard(seq)
+
+    def __iter__(self) -> Iterator[int]:
+        """Iterate in ascending order."""
+        for block in sorted(self.blocks):
+            mask = self.blocks[block]
+            yield from (block * _BLOCK_SEQS + n for n in range(_BLOCK_SEQS) if mask >> n & 1)
+
+
 class LimiterHooks(Protocol):
     """The interface of `limiter.Limiter`, which selects the deliveries of a group with limits."""
 
@@ -267,6 +306,9 @@ class LimiterHooks(Protocol):
 
     def refund(self, seqs: Iterable[int]) -> Sequence[Op]:
         """Stop counting prefetched messages that will not start, and return the operations."""
+
+    def keep_turns(self, seqs: Iterable[int]) -> None:
+        """Let the keys of leased messages that will not start keep their turns."""
 
     def next_due(self) -> int | None:
         """Return the time (ms) at which a rate may allow a waiting message, or None."""
@@ -300,6 +342,8 @@ class ReadyIndex:
         self.streams = [Stream(floor) for _ in range(PRIORITY_LEVELS)]
         self.requeued: list[list[int]] = [[] for _ in range(PRIORITY_LEVELS)]
         self.entries: dict[int, Entry] = {}
+        #: The plain, fresh messages that wait in the limiter's backlogs without an entry.
+        self.packed = SeqSet()
         #: The ordering keys that suspended jobs block, by seq. Other such jobs are not in memory.
         self.suspended_keys: dict[int, str] = {}
         #: Due debounced calls, by the seq of the older call that each waits for.
@@ -459,6 +503,11 @@ class ReadyIndex:
                 self.top -= 1
         return fresh, others, order
 
+    def loaded_count(self, limit: int) -> int:
+        """Return a number up to `limit` for which `take` passes no message that is not loaded."""
+        partial = (stream for stream in self.streams[self.top :: -1] if not stream.live)
+        return next((min(limit, len(stream.head)) for stream in partial), limit)
+
     def take_plain(self, now: int) -> int | None:
         """Fast path for `take(1)`. Returns None unless only plain, fresh messages are waiting."""
         head = self.streams[0].head
@@ -529,6 +578,7 @@ class ReadyIndex:
         if self._discarded is not None:
             self._discarded.update(seqs)
         removed = set(seqs)
+        self.packed.discard_many(removed)
         suspended = self.suspended_keys
         keys = {seq: suspended.pop(seq) for seq in suspended.keys() & removed}
         ready = set()
@@ -686,6 +736,8 @@ class ReadyIndex:
                 lowest = min(lowest, stream.after + 1)
         if self.entries:
             lowest = min(lowest, min(self.entries))  # noqa: PLW3301  # avoids a copy
+        if self.packed.blocks:
+            lowest = min(lowest, next(iter(self.packed)))
         if leased is not None:
             lowest = min(lowest, leased)
         return lowest - 1
@@ -717,6 +769,7 @@ class ReadyIndex:
         yield from self.tail.due_times
         if self.limiter is not None:
             yield from self.limiter.backlog()
+            yield from self.packed
         if retries:
             yield from self.retries.due_times
             yield from (seq for seq in self.keyed.due_times if self.entries[seq].attempt)

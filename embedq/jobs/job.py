@@ -77,6 +77,7 @@ class JobOptions(QueueWideOptions, total=False):
     rate: str | None
     rate_per_key: str | None
     concurrency_per_key: int | None
+    fair: bool
     limit_key: Callable[..., object] | None
 
 
@@ -146,6 +147,7 @@ class Job(Generic[P, C, R]):
             concurrency_per_key=options.get("concurrency_per_key"),
             scope=(JOB_HEADER, self.name),
             computed_key=options.get("limit_key") is not None,
+            fair=options.get("fair", False),
         )
         self._limit_key = _checked_limit_key(options.get("limit_key"))
         self._options = _default_put_options(options)
@@ -222,7 +224,7 @@ class Job(Generic[P, C, R]):
     def _checked_queue(self, queue: str) -> str:
         check_queue_name(queue)
         if queue != self._declared_queue and (self.limits or _SPARK in self.consumer_options):
-            what = "rate and concurrency limits" if self.limits else "Spark session"
+            what = "limits and fairness" if self.limits else "Spark session"
             raise InvalidOption(
                 f"job {self.name!r} cannot be sent to queue {queue!r}, because only its own queue "
                 f"has its {what}",

@@ -99,6 +99,8 @@ class InlineConsumer(Runner):
     ) -> Steps[list[Attempt]]:
         """Handle one message or batch, if any is ready. `prepare` runs before the handler."""
         engine = self._engine
+        if any(limit.fair for limit in self.spec.limits):
+            self.broker.jobs.compute_keys(self.spec.queue)  # a call without a key has no turn
         leases = self._claim()
         while not leases and self.spec.limits and self.broker.jobs.compute_keys(self.spec.queue):
             leases = self._claim()

@@ -6,6 +6,7 @@ import logging
 from typing import NamedTuple
 
 from embedq.broker.backend import Backend, GroupHandle
+from embedq.broker.features import Feature
 from embedq.broker.limits.options import apply_limits
 from embedq.errors import GroupNotFound
 from embedq.policy import QueuePolicy
@@ -29,6 +30,8 @@ def is_lost(error: Exception) -> bool:
 
 def declare_group(backend: Backend, spec: ConsumerSpec) -> GroupHandle:
     """Return a consumer's group, creating it if necessary, and apply the consumer's limits."""
+    if any(limit.fair for limit in spec.limits):
+        backend.require(Feature.FAIRNESS)  # an older host would ignore the field
     group: GroupHandle = backend.group(backend.declare(spec.queue, {}), spec.group)
     apply_limits(backend.admin, spec.queue, spec.group, spec.limits)
     _set_attempts(backend, spec, group)

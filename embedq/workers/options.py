@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any, Final
 
-from embedq.broker.limits.options import KEY_HEADER, parse_limits
+from embedq.broker.limits.options import parse_limits
 from embedq.clock import parse_duration
 from embedq.errors import InvalidOption, invalid_value, short_repr
 from embedq.limits import LIMITS
@@ -45,7 +45,8 @@ def make_spec(
     rate: str | None = None,
     rate_per_key: str | None = None,
     concurrency_per_key: int | None = None,
-    key_header: str = KEY_HEADER,
+    fair: bool = False,
+    key_header: str | None = None,
     pool: str | None = None,
     retry: RetryPolicy | None = None,
     compete: bool = False,
@@ -83,6 +84,7 @@ def make_spec(
         rate_per_key=rate_per_key,
         concurrency_per_key=concurrency_per_key,
         key_header=key_header,
+        fair=fair,
     )
     kept = {"max_messages": max_messages, "max_rss": max_rss, "max_age": max_age}
     return ConsumerSpec(

@@ -266,6 +266,7 @@ INVALID: dict[str, tuple[Call, dict[str, list[Any]]]] = {
             "rate": [10, "fast", "0/s"],
             "rate_per_key": [10, "fast", "0/s"],
             "concurrency_per_key": [0, "5", True],
+            "fair": ["yes", 1, None, True],
             "key_header": [5, ""],
             "spark": [5, "local[2]", int],
             "nonsense": [1],

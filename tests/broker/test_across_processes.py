@@ -125,6 +125,19 @@ def test_concurrency_limit_survives_killed_hosts_and_workers(start, starts, tmp_
     assert all(call[3] for call in starts(0))
 
 
+def test_new_key_has_the_next_turn_after_a_failover(start, starts, tmp_path):
+    host = start()
+    worker = start(fair=True, key_header="limit-key")
+    host("put('a ' * 20 + 'b ' * 20)")
+    starts(1)
+    kill(host)
+    assert worker("put('c')") is None
+    (tmp_path / "go").touch()
+    keys = [call[0] for call in starts(41)]
+    assert "c" in keys[:4]
+    assert sorted(keys) == ["a"] * 20 + ["b"] * 20 + ["c"]
+
+
 def test_rate_is_shared_and_survives_a_failover(start, starts):
     host = start()
     first, _ = start(rate_per_key="40/h"), start(rate_per_key="40/h", concurrency=2)

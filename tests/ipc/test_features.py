@@ -21,6 +21,7 @@ from tests.processes import line_of
 #: Subtract each feature that is added later.
 FEATURES_OF_0_5_0 = set(Feature) - {
     Feature.CIPHERS,
+    Feature.FAIRNESS,
     Feature.LIVE_FAILURE_HANDLERS,
     Feature.REPEATED_STEPS,
     Feature.SPARK_ORIGINS,
@@ -138,6 +139,19 @@ def test_host_of_0_4_0_refuses_debounce_failure_handlers_and_stored_logs(tmp_pat
             assert raised.value.details == {"feature": feature}
         assert len(plain.jobs.list()) == 1
         handled.stop(), logged.stop()
+
+
+@pytest.mark.slow
+def test_host_of_0_5_0_refuses_a_fair_worker(tmp_path, release_envs):
+    path = tmp_path / "q.db"
+    client = Broker(path, role="client")
+    job = client.job(abs, name="job", fair=True, limit_key=str)
+    with host(path, release_envs["0.5.0"]):
+        job.enqueue(1)
+        with pytest.raises(UnsupportedOption, match="does not support fair=True") as raised:
+            client.start()
+        assert raised.value.details == {"feature": "fairness"}
+        client.stop()
 
 
 def test_features_of_a_newer_host_are_ignored():

@@ -29,7 +29,7 @@ from embedq.storage.ops.base import Transaction
 from embedq.storage.read.jobs import current_seq
 
 DELAY, MAX_DELAY, TTL, RETRY_DELAY, MAX_ATTEMPTS = 3000, 7000, 12_000, 6000, 3
-VARIANTS = ["plain", "small index", "ordered", "some ordered", "limited", "retained"]
+VARIANTS = ["plain", "small index", "ordered", "some ordered", "limited", "fair", "retained"]
 WORKERS = 3
 
 
@@ -76,7 +76,7 @@ class Model:
             self.location, clock=self.clock, durability="normal", limits=Limits(**small)
         )
         limits = {"concurrency_per_key": 1, "limit_key": lambda key, _: key}
-        options = limits if self.variant == "limited" else {}
+        options = {"limited": limits, "fair": {**limits, "fair": True}}.get(self.variant, {})
         retry = RetryPolicy(max_attempts=MAX_ATTEMPTS)
         self.job = broker.job(lambda key, revision: None, name="job", retry=retry, **options)
         self.job.on_failure(broker.job(print, name="handler"))
@@ -177,7 +177,7 @@ class Model:
         leased = {*self.running, *[lease.seq for lease in self.progress.unstarted]}
         found = {seq for seq, call in self.calls.items() if call.due <= now} - leased
         found = {seq for seq in found if not self.older(seq, "ordering_key")}
-        if self.variant == "limited":
+        if self.variant in {"limited", "fair"}:
             busy = {self.calls[seq].key for seq in leased}
             found = {seq for seq in found if self.calls[seq].key not in busy}
         return found

@@ -1,5 +1,6 @@
 """The cost of a job's limits, for the job itself and for the other jobs in its queue."""
 
+import sys
 from functools import partial
 from typing import Any
 
@@ -16,14 +17,17 @@ def add(a: int, b: int) -> int:
     return a + b
 
 
-def drain(broker: Broker, names: list[str], *, keys: bool = False, blocked: int = 0) -> float:
-    """Drain one call per name with two threads. `blocked` calls remain because of a limit."""
+def drain(broker: Broker, names: list[str], *, keys: int = 0, blocked: int = 0) -> float:
+    """Drain one call per name with two threads.
+
+    The calls have `keys` different limit keys. `blocked` calls remain because of a limit.
+    """
     queue, backend = broker.queue("work"), broker.backend
     drafts = [
         draft(
             f'{{"job":"{name}","args":[{n},1]}}'.encode(),
             JSON,
-            {"embedq-job": name, "limit-key": str(n)} if keys else None,
+            {"embedq-job": name, "limit-key": str(n % keys)} if keys else None,
         )
         for n, name in enumerate(names)
     ]
@@ -33,7 +37,7 @@ def drain(broker: Broker, names: list[str], *, keys: bool = False, blocked: int 
         return drain_rate(lambda: queue.stats().length - blocked, len(names) - blocked)
 
 
-def one_job(run: Run, *, keys: bool = False, **limits: Any) -> float:  # noqa: ANN401
+def one_job(run: Run, *, keys: int = 0, **limits: Any) -> float:  # noqa: ANN401
     """A job with its own queue. Without `keys`, the worker computes the limit keys."""
     broker = Broker(run.path)
     broker.job(add, name="add", queue="work", concurrency=2, **limits)
@@ -50,10 +54,13 @@ def shared_queue(run: Run, *, exhausted: bool = False, **limits: Any) -> float: 
 
 
 _per_key = partial(one_job, concurrency_per_key=1, limit_key=lambda a, _: a)
+_fair = partial(one_job, fair=True, limit_key=lambda a, _: a)
 CASES: dict[str, Case] = {
     "jobs, 2 threads": one_job,
-    "concurrency_per_key=1, distinct keys": partial(_per_key, keys=True),
+    "concurrency_per_key=1, distinct keys": partial(_per_key, keys=sys.maxsize),
     "concurrency_per_key=1, keys from the worker": _per_key,
+    "fair=True, 10 keys": partial(_fair, keys=10),
+    "fair=True, 10,000 keys": partial(_fair, keys=10_000),
     "jobs beside an unlimited job": shared_queue,
     "jobs beside an exhausted rate": partial(shared_queue, exhausted=True, rate="1/h"),
     "jobs beside a rate with capacity": partial(shared_queue, rate="100000/s"),
@@ -62,6 +69,8 @@ CASES: dict[str, Case] = {
 RATIOS = [
     ("concurrency_per_key=1, distinct keys", "jobs, 2 threads"),
     ("concurrency_per_key=1, keys from the worker", "jobs, 2 threads"),
+    ("fair=True, 10 keys", "jobs, 2 threads"),
+    ("fair=True, 10,000 keys", "jobs, 2 threads"),
     ("jobs beside an exhausted rate", "jobs beside an unlimited job"),
     ("jobs beside a rate with capacity", "jobs beside an unlimited job"),
     ("jobs beside a concurrency limit", "jobs beside an unlimited job"),

@@ -7,6 +7,8 @@ no attempt, and it keeps an entry in the index, so it is not loaded twice.
 Concurrency is derived from the group's leases, so a slot is freed however its lease ends. Rates
 use sliding windows whose usage is stored in the same commit as the deliveries.
 
+In a group with `fair=True`, the keys take turns instead; see `FairLimiter` and `scope.Turns`.
+
 The key of a job call can be a function of its arguments, which only workers can evaluate. If the
 producer did not store the key, the call waits here until a worker has reported it; see `keys`.
 """
@@ -17,7 +19,7 @@ import heapq
 import logging
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import count, islice
 from typing import Final
 
 import msgspec
@@ -25,9 +27,19 @@ import msgspec
 from embedq.broker.call_records import commit_recorded
 from embedq.broker.core import Core
 from embedq.broker.limits.options import JOB_HEADER, DeliveryLimit
-from embedq.broker.limits.scope import LAST_RANK, SEQ_MASK, Scope, decrement, rank_of
-from embedq.broker.ready import Entry, Timeline
-from embedq.broker.refill import recover_leases
+from embedq.broker.limits.scope import (
+    LAST_RANK,
+    POSITION_MASK,
+    SEQ_MASK,
+    FairScope,
+    Scope,
+    SharedTurnScope,
+    Turns,
+    decrement,
+    rank_of,
+)
+from embedq.broker.ready import FRESH, Entry, Timeline
+from embedq.broker.refill import rebuild_index, recover_leases
 from embedq.broker.state import GroupState
 from embedq.clock import SystemClock, to_ms
 from embedq.errors import InvalidOption
@@ -41,12 +53,11 @@ _log = logging.getLogger("embedq")
 
 #: Messages that one claim examines before it releases the writer lock.
 _SCAN_BATCH: Final = 256
+_FAIR_SCAN_BATCH: Final = 2048
 #: Waiting messages that `computed_keys` examines.
 _KEY_SEARCH: Final = 10_000
 #: Seconds of real time after which messages share one key if no worker has computed their keys.
 KEY_TIMEOUT_S: Final = 30.0
-#: The shared index entry of plain, fresh messages in a backlog.
-_FRESH: Final = Entry()
 
 _decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
 #: A stored window is named by its scope and its key, which is None for the rate of all keys.
@@ -72,6 +83,9 @@ class Limiter:
         self._running: dict[int, tuple[Scope, str]] = {}
         #: The monotonic and wall-clock times at which leased messages were counted against a rate.
         self._charged_at: dict[int, tuple[int, int]] = {}
+        #: The ranks at which leased messages were taken, and those of them that will not start.
+        self._taken_at: dict[int, int] = {}
+        self._unstarted: set[int] = set()
         self._generation = 0  # the index generation for which the state was built
         self._computed_keys: dict[int, str] = {}  # of leased messages and crash suspects
         self._keys_deadline: float | None = None
@@ -112,21 +126,22 @@ class Limiter:
             self._charge(order[0], *suspect, now)
         while len(order) < wanted and (found := self._find(limit, now)) is not None:
             rank, scope, key = found
-            if not (scope.is_keyed or scope.has_rate):
+            if scope.is_unlimited:
                 order += self._take_unlimited(scope, wanted - len(order), rank)
                 continue
             if prefetch and order and scope.has_rate:
                 break
             order.append(rank & SEQ_MASK)
             self._charge(order[-1], scope, key, now)
-            scope.pop(key)
-            if prefetch and scope.is_keyed and scope.key_is_full(key):
+            self._taken_at[order[-1]] = rank
+            scope.take(key)
+            if prefetch and scope.has_key_limit and scope.key_is_full(key):
                 self._filled.add((scope, key))
                 if key in scope.backlogs:
-                    self._end_rank = min(self._end_rank, scope.backlogs[key][0])
+                    self._end_rank = min(self._end_rank, scope.next_rank(key))
         taken = [(seq, index.entries.pop(seq)) for seq in order]
-        fresh = [seq for seq, entry in taken if entry is _FRESH]
-        return fresh, [pair for pair in taken if pair[1] is not _FRESH], order
+        fresh = [seq for seq, entry in taken if entry is FRESH]
+        return fresh, [pair for pair in taken if pair[1] is not FRESH], order
 
     def _rank_before_index(self) -> int:
         """Return a rank that precedes the messages in the index, which needs no refill.
@@ -146,7 +161,6 @@ class Limiter:
         popped = scope.pop_until("", max(first, end), limit)
         seqs = [seq for rank in popped if (seq := rank & SEQ_MASK) in self._index.entries]
         self._running.update(dict.fromkeys(seqs, (scope, "")))
-        scope.running[""] += len(seqs)
         return seqs
 
     def can_deliver(self, now: int) -> bool:
@@ -160,20 +174,25 @@ class Limiter:
     def usage_ops(self, now: int) -> Sequence[Op]:
         """Return the operations that store the rate usage of the latest `take`."""
         usage = [
-            Usage(_window_name(scope, key), count, now + period)
-            for (scope, key, period), count in self._usage.items()
+            Usage(_window_name(scope, key), deliveries, now + period)
+            for (scope, key, period), deliveries in self._usage.items()
         ]
         return [RecordUsage(self._group.id, usage)] if usage else ()
 
     def refund(self, seqs: Iterable[int]) -> Sequence[Op]:
         """Stop counting prefetched messages that will not start, and return the operations."""
-        usage = []
+        usage, seqs = [], list(seqs)
+        self.keep_turns(seqs)
         for seq in self._charged_at.keys() & seqs:
             (monotonic, now), (scope, key) = self._charged_at.pop(seq), self._running[seq]
             for window, name in ((scope.total, None), (scope.per_key, key)):
                 if window.rate and window.remove(monotonic + window.rate.period_ms, name or ""):
                     usage.append(Usage(_window_name(scope, name), -1, now + window.rate.period_ms))
         return [RecordUsage(self._group.id, usage)] if usage else ()
+
+    def keep_turns(self, seqs: Iterable[int]) -> None:
+        """Let the keys of leased messages that will not start keep their turns."""
+        self._unstarted.update(self._taken_at.keys() & seqs)
 
     def next_due(self) -> int | None:
         """Return the time (ms) at which a rate may allow a waiting message, or None."""
@@ -213,6 +232,8 @@ class Limiter:
         ranks = ((key, rank) for each in backlogs for key, heap in each.items() for rank in heap)
         found = islice(ranks, _KEY_SEARCH)
         keys.update((waiting, key) for key, rank in found if rank & SEQ_MASK == waiting)
+        packed = (each.packed_key(waiting) for each in self._scopes.values())
+        keys.update((waiting, key) for key in packed if key is not None)
         return keys
 
     def key_requests(self) -> list[int]:
@@ -273,8 +294,14 @@ class Limiter:
         for seq in self._running.keys() - leases.keys():
             scope, key = self._running.pop(seq)
             self._charged_at.pop(seq, None)
-            decrement(scope.running, key, 1)
-            scope.update(key)
+            if scope.limit.concurrency_per_key:
+                decrement(scope.running, key, 1)
+            if scope.has_key_limit:
+                scope.update(key)
+            rank = self._taken_at.pop(seq, 0)
+            if seq in self._unstarted:
+                self._unstarted.remove(seq)
+                scope.restore_turn(key, rank)
         if len(leases) > len(self._running):
             self._count_leases(list(leases.keys() - self._running.keys()))
 
@@ -286,8 +313,9 @@ class Limiter:
                 self._count_running(seq, scope, key)
 
     def _rebuild(self, now: int) -> None:
-        self._scopes = {limit.scope: Scope(limit) for limit in (DeliveryLimit(), *self.limits)}
-        self._running, self._charged_at = {}, {}
+        scopes = self._create_scopes((DeliveryLimit(), *self.limits))
+        self._scopes = {scope.limit.scope: scope for scope in scopes}
+        self._running, self._charged_at, self._taken_at, self._unstarted = {}, {}, {}, set()
         stored = self._engine.store.query(
             lambda db: limit_queries.stored_usage(db, self._group.id, now)
         )
@@ -303,6 +331,9 @@ class Limiter:
                 remaining = min(expires - now, window.rate.period_ms)
                 window.add(self._now + remaining, key or "", deliveries)
         self._generation = self._index.generation
+
+    def _create_scopes(self, limits: Sequence[DeliveryLimit]) -> Iterable[Scope]:
+        return map(Scope, limits)
 
     def _classify(self, seqs: list[int]) -> Iterator[tuple[int, Scope, str | None]]:
         """Yield the scope and key of each message. The key is None if a worker must compute it."""
@@ -371,8 +402,11 @@ class Limiter:
                 best = first[0], scope, first[1]
         return best
 
-    def _scan(self, limit: int, now: int) -> bool:
-        """Move the next ready messages to the backlogs. Return False if there were none."""
+    def _scan(self, limit: int, now: int, batch: int = 0) -> bool:
+        """Move at least `limit` ready messages to the backlogs. Return False if there were none.
+
+        Up to `batch` messages are moved if they are loaded already.
+        """
         index = self._index
         places = {seq: tail.place_of(due) for seq, due in index.tail.due_times.items()}
         moved: dict[int, Entry] = {}
@@ -381,10 +415,10 @@ class Limiter:
             self.needs_refill = index.needs_refill(limit, now)
             if self.needs_refill is not None:
                 break
-            fresh, others, _ = index.take(limit, now)
+            fresh, others, _ = index.take(max(limit, batch and index.loaded_count(batch)), now)
             if not fresh and not others:
                 break
-            moved.update(dict.fromkeys(fresh, _FRESH))
+            moved.update(dict.fromkeys(fresh, FRESH))
             moved.update(others)
         index.suspect_leased = leased
         if not moved:
@@ -399,12 +433,13 @@ class Limiter:
                 continue
             scope.add(key, rank)
             if self._filled and (scope, key) in self._filled:
-                self._end_rank = min(self._end_rank, rank)
+                self._end_rank = min(self._end_rank, scope.next_rank(key))
         return True
 
     def _count_running(self, seq: int, scope: Scope, key: str) -> None:
         self._running[seq] = scope, key
-        scope.running[key] += 1
+        if scope.limit.concurrency_per_key:
+            scope.running[key] += 1
         self._computed_keys.pop(seq, None)
 
     def _charge(self, seq: int, scope: Scope, key: str, now: int) -> None:
@@ -420,6 +455,73 @@ class Limiter:
                     self._usage[scope, name, window.rate.period_ms] += 1
 
 
+class FairLimiter(Limiter):
+    """Selects the deliveries of a group in which keys take turns.
+
+    Any ready message can have a new key, so a delivery waits until the backlogs hold all ready
+    messages of its priority. That scan can take many claims, each of which asks for a retry.
+    """
+
+    #: Whether the latest claim ended before it could deliver a message.
+    _is_scanning = False
+    #: The queue's number of puts when that scan began, and the messages that it has scanned.
+    _puts_before_scan = _scan_total = 0
+
+    def _begin(self, now: int) -> None:
+        if self._is_scanning and (self.should_retry or self.needs_refill is not None):
+            self._scan_total += self._scanned
+        else:
+            self._puts_before_scan, self._scan_total = self._group.queue.puts, 0
+        self._is_scanning = True
+        super()._begin(now)
+
+    def _create_scopes(self, limits: Sequence[DeliveryLimit]) -> Iterable[Scope]:
+        numbers = count()
+        shared = Turns(numbers)
+        for limit in limits:
+            if limit.fair:
+                yield FairScope(limit, self._index, Turns(numbers))
+            else:
+                yield SharedTurnScope(limit, self._index, shared)
+
+    def _find(self, limit: int, now: int) -> tuple[int, Scope, str] | None:
+        """Return the message whose turn it is, after scanning the whole of its priority."""
+        if self._scanned_rank != LAST_RANK and not self._scan_priority(limit, now):
+            return None
+        self._is_scanning = False
+        best = self._first_in_backlogs()
+        return None if best is None or best[0] > self._end_rank else best
+
+    def _scan_priority(self, limit: int, now: int) -> bool:
+        """Continue the scan, and return whether the claim may deliver the next turn."""
+        while not all(scope.total.is_full() for scope in self._scopes.values()):
+            best = self._first_in_backlogs() if self._scanned_rank >= 0 else None
+            if best is not None and self._is_priority_scanned(best[0], now):
+                return True
+            if self._scanned >= _FAIR_SCAN_BATCH:
+                self.should_retry = True
+            elif self._scan(limit, now, _FAIR_SCAN_BATCH):
+                continue
+            elif self.needs_refill is None:
+                self._scanned_rank = LAST_RANK
+                return True
+            if best is None or not self._is_outpaced():
+                break
+            _, scope, key = best
+            return scope.backlogs[key][0] <= self._scanned_rank  # the key keeps its order
+        return False
+
+    def _is_priority_scanned(self, rank: int, now: int) -> bool:
+        index = self._index
+        has_unloaded = index.delayed.needs_load(now) or index.retries.needs_load(now)
+        return rank | POSITION_MASK <= self._scanned_rank and not has_unloaded
+
+    def _is_outpaced(self) -> bool:
+        """Return whether producers are so fast that the scan may never end."""
+        puts = self._group.queue.puts - self._puts_before_scan
+        return puts > max(_FAIR_SCAN_BATCH, (self._scan_total + self._scanned) // 2)
+
+
 def limits_of(group: GroupState) -> tuple[DeliveryLimit, ...]:
     """Return a group's limits."""
     limiter = group.index.limiter
@@ -428,11 +530,14 @@ def limits_of(group: GroupState) -> tuple[DeliveryLimit, ...]:
 
 def _install(engine: Core, group: GroupState, limits: Sequence[DeliveryLimit]) -> None:
     index = group.index
-    if index.limiter is not None:
+    if isinstance(index.limiter, FairLimiter):
+        rebuild_index(engine, group)  # its backlogs can hold millions of messages
+    elif index.limiter is not None:
         for seq in list(index.limiter.backlog()):
             entry = index.entries[seq]
-            index.requeue(seq, Entry() if entry is _FRESH else entry)
-    index.limiter = Limiter(engine, group, limits) if limits else None
+            index.requeue(seq, Entry() if entry is FRESH else entry)
+    kind = FairLimiter if any(limit.fair for limit in limits) else Limiter
+    index.limiter = kind(engine, group, limits) if limits else None
     group.is_watched = True
 
 

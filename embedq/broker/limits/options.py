@@ -45,6 +45,7 @@ class DeliveryLimit(msgspec.Struct, frozen=True, omit_defaults=True):
         scope: A header name and value that select the limited messages. None selects all messages
             that no other limit of the group selects.
         computed_key: Whether workers compute the key of a message that lacks the header.
+        fair: Whether the keys take turns.
     """
 
     rate: Rate | None = None
@@ -53,9 +54,10 @@ class DeliveryLimit(msgspec.Struct, frozen=True, omit_defaults=True):
     key_header: str = KEY_HEADER
     scope: tuple[str, str] | None = None
     computed_key: bool = False
+    fair: bool = False
 
     def __str__(self) -> str:
-        names = ("rate", "rate_per_key", "concurrency_per_key")
+        names = ("rate", "rate_per_key", "concurrency_per_key", "fair")
         parts = [f"{name}={getattr(self, name)}" for name in names if getattr(self, name)]
         if self.key_header != KEY_HEADER:
             parts.append(f"key_header={self.key_header}")
@@ -82,11 +84,22 @@ def parse_limits(
     rate: str | None = None,
     rate_per_key: str | None = None,
     concurrency_per_key: int | None = None,
-    key_header: str = KEY_HEADER,
+    key_header: str | None = None,
     scope: tuple[str, str] | None = None,
     computed_key: bool = False,
+    fair: bool = False,
 ) -> tuple[DeliveryLimit, ...]:
     """Validate consumer options and return one limit or none. Raises InvalidOption."""
+    if type(fair) is not bool:
+        raise InvalidOption(f"fair must be True or False, got {short_repr(fair)}", argument="fair")
+    if fair and key_header is None and not computed_key:
+        example = 'key_header="tenant"' if scope is None else "limit_key=lambda tenant, *_: tenant"
+        raise InvalidOption(
+            "fair=True needs the keys that take turns, but none is declared",
+            hint=f"add an option such as {example}",
+            argument="fair",
+        )
+    key_header = KEY_HEADER if key_header is None else key_header
     check_header_name(key_header)
     if concurrency_per_key is not None and (
         type(concurrency_per_key) is not int or not 1 <= concurrency_per_key <= _MAX_COUNT
@@ -96,11 +109,11 @@ def parse_limits(
             f"got {short_repr(concurrency_per_key)}",
             argument="concurrency_per_key",
         )
-    if rate_per_key is None and concurrency_per_key is None:
+    if rate_per_key is None and concurrency_per_key is None and not fair:
         if key_header != KEY_HEADER:
             raise InvalidOption(
                 f"key_header={key_header!r} has no effect without a limit per key",
-                hint="add rate_per_key= or concurrency_per_key=",
+                hint="add rate_per_key=, concurrency_per_key= or fair=True",
                 argument="key_header",
             )
         if rate is None:
@@ -111,7 +124,8 @@ def parse_limits(
         concurrency_per_key=concurrency_per_key,
         key_header=key_header,
         scope=scope,
-        computed_key=computed_key and bool(rate_per_key or concurrency_per_key),
+        computed_key=computed_key and bool(rate_per_key or concurrency_per_key or fair),
+        fair=fair,
     )
     return (limit,)
 

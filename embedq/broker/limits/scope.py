@@ -3,17 +3,27 @@
 from __future__ import annotations
 
 import heapq
-from collections import Counter, deque
+from array import array
+from bisect import bisect_left
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Mapping
 from typing import Final
 
 from embedq.broker.limits.options import DeliveryLimit, Rate
-from embedq.broker.ready import PRIORITY_LEVELS
+from embedq.broker.ready import FRESH, PRIORITY_LEVELS, ReadyIndex
 
 _SEQ_BITS: Final = 64
 SEQ_MASK: Final = (1 << _SEQ_BITS) - 1
 #: Sorts after the rank of every message.
 LAST_RANK: Final = PRIORITY_LEVELS << 2 * _SEQ_BITS
+#: The bits of a rank that order the messages of one priority.
+_POSITION_BITS: Final = 2 * _SEQ_BITS
+POSITION_MASK: Final = (1 << _POSITION_BITS) - 1
+#: The rank of a plain, fresh message is `_FRESH_RANK + seq * _FRESH_STEP`.
+_FRESH_RANK: Final = PRIORITY_LEVELS - 1 << _POSITION_BITS
+_FRESH_STEP: Final = 1 << _SEQ_BITS | 1
+#: The number of a key's first messages that are not packed.
+_UNPACKED: Final = 8
 #: The number of limit keys that workers are asked for at once.
 _REQUEST_BATCH: Final = 128
 
@@ -115,7 +125,7 @@ class UnknownKeys:
     def resolve(self, keys: Mapping[int, str]) -> list[tuple[str, int]]:
         """Remove the messages in `keys`. Return the key and rank of the waiting ones."""
         self.blocking.difference_update(keys)
-        seqs = keys.keys() & self._requested.keys()
+        seqs = sorted(keys.keys() & self._requested.keys())
         resolved = [(keys[seq], self._requested.pop(seq)) for seq in seqs]
         self._first = min([LAST_RANK, *self._ranks[:1], *self._requested.values()])
         return resolved
@@ -126,8 +136,11 @@ class Scope:
 
     def __init__(self, limit: DeliveryLimit) -> None:
         self.limit = limit
-        self.is_keyed = bool(limit.rate_per_key or limit.concurrency_per_key)
+        self.has_key_limit = bool(limit.rate_per_key or limit.concurrency_per_key)
+        self.is_keyed = self.has_key_limit or limit.fair
         self.has_rate = bool(limit.rate or limit.rate_per_key)
+        #: Whether consecutive messages can be taken together, without counting them.
+        self.is_unlimited = not (self.is_keyed or self.has_rate)
         self.unknown = UnknownKeys()
         self.total = _Window(limit.rate)
         self.per_key = _Window(limit.rate_per_key)
@@ -153,9 +166,19 @@ class Scope:
         """Remove a waiting message, if it is present."""
         self.unknown.discard(seq)
         for key in [key for key, ranks in self.backlogs.items() if _discard(ranks, seq)]:
-            if not self.backlogs[key]:
-                del self.backlogs[key]
-            self.update(key)
+            self._dropped(key)
+
+    def _dropped(self, key: str) -> None:
+        self._shortened(key)
+
+    def _shortened(self, key: str) -> None:
+        if not self.backlogs[key]:
+            del self.backlogs[key]
+        self.update(key)
+
+    def next_rank(self, key: str) -> int:
+        """Return the rank by which the first message of a key competes with other keys."""
+        return self.backlogs[key][0]
 
     def update(self, key: str) -> None:
         """Reconsider a key whose capacity or first message has changed."""
@@ -176,11 +199,21 @@ class Scope:
         return None
 
     def pop(self, key: str) -> None:
-        """Remove the first message of a key."""
+        """Remove the first message of a key, which is no longer waiting."""
         heapq.heappop(self.backlogs[key])
-        if not self.backlogs[key]:
-            del self.backlogs[key]
-        self.update(key)
+        self._dropped(key)
+
+    def take(self, key: str) -> None:
+        """Remove the message that `first` has just returned, in order to deliver it."""
+        heapq.heappop(self.backlogs[key])
+        self._shortened(key)
+
+    def restore_turn(self, key: str, rank: int) -> None:
+        """Undo the effect of `take` on the turns. `rank` is the one that `first` returned."""
+
+    def packed_key(self, seq: int) -> str | None:  # noqa: ARG002
+        """Return the key of a waiting message that is not in `backlogs`."""
+        return None
 
     def pop_until(self, key: str, end: int, limit: int) -> list[int]:
         """Remove and return up to `limit` of a key's first ranks that do not exceed `end`."""
@@ -188,7 +221,168 @@ class Scope:
         ranks: list[int] = []
         while backlog and backlog[0] <= end and len(ranks) < limit:
             ranks.append(heapq.heappop(backlog))
-        if not backlog:
-            del self.backlogs[key]
-        self.update(key)
+        self._shortened(key)
         return ranks
+
+
+class Turns:
+    """The order in which keys take turns within each priority.
+
+    A key draws the next of the group's `numbers` when it has a message and no number, and gives
+    the number up with a delivery. The key with the lowest number is next.
+    """
+
+    def __init__(self, numbers: Iterator[int]) -> None:
+        self._numbers = numbers
+        self._by_priority: defaultdict[int, dict[str, int]] = defaultdict(dict)
+
+    def rank(self, key: str, rank: int) -> int:
+        """Return a message's rank with the key's number instead of the message's place."""
+        level = rank >> _POSITION_BITS
+        numbers = self._by_priority[level]
+        if (number := numbers.get(key)) is None:
+            number = numbers[key] = next(self._numbers)
+        return (level << _SEQ_BITS | number) << _SEQ_BITS | rank & SEQ_MASK
+
+    def end(self, key: str, rank: int) -> None:
+        """End a key's turn in the priority of `rank`."""
+        del self._by_priority[rank >> _POSITION_BITS][key]
+
+    def restore(self, key: str, rank: int) -> None:
+        """Give a key the number in a result of `rank` again, unless it has a lower one."""
+        numbers, number = self._by_priority[rank >> _POSITION_BITS], rank >> _SEQ_BITS & SEQ_MASK
+        numbers[key] = min(number, numbers.get(key, number))
+
+    def remove(self, key: str) -> None:
+        """Forget a key that has no messages."""
+        for numbers in self._by_priority.values():
+            numbers.pop(key, None)
+
+
+class PackedScope(Scope):
+    """A scope of a fair group, whose backlogs hold all ready messages.
+
+    Behind the first messages of a key, plain, fresh messages are packed: they are kept in an array
+    and in `ReadyIndex.packed`, instead of in `backlogs` and `ReadyIndex.entries`.
+    """
+
+    def __init__(self, limit: DeliveryLimit, index: ReadyIndex, turns: Turns) -> None:
+        super().__init__(limit)
+        self.is_unlimited = False  # each message uses a turn
+        self._index = index
+        self._turns = turns
+        #: Ascending seqs for each key, including those that were discarded since.
+        self._packed: dict[str, array[int]] = {}
+
+    def add(self, key: str, rank: int) -> None:
+        """Add a waiting message, and pack it if possible."""
+        seq, index, backlog = rank & SEQ_MASK, self._index, self.backlogs.get(key, [])
+        is_long = key in self._packed or len(backlog) >= _UNPACKED
+        if is_long and backlog[0] < rank and index.entries.get(seq) is FRESH:
+            packed = self._packed.get(key) or self._packed.setdefault(key, array("q"))
+            if not packed or packed[-1] < seq:
+                packed.append(seq)
+                index.packed.add(seq)
+                del index.entries[seq]
+                return
+        super().add(key, rank)
+
+    def packed_key(self, seq: int) -> str | None:
+        """Return the key of a packed message."""
+        for key, packed in self._packed.items():
+            if packed[0] <= seq <= packed[-1] and packed[bisect_left(packed, seq)] == seq:
+                return key
+        return None
+
+    def _shortened(self, key: str) -> None:
+        """Unpack messages until the first one of the key is in its backlog."""
+        backlog, packed, index = self.backlogs[key], self._packed.get(key), self._index
+        while packed and (not backlog or backlog[0] > _FRESH_RANK + packed[0] * _FRESH_STEP):
+            count = _UNPACKED + len(packed) // 256  # each deletion moves the rest of the array
+            for seq in filter(index.packed.discard, packed[:count]):
+                index.entries[seq] = FRESH
+                heapq.heappush(backlog, _FRESH_RANK + seq * _FRESH_STEP)
+            del packed[:count]
+            if not packed:
+                del self._packed[key]
+        if backlog:
+            self.update(key)
+        else:
+            del self.backlogs[key]
+
+
+class SharedTurnScope(PackedScope):
+    """A scope without `fair` in a fair group. All such scopes together count as one key."""
+
+    def next_rank(self, key: str) -> int:
+        """Return the rank of a key's first message in the shared turn."""
+        return self._turns.rank("", self.backlogs[key][0])
+
+    def first(self) -> tuple[int, str] | None:
+        """Return the first message that the limits allow, with its rank in the shared turn."""
+        first = super().first()
+        return first and (self.next_rank(first[1]), first[1])
+
+    def take(self, key: str) -> None:
+        """Remove the first message of a key, and end the shared turn."""
+        self._turns.end("", heapq.heappop(self.backlogs[key]))
+        self._shortened(key)
+
+    def restore_turn(self, key: str, rank: int) -> None:  # noqa: ARG002
+        """Restore the shared turn."""
+        self._turns.restore("", rank)
+
+
+class FairScope(PackedScope):
+    """A scope whose keys take turns."""
+
+    def __init__(self, limit: DeliveryLimit, index: ReadyIndex, turns: Turns) -> None:
+        super().__init__(limit, index, turns)
+        #: A heap with the first rank of the keys that wait for the unknown key of a message.
+        self._behind_unknown: list[tuple[int, str]] = []
+
+    def next_rank(self, key: str) -> int:
+        """Return the rank of a key's first message in the key's turn."""
+        return self._turns.rank(key, self.backlogs[key][0])
+
+    def update(self, key: str) -> None:
+        """Reconsider a key. A key without capacity keeps its number."""
+        if backlog := self.backlogs.get(key):
+            rank = self._turns.rank(key, backlog[0])
+            if not (self.has_key_limit and self.key_is_full(key)):
+                heapq.heappush(self._candidates, (rank, key))
+
+    def first(self) -> tuple[int, str] | None:
+        """Return the rank and key of the first turn that the limits allow."""
+        candidates, behind, unknown = self._candidates, self._behind_unknown, self.unknown
+        if unknown.blocking or (self.has_rate and self.total.is_full()):
+            return None
+        while behind and not unknown.precede(behind[0][0]):
+            self.update(heapq.heappop(behind)[1])
+        while candidates:
+            rank, key = candidates[0]
+            backlog = self.backlogs.get(key)
+            is_full = self.has_key_limit and self.key_is_full(key)
+            if backlog and not is_full and self._turns.rank(key, backlog[0]) == rank:
+                if not unknown.precede(backlog[0]):
+                    return rank, key
+                heapq.heappush(behind, (backlog[0], key))
+            heapq.heappop(candidates)
+        return None
+
+    def take(self, key: str) -> None:
+        """Remove the first message of a key, and end the key's turn."""
+        heapq.heappop(self._candidates)  # the result of `first`
+        self._turns.end(key, heapq.heappop(self.backlogs[key]))
+        self._shortened(key)
+
+    def _dropped(self, key: str) -> None:
+        self._shortened(key)
+        if key not in self.backlogs:
+            self._turns.remove(key)
+
+    def restore_turn(self, key: str, rank: int) -> None:
+        """Restore the turn of a key that has a waiting message, or will have one again."""
+        if key in self.backlogs or rank & SEQ_MASK in self._index.entries:
+            self._turns.restore(key, rank)
+            self.update(key)
