@@ -19,10 +19,11 @@ from starlette.responses import Response
 
 from embedq import errors
 from embedq.access.host_view import HostView
-from embedq.access.observer import NO_RESPONSE
+from embedq.access.observer import NO_RESPONSE, for_reading
 from embedq.access.records import FINAL_STATES, JobRecord
 from embedq.app.broker import Broker
 from embedq.app.named_calls import NamedProducer, call_options
+from embedq.broker.backend import Backend
 from embedq.clock import SystemClock
 from embedq.headers import decode_headers
 from embedq.jobs.encoding.codec import Call
@@ -48,6 +49,8 @@ ROUTES: Final = {
 }
 _MAX_WAIT_S: Final = 60
 _RECONNECT_S: Final = 0.2
+#: A host that answers no ping in this time is unavailable.
+_HOST_TIMEOUT_S: Final = 10.0
 _HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
 _RETRY: Final = {"Retry-After": "1"}
 _UNKNOWN_NAME: Final = "no job with this name is available; check the name and api_jobs"
@@ -140,7 +143,7 @@ class JobApi:
         return not (found and found[0].local_engine and found[1].policy.max_length is None)
 
     def _put_by_name(self, call: Call, options: Document) -> object:
-        backend = self._source.connection()
+        backend = self._backend()
         try:
             producer = NamedProducer(backend, call.job)
         except errors.QueueNotFound:
@@ -169,7 +172,7 @@ class JobApi:
                 seconds = deadline - SystemClock.monotonic()
                 if record.state in FINAL_STATES or seconds <= 0:
                     return await run_blocking(request, partial(self._describe, job_id, record))
-                backend = await run_blocking(request, self._source.connection)
+                backend = await run_blocking(request, self._backend)
                 if BLOCKING in request.scope:
                     backend.wait_for_job(record.seq, seconds)
                 else:
@@ -189,7 +192,7 @@ class JobApi:
 
         def send() -> Document:
             self._find(job_id)
-            actions.signal(self._source.connection(), job_id, name, value)
+            actions.signal(self._backend(), job_id, name, value)
             return self._describe(job_id, self._find(job_id))
 
         return await run_blocking(request, send)
@@ -200,7 +203,7 @@ class JobApi:
         action = actions.cancel_with_cleanup if body.cleanup else actions.cancel
 
         def send() -> Document:
-            is_accepted = action(self._source.connection(), [self._find(job_id).seq])
+            is_accepted = action(self._backend(), [self._find(job_id).seq])
             record = self._find(job_id)
             if is_accepted or record.state == "cancelled":
                 return self._describe(job_id, record)
@@ -209,9 +212,16 @@ class JobApi:
 
         return await run_blocking(request, send)
 
+    def _backend(self) -> Backend:
+        """Open the application's broker, as `Job.enqueue` does, or connect to the host."""
+        backend = self._source.backend() if self._broker is None else self._broker.backend
+        if backend is None:
+            raise errors.NoHost("no process hosts the database", hint="start the application")
+        return for_reading(backend, _HOST_TIMEOUT_S)
+
     def _find(self, job_id: str) -> JobRecord:
         """Return a job that the API may access, or raise JobNotFound."""
-        view = HostView(self._source.connection())
+        view = HostView(self._backend())
         record = view.job_get(job_seq(view.ids, job_id, view.outbox_job))
         if record is None or not self._policy.exposes(record.name):
             raise errors.JobNotFound(job_id)
@@ -228,7 +238,7 @@ class JobApi:
         elif record.state == "failed" and error is None:  # for example, its ttl has passed
             error = ErrorInfo(*record.reason.split(": ", 1))
         if error or record.progress:
-            view = HostView(self._source.connection())
+            view = HostView(self._backend())
             redactor = self._source.redactor(view.redaction_rules()).with_signatures(view)
             hide = redactor.for_body(record.body)
             if progress := record.progress:

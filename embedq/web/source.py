@@ -18,7 +18,7 @@ from embedq.app.broker import Broker
 from embedq.broker.backend import Backend
 from embedq.broker.redaction import Redact
 from embedq.broker.redactor import Redactor
-from embedq.errors import InvalidOption, NoHost, short_repr
+from embedq.errors import InvalidOption, short_repr
 
 
 class Source(ABC):
@@ -53,10 +53,6 @@ class Source(ABC):
     @abstractmethod
     def writable(self) -> AbstractContextManager[Backend]:
         """Return a backend for the duration of one action."""
-
-    @abstractmethod
-    def connection(self) -> Backend:
-        """Return a backend that remains open, for the HTTP API."""
 
     def view(self, connect: Connect) -> StoreView:
         """Return the view for one page."""
@@ -133,10 +129,6 @@ class BrokerSource(Source):
             self._exists()  # raises at once in an outage, whereas the broker would wait
         return self._broker.holder.temporary_backend()
 
-    def connection(self) -> Backend:
-        """Return the broker's backend, and open it if necessary, as `Job.enqueue` does."""
-        return self._broker.backend
-
     def view(self, connect: Connect) -> StoreView:
         """Use the engine's connections in a host, and separate ones in a client."""
         if self.location.is_postgres:
@@ -188,12 +180,6 @@ class FileSource(Source):
         """Return the running host, or act as the host for one action."""
         backend = self._observer.connect(self._path)
         return self._open_backend() if backend is None else nullcontext(backend)
-
-    def connection(self) -> Backend:
-        """Return the connection to the current host, or raise NoHost."""
-        if (backend := self._observer.connect(self._path)) is None:
-            raise NoHost(f"no process hosts {self._path}", hint="start the application")
-        return backend
 
     def close(self) -> None:
         """Disconnect from the host."""

@@ -361,6 +361,16 @@ def test_idempotency_key_is_tied_to_its_request(broker, api):
     assert stored_jobs(broker) == 1
 
 
+def test_idempotency_key_matches_a_job_that_has_changed_its_arguments(broker, api):
+    @broker.job(name="shop.count")
+    def count(n: int) -> int:
+        return n or embedq.continue_as(count.call(1))
+
+    job_id = api.enqueue("shop.count", key="k", args=[0]).json()["id"]
+    assert api.status(job_id, wait=60)["result"] == 1
+    assert api.enqueue("shop.count", key="k", args=[0]).json()["id"] == job_id
+
+
 def test_keys_never_match_another_job_of_the_queue(shop, api):
     shop.wipe.using(dedup_key="k", delay="1d").enqueue()
     for job, args in [("shop.add", [1, 2]), ("shop.echo", [1])]:

@@ -23,6 +23,7 @@ from embedq.web.security import AccessPolicy
 from embedq.web.source import FileSource
 from tests import processes
 from tests.docs.markdown import ROOT, blocks
+from tests.platforms import needs
 from tests.polling import wait_until
 from tests.routes import every_store_and_route
 from tests.web.api_harness import API, API_TOKEN, OPTIONS, Api, assert_problem, declare_shop
@@ -79,6 +80,7 @@ def reads(monkeypatch):
 @pytest.fixture(autouse=True)
 def patient_observer(monkeypatch):
     monkeypatch.setattr("embedq.access.observer.TIMEOUT_S", 60)
+    monkeypatch.setattr("embedq.web.api._HOST_TIMEOUT_S", 60)
 
 
 @every_store_and_route
@@ -143,6 +145,15 @@ def test_standalone_server_waits_for_a_host_but_never_becomes_one(location, read
             declare_shop(broker)
             broker.get_job(job_id).signal("approval", "yes")
             assert status.result()["result"] == "yes"
+
+
+@needs("SIGSTOP")
+def test_frozen_host_gives_503(path, monkeypatch):
+    with python("-c", HOST, path, start_new_session=True) as (host, _), standalone(path) as api:
+        wait_until(lambda: api.enqueue("shop.add").status_code == 404)
+        monkeypatch.setattr("embedq.web.api._HOST_TIMEOUT_S", 0.1)
+        processes.suspend(host)
+        assert_problem(api.enqueue("shop.add"), 503)
 
 
 @pytest.mark.parametrize(

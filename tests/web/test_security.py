@@ -8,7 +8,6 @@ from starlette.responses import PlainTextResponse
 
 import embedq.web
 from embedq import Broker
-from embedq.clock import SystemClock
 from embedq.errors import InvalidOption, MissingExtra, StoreClosed
 from embedq.storage.read.reader import DatabaseReader
 from embedq.web.application import ACTIONS, PAGES
@@ -75,11 +74,11 @@ def test_sign_in_form_returns_to_the_page_and_sign_out_ends_the_session(anonymou
     assert anonymous.submit(response.text).status_code == 401
 
 
-def test_session_expires_after_30_days(anonymous, monkeypatch):
-    now = SystemClock().time()
+def test_session_expires_after_30_days(anonymous, monkeypatch, clock):
+    monkeypatch.setattr("embedq.web.security.SystemClock", lambda: clock)
     anonymous.page("/", token=TOKEN)
-    for days, status in [(29.9, 200), (30.1, 401)]:
-        monkeypatch.setattr(SystemClock, "time", staticmethod(lambda d=days: now + d * 86_400))
+    for days, status in [(29.9, 200), (0.2, 401)]:
+        clock.advance(days * 86_400)
         assert anonymous.get("/").status_code == status
     anonymous.page("/", token=TOKEN)
 
