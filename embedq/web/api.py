@@ -52,6 +52,7 @@ _RECONNECT_S: Final = 0.2
 #: A host that answers no ping in this time is unavailable.
 _HOST_TIMEOUT_S: Final = 10.0
 _HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
+_NO_DETAILS: Final = dict.fromkeys(["progress", "result", "error"])
 _RETRY: Final = {"Retry-After": "1"}
 _UNKNOWN_NAME: Final = "no job with this name is available; check the name and api_jobs"
 #: The part of a request that the `argument`, `what` or `limit` of an error refers to.
@@ -251,8 +252,7 @@ class JobApi:
 
 
 def _status(job_id: str, name: str, state: str) -> Document:
-    details = dict.fromkeys(["progress", "result", "error"])
-    return {"id": job_id, "job": name, "state": state, **details}
+    return {"id": job_id, "job": name, "state": state, **_NO_DETAILS}
 
 
 def _wait_seconds(request: Request) -> float:

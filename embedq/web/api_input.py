@@ -62,8 +62,10 @@ class NewJob(msgspec.Struct, forbid_unknown_fields=True):
 
     def options(self, key: str | None) -> dict[str, Any]:
         """Return the options of `Job.using` for a request with the Idempotency-Key `key`."""
-        values = zip(self.__struct_fields__[3:], msgspec.structs.astuple(self)[3:], strict=True)
-        options = {name: value for name, value in values if value is not None}
+        options = {name: x for name, x in msgspec.structs.asdict(self).items() if x is not None}
+        del options["job"], options["args"], options["kwargs"]
+        if not options and key is None:
+            return options
         for name in filter(_RESERVED.fullmatch, self.headers or ()):
             raise Problem(422, f"the header {name!r} is reserved; use another name", "headers")
         if self.max_attempts == "endless":
@@ -85,8 +87,9 @@ class NewJob(msgspec.Struct, forbid_unknown_fields=True):
 
     def is_delayed(self) -> bool:
         """Return whether the call, which has just been stored, is due in the future."""
-        at = self.at.timestamp() if isinstance(self.at, datetime) else self.at or 0
-        return at > SystemClock().time() or parse_duration(self.delay or 0, "delay") > 0
+        if (at := self.at) is None:
+            return self.delay is not None and parse_duration(self.delay, "delay") > 0
+        return (at.timestamp() if isinstance(at, datetime) else at) > SystemClock().time()
 
 
 class Cancellation(msgspec.Struct, forbid_unknown_fields=True):
@@ -97,16 +100,19 @@ class Cancellation(msgspec.Struct, forbid_unknown_fields=True):
 
 async def read_json(request: Request, document: type[T], default: bytes = b"") -> T:
     """Decode the body, or `default` if it is empty. Raises Problem."""
-    body, length = await read_body(request), request.headers.get("content-length", "")
-    # A WSGI server passes on a missing or incomplete body without an error.
-    if BLOCKING in request.scope and not body and "transfer-encoding" in request.headers:
-        raise Problem(411, "this server cannot read a chunked body; send a Content-Length header")
-    if re.fullmatch("[0-9]{1,18}", length) and len(body) < int(length):
-        raise ClientDisconnect
+    body = await read_body(request)
+    if BLOCKING in request.scope:  # A WSGI server passes on an incomplete body without an error.
+        length = request.headers.get("content-length", "")
+        if not body and "transfer-encoding" in request.headers:
+            raise Problem(411, "this server cannot read a chunked body; send Content-Length")
+        if re.fullmatch("[0-9]{1,18}", length) and len(body) < int(length):
+            raise ClientDisconnect
     body = body or default
     try:
         msgspec.json.decode(body)  # refuses NaN, overflowing numbers and lone surrogates
-        _check_depth([_decode_as_lists(body.decode())])
+        value = _decode_as_lists(body.decode())
+        if body.count(b"[") + body.count(b"{") > _MAX_DEPTH:
+            _check_depth([value])
     except RecursionError:
         raise Problem(400, f"the body must have at most {_MAX_DEPTH} levels", "body") from None
     except ValueError as error:
