@@ -86,6 +86,7 @@ class InlineConsumer(Runner):
         if spec.router is not None:
             engine.set_job_attempts(self._group, spec.router.attempt_limits())
         apply_limits(engine.admin, spec.queue, spec.group, spec.limits)
+        self._is_fair = any(limit.fair for limit in spec.limits)
         rng = random.Random(0)  # noqa: S311 - reproducible retry jitter
         super().__init__(engine, self._group, spec, rng, broker.consumers.hooks)
 
@@ -99,7 +100,7 @@ class InlineConsumer(Runner):
     ) -> Steps[list[Attempt]]:
         """Handle one message or batch, if any is ready. `prepare` runs before the handler."""
         engine = self._engine
-        if any(limit.fair for limit in self.spec.limits):
+        if self._is_fair:
             self.broker.jobs.compute_keys(self.spec.queue)  # a call without a key has no turn
         leases = self._claim()
         while not leases and self.spec.limits and self.broker.jobs.compute_keys(self.spec.queue):
