@@ -15,7 +15,7 @@ from embedq.broker.recalls import Recalls
 from embedq.broker.redaction import Redact
 from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.clock import Clock
-from embedq.errors import InvalidOption, short_repr
+from embedq.errors import invalid_value
 from embedq.events import Events
 from embedq.ids import MessageIds
 from embedq.limits import Limits
@@ -232,8 +232,6 @@ class BarrierTask(CompositeTask):
 class RemoveSettledTask(Task):
     """Commit an operation that deletes fully settled messages, and update the queue's counts."""
 
-    __slots__ = ("_op", "_queue")
-
     def __init__(self, queue: QueueState, op: PruneSettled | PruneScanned) -> None:
         super().__init__(64)
         self._queue = queue
@@ -269,8 +267,5 @@ def emit_message_event(
 def check_progress(progress: object) -> None:
     """Raise InvalidOption unless `progress` is None or callable."""
     if progress is not None and not callable(progress):
-        raise InvalidOption(
-            f"progress must be callable, got {short_repr(progress)}",
-            hint="pass a function that takes (done, total)",
-            argument="progress",
-        )
+        hint = "pass a function that takes (done, total)"
+        raise invalid_value("progress", progress, "callable", hint)

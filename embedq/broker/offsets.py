@@ -15,7 +15,7 @@ from embedq.broker.core import Core, RemoveSettledTask
 from embedq.broker.refill import rebuild_index
 from embedq.broker.registry import DeclareGroupTask, check_start, find_group, get_group, get_queue
 from embedq.broker.state import GroupState, QueueState
-from embedq.errors import InvalidOption, MessagesGone, short_repr
+from embedq.errors import InvalidOption, MessagesGone, invalid_value
 from embedq.names import check_group_name
 from embedq.storage.ops import AdvanceOffset, MarkOffsetGroup, Op, PruneScanned, Rewind
 from embedq.storage.writer import Task
@@ -23,8 +23,6 @@ from embedq.storage.writer import Task
 
 class DeclareOffsetGroupTask(DeclareGroupTask):
     """Create an offset group or change its maximum hold time."""
-
-    __slots__ = ("_after", "_hold_ms")
 
     def __init__(
         self, engine: Core, queue: QueueState, name: str, start: str, hold_ms: int, after: int = 0
@@ -52,8 +50,6 @@ class DeclareOffsetGroupTask(DeclareGroupTask):
 
 class AdvanceOffsetTask(Task):
     """Advance an offset group over one range of seqs."""
-
-    __slots__ = ("_group", "op")
 
     exclusive = True  # messages settled in the same commit would be counted twice
 
@@ -167,8 +163,6 @@ def expire_read_messages(engine: Core) -> Batches:
 class SeekTask(Task):
     """Make the settled messages of a consumer group deliverable again, from a seq onward."""
 
-    __slots__ = ("_engine", "_group", "_op")
-
     exclusive = True  # `apply` rebuilds the ready index
 
     def __init__(self, engine: Core, group: GroupState, seq: int) -> None:
@@ -196,9 +190,7 @@ class SeekTask(Task):
 def seek_group(engine: Core, group: GroupState, seq: int) -> None:
     """Move a consumer group backward. See `Admin.seek`."""
     if type(seq) is not int or seq < 0:
-        raise InvalidOption(
-            f"seq must be a non-negative integer, got {short_repr(seq)}", argument="seq"
-        )
+        raise invalid_value("seq", seq, "a non-negative integer")
     if group.hold_ms is not None:
         raise InvalidOption(
             f"cannot seek in group {group.name!r} of queue {group.queue.name!r}: "

@@ -117,10 +117,11 @@ class Batch(Sequence[T_co], Generic[T_co]):
             InvalidOption: `error` is not an exception instance.
         """
         if not isinstance(error, BaseException):
-            raise InvalidOption(
-                f"error must be an exception instance, got {short_repr(error)}",
-                hint="to give a reason as a string, use batch.reject()",
-                argument="error",
+            raise invalid_value(
+                "error",
+                error,
+                "an exception instance",
+                "to give a reason as a string, use batch.reject()",
             )
         self._set_outcome(index, error)
 

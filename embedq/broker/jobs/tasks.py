@@ -114,8 +114,6 @@ def report_wait(engine: Core, queue: str, seq: int, token: int, awaited: int) ->
 class FencedTask(StoreOnlyTask):
     """Commit operations only if a lease is still current."""
 
-    __slots__ = ("_group", "_ops", "_seq", "_token", "stale")
-
     def __init__(self, group: GroupState, seq: int, token: int, ops: Sequence[Op]) -> None:
         super().__init__(ops[0])
         self._ops = ops
@@ -135,8 +133,6 @@ class CancelJobTask(PurgeTask):
 
     With `cleanup`, a job that may have work to undo is only asked to stop.
     """
-
-    __slots__ = ("_cancels", "_cleanup", "_force")
 
     def __init__(
         self, engine: Core, queue: QueueState, seq: int, *, force: bool, cleanup: bool = False

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Final
 
 import click
 
@@ -13,24 +14,19 @@ from embedq.cli import database, output
 from embedq.cli.formatting import table
 from embedq.cli.options import GlobalOptions, with_global_options
 from embedq.errors import EmbedqError, InvalidOption, StoreFailed
+from embedq.ipc import keys
 from embedq.support.printable import escape_controls
 from embedq.support.textfile import expand_path, read_text
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    F = TypeVar("F", bound=Callable[..., Any])
 
 _DEFAULT_DIRECTORY: Final = "keys"
 
 
-def _keys_option(command: F) -> F:
-    return click.option(
-        "--keys",
-        "folder",
-        metavar="FOLDER",
-        help="The key directory. Default: EMBEDQ_KEYS, then keys in [tool.embedq], then ./keys.",
-    )(command)
+_keys_option = click.option(
+    "--keys",
+    "folder",
+    metavar="FOLDER",
+    help="The key directory. Default: EMBEDQ_KEYS, then keys in [tool.embedq], then ./keys.",
+)
 
 
 def _key_directory(given: str | None) -> Path:
@@ -61,8 +57,6 @@ def _key_errors(folder: Path) -> Iterator[None]:
 
 def _parse_key(text: str) -> bytes:
     """Parse a public key given in hexadecimal or as the path of a .public file."""
-    from embedq.ipc import keys  # noqa: PLC0415
-
     file = Path(text)
     if file.suffix == keys.PUBLIC:
         return keys.parse(read_text(file, "key file"), f"the content of {file}")
@@ -81,8 +75,6 @@ def new(common: GlobalOptions, name: str, host: str | None, folder: str | None) 
     key to `embedq keys new NAME --host KEY` on each client, and each client's public key to
     `embedq keys allow NAME KEY` on the host.
     """
-    from embedq.ipc import keys  # noqa: PLC0415
-
     trusted = None if host is None else _parse_key(host)
     directory = _key_directory(folder)
     with _key_errors(directory):
@@ -90,12 +82,10 @@ def new(common: GlobalOptions, name: str, host: str | None, folder: str | None) 
         if trusted is not None:
             keys.trust(directory, trusted)
     secret = directory / f"{name}{keys.SECRET}"
-    if common.json:
-        output.print_json({"name": name, "public": pair.public.hex(), "secret_file": str(secret)})
-        return
-    output.echo(pair.public.hex())
+    result = {"name": name, "public": pair.public.hex(), "secret_file": str(secret)}
+    output.print_result(result, pair.public.hex(), as_json=common.json)
     text = f"secret key saved in {escape_controls(str(secret))}; keep it on this machine"
-    output.note(text, as_json=False)
+    output.note(text, as_json=common.json)
 
 
 @click.command()
@@ -110,15 +100,12 @@ def allow(common: GlobalOptions, name: str, key: str, folder: str | None) -> Non
     change takes effect immediately. To revoke access, delete the file that this command creates;
     the client's next connection is then refused.
     """
-    from embedq.ipc import keys  # noqa: PLC0415
-
     public, directory = _parse_key(key), _key_directory(folder)
     with _key_errors(directory):
         file = keys.allow(directory, name, public)
-    if common.json:
-        output.print_json({"name": name, "public": public.hex(), "file": str(file)})
-        return
-    output.echo(f"{name} may connect; delete {escape_controls(str(file))} to revoke access")
+    result = {"name": name, "public": public.hex(), "file": str(file)}
+    text = f"{name} may connect; delete {escape_controls(str(file))} to revoke access"
+    output.print_result(result, text, as_json=common.json)
 
 
 @click.command("list")
@@ -126,8 +113,6 @@ def allow(common: GlobalOptions, name: str, key: str, folder: str | None) -> Non
 @with_global_options
 def list_keys(common: GlobalOptions, folder: str | None) -> None:
     """List the clients that are authorized to connect to this host."""
-    from embedq.ipc import keys  # noqa: PLC0415
-
     directory = _key_directory(folder)
     with _key_errors(directory):
         found = sorted(
@@ -159,7 +144,5 @@ def rotate(common: GlobalOptions) -> None:
             argument="path",
         )
     rotate_secret(database.existing_path(common))
-    if common.json:
-        output.print_json({"path": path, "rotated": True})
-        return
-    output.echo(f"rotated the client secret of {escape_controls(path)}")
+    text = f"rotated the client secret of {escape_controls(path)}"
+    output.print_result({"path": path, "rotated": True}, text, as_json=common.json)

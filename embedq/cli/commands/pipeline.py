@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 from functools import wraps
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
 
@@ -20,13 +20,20 @@ from embedq.cli import database, output
 from embedq.cli.database import find_queue
 from embedq.cli.exits import stop_at_sigterm
 from embedq.cli.formatting import ABSENT, iso, number, pluralize, table, timestamp, truncate
-from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.options import (
+    GlobalOptions,
+    combine,
+    db_option,
+    json_option,
+    pass_global_options,
+)
 from embedq.cli.output import Steps
 from embedq.cli.values import UserPath, parse_period
 from embedq.errors import InvalidOption
 from embedq.ipc.address import is_key_variable
 from embedq.lifecycle import Outcome, Reason
 from embedq.names import check_queue_name
+from embedq.spark import pipelines
 from embedq.support.printable import escape_controls
 
 if TYPE_CHECKING:
@@ -36,8 +43,8 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def _pipeline_options(command: F) -> F:
-    """Add --master, --conf, --quiet and the global options. --master becomes part of `conf`."""
+def _with_master(command: F) -> F:
+    """Pass --master to the command as part of `conf`."""
 
     @wraps(command)
     def with_master(
@@ -46,23 +53,28 @@ def _pipeline_options(command: F) -> F:
         settings = conf if master is None else (*conf, f"spark.master={master}")
         return command(*args, conf=settings, **more)
 
-    decorated: Any = with_master
-    for option in (
-        click.option("--quiet", is_flag=True, help="Do not show progress."),
-        click.option(
-            "--conf",
-            metavar="NAME=VALUE",
-            multiple=True,
-            help="A Spark setting, such as spark.driver.memory=4g. Repeatable.",
-        ),
-        click.option(
-            "--master",
-            metavar="URL",
-            help="The Spark master, such as spark://host:7077. By default, Spark runs locally.",
-        ),
-    ):
-        decorated = option(decorated)
-    return cast("F", global_options(decorated))
+    return cast("F", with_master)
+
+
+#: Adds --master, --conf, --quiet and the global options, and passes the GlobalOptions.
+_pipeline_options = combine(
+    db_option,
+    json_option,
+    click.option(
+        "--master",
+        metavar="URL",
+        help="The Spark master, such as spark://host:7077. By default, Spark runs locally.",
+    ),
+    click.option(
+        "--conf",
+        metavar="NAME=VALUE",
+        multiple=True,
+        help="A Spark setting, such as spark.driver.memory=4g. Repeatable.",
+    ),
+    click.option("--quiet", is_flag=True, help="Do not show progress."),
+    _with_master,
+    pass_global_options,
+)
 
 
 _archive_option = click.option(
@@ -82,28 +94,21 @@ def _period_options(rows: str) -> Callable[[F], F]:
         help=f"Only {rows} at or after this time: 2027-01-31T08:00, or 1h for an hour ago.",
     )
     until = click.option("--until", metavar="TIME", help=f"Only {rows} before this time.")
-    return lambda command: since(until(command))
-
-
-class _Session(NamedTuple):
-    """The Spark session and progress display of a running pipeline."""
-
-    spark: Any
-    steps: Steps
+    return combine(since, until)
 
 
 @contextmanager
 def _spark_session(
     common: GlobalOptions, conf: Sequence[str], *, quiet: bool
-) -> Iterator[_Session]:
-    """Run Spark for the duration of the block. Ctrl-C and SIGTERM also stop it."""
+) -> Iterator[tuple[Any, Steps]]:
+    """Yield a Spark session and a progress display. Ctrl-C and SIGTERM also stop Spark."""
     from embedq.spark.sessions import temporary_session  # noqa: PLC0415
 
     settings = _parse_conf(conf)
     with stop_at_sigterm(), Steps(as_json=common.json or quiet) as steps:
         steps("starting Spark")
         with temporary_session("embedq pipeline", settings) as spark:
-            yield _Session(spark, steps)
+            yield spark, steps
 
 
 def _parse_conf(conf: Sequence[str]) -> dict[str, str]:
@@ -207,7 +212,6 @@ _DATASETS = ("history", "messages", "dead")
     "and an existing one keeps its columns.",
 )
 @_pipeline_options
-@pass_global_options
 def archive(
     common: GlobalOptions,
     queues: tuple[str, ...],
@@ -231,7 +235,6 @@ def archive(
       embedq pipeline archive orders --to archive
       embedq pipeline archive --include history --include messages --to archive
     """  # noqa: D301
-    from embedq.spark.pipelines import archive as write  # noqa: PLC0415
     from embedq.spark.pipelines.storage import is_uri  # noqa: PLC0415
 
     options = _source_options(common, queues)
@@ -254,7 +257,9 @@ def archive(
                 rows += more
                 steps(label, rows)
 
-            done[dataset] = write(spark, {**options, "include": dataset}, folder, progress=show)
+            done[dataset] = pipelines.archive(
+                spark, {**options, "include": dataset}, folder, progress=show
+            )
     if common.json:
         data = {
             dataset: {"batches": result.batches, "rows": result.rows}
@@ -274,7 +279,6 @@ def archive(
     "--keep", metavar="DURATION", help="Permanently remove the rows older than this, such as 90d."
 )
 @_pipeline_options
-@pass_global_options
 def compact(
     common: GlobalOptions, folder: str, keep: str | None, conf: tuple[str, ...], *, quiet: bool
 ) -> None:
@@ -320,7 +324,6 @@ def compact(
 @_period_options("deliveries that ended")
 @click.option("--title", metavar="TEXT", help="The report title.")
 @_pipeline_options
-@pass_global_options
 def report(
     common: GlobalOptions,
     queues: tuple[str, ...],
@@ -343,26 +346,21 @@ def report(
       embedq pipeline report --to report
       embedq pipeline report --from archive --since 1d --to report
     """  # noqa: D301
-    from embedq.spark.pipelines import report as write  # noqa: PLC0415
-
     more: dict[str, Any] = parse_period(since, until)
     if title is not None:
         more["title"] = title
     given = _archive_or_queues(common, source, queues)
     with _spark_session(common, conf, quiet=quiet) as (spark, steps):
-        done = write(spark, given, folder, progress=steps, **more)
-    if common.json:
-        output.print_json(
-            {
-                "page": str(done.page),
-                "plots": [str(path) for path in done.plots],
-                "tables": [str(path) for path in done.tables],
-                "deliveries": done.deliveries,
-            }
-        )
-    else:
-        deliveries = "delivery" if done.deliveries == 1 else "deliveries"
-        output.echo(f"{number(done.deliveries)} {deliveries}: {escape_controls(str(done.page))}")
+        done = pipelines.report(spark, given, folder, progress=steps, **more)
+    result = {
+        "page": str(done.page),
+        "plots": [str(path) for path in done.plots],
+        "tables": [str(path) for path in done.tables],
+        "deliveries": done.deliveries,
+    }
+    deliveries = "delivery" if done.deliveries == 1 else "deliveries"
+    text = f"{number(done.deliveries)} {deliveries}: {escape_controls(str(done.page))}"
+    output.print_result(result, text, as_json=common.json)
 
 
 _MOVED_BY = "command line"
@@ -383,7 +381,6 @@ _MOVED_BY = "command line"
     help="Maximum number of causes.",
 )
 @_pipeline_options
-@pass_global_options
 def triage(
     common: GlobalOptions,
     queues: tuple[str, ...],
@@ -402,13 +399,11 @@ def triage(
     Pass a fingerprint to `embedq pipeline redrive` or `embedq pipeline replay`. With --from, the
     command counts the dead letters of an archive written with --include dead.
     """
-    from embedq.spark.pipelines import triage as find  # noqa: PLC0415
-
     period = parse_period(since, until)
     given = _archive_or_queues(common, source, queues)
     with _spark_session(common, conf, quiet=quiet) as (spark, steps):
         steps("reading dead letters")
-        causes = find(spark, given, states=reason, **period)
+        causes = pipelines.triage(spark, given, states=reason, **period)
     shown = causes[:limit]
     if common.json:
         letters = sum(cause.letters for cause in causes)
@@ -477,7 +472,6 @@ class _Redriver:
     help="A fingerprint shown by `triage`. Repeatable.",
 )
 @_pipeline_options
-@pass_global_options
 def redrive(
     common: GlobalOptions,
     queue: str,
@@ -491,16 +485,12 @@ def redrive(
     Each new message has a redriven-from header. Exits with code 1 if no dead letter matches. To
     select by id, reason, age or error text without Spark, use `embedq dead redrive`.
     """
-    from embedq.spark.pipelines import redrive as move  # noqa: PLC0415
-
-    options = _source_options(common, [queue])
+    options, letters = _source_options(common, [queue]), _Redriver(common, queue)
     with _spark_session(common, conf, quiet=quiet) as (spark, steps):
         steps(f"redriving {escape_controls(queue)}")
-        moved = move(spark, options, _Redriver(common, queue), fingerprints, by=_MOVED_BY)
-    if common.json:
-        output.print_json({"queue": queue, "redriven": moved})
-    else:
-        output.echo(f"{pluralize(moved, 'dead letter')} redriven to {escape_controls(queue)}")
+        moved = pipelines.redrive(spark, options, letters, fingerprints, by=_MOVED_BY)
+    text = f"{pluralize(moved, 'dead letter')} redriven to {escape_controls(queue)}"
+    output.print_result({"queue": queue, "redriven": moved}, text, as_json=common.json)
     return 0 if moved else 1
 
 
@@ -529,7 +519,6 @@ _OUTCOMES = [outcome.name.lower() for outcome in Outcome]
 @click.option("--name", help="The replay name. A new name copies all messages again.")
 @click.option("--same-queue", is_flag=True, help="Allow the destination to be a source queue.")
 @_pipeline_options
-@pass_global_options
 def replay(
     common: GlobalOptions,
     /,
@@ -553,8 +542,6 @@ def replay(
       embedq pipeline replay orders --to orders-again --outcome failed --outcome timed_out
       embedq pipeline replay orders --to orders-again --from archive
     """  # noqa: D301
-    from embedq.spark.pipelines import replay as put  # noqa: PLC0415
-
     check_queue_name(target)
     # Ages stay relative, so that repeating the command has the same deduplication identity.
     selection.update(parse_period(selection["since"], selection["until"]))
@@ -571,7 +558,7 @@ def replay(
     ):
         label = f"replaying into {escape_controls(target)}"
         steps(label)
-        done = put(
+        done = pipelines.replay(
             spark,
             given,
             to,

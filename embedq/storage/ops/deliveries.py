@@ -89,7 +89,7 @@ def start_again(rows: int) -> str:
     )
 
 
-class Start(Op):
+class Start(Op, msgspec.Struct, eq=False):
     """Open deliveries: first attempts for the seqs in `fresh`, and the redeliveries in `again`.
 
     They get consecutive fencing counters from `counter`, `fresh` first. The messages must exist
@@ -104,36 +104,15 @@ class Start(Op):
     caller reads them with `Store.messages`.
     """
 
-    __slots__ = (
-        "again",
-        "counter",
-        "fresh",
-        "group",
-        "messages",
-        "put",
-        "reads",
-        "session",
-        "started",
-    )
-
-    def __init__(
-        self,
-        group: int,
-        started: int,
-        session: int | None,
-        counter: int,
-        fresh: list[int],
-        again: list[Redelivery],
-    ) -> None:
-        self.group = group
-        self.started = started
-        self.session = session
-        self.counter = counter
-        self.fresh = fresh
-        self.again = again
-        self.reads = False
-        self.put: PutPlain | PutRows | None = None
-        self.messages: list[Stored] | None = None
+    group: int
+    started: int
+    session: int | None
+    counter: int
+    fresh: list[int]
+    again: list[Redelivery]
+    reads: bool = False
+    put: PutPlain | PutRows | None = None
+    messages: list[Stored] | None = None
 
     def fresh_seqs(self) -> list[int]:
         """Return `fresh` as seqs. The store calls this after applying `put`."""
@@ -207,7 +186,7 @@ class Start(Op):
         return _START_PAGES
 
 
-class Ack(Op):
+class Ack(Op, msgspec.Struct, eq=False):
     """Settle open deliveries, ignoring messages that no longer exist.
 
     A message is deleted once every group has settled it, unless its queue has retention. The
@@ -216,14 +195,11 @@ class Ack(Op):
     of deleted messages.
     """
 
-    __slots__ = ("ended", "group", "removed", "seqs", "times")
-
-    def __init__(self, group: int, ended: int, seqs: list[int]) -> None:
-        self.group = group
-        self.ended = ended
-        self.seqs = seqs
-        self.times: list[tuple[int, int]] = []
-        self.removed = 0
+    group: int
+    ended: int
+    seqs: list[int]
+    times: list[tuple[int, int]] = []
+    removed: int = 0
 
     def add(self, seq: int, times: tuple[int, int]) -> None:
         """Add a delivery and its times."""
@@ -314,22 +290,10 @@ class Fail(Op, msgspec.Struct):
     error: bytes | None = None
 
     def execute(self, tx: Transaction) -> None:
-        _record_failure(tx, self, self.outcome)
-        closing = tx.closing_of(self.group)
-        tx.execute(
-            FAIL,
-            (
-                self.ended,
-                self.outcome,
-                self.due,
-                self.error,
-                closing,
-                self.outcome,
-                self.seq,
-                self.group,
-                self.attempt,
-            ),
-        )
+        group, seq, attempt, outcome = self.group, self.seq, self.attempt, self.outcome
+        record_failure(tx, group, seq, self.ended, self.error or outcome, (attempt, attempt))
+        ending = (self.ended, outcome, self.due, self.error, tx.closing_of(group))
+        tx.execute(FAIL, (*ending, outcome, seq, group, attempt))
 
 
 @cache
@@ -387,19 +351,15 @@ class ToTail(Op, msgspec.Struct):
     due: int | None = None
 
     def execute(self, tx: Transaction) -> None:
-        key = (self.seq, self.group, self.attempt)
+        group, seq, attempt = self.group, self.seq, self.attempt
         self.due = None
-        if tx.execute(IS_OPEN, key).fetchone() is None:
+        if tx.execute(IS_OPEN, (seq, group, attempt)).fetchone() is None:
             return
         self.due = due = tail.due_of(self.priority, tx.take_seqs(1))
-        if self.outcome is not None:
-            _record_failure(tx, self, self.outcome)
-            closing = tx.closing_of(self.group)
-            tx.execute(
-                FAIL, (self.ended, self.outcome, due, self.error, closing, self.outcome, *key)
-            )
-            return
-        postpone(tx, self.group, self.seq, self.attempt, self.ended, due)
+        if self.outcome is None:
+            postpone(tx, group, seq, attempt, self.ended, due)
+        else:
+            Fail(group, seq, attempt, self.ended, self.outcome, due, self.error).execute(tx)
 
 
 def postpone(tx: Transaction, group: int, seq: int, attempt: int, now: int, due: int) -> None:
@@ -407,10 +367,6 @@ def postpone(tx: Transaction, group: int, seq: int, attempt: int, now: int, due:
     tx.execute(sql.RELEASE, (seq, group, attempt))
     if not tx.execute(SET_TAIL_POSITION, {"due": due, "seq": seq, "grp": group}).rowcount:
         tx.execute(ADD_TAIL_POSITION, (seq, group, tx.epoch, now, now, due))
-
-
-def _record_failure(tx: Transaction, op: Fail | ToTail, outcome: Outcome) -> None:
-    record_failure(tx, op.group, op.seq, op.ended, op.error or outcome, (op.attempt, op.attempt))
 
 
 REISSUE = (

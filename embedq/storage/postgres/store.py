@@ -14,6 +14,8 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+import msgspec
+
 from embedq.clock import SystemClock
 from embedq.errors import (
     EmbedqError,
@@ -27,7 +29,7 @@ from embedq.errors import (
 from embedq.limits import LIMITS, Limits
 from embedq.storage import reentry, statements as sql
 from embedq.storage.connection import DECODE_ERRORS, Durability, translate_error
-from embedq.storage.database import Connection, ServerError
+from embedq.storage.database import Connection, ServerError, translate_server_errors
 from embedq.storage.ops import (
     AddDeadLetters,
     DeclareGroup,
@@ -86,7 +88,7 @@ def open_postgres_store(
         StoreInUse: This or another process is already the host.
         EmbedqError: See `driver.connect` and `schema.ensure`.
     """
-    try:
+    with translate_server_errors():
         connection = election.acquire(url, limits)
         try:
             schema.ensure(connection)
@@ -98,18 +100,15 @@ def open_postgres_store(
         except BaseException:
             connection.close()
             raise
-    except ServerError as error:
-        raise error.translated from None
 
 
-class _MakeDurable(Op):
+class _MakeDurable(Op, msgspec.Struct):
     """Set `synchronous_commit` for one transaction."""
 
-    def __init__(self, level: str) -> None:
-        self._level = level
+    level: str
 
     def execute(self, tx: Transaction) -> None:
-        tx.execute(_SET_DURABILITY, (self._level,))
+        tx.execute(_SET_DURABILITY, (self.level,))
 
 
 class PostgresStore(SqlStore):

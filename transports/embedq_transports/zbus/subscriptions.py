@@ -24,7 +24,6 @@ from embedq_transports.zbus.context import (
     Client,
     RequestContext,
     channel_not_found,
-    error_response,
     error_status,
     queue_not_found,
 )
@@ -82,6 +81,7 @@ class Subscriptions:
         """Create or update a subscription. Raises BadInteger or BadFilter."""
         session, message = self._session, request.message
         window = message.number("window")
+        credit = None if window is None else max(0, window)
         filter_text = message.text("filter")
         tag_filter = Filter(filter_text or "")
         ack = message.flag("ack", default=True)
@@ -94,25 +94,22 @@ class Subscriptions:
                 existing.filter = tag_filter
             existing.acknowledges = message.flag(ACKNOWLEDGE, default=existing.acknowledges)
             request.reply(200, f"OK, SUB (mq={mq},channel={channel})", ack=ack)
-            self._set_window(existing, window, self._registry.channel(*key))
+            state = self._registry.channel(*key)
+            if existing.subscription is not None:
+                existing.subscription.credit = credit
+            self._unpark(state)
 
         if existing is not None and filter_text in (None, existing.filter.text):
             update(existing)
             return
         request.block()
 
-        def on_found(error: EmbedqError | None) -> None:
-            if error is not None:
-                request.complete(error_response(error, request))
-                return
+        def on_found(_: None) -> None:
             # Other processes must know the subscriber before it is confirmed.
-            callback = partial(connection.pass_result, on_reported)
+            callback = partial(connection.pass_result, request.on_success(on_reported))
             self._registry.metadata.refresh(connection.site, callback, (*key, tag_filter.text))
 
-        def on_reported(error: EmbedqError | None) -> None:
-            if error is not None:
-                request.complete(error_response(error, request))
-                return
+        def on_reported(_: None) -> None:
             if key in self._subscribers:
                 update(self._subscribers[key])
                 return
@@ -130,7 +127,7 @@ class Subscriptions:
                 key[0],
                 lambda delivery: self._on_delivery(subscriber, queue, state, delivery),
                 group=key[1],
-                credit=None if window is None else max(0, window),
+                credit=credit,
                 create=False,
                 failed=lambda error: self._on_error(subscriber, error),
             )
@@ -139,12 +136,7 @@ class Subscriptions:
             self._unpark(state)
 
         connection.site.network.names.forget(*key)  # Another process may have recreated it.
-        connection.broker.find(*key, on_found)
-
-    def _set_window(self, subscriber: Subscriber, window: int | None, state: ChannelState) -> None:
-        if subscriber.subscription is not None:
-            subscriber.subscription.credit = None if window is None else max(0, window)
-        self._unpark(state)
+        connection.broker.find(*key, request.on_success(on_found))
 
     def _on_delivery(
         self, subscriber: Subscriber, queue: QueueState, state: ChannelState, delivery: Delivery
@@ -233,7 +225,7 @@ class Subscriptions:
                 where = f"mq={mq},channel={channel},offset={offset}"
                 request.reply(200, f"OK, {command.upper()} ({where})", ack=reply)
             else:
-                request.complete(error_response(error, request))
+                request.fail(error)
 
         connection = self._session.connection
 
@@ -263,14 +255,10 @@ class Subscriptions:
 
     def removed(self, subscriber: Subscriber) -> None:
         """End a subscription whose channel or queue was removed."""
-        queue_removed = subscriber.key[0] in self._registry.removed
-        self._cancel(
-            subscriber,
-            404,
-            queue_not_found(subscriber.mq)
-            if queue_removed
-            else channel_not_found(subscriber.channel),
-        )
+        if subscriber.key[0] in self._registry.removed:
+            self._cancel(subscriber, 404, queue_not_found(subscriber.mq))
+        else:
+            self._cancel(subscriber, 404, channel_not_found(subscriber.channel))
 
     def _cancel(self, subscriber: Subscriber, status: int, text: str) -> None:
         """End a subscription and notify the client once, regardless of its window."""
@@ -410,7 +398,7 @@ class TakeCommand:
         if error is None:
             self._claim()
         else:
-            self._request.complete(error_response(error, self._request))
+            self._request.fail(error)
 
     def _claim(self) -> None:
         limit = min(_TAKE_BATCH, self.limit - len(self._claimed))
@@ -425,7 +413,7 @@ class TakeCommand:
         if isinstance(result, EmbedqError):
             for delivery in self._claimed:
                 delivery.release()
-            self._request.complete(error_response(result, self._request))
+            self._request.fail(result)
             return
         self._claimed += result
         self._bytes += sum(len(each.body) for each in result)
