@@ -6,6 +6,7 @@ import tracemalloc
 from collections import defaultdict
 from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 
 import pytest
 
@@ -163,6 +164,66 @@ def test_claims_do_not_wait_for_a_producer_that_outpaces_the_scan(engine, group,
     assert len(leases) == 3
     put(engine, "b")
     assert "b" in keys_of(engine.claim(group, 2))
+
+
+def put_by_name(engine, keys, **options):
+    drafts = [draft(key.encode(), 0, None, **options) for key in keys]
+    engine.put_drafts(engine.queue("orders"), drafts)
+
+
+def compute_keys(engine):
+    """Answer one request for keys, and return the number of keys."""
+    exchange = partial(engine.admin.limit_keys_exchange, "orders", "default")
+    keys = {seq: body.decode() for seq, body in exchange({}).items()}
+    exchange(keys)
+    return len(keys)
+
+
+@pytest.mark.parametrize("put_backlog", [put, put_by_name])
+def test_call_without_a_stored_key_misses_no_turn(engine, group, put_backlog):
+    declare(engine, fair(computed_key=True))
+    put_backlog(engine, "a" * 200 + "b" * 200)
+    put_by_name(engine, "c")
+    order = keys_of(engine.claim(group, 5))
+    while compute_keys(engine):
+        order += keys_of(engine.claim(group, 5))
+    assert order == "abcab"
+
+
+def test_claim_does_not_wait_for_the_keys_of_later_calls(engine, group):
+    declare(engine, fair(computed_key=True))
+    put_by_name(engine, "aab")
+    assert not engine.claim(group, 2)
+    compute_keys(engine)
+    put_by_name(engine, "c")
+    assert keys_of(engine.claim(group, 2)) == "ab"
+    assert not engine.claim(group, 2)
+    compute_keys(engine)
+    assert keys_of(engine.claim(group, 2)) == "ac"
+
+
+def test_claim_does_not_wait_for_the_keys_of_a_lower_priority(engine, group):
+    declare(engine, fair(computed_key=True))
+    put(engine, "a")
+    put_by_name(engine, "b")
+    assert not engine.claim(group)
+    put(engine, "x", priority=5)
+    assert keys_of(engine.claim(group, 3)) == "x"
+
+
+def test_other_messages_wait_for_the_keys_of_a_fair_scope_only(engine, group):
+    limits = [
+        *fair(computed_key=True, scope=("job", "f")),
+        *parse_limits(concurrency_per_key=1, computed_key=True, scope=("job", "q")),
+    ]
+    declare(engine, limits)
+    put(engine, "pp")
+    engine.put_drafts(engine.queue("orders"), [draft(b"q", 0, {"job": "q"})])
+    assert keys_of(engine.claim(group)) == "p"
+    engine.put_drafts(engine.queue("orders"), [draft(b"f", 0, {"job": "f"})])
+    assert not engine.claim(group)
+    compute_keys(engine)
+    assert sorted(keys_of(engine.claim(group, 2))) == ["f", "p"]
 
 
 def test_seq_set_matches_a_set():
@@ -339,8 +400,7 @@ class Model:
     def cancel(self):
         for seq in self.random.sample(list(self.waiting), min(3, len(self.waiting))):
             assert self.engine.cancel(self.queue, seq) == [seq]
-            # If a prefetch has just released this message, its key rejoins the turns at the end.
-            self.passed_by.pop(self.turn_of(self.waiting.pop(seq)), None)
+            del self.waiting[seq]
 
     def interrupt(self):
         self.engine.interrupted()

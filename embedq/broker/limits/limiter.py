@@ -37,6 +37,7 @@ from embedq.broker.limits.scope import (
     Turns,
     decrement,
     rank_of,
+    with_place,
 )
 from embedq.broker.ready import FRESH, Entry, Timeline
 from embedq.broker.refill import rebuild_index, recover_leases
@@ -459,13 +460,25 @@ class FairLimiter(Limiter):
     """Selects the deliveries of a group in which keys take turns.
 
     Any ready message can have a new key, so a delivery waits until the backlogs hold all ready
-    messages of its priority. That scan can take many claims, each of which asks for a retry.
+    messages of its priority. That scan can take many claims, each of which asks for a retry. The
+    delivery also waits for the keys that workers must compute, except those of later puts.
     """
 
     #: Whether the latest claim ended before it could deliver a message.
     _is_scanning = False
     #: The queue's number of puts when that scan began, and the messages that it has scanned.
     _puts_before_scan = _scan_total = 0
+    #: The queue's last seq when claims began to wait for computed keys, or 0.
+    _awaited_seq = 0
+
+    def take(
+        self, limit: int, now: int, *, prefetch: bool = False
+    ) -> tuple[list[int], list[tuple[int, Entry]], list[int]]:
+        """Remove up to `limit` messages in the order of their turns."""
+        fresh, others, order = super().take(limit, now, prefetch=prefetch)
+        if self._awaited_seq and (order or not (self._is_scanning or self.needs_keys)):
+            self._awaited_seq = 0
+        return fresh, others, order
 
     def _begin(self, now: int) -> None:
         if self._is_scanning and (self.should_retry or self.needs_refill is not None):
@@ -490,7 +503,17 @@ class FairLimiter(Limiter):
             return None
         self._is_scanning = False
         best = self._first_in_backlogs()
-        return None if best is None or best[0] > self._end_rank else best
+        rank = LAST_RANK if best is None else best[0]
+        return None if self._awaits_keys(rank) or rank > self._end_rank else best
+
+    def _awaits_keys(self, rank: int) -> bool:
+        """Return whether a call whose key is unknown may have its turn before `rank`."""
+        for scope in self._scopes.values():
+            if scope.limit.fair and scope.unknown:
+                self._awaited_seq = self._awaited_seq or self._group.queue.last
+                if scope.unknown.precede(with_place(rank, self._awaited_seq + 1)):
+                    return True
+        return False
 
     def _scan_priority(self, limit: int, now: int) -> bool:
         """Continue the scan, and return whether the claim may deliver the next turn."""

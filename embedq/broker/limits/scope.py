@@ -33,6 +33,11 @@ def rank_of(priority: int, place: int, seq: int) -> int:
     return ((PRIORITY_LEVELS - 1 - priority) << _SEQ_BITS | place) << _SEQ_BITS | seq
 
 
+def with_place(rank: int, place: int) -> int:
+    """Return a rank with the same priority and seq at another place."""
+    return (rank >> _POSITION_BITS << _SEQ_BITS | place) << _SEQ_BITS | rank & SEQ_MASK
+
+
 def decrement(counts: Counter[str], key: str, amount: int) -> None:
     """Subtract from a count, and delete it at zero."""
     counts[key] -= amount
