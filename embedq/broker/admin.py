@@ -85,7 +85,14 @@ from embedq.support.lazy_modules import lazy_module
 
 if TYPE_CHECKING:
     from embedq.broker import imported, successors
-    from embedq.broker.jobs import blockers, schedules, suspension, tasks as job_tasks, waiting
+    from embedq.broker.jobs import (
+        blockers,
+        result_waits,
+        schedules,
+        suspension,
+        tasks as job_tasks,
+        waiting,
+    )
     from embedq.broker.limits import keys as limit_keys
     from embedq.broker.monitoring import (
         counts_report,
@@ -104,6 +111,7 @@ else:
     schedules = lazy_module("embedq.broker.jobs.schedules", globals())
     suspension = lazy_module("embedq.broker.jobs.suspension", globals())
     job_tasks = lazy_module("embedq.broker.jobs.tasks", globals())
+    result_waits = lazy_module("embedq.broker.jobs.result_waits", globals())
     blockers = lazy_module("embedq.broker.jobs.blockers", globals())
     waiting = lazy_module("embedq.broker.jobs.waiting", globals())
     limit_keys = lazy_module("embedq.broker.limits.keys", globals())
@@ -614,7 +622,7 @@ class Admin:
     @requires(Feature.RESULT_WAITS)
     def job_report_wait(self, queue: str, seq: int, token: int, awaited: int) -> None:
         """Stop a running job from blocking the job `awaited`, whose result it waits for."""
-        job_tasks.report_wait(self._engine, queue, seq, token, awaited)
+        result_waits.report_wait(self._engine, queue, seq, token, awaited)
 
     @requires(Feature.JOBS)
     def job_cancel(self, seq: int, *, force: bool) -> JobRecord | None:

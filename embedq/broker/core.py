@@ -99,6 +99,8 @@ class Core(Protocol):
     recalls: Recalls
     prefetched: Prefetched
     job_waiters: JobWaiters
+    #: The seqs that each running job has waited for. Requires the writer lock.
+    result_waits: dict[Lease, set[int]]
     #: Workers that wait to compute limit keys, by group id.
     limit_key_waiters: JobWaiters
     reader: DatabaseReader

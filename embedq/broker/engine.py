@@ -97,6 +97,7 @@ class Engine:
         self.load_chunk = limits.load_chunk
         self.deadlines = Deadlines()
         self.job_waiters = JobWaiters()
+        self.result_waits: dict[Lease, set[int]] = {}
         self.limit_key_waiters = JobWaiters()
         self.metrics_registry = MetricsRegistry()
         self.process_registry = ProcessRegistry(self.monotonic)

@@ -595,11 +595,11 @@ class GroupState(AttemptLimits):
         elif self.waiters:
             self.waiters.wake()
 
-    def admit_awaited_suspect(self, seq: int, token: int, needed: Sequence[int]) -> None:
-        """Let another suspect start if the suspect `seq` cannot finish before one of `needed`."""
-        lease, entries = self.leases.get(seq), filter(None, map(self.index.entries.get, needed))
-        if lease is None or lease.entry is None or lease.counter != token or self.isolated:
+    def admit_awaited_suspect(self, lease: Lease, needed: Sequence[int]) -> None:
+        """Let another suspect start if the one with `lease` needs one of the messages `needed`."""
+        if lease.entry is None or self.leases.get(lease.seq) is not lease or self.isolated:
             return
+        entries = filter(None, map(self.index.entries.get, needed))
         if lease.is_suspect and any(entry.suspect for entry in entries):
             lease.entry.suspect = False
             self.suspect_ended()

@@ -17,8 +17,8 @@ from embedq.broker.encoding import truncate_text
 from embedq.broker.features import Feature
 from embedq.broker.jobs.schedules import TICK_HEADER
 from embedq.clock import SystemClock
-from embedq.errors import InvalidOption, StaleLease, invalid_value, short_repr
-from embedq.ids import OUTBOX_ID_HEADER
+from embedq.errors import InvalidOption, QueueError, StaleLease, invalid_value, short_repr
+from embedq.ids import OUTBOX_ID_HEADER, MessageIds
 from embedq.jobs.attempt import call_store, write_fenced
 from embedq.jobs.cleanup_poll import CleanupPoll
 from embedq.jobs.encoding.values import step_codec
@@ -41,6 +41,8 @@ R = TypeVar("R")
 #: Returns a function that hides the secret arguments of a call in a text.
 Redactor = Callable[[bytes], Callable[[str], str]]
 _LEASE_CHECK_S: Final = 0.1
+#: A job may read the status of another before and after its work without waiting for that job.
+_POLLS_OF_A_WAIT: Final = 3
 
 
 class _LeaseCancelToken(CancelToken):
@@ -85,6 +87,7 @@ class JobContext:
         "_used",
         "job",
         "loop_thread",
+        "polls",
         "started",
         "task",
         "used_scheduler",
@@ -106,6 +109,7 @@ class JobContext:
         self.job = job
         self.task: Task[Any] | None = None
         self.loop_thread: int  # it is set together with `task`
+        self.polls: dict[int, int] = {}  # how often it has read the status of each unfinished job
         self.started = SystemClock.monotonic()
         self.used_scheduler: TaskScheduler | None = None
         self.used_waits: Waits | None = None
@@ -373,10 +377,18 @@ def current_job() -> JobContext:
     return CURRENT_JOB.get() or ENCLOSING_JOB.get() or JobContext(None)
 
 
-def report_wait(running: Delivery[Any], seq: int) -> None:
-    """Report to the host that a running job waits for the result of the job `seq`."""
+def report_wait(ids: MessageIds, seq: int, *, is_poll: bool) -> None:
+    """Report to the host that the running job waits for the job `seq` of the database `ids`."""
+    context = current_job()
+    running, polls = context._delivery, context.polls  # noqa: SLF001
+    if running is None or running.id != ids.encode(running.seq):
+        return
+    if is_poll:
+        polls[seq] = polls.get(seq, 0) + 1
+        if polls[seq] < _POLLS_OF_A_WAIT:
+            return
     if running.backend.supports(Feature.RESULT_WAITS):
-        with suppress(StaleLease):  # an attempt that has ended must not change the order
+        with suppress(StaleLease, QueueError):  # an attempt that has ended blocks nothing
             write_fenced(running, running.backend.admin.job_report_wait, seq)
 
 

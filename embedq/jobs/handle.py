@@ -104,6 +104,7 @@ class JobHandle(Serializable, Generic[R]):
     def status(self) -> JobStatus:
         """Return the job's state, timestamps, attempts, progress and steps."""
         record = self._record()
+        self._unblock(record, is_poll=True)
         if any(wait.error for wait in record.waits):  # the error of a step is stored unchanged
             hide = display_redactor(self._broker).for_body(record.body)
             waits = [replace(w, error=w.error and hide.step_error(w.error)) for w in record.waits]
@@ -360,12 +361,10 @@ class JobHandle(Serializable, Generic[R]):
                 record.queue,
             )
 
-    def _unblock(self, record: JobRecord) -> None:
-        """Keep a job that waits for this one from blocking it in their queue."""
-        if _is_in_job() and record.seq and record.state in {"delayed", "queued", "retrying"}:
-            running, ids = job_context.current_job().waits.delivery, self._broker.holder.view.ids
-            if running.queue == record.queue and running.id == ids.encode(running.seq):
-                job_context.report_wait(running, record.seq)
+    def _unblock(self, record: JobRecord, *, is_poll: bool = False) -> None:
+        """Keep a job that waits for this one from blocking it, or a job that it needs."""
+        if _is_in_job() and record.seq and record.state not in FINAL_STATES:
+            job_context.report_wait(self._broker.holder.view.ids, record.seq, is_poll=is_poll)
 
     def _is_finished(self) -> bool:
         self._unblock(record := self._record())

@@ -171,6 +171,68 @@ def test_call_that_waits_for_the_result_of_its_successor_lets_it_start(location,
         host.stop()
 
 
+def poll(handle):
+    return wait_until(lambda: (status := handle.status()).finished and status).result
+
+
+def wait(handle):
+    return handle.result(TIMEOUT_S)
+
+
+@pytest.mark.parametrize("role", ["host", "client"])
+@pytest.mark.parametrize(
+    "chain",
+    [[poll], [wait, wait], [poll, wait, poll]],
+    ids=lambda chain: "-".join(each.__name__ for each in chain),
+)
+def test_call_that_polls_or_waits_through_other_jobs_lets_its_successor_start(
+    location, role, chain
+):
+    def follow(link, successor):
+        is_last = link == len(chain) - 1
+        awaited = broker.get_job(successor) if is_last else relay.enqueue(link + 1, successor)
+        return chain[link](awaited)
+
+    def reindex(revision):
+        return revision if revision == 2 else follow(0, debounced.enqueue(2).id)
+
+    host, broker = Broker(location, durability="normal"), Broker(location, durability="normal")
+    options = {"concurrency": 2, "retry": RetryPolicy(1)}
+    relay = broker.job(follow, name="relay", queue="other", **options)
+    debounced = broker.job(reindex, name="job", **options).using(unique_key="doc", debounce=0)
+    if role == "client":
+        host.wait_until_served()
+    try:
+        with broker:
+            assert debounced.enqueue(1).result(2 * TIMEOUT_S) == 2
+    finally:
+        host.stop()
+
+
+def test_two_status_reads_and_the_waits_of_unrelated_jobs_keep_the_order(location, caplog):
+    successors, has_polled = [], threading.Event()
+
+    def watch():
+        states = [wait_until(lambda: successors)[0].status().state for _ in range(5)]
+        has_polled.set()
+        return states
+
+    def reindex(revision):
+        if revision == 1:
+            successors.append(successor := debounced.enqueue(2))
+            successor.status()
+            has_polled.wait(TIMEOUT_S)
+            return successor.status().state
+
+    with Broker(location, durability="normal") as broker:
+        watcher = broker.job(watch, name="watch", queue="other").enqueue()
+        job = broker.job(reindex, name="job", concurrency=2)
+        debounced = job.using(unique_key="doc", debounce=0)
+        states = {debounced.enqueue(1).result(TIMEOUT_S), *watcher.result(TIMEOUT_S)}
+    assert states <= {"queued", "delayed"}
+    assert "waits for it" not in caplog.text
+
+
 KILLED_IN_A_WAIT = """
 import os, sys, embedq
 broker = embedq.Broker(sys.argv[1], durability="normal")
@@ -214,7 +276,7 @@ def test_only_a_wait_for_the_successor_ends_the_order(sandbox_storage, caplog):
         first.result()
         broker.backend.events.flush()
     assert first.id in reasons[0]
-    assert caplog.text.count(f"because the older call {first.id} waits for its result") == 1
+    assert caplog.text.count(f"because the older call {first.id} waits for it;") == 1
 
 
 def watch_forever(_, seconds):

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
-from functools import partial
 
 from embedq.broker.core import Core, StoreOnlyTask
-from embedq.broker.debounce import recheck_blocked
 from embedq.broker.jobs.resumption import can_compensate, run_due
 from embedq.broker.jobs.run_now import run_now
 from embedq.broker.purge import PurgeTask
@@ -15,16 +12,10 @@ from embedq.broker.registry import get_group, get_queue
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import StaleLease
 from embedq.storage.ops import Op, SaveCancellation, StartStep
-from embedq.storage.ops.debounce import UnlinkCall, precedes
 from embedq.storage.ops.journal import FinishCleanup, RequestCleanup
 from embedq.storage.ops.workflows import MarkHandled
 from embedq.storage.read import jobs as job_queries, reopening
-from embedq.storage.read.jobs import (
-    FINAL_STATES,
-    JOB_GROUP,
-    JobRecord,
-)
-from embedq.support.log_entries import LogEntry
+from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, JobRecord
 
 
 def get_job(engine: Core, seq: int) -> JobRecord | None:
@@ -91,24 +82,6 @@ def start_step(engine: Core, queue: str, seq: int, token: int, name: str) -> boo
     if ops:
         commit_fenced(engine, queue, seq, token, *ops)
     return has_history
-
-
-def report_wait(engine: Core, queue: str, seq: int, token: int, awaited: int) -> None:
-    """Implement `Admin.job_report_wait`."""
-    if engine.reader.read(precedes, seq, awaited):
-        commit_fenced(engine, queue, seq, token, UnlinkCall(seq))
-        recheck_blocked(engine)
-        text = (
-            f"queue {queue!r}: the debounced call {engine.ids.encode(awaited)} starts on the next "
-            f"free worker, because the older call {engine.ids.encode(seq)} waits for its result; "
-            "the older call continues after it, so remove that wait if the order matters"
-        )
-        engine.events.log(LogEntry("embedq", logging.WARNING, text))
-    needed = [awaited, *engine.reader.read(job_queries.predecessors, [awaited]).values()]
-    group = get_group(get_queue(engine, queue), JOB_GROUP)
-    with engine.writer.entry, engine.writer.lock:
-        engine.writer.settle()
-        engine.writer.change(partial(group.admit_awaited_suspect, seq, token, needed))
 
 
 class FencedTask(StoreOnlyTask):

@@ -1,0 +1,64 @@
+"""Running jobs that wait for other jobs, and therefore must not block them.
+
+A job blocks its debounced successors, and a crash suspect blocks the other suspects of its queue.
+Both stop once the job waits for the blocked one, directly or through other running jobs.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+
+from embedq.broker.core import Core
+from embedq.broker.debounce import recheck_blocked
+from embedq.broker.jobs.tasks import FencedTask
+from embedq.broker.registry import get_group, get_queue
+from embedq.storage.ops.debounce import UnlinkCall, precedes
+from embedq.storage.read.jobs import JOB_GROUP, predecessors
+from embedq.support.log_entries import LogEntry
+
+
+def report_wait(engine: Core, queue: str, seq: int, token: int, awaited: int) -> None:
+    """Implement `Admin.job_report_wait`."""
+    with engine.writer.entry, engine.writer.lock:
+        lease = get_group(get_queue(engine, queue), JOB_GROUP).leases.get(seq)
+        if lease is None or lease.counter != token:
+            return
+        waits = engine.result_waits
+        for ended in [each for each in waits if each.group.leases.get(each.seq) is not each]:
+            del waits[ended]
+        waits.setdefault(lease, set()).add(awaited)
+        graph = {each.seq: seqs for each, seqs in waits.items()}
+        leases = list(waits)
+    needed = _reachable(graph, awaited)
+    blockers = engine.reader.read(predecessors, list(needed))
+    for each in leases:
+        if not (blockers or each.is_suspect) or seq not in _reachable(graph, each.seq):
+            continue
+        if successors := [b for b in blockers if engine.reader.read(precedes, each.seq, b)]:
+            unlink = FencedTask(each.group, each.seq, each.counter, [UnlinkCall(each.seq)])
+            engine.writer.run(unlink)
+            recheck_blocked(engine)
+            _warn(engine, each.group.queue.name, each.seq, successors[0])
+        with engine.writer.entry, engine.writer.lock:
+            engine.writer.settle()
+            admit = partial(each.group.admit_awaited_suspect, each, [*needed, *blockers.values()])
+            engine.writer.change(admit)
+
+
+def _reachable(graph: dict[int, set[int]], seq: int) -> set[int]:
+    """Return `seq` and the jobs that it waits for, directly or through other jobs."""
+    found, unvisited = {seq}, [seq]
+    while unvisited:
+        unvisited += (new := graph.get(unvisited.pop(), set()) - found)
+        found |= new
+    return found
+
+
+def _warn(engine: Core, queue: str, older: int, newer: int) -> None:
+    text = (
+        f"queue {queue!r}: the debounced call {engine.ids.encode(newer)} starts on the next free "
+        f"worker, because the older call {engine.ids.encode(older)} waits for it; the older call "
+        "continues after it, so remove that wait if the order matters"
+    )
+    engine.events.log(LogEntry("embedq", logging.WARNING, text))
