@@ -264,7 +264,7 @@ class UniqueKeyHeld(JobError):
     """
 
     code = "unique_key_held"
-    hint = "purge the dead letter, or redrive it after the other call unless that is debounced"
+    hint = "if the other call is debounced, purge the failed job; otherwise redrive it afterwards"
 
 
 class ScheduleNotFound(JobError):

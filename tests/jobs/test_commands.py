@@ -124,6 +124,17 @@ def test_hints_name_the_command_that_helps(path):
     assert "'confirm'" in run.ok("jobs", "stats", "conf")
 
 
+def test_skipped_redrive_of_an_older_debounced_call_names_the_cause(path):
+    with Broker(path) as broker:
+        job = broker.job(invert, retry=RetryPolicy(1)).using(unique_key="doc", debounce=0)
+        older = job.enqueue(0)
+        wait_until(lambda: older.status().finished)
+        job.enqueue(1).result(TIMEOUT_S)
+    _, error = Command(path).error("jobs", "redrive", older.id)
+    assert f"job {older.id} shares its unique key with another call" in error["message"]
+    assert "purge" in error["hint"]
+
+
 def test_an_action_refuses_a_state_to_which_it_never_applies(path):
     shop(path)
     for command, state, advice in (

@@ -24,7 +24,7 @@ from embedq.cli.job_filters import (
     with_full_parent,
 )
 from embedq.cli.options import GlobalOptions, with_global_options
-from embedq.errors import InvalidOption, JobError, LimitExceeded
+from embedq.errors import InvalidOption, JobError, LimitExceeded, UniqueKeyHeld
 from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.inspection import actions
 from embedq.jobs.inspection.search import JobSearch
@@ -75,11 +75,7 @@ def redrive(
     **filters: Any,  # noqa: ANN401
 ) -> None:
     """Enqueue failed jobs again, given by id or by filter. Their finished steps are kept."""
-    expected = (
-        "a job can be redriven if it has failed, unless an unfinished call holds its unique key "
-        "or a newer debounced call has replaced it; use `embedq jobs run-now` for delayed and "
-        "retrying ones"
-    )
+    expected = "only a failed job can be redriven; use `embedq jobs run-now` to end a delay"
     selected = _select(common, job_ids, filters, ("failed",), expected)
     unchanged: dict[int, list[str]] = {}
 
@@ -258,6 +254,8 @@ def _apply(
             if not changed:
                 existing(first, skipped[0])
             problem = "does not exist" if first is None else f"has the state {first.state}"
+            if first and first.state == "failed" and unchanged is not None:
+                problem, expected = "shares its unique key with another call", UniqueKeyHeld.hint
             message = f"{summary} and {len(skipped)} skipped: job {skipped[0]} {problem}"
             raise JobError(message, hint=expected, changed=changed, skipped=skipped, **details)
     text = f"{summary}, {len(skipped)} skipped" if skipped else summary
