@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from embedq.broker.claim import abandon_wait
 from embedq.broker.core import Core
 from embedq.broker.encoding import check_batch, row_from_draft
-from embedq.broker.put import BoundedPut, DropOldestPut, PutRequest, excess_length, queue_full
+from embedq.broker.put import BoundedPut, DropOldestPut, PutRequest, queue_full
 from embedq.broker.state import QueueState, Waiter
 from embedq.errors import InvalidOption
 from embedq.message import Draft
@@ -36,9 +36,7 @@ class MultiQueuePut(BoundedPut):
         self.full = self.enqueued = False
         for queue, put in self._parts:
             is_deleted = queue.discard_put is not None
-            if is_deleted or (
-                not isinstance(put, DropOldestPut) and excess_length(queue, len(put.op.rows)) > 0
-            ):
+            if is_deleted or (not isinstance(put, DropOldestPut) and put.excess() > 0):
                 self.full, self.refusing = True, queue
                 self._active = [] if is_deleted else [put]
                 return () if is_deleted else put.prepare()

@@ -22,6 +22,7 @@ from embedq.broker.state import ClaimOptions, GroupState, Lease, QueueState, Wai
 from embedq.errors import QueueFull
 from embedq.message import Draft, Receipt
 from embedq.storage.ops import DeleteQueue, Op, PutPlain, PutRows, Start
+from embedq.storage.ops.messages import DEDUP_FIND
 from embedq.storage.rows import Row, Stored
 from embedq.storage.writer import Task
 
@@ -386,7 +387,7 @@ class BoundedPut(RowsPut):
     def prepare(self) -> Sequence[Op]:
         """Reserve capacity, so that other puts in the same commit cannot use it."""
         queue = self._queue
-        excess = excess_length(self._queue, len(self.op.rows))
+        excess = self.excess()
         self.full = self.enqueued = False
         ops = self._handle_overflow(excess) if excess > 0 else []
         if self.full:
@@ -394,6 +395,17 @@ class BoundedPut(RowsPut):
         self._reserved = len(self.op.rows)
         queue.reserved += self._reserved
         return [*ops, *super().prepare()]
+
+    def excess(self) -> int:
+        """Return the `excess_length` of the put. A row whose dedup key is held needs no space."""
+        queue, count = self._queue, len(self.op.rows)
+        if excess_length(queue, count) > 0:
+            now = self.op.put_at  # as in `PutRows.execute`
+            if keys := [(queue.id, x.dedup_key, now) for x in self.op.rows if x.dedup_key]:
+                count -= self._engine.store.query(
+                    lambda db: sum(bool(db.execute(DEDUP_FIND, key).fetchall()) for key in keys)
+                )
+        return excess_length(queue, count) if count else 0
 
     def _handle_overflow(self, excess: int) -> list[Op]:  # noqa: ARG002  # used by the subclass
         """Refuse the put."""

@@ -268,3 +268,24 @@ def test_outdated_counts_do_not_affect_an_idempotent_put(tmp_path: Path, when_fu
         put = aput_idempotent(engine, queue, rows, numbers=RequestLog(session.id), n=1, timeout=0)
         asyncio.run(put)
         assert [message.body for message in engine.peek(queue)] == [b"4", b"5"]
+
+
+@pytest.mark.parametrize("when_full", ["block", "reject", "drop_oldest"])
+def test_a_duplicate_needs_no_capacity(engine: Engine, when_full: str) -> None:
+    queue, other = bounded(engine, when_full, 2), engine.queue("other")
+    keyed = draft(b"x", dedup_key="k")
+    first, _ = engine.put_drafts(queue, [keyed, draft(b"y")])
+    [repeat] = engine.put_drafts(queue, [keyed], 0)
+    batched, _ = engine.put_batches([(queue, [keyed]), (other, [draft(b"z")])], 0)
+    assert [(x.seq, x.duplicate) for x in (repeat, batched)] == [(first.seq, True)] * 2
+    assert (queue_length(queue), queue_length(other), queue.reserved) == (2, 1, 0)
+
+
+def test_a_duplicate_makes_no_capacity_for_other_messages(engine: Engine) -> None:
+    queue = bounded(engine, "reject", 2)
+    keyed, expired = draft(b"x", dedup_key="k"), draft(b"x", dedup_key="e", dedup_window_ms=0)
+    engine.put_drafts(queue, [keyed, expired])
+    for drafts in ([keyed, draft(b"y")], [draft(b"y", dedup_key="new")], [expired]):
+        with pytest.raises(QueueFull):
+            engine.put_drafts(queue, drafts)
+    assert queue_length(queue) == 2
