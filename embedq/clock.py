@@ -22,6 +22,7 @@ _UNIT_SECONDS: Final = {
     )
     for name in names.split()
 }
+_FLOAT_S_MAX: Final = 1e300
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _TERM: Final = re.compile(r"([0-9]{1,18}(?:\.[0-9]{1,9})?) ?([A-Za-z]{1,12}) ?")
 
@@ -90,8 +91,8 @@ class VirtualClock:
 
 
 def to_ms(seconds: float) -> int:
-    """Convert seconds to the nearest whole number of milliseconds."""
-    return round(seconds * 1000)
+    """Convert seconds to the nearest whole number of milliseconds, without overflowing."""
+    return round(seconds * 1000) if abs(seconds) < _FLOAT_S_MAX else int(seconds) * 1000
 
 
 def from_ms(ms: int) -> datetime:

@@ -67,6 +67,8 @@ class UniqueKey(msgspec.Struct, frozen=True):
     #: The delay of a debounced call, and the limit that further calls can extend it to.
     debounce_ms: int | None = None
     max_delay_ms: int | None = None
+    #: The least window of a `dedup_key` that the call also has.
+    dedup_window_ms: int = 0
 
 
 def draft(

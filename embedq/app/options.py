@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from embedq.app.body_sampler import BodySampler
-from embedq.clock import parse_duration
+from embedq.clock import parse_duration, to_ms
 from embedq.errors import InvalidOption, InvalidPayload, LimitExceeded, invalid_value, short_repr
 from embedq.ids import SEQ_MAX
 from embedq.limits import LIMITS, Limits, delay_limit_hint, raised_only
@@ -131,12 +131,12 @@ def _stored_attempts(value: object) -> int:
 
 
 def _to_ms(value: object, argument: str) -> int:
-    return round(parse_duration(value, argument) * 1000)  # type: ignore[arg-type]
+    return to_ms(parse_duration(value, argument))  # type: ignore[arg-type]
 
 
 def _deadline_ms(value: Duration, argument: str, now_ms: int, limits: Limits) -> int:
     """Return `now_ms` plus the duration `value`, which is limited to `delay_max_s`."""
-    ahead = round(parse_duration(value, argument) * 1000)
+    ahead = _to_ms(value, argument)
     if ahead > limits.delay_max_s * 1000:
         raise _too_far(argument, value, limits)
     return now_ms + ahead
@@ -155,18 +155,7 @@ def timeout_seconds(timeout: Duration | None) -> float | None:
 
 
 #: Instances of these classes are rejected where a body type is expected.
-_NON_TYPES: Final = (
-    str,
-    bytes,
-    int,
-    float,
-    dict,
-    list,
-    tuple,
-    set,
-    RetryPolicy,
-    msgspec.Struct,
-)
+_NON_TYPES: Final = (str, bytes, int, float, dict, list, tuple, set, RetryPolicy, msgspec.Struct)
 
 
 def _is_value(body_type: object) -> bool:
@@ -283,6 +272,7 @@ def make_draft(
         public = {name: value for name, value in options.items() if name != "unique_key"}
         if unique.debounce_ms is not None:
             public["delay"] = unique.debounce_ms / 1000
+        window_ms = max(window_ms, unique.dedup_window_ms)
         return replace(
             make_draft(kind, body, now_ms, window_ms, cast("PutOptions", public), limits),
             unique_key=unique.key,
@@ -333,7 +323,7 @@ def _at_ms(at: At, now_ms: int, limits: Limits) -> int:
         raise invalid_value("at", at, "a timezone-aware datetime or a Unix timestamp")
     if seconds * 1000 > now_ms + limits.delay_max_s * 1000:
         raise _too_far("at", at, limits)
-    return max(0, round(seconds * 1000))
+    return max(0, to_ms(seconds))
 
 
 def make_drafts(
