@@ -48,11 +48,7 @@ class StatusReader(ReadOnlyStore):
     """A `ReadOnlyStore` that checks the holders of open deliveries if no host is running."""
 
     def read_status(
-        self,
-        query: Callable[Concatenate[Any, P], T],
-        /,
-        *args: P.args,
-        **kwargs: P.kwargs,
+        self, query: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Like `read`, but without the open deliveries that no running process holds.
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 
 import flask
@@ -12,9 +11,6 @@ from werkzeug.wrappers import Response
 
 from embedq.app.broker import Broker
 from embedq.errors import invalid_value
-
-if TYPE_CHECKING:
-    from embedq.web.blocking import HttpRequest
 
 __all__ = ["dashboard", "init_app"]
 
@@ -47,6 +43,8 @@ def dashboard(
     token: str | None = None,
     read_only: bool = False,
     allowed_hosts: Iterable[str] = (),
+    api_token: str | Iterable[str] | None = None,
+    api_jobs: Iterable[str] = (),
 ) -> flask.Blueprint:
     """Return the dashboard as a blueprint named "embedq". Register it with a `url_prefix`.
 
@@ -58,6 +56,8 @@ def dashboard(
         token: A secret that is accepted instead of the login, for example from Prometheus.
         read_only: Disable all actions.
         allowed_hosts: Host names to accept in addition to localhost and IP addresses.
+        api_token: Enables the JSON API for jobs, as in `embedq.web.app`. It ignores `auth`.
+        api_jobs: The names of the jobs that the API may access, such as "shop.*".
 
     Raises:
         InvalidOption: An argument is invalid.
@@ -66,11 +66,13 @@ def dashboard(
     from embedq.web import require_extra  # noqa: PLC0415 - the extra is optional
 
     require_extra()
-    from embedq.web.blocking import HttpResponse  # noqa: PLC0415
+    from embedq.web.blocking import HttpResponse, from_environ  # noqa: PLC0415
     from embedq.web.login import LoginDashboard, check_auth  # noqa: PLC0415
 
     check_auth(auth, 'lambda: session.get("role") == "admin"')
-    mounted = LoginDashboard(broker, token=token, read_only=read_only, allowed_hosts=allowed_hosts)
+    mounted = LoginDashboard(
+        broker, token, allowed_hosts, api_token, api_jobs, read_only=read_only
+    )
     blueprint = flask.Blueprint("embedq", __name__)
 
     def check() -> object:
@@ -82,20 +84,15 @@ def dashboard(
     @blueprint.route("/", endpoint="dashboard", methods=["GET", "POST"])
     @blueprint.route("/<path:path>", endpoint="dashboard", methods=["GET", "POST"])
     def view(path: str = "", **_prefix_arguments: object) -> Response:
-        response = mounted.respond(_convert(f"/{path}"), check, Response)
+        request, path = flask.request, f"/{path}"
+        prefix = request.script_root + request.path.removesuffix(path)
+        call = from_environ(request.environ)._replace(prefix=prefix, path=path, read=_read_body)
+        response = mounted.respond(call, check, Response)
         if isinstance(response, HttpResponse):
             return flask.Response(response.body, response.status, response.headers)
         return response
 
     return blueprint
-
-
-def _convert(path: str) -> HttpRequest:
-    from embedq.web.blocking import from_environ  # noqa: PLC0415
-
-    request = flask.request
-    prefix = request.script_root + request.path.removesuffix(path)
-    return from_environ(request.environ)._replace(prefix=prefix, path=path, read=_read_body)
 
 
 def _read_body(size: int) -> bytes:

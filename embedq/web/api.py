@@ -6,10 +6,14 @@ import asyncio
 import logging
 import re
 import time
+from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
+from contextvars import copy_context
 from functools import partial
 from http import HTTPStatus
 from importlib.resources import files
+from threading import Thread
 from typing import Any, Final
 
 import msgspec
@@ -24,12 +28,15 @@ from embedq.access.records import FINAL_STATES, JobRecord
 from embedq.app.broker import Broker
 from embedq.app.named_calls import NamedProducer, call_options
 from embedq.broker.backend import Backend
+from embedq.broker.features import Feature
 from embedq.clock import SystemClock
 from embedq.headers import decode_headers
+from embedq.ids import is_outbox_id
 from embedq.jobs.encoding.codec import Call
 from embedq.jobs.handle import job_seq, wait_slots
 from embedq.jobs.inspection import actions
-from embedq.message import ErrorInfo
+from embedq.jobs.job import AnyJob
+from embedq.message import ErrorInfo, UniqueKey
 from embedq.names import check_key
 from embedq.web import api_input
 from embedq.web.api_input import IDEMPOTENCY_KEY, REQUEST_HEADER, NewJob, Problem, read_json
@@ -48,11 +55,13 @@ ROUTES: Final = {
     re.compile(r"/openapi\.json"): ("GET", "describe"),
 }
 _MAX_WAIT_S: Final = 60
+_KEY_WINDOW_MS: Final = 7 * 86_400_000
+#: A host without this feature ignores the dedup key of a call that has a unique key.
+_BOTH_KEYS: Final = Feature.UNIQUE_UNTIL_START
 _RECONNECT_S: Final = 0.2
-#: A host that answers no ping in this time is unavailable.
+#: A host that answers no ping or put in this time is unavailable.
 _HOST_TIMEOUT_S: Final = 10.0
 _HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
-_NO_DETAILS: Final = dict.fromkeys(["progress", "result", "error"])
 _RETRY: Final = {"Retry-After": "1"}
 _UNKNOWN_NAME: Final = "no job with this name is available; check the name and api_jobs"
 #: The part of a request that the `argument`, `what` or `limit` of an error refers to.
@@ -72,6 +81,7 @@ class JobApi:
         self._source = source
         self._policy = policy
         self._broker = broker
+        self._is_host_silent = False
 
     async def respond(self, request: Request, path: str) -> Response:
         """Check access and return the response for a path that is relative to `PREFIX`."""
@@ -117,31 +127,59 @@ class JobApi:
         new = await read_json(request, NewJob)
         if not self._policy.exposes(check_key(new.job, "job")):
             raise Problem(404, _UNKNOWN_NAME, "job")
-        options = new.options(request.headers.get(IDEMPOTENCY_KEY))
+        key = request.headers.get(IDEMPOTENCY_KEY)
+        options = new.options(key)
+        hold: Document = {}
+        if key is not None:  # The unique key outlasts the window while the job is unfinished.
+            hold["unique_key"] = UniqueKey(options["dedup_key"], dedup_window_ms=_KEY_WINDOW_MS)
+            await run_blocking(request, lambda: self._backend().require(_BOTH_KEYS))
         job = None if self._broker is None else self._broker.jobs.declared(new.job)
         identity = (job.codec.instance, job.codec.imported_as) if job else (0, "")
         call = Call(new.job, new.args, new.kwargs, *identity, typed=True)
-        stored: Any
         if job is None:
-            stored = await run_blocking(request, partial(self._put_by_name, call, options))
+            put = partial(self._put_by_name, call, call_options(new.job, options) | hold)
+            stored = await self._put_with_timeout(request, put)
         else:
             job = job.using(**options) if options else job
-            put_options = api_input.checked_put_options(job, call)
-            if self._may_be_full(job.queue):  # A put without a timeout is faster.
-                put_options = {**put_options, "timeout": 0}
-            put = job.queue, msgspec.Raw(msgspec.json.encode(call)), put_options, False
-            is_blocking = BLOCKING in request.scope
-            stored = job.producer.put(*put) if is_blocking else await job.producer.aput(*put)
+            put_options = {**api_input.checked_put_options(job, call), **hold}
+            stored = await self._put_declared(request, job, call, put_options)
         if stored.duplicate:
             digest = options.get("headers", {}).get(REQUEST_HEADER)
             return await run_blocking(request, partial(self._repeated, stored.id, digest))
         state = "delayed" if new.is_delayed() else "queued"
         return _status(stored.id, new.job, state) | {"duplicate": False}
 
-    def _may_be_full(self, name: str) -> bool:
-        """Return False only for a queue without a limit. A client's settings can be outdated."""
-        found = None if self._broker is None else self._broker.holder.cached_queue(name)
-        return not (found and found[0].local_engine and found[1].policy.max_length is None)
+    async def _put_declared(
+        self, request: Request, job: AnyJob, call: Call, options: Document
+    ) -> Any:  # noqa: ANN401
+        found = None if self._broker is None else self._broker.holder.cached_queue(job.queue)
+        local = found[1] if found and found[0].local_engine else None
+        # A put without a timeout is faster, but a client's queue settings can be outdated.
+        if local is None or local.policy.max_length is not None:
+            options["timeout"] = 0
+        is_blocking = BLOCKING in request.scope
+        method = job.producer.put if is_blocking else job.producer.aput
+        body = msgspec.Raw(msgspec.json.encode(call))
+        put: Any = partial(method, job.queue, body, options, False)
+        if local is None:
+            return await self._put_with_timeout(request, put, is_async=not is_blocking)
+        return put() if is_blocking else await put()
+
+    async def _put_with_timeout(
+        self, request: Request, put: Callable[[], Any], *, is_async: bool = False
+    ) -> Any:  # noqa: ANN401
+        """Call `put`, which would wait indefinitely for a frozen host."""
+        if self._is_host_silent:  # The host would store every repeat when it resumes.
+            await run_blocking(request, lambda: self._backend().admin.queues())  # noqa: PLW0108
+            self._is_host_silent = False
+        try:
+            if is_async:
+                return await asyncio.wait_for(put(), _HOST_TIMEOUT_S)
+            return await run_blocking(request, partial(_call_with_timeout, put))
+        except TimeoutError:
+            self._is_host_silent = True
+            detail = "the host has not confirmed the call, which may still be stored; repeat it"
+            raise Problem(503, f"{detail} with the same {IDEMPOTENCY_KEY}", **_RETRY) from None
 
     def _put_by_name(self, call: Call, options: Document) -> object:
         backend = self._backend()
@@ -151,7 +189,7 @@ class JobApi:
             if call.job not in HostView(backend).job_signatures():
                 raise Problem(404, _UNKNOWN_NAME, "job") from None
             raise Problem(503, "no worker of this job is running; start one", **_RETRY) from None
-        return producer.put([msgspec.json.encode(call)], call_options(call.job, options))[0]
+        return producer.put([msgspec.json.encode(call)], options)[0]
 
     def _repeated(self, job_id: str, digest: str | None) -> Document:
         try:
@@ -222,7 +260,10 @@ class JobApi:
 
     def _find(self, job_id: str) -> JobRecord:
         """Return a job that the API may access, or raise JobNotFound."""
-        view = HostView(self._backend())
+        view, outboxes = HostView(self._backend()), self._broker and self._broker.holder.outboxes
+        if outboxes and is_outbox_id(job_id) and view.outbox_job(job_id) is None:
+            with suppress(errors.QueueFull):  # It could reveal a job outside `api_jobs`.
+                outboxes.relay_job(job_id)
         record = view.job_get(job_seq(view.ids, job_id, view.outbox_job))
         if record is None or not self._policy.exposes(record.name):
             raise errors.JobNotFound(job_id)
@@ -252,7 +293,21 @@ class JobApi:
 
 
 def _status(job_id: str, name: str, state: str) -> Document:
-    return {"id": job_id, "job": name, "state": state, **_NO_DETAILS}
+    return dict(id=job_id, job=name, state=state, progress=None, result=None, error=None)  # noqa: C408
+
+
+def _call_with_timeout(function: Callable[[], object]) -> object:
+    """Call `function` in a thread, which is abandoned if this raises TimeoutError."""
+    outcome: Future[object] = Future()
+
+    def call() -> None:
+        try:
+            outcome.set_result(function())
+        except Exception as error:  # noqa: BLE001 - raised in the caller
+            outcome.set_exception(error)
+
+    Thread(target=copy_context().run, args=[call], name="embedq-api", daemon=True).start()
+    return outcome.result(_HOST_TIMEOUT_S)
 
 
 def _wait_seconds(request: Request) -> float:
@@ -295,6 +350,8 @@ def _problem(error: Exception) -> Problem:  # noqa: PLR0911
             return Problem(409, error.message)
         case errors.QueueFull():
             return Problem(429, "the job's queue is full; try again later", **_RETRY)
+        case errors.NoHost():
+            return Problem(503, "no host responds; start the application, or try again", **_RETRY)
         case errors.UnsupportedOption():
             return Problem(501, f"{error.message}; {error.hint}")
         case errors.EmbedqError():

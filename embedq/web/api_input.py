@@ -79,7 +79,8 @@ class NewJob(msgspec.Struct, forbid_unknown_fields=True):
             if self.unique_key or self.dedup_key:  # A call that they skip would not record `key`.
                 detail = "use only one of Idempotency-Key, unique_key and dedup_key"
                 raise Problem(422, detail, IDEMPOTENCY_KEY)
-            options["dedup_key"] = key_digest(self.job, f"key {check_key(key, IDEMPOTENCY_KEY)}")
+            # The control character separates it from the unique keys of the application.
+            options["dedup_key"] = key_digest(self.job, f"\0{check_key(key, IDEMPOTENCY_KEY)}")
             content = msgspec.json.decode(msgspec.json.encode(self))
             digest = key_digest(self.job, msgspec.json.encode(content, order="sorted").decode())
             options["headers"] = {**(self.headers or {}), REQUEST_HEADER: digest}

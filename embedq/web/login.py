@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from http import HTTPStatus
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from starlette.requests import Request
 
@@ -22,12 +22,8 @@ _CHECK: Final = "embedq.check"
 class LoginDashboard:
     """A dashboard that accepts its token or the framework's login. Thread-safe."""
 
-    def __init__(
-        self, broker: Broker, *, token: str | None, read_only: bool, allowed_hosts: Iterable[str]
-    ) -> None:
-        policy = AccessPolicy(
-            token=token, auth=_authenticate, read_only=read_only, allowed_hosts=allowed_hosts
-        )
+    def __init__(self, broker: Broker, token: str | None, *args: Any, **options: Any) -> None:  # noqa: ANN401
+        policy = AccessPolicy(token, _authenticate, *args, **options)
         self._dashboard = BlockingDashboard(broker, policy)
 
     def respond(

@@ -9,8 +9,9 @@ import pytest
 from embedq import Broker
 from tests.app.web_server import run_server
 from tests.processes import TIMEOUT_S, run
+from tests.web.api_harness import API, OPTIONS, declare_shop
 from tests.web.harness import BEARER, TOKEN, fill_every_field
-from tests.web.mounts import assert_guards_hold, follow_everything
+from tests.web.mounts import assert_api_works, assert_guards_hold, follow_everything
 
 pytestmark = pytest.mark.slow
 
@@ -46,6 +47,7 @@ urlpatterns = [
     path("login/", LoginView.as_view(template_name="admin/login.html")),
     path("ops/queues/", include("embedq.contrib.django.urls")),
     path("view/", include(dashboard_urls(read_only=True, token={TOKEN!r}), namespace="view")),
+    path("hooks/", include(dashboard_urls(**{OPTIONS!r}), namespace="hooks")),
 ]
 """
 APPLICATION = """
@@ -126,5 +128,7 @@ def test_dashboard_behind_the_staff_login(tmp_path, server):
         http.cookies.clear()
         assert_only_staff_have_access(http, orders)
         assert_guards_hold(http, PREFIX, orders)
+        declare_shop(broker).approve.enqueue()
+        assert_api_works(http, "/hooks", API)
         fill_every_field(broker, "näme/?", "value")
         follow_everything(http, PREFIX)

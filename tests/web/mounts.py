@@ -97,3 +97,14 @@ def assert_guards_hold(http, prefix, queue):
     origin = {"Origin": str(http.base_url).rstrip("/")}
     assert http.post(url, data=form, headers=origin).status_code == 303
     assert queue.stats().paused
+
+
+def assert_api_works(http, prefix, headers):
+    """Enqueue, read and cancel "shop.approve" with a signed-in `httpx.Client`."""
+    url, call = f"{prefix}/api/v1/jobs", {"job": "shop.approve", "delay": "1d"}
+    assert http.post(url, json=call).status_code == 401
+    created = http.post(url, json=call, headers=headers)
+    assert created.status_code == 201, created.text
+    location = created.headers["location"]
+    assert http.get(location, headers=headers).json()["state"] == "delayed"
+    assert http.post(f"{location}/cancel", headers=headers).json()["state"] == "cancelled"

@@ -4,11 +4,13 @@ import asyncio
 import io
 import json
 import re
+import sqlite3
 import threading
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import date
+from functools import partial
 from importlib.resources import files
 from urllib.parse import quote
 
@@ -230,7 +232,8 @@ def test_first_state_follows_the_due_time(broker, api):
         ({"priority": 10}, "priority"),
         ({"priority": 10**30}, "priority"),
         ({"delay": "soon"}, "delay"),
-        ({"delay": 1e300}, "delay"),
+        ({"delay": 1e308}, "delay"),
+        ({"ttl": 1e308}, "ttl"),
         ({"delay": 1, "at": 1}, "at"),
         ({"at": "2027-01-01T00:00:00"}, "at"),
         ({"at": 1e308}, "at"),
@@ -352,8 +355,44 @@ def test_idempotency_key_returns_the_same_job_even_after_it_has_finished(broker,
     assert stored_jobs(broker) == 1
 
 
+@pytest.mark.broker(virtual_time=True)
+@pytest.mark.parametrize(("window", "days"), [("10m", 7), ("30d", 30)])
+def test_idempotency_key_lasts_a_week_or_the_dedup_window(broker, api, clock, window, days):
+    broker.job(name="shop.kept", result_ttl="100d")(lambda: 1)
+    broker.queue("shop.kept", dedup_window=window)
+    job_id = api.enqueue("shop.kept", key="k").json()["id"]
+    assert api.status(job_id, wait=60)["state"] == "succeeded"
+    clock.advance(days * 86_400 - 1)
+    assert api.enqueue("shop.kept", key="k").json()["id"] == job_id
+    clock.advance(2)
+    assert api.enqueue("shop.kept", key="k").json()["duplicate"] is False
+
+
+@pytest.mark.broker(virtual_time=True)
+@pytest.mark.parametrize("job", ["shop.approve", "shop.elsewhere"])
+def test_idempotency_key_lasts_while_its_job_is_unfinished(broker, api, clock, job):
+    broker.queue("shop.elsewhere")
+    broker.backend.admin.job_register("shop.elsewhere")  # as another process would
+    job_id = api.enqueue(job, key="k", delay="100d").json()["id"]
+    clock.advance(99 * 86_400)
+    assert api.enqueue(job, key="k", delay="100d").json()["id"] == job_id
+    assert_problem(api.enqueue(job, key="k", delay="99d"), 422, "Idempotency-Key")
+
+
+@pytest.mark.parametrize("when_full", ["block", "reject", "drop_oldest"])
+def test_idempotency_key_returns_its_job_from_a_full_queue(broker, any_api, when_full):
+    broker.queue("shop.approve", max_length=1, when_full=when_full)
+    first, repeat = (any_api.enqueue("shop.approve", key="k", delay="1d") for _ in range(2))
+    assert repeat.json() == first.json() | {"duplicate": True}
+
+
+def test_idempotency_key_never_matches_a_key_from_python(shop, api):
+    shop.approve.using(unique_key="k", delay="1d").enqueue()
+    assert api.enqueue("shop.approve", key="k").json()["duplicate"] is False
+
+
 def test_idempotency_key_is_tied_to_its_request(broker, api):
-    api.enqueue("shop.add", key="k", args=[1, 2])
+    api.status(api.enqueue("shop.add", key="k", args=[1, 2]).json()["id"], wait=60)
     for fields in [{"args": [1, 3]}, {"priority": 1}, {"unique_key": "u"}, {"dedup_key": "d"}]:
         response = api.enqueue("shop.add", key="k", **{"args": [1, 2]} | fields)
         assert_problem(response, 422, "Idempotency-Key")
@@ -369,6 +408,7 @@ def test_idempotency_key_matches_a_job_that_has_changed_its_arguments(broker, ap
     job_id = api.enqueue("shop.count", key="k", args=[0]).json()["id"]
     assert api.status(job_id, wait=60)["result"] == 1
     assert api.enqueue("shop.count", key="k", args=[0]).json()["id"] == job_id
+    assert_problem(api.enqueue("shop.count", key="k", args=[1]), 422, "Idempotency-Key")
 
 
 def test_keys_never_match_another_job_of_the_queue(shop, api):
@@ -467,6 +507,21 @@ def test_id_and_key_remain_valid_after_a_redrive(broker, api):
     status = api.status(job_id, wait=60)
     assert (status["id"], status["result"], status["error"]) == (job_id, 1, None)
     assert api.enqueue("shop.divide", key="k").json() == status | {"duplicate": True}
+    assert_problem(api.enqueue("shop.divide", key="k", priority=1), 422, "Idempotency-Key")
+
+
+def test_committed_call_is_found_before_the_relay_moves_it(
+    broker, shop, api, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("embedq.app.outbox.relay.Relays.start", lambda *_: None)
+    connect = partial(sqlite3.connect, tmp_path / "app.db")
+    broker.outbox(connect).create_table()
+    with closing(connect()) as db:
+        hidden = shop.wipe.using(transaction=db).enqueue()
+        handle = shop.add.using(transaction=db).enqueue(1, 2)
+        db.commit()
+    assert_problem(api.request("GET", f"/jobs/{hidden.id}"), 404, "id")
+    assert api.status(handle.id, wait=60)["result"] == 3
 
 
 @pytest.mark.parametrize("wait", ["61", "-1", "nan", "soon", "", "1&wait=2"])

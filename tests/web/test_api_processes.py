@@ -1,6 +1,7 @@
 """The JSON API with other processes: hosts, clients, `embedq web`, curl, Node and Schemathesis."""
 
 import os
+import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -129,6 +130,17 @@ def test_key_and_waiting_request_survive_a_failover(location, interface, reads):
         assert api.enqueue("shop.approve", key="k").json() == status.result() | {"duplicate": True}
 
 
+@pytest.mark.parametrize("when_full", ["block", "drop_oldest"])
+def test_client_repeats_a_key_in_a_full_queue(location, when_full):
+    with Broker(location) as broker, standalone(location) as api:
+        declare_shop(broker).approve.using(delay="1d").enqueue()
+        broker.queue("shop.approve", max_length=2, when_full=when_full)
+        broker.wait_until_served()
+        first, repeat = (api.enqueue("shop.approve", key="k", delay="1d") for _ in range(2))
+        assert repeat.json() == first.json() | {"duplicate": True}
+        assert [each.state for each in broker.jobs.list()] == ["delayed"] * 2
+
+
 def test_standalone_server_waits_for_a_host_but_never_becomes_one(location, reads):
     with Broker(location) as broker:
         job_id = declare_shop(broker).approve.enqueue().id
@@ -136,6 +148,7 @@ def test_standalone_server_waits_for_a_host_but_never_becomes_one(location, read
         for response in (api.enqueue("shop.approve"), api.request("GET", f"/jobs/{job_id}")):
             assert_problem(response, 503)
             assert str(location) not in response.text
+            assert "start the application" in response.json()["detail"]
         with python("-c", HOST, location):
             assert_problem(api.enqueue("shop.add", args=[1, 2]), 503)  # its queue is unknown
             reads.clear()
@@ -156,9 +169,33 @@ def test_frozen_host_gives_503(path, monkeypatch):
         assert_problem(api.enqueue("shop.add"), 503)
 
 
+@needs("SIGSTOP")
+@pytest.mark.parametrize("interface", ["asgi", "wsgi"])
+def test_enqueue_on_a_frozen_host_gives_503_and_repeats_store_nothing(
+    path, monkeypatch, interface
+):
+    with python("-c", HOST, path, start_new_session=True) as (host, _):
+        broker = Broker(path, role="client")
+        with closing(broker.holder):
+            declare_shop(broker)
+            enqueue = partial(getattr(Api, interface)(broker).enqueue, "shop.echo")
+            assert enqueue(args=["before"]).status_code == 201
+            with monkeypatch.context() as patch:
+                patch.setattr("embedq.web.api._HOST_TIMEOUT_S", 0.1)
+                processes.suspend(host)
+                first = enqueue(key="k", args=["first"])
+                assert_problem(first, 503)
+                assert "may still be stored" in first.json()["detail"]
+                for _ in range(2):
+                    assert_problem(enqueue(args=["refused"]), 503)
+            host.send_signal(signal.SIGCONT)
+            wait_until(lambda: enqueue(key="k", args=["first"]).status_code == 201)
+            assert [each.args for each in broker.jobs.list()] == [["first"], ["before"]]
+
+
 @pytest.mark.parametrize(
     ("version", "unsupported"),
-    [("0.5.0", []), ("0.2.0", ["signal", "cleanup"]), ("0.1.0", ["enqueue"])],
+    [("0.5.0", []), ("0.2.0", ["key", "signal", "cleanup"]), ("0.1.0", ["enqueue", "key"])],
 )
 def test_older_host_works_or_gives_one_clear_error(path, release_envs, version, unsupported):
     with python("-c", HOST, path, env=release_envs[version], cwd=path.parent):
@@ -166,9 +203,12 @@ def test_older_host_works_or_gives_one_clear_error(path, release_envs, version, 
         with closing(broker.holder):
             declare_shop(broker)
             api = Api.asgi(broker)
-            responses = {"enqueue": api.enqueue("shop.approve", key="k")}
+            keyed = partial(api.enqueue, "shop.approve", key="k")
+            responses = {"enqueue": api.enqueue("shop.approve"), "key": keyed()}
+            if job_id := responses["key"].json().get("id"):
+                assert api.cancel(job_id).json()["state"] == "cancelled"
+                assert keyed().json()["id"] == job_id
             if job_id := responses["enqueue"].json().get("id"):
-                assert api.enqueue("shop.approve", key="k").json()["id"] == job_id
                 assert api.status(job_id, wait=0.01)["state"] == "queued"
                 responses["signal"] = api.signal(job_id, "approval", 1)
                 responses["cleanup"] = api.cancel(job_id, cleanup=True)

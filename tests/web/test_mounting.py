@@ -13,8 +13,9 @@ from embedq import InvalidOption
 from embedq.contrib.flask import dashboard as flask_dashboard
 from embedq.web.context import Context
 from embedq.web.root_path import parse_root_path, with_root_path
+from tests.web.api_harness import API, OPTIONS, declare_shop
 from tests.web.harness import BEARER, TOKEN, Client, fill_every_field
-from tests.web.mounts import assert_guards_hold, follow_everything
+from tests.web.mounts import assert_api_works, assert_guards_hold, follow_everything
 
 
 def connect(app, **options):
@@ -155,3 +156,10 @@ def test_root_path_is_validated():
     ):
         with pytest.raises(InvalidOption, match="--root-path"):
             parse_root_path(text)
+
+
+def test_flask_blueprint_serves_the_api_only_for_its_token(broker):
+    declare_shop(broker)
+    with connect(flask_mount(broker, **OPTIONS)) as http:
+        http.get("/login")
+        assert_api_works(http, "/queues", API)

@@ -1,6 +1,6 @@
 """The dashboard as a Django view, behind the staff login."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from django.contrib.auth.views import redirect_to_login
@@ -38,6 +38,8 @@ def dashboard_urls(
     auth: Callable[[HttpRequest], object] = staff_only,
     token: str | None = None,
     read_only: bool = False,
+    api_token: str | Iterable[str] | None = None,
+    api_jobs: Iterable[str] = (),
 ) -> tuple[list[Any], str]:
     """Return the dashboard's URL patterns and namespace, to pass to `include()`.
 
@@ -46,6 +48,8 @@ def dashboard_urls(
             response to send instead; any other value denies it. The default allows staff users.
         token: A secret that is accepted instead of the login, for example from Prometheus.
         read_only: Disable all actions.
+        api_token: Enables the JSON API for jobs, as in `embedq.web.app`. It ignores `auth`.
+        api_jobs: The names of the jobs that the API may access, such as "shop.*".
 
     Raises:
         InvalidOption: An argument is invalid.
@@ -57,7 +61,7 @@ def dashboard_urls(
     login.check_auth(auth, "lambda request: request.user.is_superuser")
     # `get_host` checks the host name against ALLOWED_HOSTS.
     mounted = login.LoginDashboard(
-        get_broker(), token=token, read_only=read_only, allowed_hosts=["*"]
+        get_broker(), token, ["*"], api_token, api_jobs, read_only=read_only
     )
 
     def view(request: HttpRequest, path: str = "", **_: object) -> HttpResponseBase:
