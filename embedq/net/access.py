@@ -392,9 +392,7 @@ class Access(AliasOverrides):
         network = self._network
         refusal = self._check_right("consume", queue)
         self._begin()
-
-        def settled(result: EmbedqError | None) -> None:
-            self._complete(then, result)
+        settled = partial(self._complete, then)
 
         def found(handle: GroupHandle | EmbedqError) -> None:
             if isinstance(handle, EmbedqError):
@@ -500,10 +498,7 @@ class Access(AliasOverrides):
         """
         refusal = None if right is None else self._check_right(right, queue)
         self._begin()
-
-        def done(result: T | EmbedqError) -> None:
-            self._complete(then, result)
-
+        done = partial(self._complete, then)
         if refusal is not None:
             self._network.soon(partial(done, refusal))
         else:

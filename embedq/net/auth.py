@@ -292,10 +292,9 @@ def change_user(
         )
     lines = _read_lines(location) if location.exists() else []
     kept = [line for line in lines if _name_of(line) != name]
-    found = len(kept) < len(lines)
     if password is not None:
         kept.append(f"{written} {hash_password(password)}")
-    elif not found:
+    elif len(kept) == len(lines):
         return False
     temporary = location.with_name(f"{location.name}.{os.getpid()}")
     descriptor = open_descriptor(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
@@ -309,7 +308,7 @@ def change_user(
     except BaseException:
         remove_file(temporary, missing_ok=True)
         raise
-    return found or password is not None
+    return True
 
 
 def _name_of(line: str) -> str | None:

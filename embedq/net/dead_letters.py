@@ -23,16 +23,12 @@ _POLL_INTERVAL_S: Final = 1.0
 class HeldDeadLetter:
     """A dead letter reserved for one client until it is removed or released."""
 
-    def __init__(self, dispatcher: DeadLetterDispatcher, row: DeadRow) -> None:
+    def __init__(self, dispatcher: DeadLetterDispatcher, row: DeadRow, message_id: str) -> None:
         self._dispatcher = dispatcher
         self._is_held = True
         self.body = row.body
         self.seq = row.seq
-
-    @property
-    def id(self) -> str:
-        """The message id."""
-        return self._dispatcher.id_of(self.seq)
+        self.id = message_id
 
     def remove(self, then: Callable[[EmbedqError | None], object] | None = None) -> None:
         """Delete the dead letter. `then` is called once that is durable."""
@@ -93,10 +89,6 @@ class DeadLetterDispatcher:
         self._is_polling = False
         self._notified = False  # woken since the current query started
         self._cancel_watch: Callable[[], None] | None = None
-
-    def id_of(self, seq: int) -> str:
-        """Return the message id for a sequence number."""
-        return self._network.backend.ids.encode(seq)
 
     def request(self, then: Callable[[HeldDeadLetter], object]) -> DeadLetterRequest:
         """Call `then` with the next dead letter. Requests are served in order."""
@@ -184,7 +176,7 @@ class DeadLetterDispatcher:
             self._cursor = row.id
         self._requests.popleft()
         request.is_open = False
-        request.then(HeldDeadLetter(self, row))
+        request.then(HeldDeadLetter(self, row, self._network.backend.ids.encode(row.seq)))
         self._poll()
 
     def _next_request(self) -> DeadLetterRequest | None:

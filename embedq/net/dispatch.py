@@ -19,6 +19,7 @@ from embedq.broker.dispositions import ACK, RELEASED, Ack, Disposition, Nack, Re
 from embedq.broker.state import Lease
 from embedq.broker.successors import KeyHead
 from embedq.errors import EmbedqError, GroupNotFound, NoHost, StaleLease
+from embedq.headers import decode_headers
 from embedq.message import UNLIMITED_HEADERS, ErrorInfo
 from embedq.net.compat import AliasOverrides
 from embedq.net.errors import as_error, log_callback_error
@@ -26,7 +27,6 @@ from embedq.net.pacing import WaitBudget
 
 #: Called with None once a settlement is durable, or with an error such as StaleLease.
 SettleCallback = Callable[[EmbedqError | None], object]
-_decode_headers: Final = msgspec.msgpack.Decoder(dict[str, str]).decode
 
 
 class Subscriber(Protocol):
@@ -136,7 +136,7 @@ class Delivery(AliasOverrides):
         if raw is None:
             return {}
         try:
-            return _decode_headers(raw)
+            return decode_headers(raw)
         except (msgspec.MsgspecError, UnicodeDecodeError, TypeError):
             return {}  # corrupt headers must not block the message
 
@@ -568,7 +568,7 @@ class Dispatcher:
         """
         settlements, self._settlements = self._settlements, []
         takes: list[TakeRequest] = []
-        acked = [len(each.lease.message.body) for each in settlements if _is_ack(each)]
+        acked = [len(lease.message.body) for lease, how, _ in settlements if isinstance(how, Ack)]
         now = asyncio.get_running_loop().time
         started = now()
         if self._successors:
@@ -711,10 +711,6 @@ class Dispatcher:
         for subscription in subscriptions:
             subscription.close()
             subscription.access.subscription_failed(subscription, error)
-
-
-def _is_ack(settlement: _Settlement) -> bool:
-    return isinstance(settlement.disposition, Ack)
 
 
 def _makes_ready(settlement: _Settlement) -> bool:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import logging
+from asyncio import Future
+from typing import TypeVar
 
 from embedq.errors import EmbedqError, NotRunning
 
+T = TypeVar("T")
 _log = logging.getLogger("embedq.net")
 
 
@@ -22,3 +25,11 @@ def as_error(error: BaseException | None) -> EmbedqError:
         return NotRunning("the listener is stopping")
     _log.error("unexpected error in a listener operation", exc_info=error)
     return EmbedqError(f"internal error ({type(error).__name__}); see the server log")
+
+
+def result_or_error(future: Future[T]) -> T | EmbedqError:
+    """Return the result of a finished future, or its exception as an EmbedqError."""
+    if future.cancelled():
+        return as_error(None)
+    error = future.exception()
+    return future.result() if error is None else as_error(error)

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 from embedq.broker.backend import Backend, GroupHandle
 from embedq.errors import EmbedqError, ListenFailed
 from embedq.net.dispatch import Dispatcher
-from embedq.net.errors import as_error, log_callback_error
+from embedq.net.errors import log_callback_error, result_or_error
 from embedq.net.pacing import WaitBudget
 from embedq.net.puts import PutBatcher
 from embedq.net.queues import QueueCreator, QueueResolver
@@ -178,10 +178,7 @@ class Network:
 
     async def _wait_for_tasks(self) -> None:
         """Wait until all pending puts and settlements have finished."""
-        while True:
-            busy = [*self._tasks, *self.puts.tasks]
-            if not busy:
-                return
+        while busy := [*self._tasks, *self.puts.tasks]:
             await asyncio.wait(busy)
             await asyncio.sleep(0)
 
@@ -266,12 +263,5 @@ class Network:
 
     def call(self, function: Callable[[], T], then: Callable[[T | EmbedqError], object]) -> None:
         """Run a blocking function in the executor and pass its result or error to `then`."""
-
-        def done(future: asyncio.Future[T]) -> None:
-            error = None if future.cancelled() else future.exception()
-            if future.cancelled() or error is not None:
-                then(as_error(error))
-            else:
-                then(future.result())
-
-        self.loop.run_in_executor(None, function).add_done_callback(done)
+        future: asyncio.Future[T | EmbedqError] = self.loop.run_in_executor(None, function)
+        future.add_done_callback(lambda done: then(result_or_error(done)))

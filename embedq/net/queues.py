@@ -10,7 +10,7 @@ from embedq.broker.admin import Admin
 from embedq.broker.backend import Backend, GroupHandle, QueueHandle
 from embedq.broker.features import Feature
 from embedq.errors import EmbedqError, LimitExceeded, QueueNotFound
-from embedq.net.errors import as_error, log_callback_error
+from embedq.net.errors import log_callback_error, result_or_error
 from embedq.support.locks import new_lock
 
 
@@ -22,7 +22,7 @@ class QueueCreator:
         self._limit = limit
         self._created: set[str] = set()
         self._lock = new_lock()
-        self.admin = cast("Admin", _CountingAdmin(self))
+        self.admin = cast("Admin", _CountingAdmin(backend, self))
 
     def declare(self, name: str, changes: Mapping[str, object]) -> QueueHandle:
         """Create a queue or change its settings. Raises LimitExceeded."""
@@ -56,24 +56,20 @@ class QueueCreator:
                     ) from None
                 self._created.add(name)
 
-    @property
-    def backend_admin(self) -> Admin:
-        """The backend's own admin API, to which the limit does not apply."""
-        return self._backend.admin
-
 
 class _CountingAdmin:
     """A proxy for `Admin` that counts created queues against the limit."""
 
-    def __init__(self, creator: QueueCreator) -> None:
+    def __init__(self, backend: Backend, creator: QueueCreator) -> None:
+        self._backend = backend
         self._creator = creator
 
     def __getattr__(self, name: str) -> Any:  # noqa: ANN401
-        return getattr(self._creator.backend_admin, name)
+        return getattr(self._backend.admin, name)
 
     def declare(self, queue: str, changes: dict[str, Any]) -> object:
         self._creator.count(queue)
-        return self._creator.backend_admin.declare(queue, changes)
+        return self._backend.admin.declare(queue, changes)
 
 
 _Key = tuple[str, str | None, QueueCreator | None, bool]
@@ -169,15 +165,12 @@ class QueueResolver:
             self._group_lookups[name].remove(future)
             if not self._group_lookups[name]:
                 del self._group_lookups[name]
-        error = None if future.cancelled() else future.exception()
-        if future.cancelled() or error is not None:
-            result: object = as_error(error)
-        else:
-            result = future.result()
+        result = result_or_error(future)
+        if not isinstance(result, EmbedqError):
             if group is None:
-                self._queues[name] = future.result()
+                self._queues[name] = result
             else:
-                self._groups[name, group] = future.result()
+                self._groups[name, group] = result
         for then in waiting:
             try:
                 then(result)

@@ -28,7 +28,7 @@ from embedq.net.config import AllowList, Endpoint, Options
 from embedq.net.limits import NetLimits
 from embedq.net.network import Network
 from embedq.net.queues import QueueCreator
-from embedq.net.stream import Stream, WriteCallback
+from embedq.net.stream import Stream, StreamHandler, WriteCallback
 from embedq.net.timers import Timer
 from embedq.net.tls import TLS
 from embedq.support.fork import immortalise, on_fork
@@ -102,7 +102,7 @@ class Transport(Protocol):
         """
 
 
-class Connection(AliasOverrides):
+class Connection(AliasOverrides, StreamHandler):
     """One client connection. After `Session.lost`, none of its callbacks run.
 
     Attributes:

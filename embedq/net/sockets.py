@@ -7,6 +7,7 @@ import os
 import socket
 import stat
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -189,8 +190,6 @@ def file_id(path: str) -> tuple[int, int]:
 
 def remove(path: str, expected_id: tuple[int, int]) -> None:
     """Remove a socket file, unless it has been replaced."""
-    try:
+    with suppress(FileNotFoundError):
         if file_id(path) == expected_id:
             remove_file(path)
-    except FileNotFoundError:
-        pass

@@ -9,26 +9,28 @@ import ssl
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, Protocol, cast
+from typing import Any, Final, cast
 
 from embedq.net.tls import TLSError, TLSLayer
 from embedq.platform.sockets import has_readable_bytes, reset_at_close
 
 
-class StreamHandler(Protocol):
-    """Receives the events of a `Stream`."""
+class StreamHandler:
+    """Receives the events of a `Stream`. This base class ignores them."""
 
     def on_connect(self) -> bool:
         """Handle a new connection. Return False to refuse it."""
+        return False
 
     def on_ready(self, name: str | None) -> None:
         """Handle completion of any TLS handshake. `name` is from the client certificate."""
 
-    def on_data(self, data: bytes) -> bool:
+    def on_data(self, data: bytes) -> bool:  # noqa: ARG002
         """Handle input. Return True if the client now waits for a reply.
 
         Empty `data` signals a change of `Stream.has_partial_record`.
         """
+        return False
 
     def on_eof(self) -> None:
         """Handle the client's EOF."""
@@ -43,32 +45,8 @@ class StreamHandler(Protocol):
         """Handle the end of the connection. No further events follow."""
 
 
-class _NullHandler:
-    """Ignores events that arrive after a connection has closed."""
-
-    def on_connect(self) -> bool:
-        return False
-
-    def on_ready(self, name: str | None) -> None:
-        pass
-
-    def on_data(self, data: bytes) -> bool:  # noqa: ARG002
-        return False
-
-    def on_eof(self) -> None:
-        pass
-
-    def on_tls_error(self, reason: str) -> None:
-        pass
-
-    def on_flushed(self) -> None:
-        pass
-
-    def on_close(self, error: Exception | None) -> None:
-        pass
-
-
-_NULL_HANDLER: Final[StreamHandler] = _NullHandler()
+#: Ignores events that arrive after a connection has closed.
+_NULL_HANDLER: Final = StreamHandler()
 
 
 #: Larger writes are not joined with others.
