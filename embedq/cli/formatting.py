@@ -10,6 +10,7 @@ import msgspec
 
 from embedq.access.records import Stored
 from embedq.cli.output import json_body
+from embedq.headers import decode_headers
 from embedq.ids import MessageIds
 from embedq.payload import content_type
 from embedq.support.humanize import ABSENT, age, iso, number, pluralize, size, truncate
@@ -105,15 +106,12 @@ def fields(pairs: Sequence[tuple[str, str]]) -> str:
     )
 
 
-_decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
-
-
 def stored_headers(data: bytes | None) -> dict[str, str] | None:
     """Decode stored headers, or return None if they are corrupt."""
     if data is None:
         return {}
     try:
-        return _decode_headers(data)
+        return decode_headers(data)
     except (msgspec.MsgspecError, UnicodeDecodeError):
         return None  # corrupt headers must not hide the message
 

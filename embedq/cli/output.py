@@ -107,7 +107,9 @@ def print_error(
     message, hint = mask_passwords(message), hint and mask_passwords(hint)
     details = {n: mask_passwords(v) if isinstance(v, str) else v for n, v in details.items()}
     if as_json:
-        data = {"code": code, "message": message, "hint": hint, **_scalar_details(details)}
+        data: dict[str, object] = {"code": code, "message": message, "hint": hint}
+        if kept := {n: v for n, v in details.items() if isinstance(v, str | int | float | None)}:
+            data["details"] = kept
         text = _json({"error": data})
     else:
         text = f"error: {log_text(message)}"
@@ -115,11 +117,6 @@ def print_error(
             text += f"\nhint: {escape_controls(hint)}"
     with suppress(OSError):  # the exit code still reports the failure
         click.echo(text, err=True)
-
-
-def _scalar_details(details: dict[str, object]) -> dict[str, object]:
-    kept = {n: v for n, v in details.items() if v is None or isinstance(v, str | int | float)}
-    return {"details": kept} if kept else {}
 
 
 def print_exception(error: EmbedqError, *, as_json: bool) -> None:

@@ -36,11 +36,10 @@ def _set_paused(common: GlobalOptions, queue: str, *, paused: bool) -> None:
         changed = database.require_queue(backend, queue).paused != paused
         if changed:
             backend.admin.pause(queue, paused=paused)
-    if common.json:
-        output.print_json({"queue": queue, "paused": paused, "changed": changed})
-    else:
-        before = "" if changed else " already"
-        output.echo(f"{escape_controls(queue)} is{before} {'paused' if paused else 'running'}")
+    before = "" if changed else " already"
+    text = f"{escape_controls(queue)} is{before} {'paused' if paused else 'running'}"
+    result = {"queue": queue, "paused": paused, "changed": changed}
+    output.print_result(result, text, as_json=common.json)
 
 
 @click.command()

@@ -14,6 +14,13 @@ from embedq.errors import EmbedqError, InvalidOption
 from embedq.policy import QueuePolicy
 
 _NOT_SET = "not set"
+#: The known variables that do not correspond to a setting.
+_OTHER_VARIABLES = {
+    "EMBEDQ_REDACT_FUNCTION",
+    "EMBEDQ_DEBUG",
+    "EMBEDQ_WEB_TOKEN",
+    "EMBEDQ_WEB_API_TOKEN",
+}
 
 
 @click.command()
@@ -69,31 +76,12 @@ def _settings(common: GlobalOptions) -> list[tuple[str, object, str]]:
     patterns = list(found.redact.texts) if isinstance(found.redact, Patterns) else None
     rows.append(("redact", patterns, found.sources["redact"]))
     rows.append(("redact_args", list(found.redact_args) or None, found.sources["redact_args"]))
-    variables = [name for name in os.environ if name.startswith("EMBEDQ_")]
-    unknown = sorted(set(variables) - _KNOWN_VARIABLES)
+    known = _OTHER_VARIABLES | {f"EMBEDQ_{name.upper()}" for name in found.sources}
+    unknown = sorted({name for name in os.environ if name.startswith("EMBEDQ_")} - known)
     rows += [
         (name, mask_passwords(os.environ[name]), "unknown variable, ignored") for name in unknown
     ]
     return rows
-
-
-_KNOWN_VARIABLES = {
-    "EMBEDQ_PATH",
-    "EMBEDQ_DURABILITY",
-    "EMBEDQ_ROLE",
-    "EMBEDQ_GRACE",
-    "EMBEDQ_REDACT",
-    "EMBEDQ_REDACT_ARGS",
-    "EMBEDQ_REDACT_FUNCTION",
-    "EMBEDQ_SIDECAR",
-    "EMBEDQ_ENDPOINT",
-    "EMBEDQ_PUBLIC_ENDPOINT",
-    "EMBEDQ_JOB_LOGS",
-    "EMBEDQ_KEYS",
-    "EMBEDQ_DEBUG",
-    "EMBEDQ_WEB_TOKEN",
-    "EMBEDQ_WEB_API_TOKEN",
-}
 
 
 def _queues(common: GlobalOptions) -> dict[str, dict[str, object]] | None:

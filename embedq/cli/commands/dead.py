@@ -249,16 +249,13 @@ def _json_letter(letter: DeadLetter, *, detailed: bool) -> dict[str, object]:
 
 
 def _json_attempt(record: AttemptRecord) -> dict[str, object]:
-    error = record.error
     return {
         "attempt": record.attempt,
         "started_at": iso(record.started_ms),
         "ended_at": iso(record.ended_ms),
         "worker": record.worker,
         "outcome": None if record.outcome is None else record.outcome.name.lower(),
-        "error": None
-        if error is None
-        else {"type": error.type, "message": error.message, "traceback": error.traceback},
+        "error": None if record.error is None else record.error.to_dict(),
     }
 
 

@@ -95,11 +95,9 @@ def dev(
     """
     sources = SourceTree([Path(each) for each in folders or ["."]], ("*.py", *patterns))
     logging_arguments = [log_level or "", "json" if common.json else "text"]
-    arguments = [
-        *logging_arguments,
-        application,
-        *([] if common.db is None else [_public(common.db)]),
-    ]
+    arguments = [*logging_arguments, application]
+    if common.db is not None:
+        arguments.append(_public(common.db))
     restore_sigterm()
     restore_logging(always=True)
     ConsoleHandler.install(console_options(*logging_arguments))

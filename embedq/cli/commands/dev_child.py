@@ -11,9 +11,10 @@ import os
 import signal
 import sys
 import threading
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, Final, TextIO
+from typing import BinaryIO, Final, TextIO
 
 from embedq.app.broker import Broker
 from embedq.cli.application import NoApplication, load
@@ -52,12 +53,9 @@ class Parent:
 
     def send(self, kind: str, **fields: object) -> None:
         """Send a message. A closed pipe is ignored, because `receive` detects the exit."""
-        try:
-            with self._lock:
-                self._messages.write(json.dumps({"kind": kind, **fields}) + "\n")
-                self._messages.flush()
-        except (OSError, ValueError):
-            return
+        with suppress(OSError, ValueError), self._lock:
+            self._messages.write(json.dumps({"kind": kind, **fields}) + "\n")
+            self._messages.flush()
 
     def receive(self) -> str:
         """Wait for the next command. Returns "" if the parent has exited."""
@@ -110,7 +108,7 @@ def _load_and_run(
 
 
 def _run(parent: Parent, broker: Broker) -> None:
-    signal.signal(signal.SIGTERM, _exit_on_sigterm)
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     broker.consumers.is_worker = True
     try:
         broker.start()
@@ -131,10 +129,6 @@ def _run(parent: Parent, broker: Broker) -> None:
         parent.send("drained", released=report.released, stuck=report.stuck)
         if report.stuck:
             os._exit(0)  # stuck threads would block a normal exit
-
-
-def _exit_on_sigterm(_number: int, _frame: Any) -> None:  # noqa: ANN401 - signal's signature
-    raise SystemExit(0)
 
 
 if __name__ == "__main__":

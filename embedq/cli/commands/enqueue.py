@@ -100,12 +100,9 @@ def enqueue(
         _enqueue_rows(common, producer, call, csv, options)
         return
     [receipt] = producer.store([[msgspec.json.encode(call)]])
-    if common.json:
-        output.print_json(producer.describe(receipt))
-    else:
-        output.echo(receipt.id)
-        if receipt.duplicate:
-            output.note("not stored again: an earlier call has this key", as_json=False)
+    output.print_result(producer.describe(receipt), receipt.id, as_json=common.json)
+    if receipt.duplicate:
+        output.note("not stored again: an earlier call has this key", as_json=common.json)
 
 
 def _parse_arguments(name: str, arguments: Sequence[str]) -> Call:

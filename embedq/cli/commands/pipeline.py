@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime
-from functools import wraps
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
@@ -77,6 +77,9 @@ _pipeline_options = combine(
 )
 
 
+_folder_option = partial(
+    click.option, "--to", "folder", metavar="FOLDER", type=UserPath(), required=True
+)
 _archive_option = click.option(
     "--from",
     "source",
@@ -188,14 +191,7 @@ _DATASETS = ("history", "messages", "dead")
 
 @click.command()
 @click.argument("queues", metavar="[QUEUE]...", nargs=-1)
-@click.option(
-    "--to",
-    "folder",
-    metavar="FOLDER",
-    type=UserPath(),
-    required=True,
-    help="The archive directory: a path, or a URI such as s3a://bucket/archive.",
-)
+@_folder_option(help="The archive directory: a path, or a URI such as s3a://bucket/archive.")
 @click.option(
     "--include",
     type=click.Choice(_DATASETS),
@@ -312,14 +308,7 @@ def compact(
 
 @click.command()
 @click.argument("queues", metavar="[QUEUE]...", nargs=-1)
-@click.option(
-    "--to",
-    "folder",
-    metavar="FOLDER",
-    type=UserPath(),
-    required=True,
-    help="The output directory: a path or a URI.",
-)
+@_folder_option(help="The output directory: a path or a URI.")
 @_archive_option
 @_period_options("deliveries that ended")
 @click.option("--title", metavar="TEXT", help="The report title.")

@@ -33,7 +33,7 @@ from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, InvalidOption, InvalidPayload, LimitExceeded, short_repr
 from embedq.limits import LIMITS
 from embedq.names import check_queue_name
-from embedq.payload import decode
+from embedq.payload import BYTES, JSON, TEXT, decode
 from embedq.support.textfile import decode_text, detect_encoding
 
 if TYPE_CHECKING:
@@ -41,15 +41,14 @@ if TYPE_CHECKING:
     from embedq.broker.backend import Backend
     from embedq.message import Receipt
 
-_BYTES, _TEXT, _JSON = range(3)
 _KINDS: Final = {
-    "bytes": _BYTES,
-    "application/octet-stream": _BYTES,
-    "text": _TEXT,
-    "text/plain": _TEXT,
-    "text/plain;charset=utf-8": _TEXT,
-    "json": _JSON,
-    "application/json": _JSON,
+    "bytes": BYTES,
+    "application/octet-stream": BYTES,
+    "text": TEXT,
+    "text/plain": TEXT,
+    "text/plain;charset=utf-8": TEXT,
+    "json": JSON,
+    "application/json": JSON,
 }
 _STDIN: Final = "-"
 
@@ -128,7 +127,7 @@ def put(
         stream = _open_source(body, file, stack)
         name = "the input" if file is None else str(file)
         if lines or csv:
-            source = Input(stream, name, options["encoding"], binary=kind == _BYTES)
+            source = Input(stream, name, options["encoding"], binary=kind == BYTES)
             importer = _Importer(common, queue, put_options)
             if csv:
                 importer.put_csv(source, {name: options[name] for name in CSV_OPTIONS})
@@ -136,7 +135,7 @@ def put(
                 importer.put_lines(source, kind, keep_empty=options["keep_empty"])
             return
         data = _read(stream, name)
-    if kind == _JSON and detect_encoding(data) != "utf-8":
+    if kind == JSON and detect_encoding(data) != "utf-8":
         data = decode_text(data, name).encode()
     bodies = [(_detect_kind(data, kind), data)]  # validate before creating the database
     with database.open_backend(common, create=True) as backend:
@@ -149,14 +148,14 @@ def put(
 
 def _check_mode(options: dict[str, Any], kind: int | None, *, lines: bool, csv: bool) -> None:
     """Refuse options that would have no effect or that conflict."""
-    if csv and (lines or kind not in {None, _JSON}):
+    if csv and (lines or kind not in {None, JSON}):
         raise click.UsageError(
             "--csv puts JSON and cannot be used with --lines or another --content-type"
         )
     check_csv_options(options, csv=csv)
     if options["keep_empty"] and not lines:
         raise click.UsageError("--keep-empty requires --lines")
-    if options["encoding"] and (kind == _BYTES or not (lines or csv)):
+    if options["encoding"] and (kind == BYTES or not (lines or csv)):
         raise click.UsageError("--encoding requires --csv, or --lines with text or JSON")
     if (lines or csv) and options["dedup_key"] is not None:
         raise InvalidOption(
@@ -212,25 +211,25 @@ def _read(source: BinaryIO, name: str) -> bytes:
 
 
 def _detect_kind(body: bytes, kind: int | None) -> int:
-    if kind == _BYTES:
+    if kind == BYTES:
         return kind
     try:
         body.decode()
     except UnicodeDecodeError as error:
         if kind is None:
-            return _BYTES
+            return BYTES
         raise InvalidPayload(
             f"the body is not UTF-8: {error.reason} at byte {error.start}",
             hint="use --content-type bytes",
         ) from None
-    if kind == _JSON:
+    if kind == JSON:
         try:
-            decode(_JSON, body)
+            decode(JSON, body)
         except InvalidPayload as error:
             raise InvalidPayload(
                 error.message, hint="fix the JSON, or use --content-type text"
             ) from error
-    return _TEXT if kind is None else kind
+    return TEXT if kind is None else kind
 
 
 def _store(
@@ -291,7 +290,7 @@ class _Importer:
             nonlocal skipped
             for batch in batched(source.lines()):
                 lines = batch.lines
-                if not keep_empty and kind != _BYTES:
+                if not keep_empty and kind != BYTES:
                     lines = [each for each in lines if each[1].strip()]
                     skipped += len(batch.lines) - len(lines)
                 if lines and not self._stored:
@@ -310,7 +309,7 @@ class _Importer:
             self._warn_about_export(name)
         elif is_json and kind is None:
             self._note("hint: lines are put as text; use --content-type json for JSON")
-        elif kind == _JSON and not is_json and text.lstrip().startswith(b"["):
+        elif kind == JSON and not is_json and text.lstrip().startswith(b"["):
             raise InvalidPayload(
                 f"{name}, line {number} starts a JSON array that does not end on that line; "
                 "--lines expects one JSON document per line",
@@ -343,7 +342,7 @@ class _Importer:
             except EmbedqError as error:
                 self._add_progress(error)
                 raise
-            self._put_batches(batched(table.rows()), source.name, _JSON, total)
+            self._put_batches(batched(table.rows()), source.name, JSON, total)
         if flags := reader.suggested_types():
             self._note(f"hint: values are put as strings; for numbers, use {flags}")
 
@@ -394,7 +393,7 @@ class _Importer:
         except InvalidPayload as error:
             text = f"{name}, line {number}: {error.message}"
             raise InvalidPayload(text, hint=error.hint, line=number) from error
-        if kind is None and found == _BYTES and not self._warned_binary:
+        if kind is None and found == BYTES and not self._warned_binary:
             self._warned_binary = True
             self._note(
                 f"warning: {name}, line {number} is not UTF-8; such lines are put as bytes. "
@@ -420,5 +419,5 @@ def _field_names(document: bytes) -> Iterable[str]:
 
 def _is_json_object(line: bytes) -> bool:
     with suppress(InvalidPayload):
-        return line.lstrip().startswith((b"{", b"[")) and _detect_kind(line, _JSON) == _JSON
+        return line.lstrip().startswith((b"{", b"[")) and _detect_kind(line, JSON) == JSON
     return False

@@ -113,11 +113,9 @@ def set_schedule(common: GlobalOptions, /, name: str, job: str, **options: Any) 
         )
         record = backend.admin.schedule_set(name, definition)
         status = schedule_status(record, backend.ids, backend.now_ms())
-    if common.json:
-        output.print_json(status.to_dict())
-    else:
-        state = "is paused" if record.paused else f"runs next at {timestamp(record.next_tick)} UTC"
-        output.echo(f"schedule {escape_controls(name)} {state}")
+    state = "is paused" if record.paused else f"runs next at {timestamp(record.next_tick)} UTC"
+    text = f"schedule {escape_controls(name)} {state}"
+    output.print_result(status.to_dict(), text, as_json=common.json)
 
 
 def _parse_json(text: str, option: str, expected: type, name: str) -> object:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -115,10 +115,9 @@ def queues(common: GlobalOptions) -> None:
     MESSAGES counts the messages that at least one group has not settled.
     """
     report = database.open_reader(common).counts()
-    snapshot, dead = report.counts, report.dead
+    snapshot = report.counts
     if common.json:
-        data = [_json_queue(queue, snapshot, dead) for queue in snapshot.queues]
-        output.print_json({**_json_head(report), "queues": data})
+        output.print_json(_json_report(report, snapshot.queues))
         return
     rows = [
         (
@@ -163,27 +162,15 @@ def stats(common: GlobalOptions, queue: str | None) -> None:
     if queue is not None and not chosen:
         raise database.queue_not_found(queue, [each.name for each in snapshot.queues])
     if common.json:
-        data = [_json_queue(each, snapshot, dead) for each in chosen]
-        output.print_json({**_json_head(report), "queues": data})
+        output.print_json(_json_report(report, chosen))
         return
     rows = [
         (*row, _status(each, row[1]))
         for each in chosen
         for row in _group_rows(each, snapshot, dead)
     ]
-    head = (
-        "QUEUE",
-        "GROUP",
-        "WAITING",
-        "DELAYED",
-        "LEASED",
-        "INTERRUPTED",
-        "DEAD",
-        "OLDEST",
-        "OVERDUE",
-        "",
-    )
-    output.echo(table(head, rows, right=" ".join(head[2:])))
+    numbers = "WAITING DELAYED LEASED INTERRUPTED DEAD OLDEST OVERDUE"
+    output.echo(table(("QUEUE", "GROUP", *numbers.split(), ""), rows, right=numbers))
     output.echo(_footer(report))
 
 
@@ -230,9 +217,10 @@ def host_text(owner: Owner | None, machine: str = "") -> str:
     return f"host: process {process}{since}"
 
 
-def _json_head(report: CountsReport) -> dict[str, object]:
-    host = host_for_json(report.owner, report.machine)
-    return {"at": iso(report.counts.at_ms), "exact": report.counts.exact, "host": host}
+def _json_report(report: CountsReport, chosen: Iterable[QueueCount]) -> dict[str, object]:
+    snapshot, host = report.counts, host_for_json(report.owner, report.machine)
+    data = [_json_queue(each, snapshot, report.dead) for each in chosen]
+    return {"at": iso(snapshot.at_ms), "exact": snapshot.exact, "host": host, "queues": data}
 
 
 def _json_queue(queue: QueueCount, snapshot: OfflineStats, dead: _DeadCounts) -> dict[str, object]:
