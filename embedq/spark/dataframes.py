@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, get_origin
 
-from embedq.errors import InvalidOption, short_repr
+from embedq.errors import InvalidOption, invalid_value
 from embedq.payload import CONTENT_TYPES, JSON
 from embedq.spark.datasource.options import invalid_option, parse_read_options, resolve_options
 from embedq.spark.dependencies import require_data_source
@@ -179,11 +179,8 @@ def write_stream(
         InvalidPayload: The columns do not match the type.
     """
     if output_mode.lower() != "append":
-        raise InvalidOption(
-            f"output_mode must be 'append', got {short_repr(output_mode)}",
-            hint="for other modes, call write() in foreachBatch with sinkId and batchId",
-            argument="output_mode",
-        )
+        hint = "for other modes, call write() in foreachBatch with sinkId and batchId"
+        raise invalid_value("output_mode", output_mode, "'append'", hint)
     register(df.sparkSession)
     writer = _to_messages(df, _shape(queue, schema), metadata).writeStream.format("embedq")
     writer = writer.options(
@@ -195,11 +192,8 @@ def write_stream(
 def _shape(queue: object, schema: object) -> shapes.Shape | None:
     """Describe the message body, or return None for an untyped queue."""
     if not isinstance(queue, Mapping) and not hasattr(queue, "spark_options"):
-        raise InvalidOption(
-            f"queue must be a Queue or a mapping of options, got {short_repr(queue)}",
-            hint="pass broker.queue(name, type)",
-            argument="queue",
-        )
+        hint = "pass broker.queue(name, type)"
+        raise invalid_value("queue", queue, "a Queue or a mapping of options", hint)
     source = getattr(queue, "type", None) if schema is None else schema
     if (get_origin(source) or source) in (None, dict, object, Any):
         return None

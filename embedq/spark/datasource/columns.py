@@ -224,10 +224,6 @@ def _due_ms(raw: RawColumns) -> pa.Array:
     return pc.coalesce(raw.decode_rows("job_headers", read_tick, pa.int64()), raw.number("due_at"))
 
 
-def _due_at(raw: RawColumns) -> pa.Array:
-    return _to_timestamps(_due_ms(raw))
-
-
 def _lateness(raw: RawColumns) -> pa.Array:
     late = pc.subtract(raw.number("started_at"), _due_ms(raw))
     seconds = pc.divide(pc.max_element_wise(late, 0, skip_nulls=False), 1000.0)
@@ -306,7 +302,7 @@ _DUE: Final = ("due_at", "job_headers")
 #: History columns that the default schema has only with the option `jobColumns`.
 JOB_COLUMNS: Final = {
     "job": _text("job", nullable=True),
-    "due_at": Column(_TIME, _DUE, _due_at, True),
+    "due_at": Column(_TIME, _DUE, lambda raw: _to_timestamps(_due_ms(raw)), True),
     "lateness_s": Column(DoubleType(), (*_DUE, "attempt", "started_at"), _lateness, True),
     "steps": _decoded("steps", ArrayType(_STEP_TYPE), _STEPS, read_steps),
 }

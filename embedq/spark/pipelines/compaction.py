@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from msgspec.structs import replace
 
 from embedq.clock import SystemClock, parse_duration, to_ms
-from embedq.errors import InvalidOption, SparkFailed, short_repr
+from embedq.errors import InvalidOption, SparkFailed, invalid_value
 from embedq.spark.dependencies import require, spark_version
 from embedq.spark.pipelines.batches import (
     COLUMNS,
@@ -132,11 +132,8 @@ def check_keep(keep: str | float | timedelta) -> int:
     """Return `keep` in ms. Raises InvalidOption."""
     if ms := to_ms(parse_duration(keep, "keep")):
         return ms
-    raise InvalidOption(
-        f"keep must be a positive duration, got {short_repr(keep)}",
-        hint='use a duration such as "90d", or omit it to keep all rows',
-        argument="keep",
-    )
+    hint = 'use a duration such as "90d", or omit it to keep all rows'
+    raise invalid_value("keep", keep, "a positive duration", hint)
 
 
 class _Group(NamedTuple):
