@@ -90,18 +90,16 @@ class ClientWire:
         """Signal EOF and return the remaining events."""
         if self._closed:
             return []
+        self._closed = True
         if self._silent:
-            self._closed = True
             return [Silence()]
         rest = bytes(self._buffer)
         if self._head == PONG and rest == PONG:
-            self._closed = True
             return [Pong()]
         if self._head == ERROR:
             return [self._error_line(rest[len(ERROR) :])]
         if self._head or rest:
             return [self._fail("the connection closed in the middle of a response")]
-        self._closed = True
         return []
 
     def _fail(self, text: str) -> BadAnswer:
@@ -151,7 +149,6 @@ class ClientWire:
         fields = line.decode("utf-8", "replace").split("|", 1)
         if len(fields) != _ERROR_FIELDS or not fields[1].endswith("|0"):
             return self._fail("expected an error line of the form CODE|detail|0")
-        self._closed = True
         return ErrorLine(fields[0], fields[1][: -len("|0")])
 
 

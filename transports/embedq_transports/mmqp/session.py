@@ -360,11 +360,9 @@ class MmqpSession(Session):
         if self._finished:
             return
         code = code_of(error)
-        if code is Code.QUEUE_NOT_FOUND:
-            self._refuse(code, queue)
-        else:
-            # Do not reveal to an unauthorized client whether the queue exists.
-            self._refuse(code, "" if code is Code.AUTH_FAILED else error.message)
+        # Do not reveal to an unauthorized client whether the queue exists.
+        details = {Code.QUEUE_NOT_FOUND: queue, Code.AUTH_FAILED: ""}
+        self._refuse(code, details.get(code, error.message))
 
 
 def draft_of(request: Send) -> Draft:

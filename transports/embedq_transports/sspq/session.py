@@ -203,28 +203,23 @@ class SspqSession(Session):
 
     def _deliver(self, delivery: Delivery) -> None:
         self._stop_waiting()
-        self._held = delivery
-        retries = retries_left(delivery.max_attempts, delivery.attempt)
-        self._connection.write(encode(Send(delivery.body, retries)))
-        self._start_hold_timer(delivery)
-        self._finish_if_done()
+        self._send(delivery, retries_left(delivery.max_attempts, delivery.attempt))
 
     def _deliver_letter(self, letter: HeldDeadLetter) -> None:
         self._waiting = None
-        self._held = letter
-        self._connection.write(encode(Send(letter.body, 0)))
-        self._start_hold_timer(letter)
-        self._finish_if_done()
+        self._send(letter, 0)
 
-    def _start_hold_timer(self, held: Delivery | HeldDeadLetter) -> None:
-        """Enforce `hold_s` by disconnecting, since a late CONFIRM could ack another message."""
-
+    def _send(self, held: Delivery | HeldDeadLetter, retries: int) -> None:
         def expired() -> None:
+            # Enforce `hold_s` by disconnecting, since a late CONFIRM could ack another message.
             if self._held is held:
                 self._connection.abort("held_too_long")
 
+        self._held = held
+        self._connection.write(encode(Send(held.body, retries)))
         if self._config.hold_s:
             self._connection.later(self._config.hold_s, expired)
+        self._finish_if_done()
 
     def _receive_failed(self, error: EmbedqError) -> None:
         self._waiting = None

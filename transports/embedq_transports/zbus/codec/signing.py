@@ -11,6 +11,7 @@ import hmac
 import json
 import re
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Final
 
 from embedq.payload import BYTES
@@ -234,19 +235,14 @@ def _code_units(name: str) -> bytes:
 
 
 def _quote_raw(text: str) -> str:
-    return '"' + _CONTROL.sub(_escape_lower, text) + '"'
-
-
-def _escape_lower(match: re.Match[str]) -> str:
-    char = match[0]
-    return _SHORT_ESCAPES.get(char) or f"\\u{ord(char):04x}"
+    return '"' + _CONTROL.sub(partial(_escape, "04x"), text) + '"'
 
 
 def _quote_java(text: str) -> str:
-    result = _CONTROL.sub(_escape_upper, text)
+    result = _CONTROL.sub(partial(_escape, "04X"), text)
     return '"' + _JAVA_ESCAPED.sub(lambda match: f"\\u{ord(match[0]):04X}", result) + '"'
 
 
-def _escape_upper(match: re.Match[str]) -> str:
+def _escape(hex_format: str, match: re.Match[str]) -> str:
     char = match[0]
-    return _SHORT_ESCAPES.get(char) or f"\\u{ord(char):04X}"
+    return _SHORT_ESCAPES.get(char) or f"\\u{ord(char):{hex_format}}"
