@@ -218,11 +218,12 @@ def test_two_status_reads_and_the_waits_of_unrelated_jobs_keep_the_order(locatio
         return states
 
     def reindex(revision):
-        if revision == 1:
-            successors.append(successor := debounced.enqueue(2))
-            successor.status()
-            has_polled.wait(TIMEOUT_S)
-            return successor.status().state
+        if revision == 2:
+            return None
+        successors.append(successor := debounced.enqueue(2))
+        successor.status()
+        has_polled.wait(TIMEOUT_S)
+        return successor.status().state
 
     with Broker(location, durability="normal") as broker:
         watcher = broker.job(watch, name="watch", queue="other").enqueue()
