@@ -22,7 +22,6 @@ from embedq.broker.state import ClaimOptions, GroupState, Lease, QueueState, Wai
 from embedq.errors import QueueFull
 from embedq.message import Draft, Receipt
 from embedq.storage.ops import DeleteQueue, Op, PutPlain, PutRows, Start
-from embedq.storage.ops.messages import DEDUP_FIND
 from embedq.storage.rows import Row, Stored
 from embedq.storage.writer import Task
 
@@ -397,14 +396,13 @@ class BoundedPut(RowsPut):
         return [*ops, *super().prepare()]
 
     def excess(self) -> int:
-        """Return the `excess_length` of the put. A row whose dedup key is held needs no space."""
-        queue, count = self._queue, len(self.op.rows)
-        if excess_length(queue, count) > 0:
-            now = self.op.put_at  # as in `PutRows.execute`
-            if keys := [(queue.id, x.dedup_key, now) for x in self.op.rows if x.dedup_key]:
-                count -= self._engine.store.query(
-                    lambda db: sum(bool(db.execute(DEDUP_FIND, key).fetchall()) for key in keys)
-                )
+        """Return the `excess_length` of the put. A row whose key is held needs no space."""
+        queue, op, count = self._queue, self.op, len(self.op.rows)
+        if excess_length(queue, count) > 0 and any(x.dedup_key or x.unique_key for x in op.rows):
+            if self.has_unique_keys:
+                op.prefetched = self._engine.prefetched.has_finished(queue)
+                op.is_leased = partial(debounce.is_leased, queue)
+            count -= self._engine.store.query(op.count_held)
         return excess_length(queue, count) if count else 0
 
     def _handle_overflow(self, excess: int) -> list[Op]:  # noqa: ARG002  # used by the subclass

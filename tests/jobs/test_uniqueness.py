@@ -2,7 +2,15 @@
 
 import pytest
 
-from embedq import Broker, InvalidOption, Reject, RetryPolicy, UniqueKeyHeld, current_job
+from embedq import (
+    Broker,
+    InvalidOption,
+    QueueFull,
+    Reject,
+    RetryPolicy,
+    UniqueKeyHeld,
+    current_job,
+)
 from embedq.cli.exits import Exit
 from embedq.testing import Sandbox
 from tests.cli.conftest import Command
@@ -130,3 +138,21 @@ def test_warning_if_the_running_call_holds_the_key_of_its_successor(path, caplog
         sandbox.run_until_idle()
         assert bool(broker.jobs.list(state="delayed")) == (until == "start")
     assert ('unique_until="start"' in caplog.text) == (until == "finish")
+
+
+@pytest.mark.parametrize("when_full", ["drop_oldest", "reject", "block"])
+@pytest.mark.parametrize("options", [{}, {"debounce": "1h"}])
+def test_duplicate_needs_no_capacity(location, when_full, options):
+    broker = Broker(location, durability="normal")
+    try:
+        broker.queue("settle", max_length=2, when_full=when_full)
+        job = broker.job(settle, name="settle")
+        unique = job.using(unique_key="a", **options)
+        oldest, holder = job.enqueue(1), unique.enqueue(2)
+        assert unique.enqueue(3).id == holder.id
+        assert (oldest.status().state, holder.status().args) == ("queued", [3 if options else 2])
+        if when_full == "reject":
+            with pytest.raises(QueueFull):
+                unique.using(unique_key="b").enqueue(4)
+    finally:
+        broker.stop()

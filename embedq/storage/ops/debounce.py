@@ -47,26 +47,36 @@ FROM delivery d WHERE seq=? AND +due>? AND NOT {_HAS_STATE}
 """
 
 
-def replace_waiting(
-    tx: Transaction, queue: int, row: Row, now: int, is_leased: Callable[[int], bool]
-) -> tuple[int, Row, bool] | None:
-    """Return the seq and the new content of the replaced call, or None if `row` must be inserted.
+def find_replaceable(
+    db: Connection, queue: int, row: Row, now: int, is_leased: Callable[[int], bool]
+) -> tuple[int, int, bool] | None:
+    """Return the seq and the put time of the call that `row` can replace, or None.
 
     `is_leased` covers the claims whose deliveries are stored later in the same commit. The third
     value is whether the call precedes the queue's first debounced call, when streams did not wait.
     """
-    tx.execute(_MARK_QUEUE, (mark := f"{DEBOUNCED}{queue}", now))
-    found = tx.execute(_UNSTARTED_HOLDER, (now, mark, queue, row.unique_key)).fetchone()
-    if found is None:
+    values = (now, f"{DEBOUNCED}{queue}", queue, row.unique_key)
+    if (found := db.execute(_UNSTARTED_HOLDER, values).fetchone()) is None:
         return None
     seq, first_put, key, priority, headers, is_passed, precedes_mark = found
     keeps_order = key == row.key and (key is None or priority == row.priority)
     if is_passed or is_leased(seq) or not (keeps_order and _is_newer(row.headers, headers)):
         return None
+    return seq, first_put, bool(precedes_mark)
+
+
+def replace_waiting(
+    tx: Transaction, queue: int, row: Row, now: int, is_leased: Callable[[int], bool]
+) -> tuple[int, Row, bool] | None:
+    """Replace the call of `find_replaceable`, and return its new content in place of its time."""
+    tx.execute(_MARK_QUEUE, (f"{DEBOUNCED}{queue}", now))
+    if (found := find_replaceable(tx.connection, queue, row, now, is_leased)) is None:
+        return None
+    seq, first_put, precedes_mark = found
     due = min(row.due or now, first_put + row.max_delay_ms)
     options = (row.priority, due, row.expires, row.max_attempts, row.headers)
     tx.execute(_REPLACE, (row.crc, *options, row.body, seq))
-    return seq, row._replace(due=due), bool(precedes_mark)
+    return seq, row._replace(due=due), precedes_mark
 
 
 def link_older_calls(tx: Transaction, queue: int, key: str, seq: int) -> None:

@@ -10,10 +10,10 @@ import msgspec
 
 from embedq.errors import StoreCorrupt
 from embedq.storage import statements as sql
-from embedq.storage.database import Cursor
+from embedq.storage.database import Connection, Cursor
 from embedq.storage.dialect import json_list, listed, lookup
 from embedq.storage.ops.base import Op, Transaction
-from embedq.storage.ops.debounce import link_older_calls, replace_waiting
+from embedq.storage.ops.debounce import find_replaceable, link_older_calls, replace_waiting
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.rows import Row
 from embedq.storage.statements import UNSETTLED, placeholders
@@ -120,6 +120,20 @@ class PutRows(Op, msgspec.Struct, eq=False):
             self.stored.append(position)
             flat += (seq, self.queue, self.put_at, *row[:9])
         _insert_rows(tx, flat)
+
+    def count_held(self, db: Connection) -> int:
+        """Return how many of the rows are duplicates of stored messages, or would replace one."""
+        return sum(self._is_held(db, row) for row in self.rows)
+
+    def _is_held(self, db: Connection, row: Row) -> bool:
+        queue, now = self.queue, self.put_at
+        if row.dedup_key and db.execute(DEDUP_FIND, (queue, row.dedup_key, now)).fetchall():
+            return True
+        if row.unique_key is None:
+            return False
+        if row.max_delay_ms is None:
+            return bool(job_queries.unique_holder(db, queue, row.unique_key, self.prefetched))
+        return bool(find_replaceable(db, queue, row, now, self.is_leased))
 
     def _debounce(self, tx: Transaction, row: Row, pending: list[object]) -> int | None:
         """Insert the `pending` rows, then return the seq of the call that `row` has replaced."""
