@@ -63,7 +63,9 @@ _RECONNECT_S: Final = 0.2
 _HOST_TIMEOUT_S: Final = 10.0
 _HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
 _RETRY: Final = {"Retry-After": "1"}
-_UNKNOWN_NAME: Final = "no job with this name is available; check the name and api_jobs"
+_UNKNOWN_NAME: Final = (
+    "no such job is available; check the name and api_jobs, and start its worker"
+)
 #: The part of a request that the `argument`, `what` or `limit` of an error refers to.
 _FIELDS: Final[dict[object, str]] = {
     **{name: name for name in (*NewJob.__struct_fields__, IDEMPOTENCY_KEY)},
@@ -102,11 +104,12 @@ class JobApi:
     async def _dispatch(self, request: Request, path: str) -> Any:  # noqa: ANN401
         self._policy.check_host(request)
         if not self._policy.has_api_token(request):
-            detail = 'send the API token in the header "Authorization: Bearer TOKEN"'
+            detail = 'the API token is missing or invalid; send "Authorization: Bearer TOKEN"'
             raise Problem(401, detail, **{"WWW-Authenticate": 'Bearer realm="embedq API"'})
         match = next(filter(None, (each.fullmatch(path) for each in ROUTES)), None)
         if match is None:
-            raise Problem(404, f"this route does not exist; see {PREFIX}/openapi.json")
+            document = f"{url_prefix(request)}{PREFIX}/openapi.json"
+            raise Problem(404, f"this route does not exist; see {document}")
         method, handler = ROUTES[match.re]
         if request.method != method:
             raise Problem(405, f"this route accepts only {method} requests", Allow=method)
@@ -114,7 +117,8 @@ class JobApi:
             raise Problem(403, "this server is read-only, and accepts only GET requests")
         for name in request.query_params if request.scope["query_string"] else ():
             if (handler, name) != ("status", "wait"):
-                raise Problem(400, "this route has no such query parameter; remove it", name)
+                detail = "only GET /jobs/ID has a query, wait; send other options in the body"
+                raise Problem(400, detail, name)
         return await getattr(self, handler)(request, *match.groups())
 
     async def describe(self, request: Request) -> Document:

@@ -263,6 +263,10 @@ def _check_api(tokens: list[str], jobs: list[object], dashboard_token: str | Non
             hint='pass api_jobs=["shop.*"], or --api-jobs "shop.*" to embedq web',
             argument="api_jobs",
         )
+    for argument, values in (("api_token", tokens), ("api_jobs", jobs)):
+        if any("," in str(each) for each in values):
+            hint = "to pass several values, use a list, or repeat the command's option"
+            raise InvalidOption(f"{argument} must have no comma", hint=hint, argument=argument)
 
 
 def _as_list(value: Any) -> list[Any]:  # noqa: ANN401

@@ -73,6 +73,8 @@ def test_api_is_off_without_its_token(broker, shop, options):
         ({"api_jobs": []}, "api_jobs"),
         ({"api_jobs": None}, "api_jobs"),
         ({"api_jobs": [print]}, "api_jobs"),
+        ({"api_jobs": ["shop.*,mail.*"]}, "api_jobs"),
+        ({"api_token": "old,new"}, "api_token"),
         ({"api_token": ""}, "api_token"),
         ({"api_token": []}, "api_token"),
         ({"api_token": b"bytes"}, "api_token"),
@@ -125,7 +127,9 @@ def test_unknown_host_route_method_and_parameter_are_refused(any_api, shop):
     assert_problem(any_api.request("GET", "/queues"), 404)
     assert any_api.request("DELETE", f"/jobs/{job_id}").headers["allow"] == "GET"
     assert_problem(any_api.request("GET", f"/jobs/{job_id}/cancel"), 405)
-    assert_problem(any_api.request("POST", f"/jobs/{job_id}/cancel?cleanup=1"), 400, "cleanup")
+    response = any_api.request("POST", f"/jobs/{job_id}/cancel?cleanup=1")
+    assert_problem(response, 400, "cleanup")
+    assert "in the body" in response.json()["detail"]
 
 
 def test_read_only_application_only_reads(broker, shop):
@@ -160,6 +164,7 @@ def test_location_and_openapi_server_include_the_mount_point(broker, shop, prefi
             response = request("POST", f"{start}/jobs", json=call)
             assert response.headers["location"] == f"{base}/jobs/{response.json()['id']}"
             assert request("GET", f"{start}/openapi.json").json()["servers"] == [{"url": base}]
+            assert request("GET", f"{start}/x").json()["detail"].endswith(f" {base}/openapi.json")
 
 
 @pytest.mark.parametrize("prefix", ["/api", "/queues"])
