@@ -17,7 +17,7 @@ from embedq.errors import InvalidOption, KeyRefused, NoHost
 from embedq.ipc import protocol
 from embedq.ipc.address import is_address, is_endpoint
 from embedq.ipc.client.connection import Connection
-from embedq.ipc.keys import ClientKeys, client_keys
+from embedq.ipc.keys import client_keys
 from embedq.ipc.rpc import OnProgress, admin_proxy
 from embedq.ipc.runtime_dir import HostInfo, check_user, find_host
 from embedq.support.database_url import hide_password, is_postgres_url, without_credentials
@@ -99,10 +99,6 @@ def _remote_host(endpoint: str, keys: str | os.PathLike[str] | None) -> HostInfo
         return None
     if not is_endpoint(endpoint, to_bind=False):
         raise _invalid_endpoint(endpoint)
-    return HostInfo(None, 0, endpoint, _load_keys(endpoint, keys))
-
-
-def _load_keys(endpoint: str, keys: str | os.PathLike[str] | None) -> ClientKeys:
     if not keys:
         raise InvalidOption(
             f"endpoint {endpoint} requires a client key",
@@ -110,7 +106,7 @@ def _load_keys(endpoint: str, keys: str | os.PathLike[str] | None) -> ClientKeys
             "or to env:NAME for a key in an environment variable",
             argument="keys",
         )
-    return client_keys(keys)
+    return HostInfo(None, 0, endpoint, client_keys(keys))
 
 
 def _invalid_endpoint(endpoint: str) -> InvalidOption:

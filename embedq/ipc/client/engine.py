@@ -71,7 +71,7 @@ from embedq.support.wakeup import Wakeup
 if TYPE_CHECKING:
     import asyncio
 
-    from embedq.broker.admin import Admin
+    from embedq.broker.admin import Admin, QueueInfo
     from embedq.broker.aio import LoopBridge
     from embedq.broker.redaction import Redact
 #: Seconds between periodic checks while no delivery is in progress.
@@ -346,16 +346,14 @@ class RemoteEngine:
         """Send the groups' attempt limits to a new host, because they are not persisted."""
         for queue in self.queues.values():
             for group in queue.groups:
+                names = queue.name, group.name
                 if group.max_attempts_override is not None:
-                    args = encode_arguments(
-                        "bound_attempts", queue.name, group.name, group.max_attempts_override
-                    )
-                    self._connection.send(_call("bound_attempts", args), _ignore_response)
+                    self._send_call("bound_attempts", *names, group.max_attempts_override)
                 if group.job_attempts and self.supports(Feature.JOB_ATTEMPTS):
-                    args = encode_arguments(
-                        "set_job_attempts", queue.name, group.name, group.job_attempts
-                    )
-                    self._connection.send(_call("set_job_attempts", args), _ignore_response)
+                    self._send_call("set_job_attempts", *names, group.job_attempts)
+
+    def _send_call(self, method: str, *args: object) -> None:
+        self._connection.send(_call(method, encode_arguments(method, *args)), _ignore_response)
 
     def _on_push(self, response: protocol.Response) -> None:
         if isinstance(response, protocol.Event):
@@ -504,17 +502,13 @@ class RemoteEngine:
 
     def declare(self, name: str, changes: Mapping[str, object]) -> RemoteQueue:
         """Create a queue or update its settings."""
-        info = self.admin.declare(name, dict(changes))
-        known = self.queues.get(name)
-        if known is None:
-            known = self.queues[name] = RemoteQueue(info)
-        else:
-            known.update(info)
-        return known
+        return self._cache_queue(name, self.admin.declare(name, dict(changes)))
 
     def existing_queue(self, name: str) -> RemoteQueue:
         """Return a queue with its current settings. Raises QueueNotFound."""
-        info = self.admin.info(name)
+        return self._cache_queue(name, self.admin.info(name))
+
+    def _cache_queue(self, name: str, info: QueueInfo) -> RemoteQueue:
         known = self.queues.setdefault(name, RemoteQueue(info))
         known.update(info)
         return known

@@ -141,10 +141,8 @@ class HeldLeases:
     def drop_counters(self, counters: Iterable[int]) -> None:
         """Remove leases by counter."""
         with self._lock:
-            for counter in counters:
-                lease = self._by_counter.get(counter)
-                if lease is not None:
-                    self._forget(lease)
+            for lease in self.find(counters):
+                self._forget(lease)
 
     def clear(self) -> None:
         """Remove all leases."""

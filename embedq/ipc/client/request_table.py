@@ -146,15 +146,18 @@ class RequestTable:
 
     def pop_non_idempotent(self) -> list[PendingRequest]:
         """Remove and return the requests that were sent and must not be sent again."""
+        return self._pop_where(lambda each: each.sent and not each.idempotent, abandon=False)
+
+    def _pop_where(
+        self, condition: Callable[[PendingRequest], bool], *, abandon: bool = True
+    ) -> list[PendingRequest]:
         self.outbox.clear()  # notifications are not resent
-        unknown = [
-            pending
-            for pending in self._pending.values()
-            if pending.sent and not pending.idempotent
-        ]
-        for pending in unknown:
+        removed = list(filter(condition, self._pending.values()))
+        for pending in removed:
             del self._pending[pending.n]
-        return unknown
+            if abandon and pending.sent:
+                self._abandon(pending)
+        return removed
 
     def pop_too_large(self) -> list[PendingRequest]:
         """Count a disconnect by a host that still runs, and remove a request that causes them.
@@ -179,12 +182,7 @@ class RequestTable:
 
     def pop_sent(self) -> list[PendingRequest]:
         """Remove and return all requests that were sent."""
-        self.outbox.clear()
-        sent = [pending for pending in self._pending.values() if pending.sent]
-        for pending in sent:
-            del self._pending[pending.n]
-            self._abandon(pending)
-        return sent
+        return self._pop_where(lambda each: each.sent)
 
     def _abandon(self, pending: PendingRequest) -> None:
         frame = pending.frame
@@ -213,13 +211,7 @@ class RequestTable:
 
     def pop_all(self, *, timed_out: bool = False) -> list[PendingRequest]:
         """Remove and return all requests, except those that wait for a host if `timed_out`."""
-        self.outbox.clear()
-        removed = [p for p in self._pending.values() if not (timed_out and p.waits_for_host)]
-        for pending in removed:
-            del self._pending[pending.n]
-            if pending.sent:
-                self._abandon(pending)
-        return removed
+        return self._pop_where(lambda each: not (timed_out and each.waits_for_host))
 
 
 def _may_wait(pending: PendingRequest) -> bool:

@@ -98,7 +98,13 @@ class CallHandler:
         n = request.n
         sends, size = session.large_results.get(n, (0, 0))
         if sends >= _MAX_SENDS:
-            raise _undeliverable(request.verb, size)
+            raise LimitExceeded(
+                f"the result of {request.verb} has {size:,} bytes, and the connection ended each "
+                "time that the host sent it",
+                hint="ask for fewer items with limit=, or upgrade embedq in this process; "
+                "release 0.4.0 and earlier accept a result of about 68 MiB",
+                limit="batch_bytes",
+            )
         cached = session.cached_result(n)
         response = cached if isinstance(cached, bytes) else None
         if response is None:
@@ -224,16 +230,6 @@ def decode_argument(request: protocol.Call, kind: type[T]) -> T:
         return msgspec.msgpack.decode(request.args, type=kind)
     except msgspec.MsgspecError as error:
         raise InvalidPayload(f"invalid arguments for {request.verb}: {error}") from error
-
-
-def _undeliverable(method: str, size: int) -> LimitExceeded:
-    return LimitExceeded(
-        f"the result of {method} has {size:,} bytes, and the connection ended each time that the "
-        "host sent it",
-        hint="ask for fewer items with limit=, or upgrade embedq in this process; release 0.4.0 "
-        "and earlier accept a result of about 68 MiB",
-        limit="batch_bytes",
-    )
 
 
 def _return_nil(_: bytes, __: OnProgress) -> bytes:

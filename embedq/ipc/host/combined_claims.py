@@ -26,6 +26,7 @@ from embedq.broker.settle import Settlement
 from embedq.broker.state import GroupState, Lease
 from embedq.errors import EmbedqError
 from embedq.ipc import protocol
+from embedq.ipc.host.calls import Respond
 from embedq.ipc.host.leases import deliver, settle_pairs, stale_positions
 from embedq.ipc.host.session import Session, SessionLease
 from embedq.storage.writer import Task
@@ -36,7 +37,6 @@ _SLOW_COMMIT_S: Final = 0.002
 #: has exited ends later than that, so its last settlements are still committed.
 _MAX_LINGER_S: Final = 0.004
 
-Respond = Callable[[Session, protocol.Response, int], object]
 #: Starts an ordinary claim. The list has the stale positions if the settlement is committed.
 ClaimAlone = Callable[[Session, protocol.SettleAndClaim, list[int] | None], object]
 

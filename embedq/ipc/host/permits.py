@@ -24,12 +24,11 @@ from embedq.support.wakeup import Wakeup
 
 if TYPE_CHECKING:
     from embedq.broker.engine import Engine
+    from embedq.ipc.host.calls import Respond
     from embedq.ipc.host.session import Reports, Session, SessionLease
 
 #: Seconds to wait for a report. After that, the messages with a permit count as running.
 REPORT_TIMEOUT_S: Final = 1.0
-
-Respond = Callable[["Session", protocol.Response], object]
 
 
 class ReportedProgress(MemoryProgress):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Final
 
 from embedq.broker.acks import save_results_op
@@ -124,27 +125,21 @@ def _record_interruptions(
         engine.recovered_leases.interrupted = started
 
 
+@dataclass(eq=False, repr=False)
 class _RecoverProgress(Task):
     """Settle the open deliveries of exited sessions that were not running."""
 
     exclusive = True
 
-    def __init__(
-        self,
-        engine: Engine,
-        rows: Sequence[DeliveryRow],
-        progress: Mapping[int, Mapping[int, Progress]],
-        results: Mapping[int, AckWithResult],
-        times: Mapping[int, Times],
-        hosts: set[int],
-    ) -> None:
+    _engine: Engine
+    _open: Sequence[DeliveryRow]
+    _progress: Mapping[int, Mapping[int, Progress]]
+    _results: Mapping[int, AckWithResult]
+    _times: Mapping[int, Times]
+    _hosts: set[int]
+
+    def __post_init__(self) -> None:
         super().__init__(64)
-        self._engine = engine
-        self._open = rows
-        self._progress = progress
-        self._results = results
-        self._times = times
-        self._hosts = hosts
 
     def prepare(self) -> Sequence[Op]:
         now = self._engine.now_ms()

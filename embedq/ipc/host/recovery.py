@@ -122,9 +122,9 @@ def _killed_disposition(lease: Lease, report: WorkerExit | None) -> Disposition 
     if report is None or not report.killed_for:
         return None
     if report.killed_for == KILLED_FOR_TIMEOUT:
-        return Nack(
-            timeout_error(report.timeout_s), _retry_delay(lease, report), Outcome.TIMED_OUT
-        )
+        delays = report.delays_s
+        delay_s = delays[min(lease.attempt, len(delays)) - 1] if delays else 0.0
+        return Nack(timeout_error(report.timeout_s), delay_s, Outcome.TIMED_OUT)
     return RELEASED
 
 
@@ -135,11 +135,6 @@ def timeout_error(seconds: float) -> ErrorInfo:
         "exception or SIGTERM, so its worker process was killed"
     )
     return ErrorInfo.capped("Timeout", text)
-
-
-def _retry_delay(lease: Lease, report: WorkerExit) -> float:
-    delays = report.delays_s
-    return delays[min(lease.attempt, len(delays)) - 1] if delays else 0.0
 
 
 class SessionCleanup:

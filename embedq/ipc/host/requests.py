@@ -612,28 +612,23 @@ class RequestHandler:
         if waiter is not None:
             self._engine.cancel_wait(waiter)
 
-    def _lease(self, session: Session, token: protocol.LeaseToken) -> Lease:
-        held = session.find(token)
-        if held is None:
-            raise StaleLease(f"lease on message {token.seq} has expired or was already settled")
-        return held.lease
-
     async def _extend(self, session: Session, request: protocol.Extend) -> None:
-        lease = self._lease(session, request.token)
+        held, seq = session.find(request.token), request.token.seq
+        if held is None:
+            raise StaleLease(f"lease on message {seq} has expired or was already settled")
         seconds = max(0, request.ms) / 1000
         # Use a thread, because this waits for the writer lock, which is held during fsync.
-        await self._loop.run_in_executor(None, self._engine.extend, lease, seconds)
+        await self._loop.run_in_executor(None, self._engine.extend, held.lease, seconds)
         self.respond(session, protocol.Ok(request.n))
 
     def _auto_renew(self, session: Session, request: protocol.AutoRenew) -> None:
-        try:
-            lease = self._lease(session, request.token)
-        except StaleLease:
+        held = session.find(request.token)
+        if held is None:
             return  # the client is notified by LeasesLost
         if request.on:
-            self._engine.auto_renew(lease, session.is_alive)
+            self._engine.auto_renew(held.lease, session.is_alive)
         else:
-            self._engine.stop_auto_renew(lease)
+            self._engine.stop_auto_renew(held.lease)
 
     async def _bye(self, session: Session, request: protocol.Bye) -> None:
         self._claims.end_linger()

@@ -62,6 +62,7 @@ _ZAP_VERSION: Final = b"1.0"
 _ZAP_FIELDS: Final = 7  # version, request, domain, address, identity, mechanism, key
 #: Minimum interval between reports of refused connections, to avoid flooding the log.
 _REPORT_INTERVAL_S: Final = 1.0
+OnReadable = Callable[["RouterSocket"], object]
 OnRefused = Callable[[str, str, int], object]
 _BIND_RETRY_S: Final = 1.0
 #: Failed binds after which `TcpConfig.on_unavailable` is called.
@@ -91,14 +92,9 @@ class RouterSocket:
         self._socket: Any = socket
         self._monitor = monitor
         self._read_scheduled = False
-        self._read: Callable[[RouterSocket], object] = lambda _: None
+        self._read: OnReadable = lambda _: None
 
-    def open(
-        self,
-        endpoint: str,
-        read: Callable[[RouterSocket], object],
-        read_monitor: Callable[[RouterSocket], object],
-    ) -> None:
+    def open(self, endpoint: str, read: OnReadable, read_monitor: OnReadable) -> None:
         """Bind and register the read callbacks. Raises ZMQError."""
         self._bind(endpoint)
         self._read = read
@@ -265,7 +261,7 @@ def _encrypt(socket: zmq.Socket[bytes], pair: KeyPair) -> None:
 
 
 def _curve_router(context: Context, max_bytes: int, pair: KeyPair, endpoint: str) -> RouterSocket:
-    """Return an unbound socket that requires CURVE authentication through `_zap_socket`."""
+    """Return an unbound socket that requires CURVE authentication through ZAP."""
     socket = _create_socket(context, max_bytes)
     _encrypt(socket, pair)
     socket.setsockopt(zmq.ZAP_DOMAIN, DOMAIN)
@@ -273,14 +269,6 @@ def _curve_router(context: Context, max_bytes: int, pair: KeyPair, endpoint: str
     events = zmq.EVENT_LISTENING | zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED
     events |= zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
     return RouterSocket(REMOTE, socket, socket.get_monitor_socket(events))
-
-
-def _zap_socket(context: Context) -> zmq.Socket[bytes]:
-    """Bind and return the socket on which libzmq sends authentication requests."""
-    socket = context.socket(zmq.ROUTER)
-    socket.setsockopt(zmq.LINGER, 0)
-    socket.bind(_ZAP_ENDPOINT)
-    return socket
 
 
 def _create_socket(context: Context, max_bytes: int) -> zmq.Socket[bytes]:
@@ -422,24 +410,19 @@ class TcpEndpoint:
             config.keys.clients, self._on_refused, engine.monotonic, config.keys.shared
         )
         self.router = _curve_router(context, max_bytes, config.keys.pair, config.endpoint)
-        self._zap = _zap_socket(context)
+        #: The socket on which libzmq sends authentication requests.
+        self._zap = context.socket(zmq.ROUTER)
+        self._zap.setsockopt(zmq.LINGER, 0)
+        self._zap.bind(_ZAP_ENDPOINT)
 
-    def open(
-        self,
-        read: Callable[[RouterSocket], object],
-        read_monitor: Callable[[RouterSocket], object],
-    ) -> None:
+    def open(self, read: OnReadable, read_monitor: OnReadable) -> None:
         """Bind, retrying in the background while the address is unavailable."""
         loop = asyncio.get_running_loop()
         loop.add_reader(self._zap.fileno(), self._serve_zap)
         loop.call_soon(self._serve_zap)
         self._bind(read, read_monitor)
 
-    def _bind(
-        self,
-        read: Callable[[RouterSocket], object],
-        read_monitor: Callable[[RouterSocket], object],
-    ) -> None:
+    def _bind(self, read: OnReadable, read_monitor: OnReadable) -> None:
         endpoint = self._config.endpoint
         try:
             self.router.open(endpoint, read, read_monitor)
