@@ -252,15 +252,12 @@ class FolderWatch:
 
     def _state(self, entry: os.DirEntry[str]) -> _FileState | None:
         """Return the state of a regular file inside the folder, or None for anything else."""
-        if entry.is_symlink() and not self._is_inside(entry.path):
+        if entry.is_symlink() and not Path(os.path.realpath(entry)).is_relative_to(self._root):
             return None
         try:
             return _state_of(entry.path)
         except OSError:
             return None  # deleted during the scan, or a dangling link
-
-    def _is_inside(self, path: str) -> bool:
-        return Path(os.path.realpath(path)).is_relative_to(self._root)
 
     def _ready(self, found: dict[str, _FileState]) -> list[tuple[str, _FileState]]:
         """Return the changed files that have been stable for the settle time."""

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from embedq.app.listeners import ListenerService
     from embedq.workers.manager import ConsumerManager
-    from embedq.workers.shutdown import Drainable, Report, Signals
+    from embedq.workers.shutdown import Report, Signals
 
 #: How long a stop waits for a start, which blocks while the host does not respond.
 _START_TIMEOUT_S: Final = 10.0
@@ -186,17 +186,10 @@ class Lifecycle:
                     if burst
                     else nullcontext(),
                 ):
-                    return drain_on_signal(self._with_listeners(manager), signals, seconds)
+                    return drain_on_signal(manager, signals, seconds, self.listeners)
             finally:
                 if self._signals is signals:
                     self._finish(self.manager)
-
-    def _with_listeners(self, consumers: Drainable) -> Drainable:
-        if self.listeners is None:
-            return consumers
-        from embedq.app.listeners import CombinedDrain  # noqa: PLC0415
-
-        return CombinedDrain(consumers, self.listeners)
 
     # Stopping
 

@@ -21,7 +21,6 @@ from embedq.workers.services import ServiceFactory
 
 if TYPE_CHECKING:
     from embedq.broker.backend import Backend
-    from embedq.workers.shutdown import Drainable, Report
 
 
 class ListenerConfig:
@@ -168,25 +167,6 @@ class ListenerService(ServiceFactory):
                 listener.inner.end_grace_period()
 
     hurry = end_grace_period  # Compatibility alias (0.1.0).
-
-
-class CombinedDrain:
-    """Drains consumers and listeners together, so that a second signal interrupts both."""
-
-    def __init__(self, consumers: Drainable, listeners: ListenerService) -> None:
-        self._consumers = consumers
-        self._listeners = listeners
-
-    def drain(self, grace_s: float, *, reason: str = "stop") -> Report:
-        """Drain the consumers, then wait for the listeners' clients to disconnect."""
-        report = self._consumers.drain(grace_s, reason=reason)
-        self._listeners.close()
-        return report
-
-    def end_grace_period(self) -> None:
-        """End the grace period of both consumers and listeners."""
-        self._consumers.end_grace_period()
-        self._listeners.end_grace_period()
 
 
 class BrokerListener:

@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from embedq.net.listener import ListenerStats
     from embedq.workers.manager import ConsumerManager
     from embedq.workers.process_pool import ProcessPool
-    from embedq.workers.spec import ConsumerSpec
     from embedq.workers.task_pool import TaskPool
     from embedq.workers.thread_pool import ThreadPool
 
@@ -42,19 +41,14 @@ if TYPE_CHECKING:
 _STOP_TIMEOUT_S = 0.1
 
 
+@dataclass(eq=False, repr=False)
 class ProcessReporter(ServiceFactory):
     """Lists this process in `Admin.processes` during one run of the broker."""
 
-    def __init__(
-        self,
-        node: Node,
-        manager: ConsumerManager,
-        listeners: Callable[[], Iterable[ListenerStats]],
-    ) -> None:
-        self._node = node
-        self._manager = manager
-        self._listeners = listeners
-        self._started_ms = 0
+    _node: Node
+    _manager: ConsumerManager
+    _listeners: Callable[[], Iterable[ListenerStats]]
+    _started_ms: int = 0
 
     def create_service(self, backend: Backend) -> Service:
         """Return a registration with a local engine, or a thread that reports to a remote one."""
@@ -129,7 +123,7 @@ def _consumer_info(pools: Sequence[ThreadPool | TaskPool | ProcessPool]) -> Cons
         name=pool.spec.name,
         queue=pool.spec.queue,
         group=pool.spec.group,
-        pool=_pool_kind(pool.spec),
+        pool=pool.spec.pool_kind,
         concurrency=getattr(pool, "size", pool.spec.concurrency),
         running=pool.running,
         stuck=len(stuck),
@@ -140,12 +134,6 @@ def _consumer_info(pools: Sequence[ThreadPool | TaskPool | ProcessPool]) -> Cons
         failed_workers=len(errors),
         start_error=errors[0] if errors else "",
     )
-
-
-def _pool_kind(spec: ConsumerSpec) -> str:
-    if spec.uses_processes:
-        return "process"
-    return "async" if spec.signature.is_async else "thread"
 
 
 def _program() -> str:

@@ -14,7 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -128,15 +128,13 @@ def _launch_lock(path: str) -> Iterator[None]:
         fd = open_descriptor(lock_path, os.O_RDWR | os.O_CREAT | NO_FOLLOW, 0o600)
     except OSError as error:
         raise StoreFailed(f"cannot open {lock_path}: {error.strerror}") from error
-    try:
+    with ExitStack() as stack:
+        stack.callback(os.close, fd)
         if not locks.try_lock(fd):
             raise StoreInUse(f"database {path}: another process is starting a sidecar")
-        try:
-            yield
-        finally:
-            locks.unlock(fd)  # explicitly, because a forked child may share the descriptor
-    finally:
-        os.close(fd)
+        # Unlock explicitly, because a forked child may share the descriptor.
+        stack.callback(locks.unlock, fd)
+        yield
 
 
 def _spawn(config: SidecarConfig) -> subprocess.Popen[bytes]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 
 from embedq.jobs.job import AnyJob, JobOptions
 from embedq.jobs.naming import name_when_run
@@ -12,6 +13,7 @@ from embedq.workers.worker_context import is_worker
 _log = logging.getLogger("embedq.jobs")
 
 
+@dataclass(eq=False, repr=False)
 class ScriptAliases:
     """Declares jobs again under the names that they have in a script. See `naming`.
 
@@ -19,16 +21,11 @@ class ScriptAliases:
     caller holds the registry's lock.
     """
 
-    def __init__(
-        self,
-        jobs: Mapping[str, AnyJob],
-        declare: Callable[[AnyJob, JobOptions, list[str]], object],
-    ) -> None:
-        self._jobs = jobs
-        self._declare = declare
-        self._targets: dict[str, list[str]] = {}
-        #: The aliases that are not declared yet.
-        self.pending: dict[str, tuple[AnyJob, JobOptions]] = {}
+    _jobs: Mapping[str, AnyJob]
+    _declare: Callable[[AnyJob, JobOptions, list[str]], object]
+    _targets: dict[str, list[str]] = field(default_factory=dict)
+    #: The aliases that are not declared yet.
+    pending: dict[str, tuple[AnyJob, JobOptions]] = field(default_factory=dict)
 
     def offer(self, job: AnyJob, options: JobOptions) -> None:
         """Record the alias of a job with a default name, if it has one."""

@@ -11,7 +11,6 @@ from typing import Any, Self
 
 from embedq.errors import InvalidOption
 from embedq.jobs.job import AnyJob, C, Job, P, R
-from embedq.workers.signature import inspect_signature
 
 _log = logging.getLogger("embedq.jobs")
 
@@ -62,14 +61,6 @@ class MethodJob(Job[P, C, R]):
         except TypeError:
             return False
         return True
-
-
-def is_unbound_method(function: Callable[..., object]) -> bool:
-    """Return whether `function` is defined in a class body and takes `self` or `cls`."""
-    owner = getattr(function, "__qualname__", "").rpartition(".")[0]
-    if not inspect.isfunction(function) or not owner or owner.endswith("<locals>"):
-        return False
-    return next(iter(inspect_signature(function).parameters), None) in {"self", "cls"}
 
 
 def number_instances(job: AnyJob, previous: AnyJob | None) -> None:

@@ -30,7 +30,7 @@ from embedq.jobs.handle import JobHandle, display_redactor, handles_for, job_seq
 from embedq.jobs.host import BatchProducer, JobBroker
 from embedq.jobs.inspection.unknown import UnknownCallCheck
 from embedq.jobs.job import AnyJob, Job, JobOptions, inherit_options
-from embedq.jobs.methods import MethodJob, class_suffix, is_unbound_method, number_instances
+from embedq.jobs.methods import MethodJob, class_suffix, number_instances
 from embedq.jobs.schedules.scheduler import Scheduler
 from embedq.jobs.status import (
     JobPage,
@@ -49,7 +49,7 @@ from embedq.support.lazy_modules import lazy_module
 from embedq.support.locks import new_rlock
 from embedq.support.log_levels import LEVELS
 from embedq.workers.running_job import CURRENT_JOB
-from embedq.workers.signature import describe_handler
+from embedq.workers.signature import describe_handler, is_unbound_method
 
 if TYPE_CHECKING:
     from zoneinfo import ZoneInfo
@@ -157,8 +157,9 @@ class Jobs:
             JobNotFound: `before` or `parent` is not a job id.
             UnsupportedOption: The host runs a version of embedq that lacks one of the filters.
         """
-        selection = self._filter(
-            state, name, queue, search, since, until, errors=errors, parent=parent
+        view = self._broker.holder.view
+        selection = job_search.make_filter(
+            view, state, name, queue, since, until, search=search, errors=errors, parent=parent
         )
         return self._page(selection, before, limit, None).jobs
 
@@ -183,8 +184,9 @@ class Jobs:
             A page with the `jobs` found so far. Unless its `before` is None, pass that to the
                 next call to continue.
         """
-        selection = self._filter(
-            state, name, queue, text, since, until, errors=errors, parent=parent
+        view = self._broker.holder.view
+        selection = job_search.make_filter(
+            view, state, name, queue, since, until, search=text, errors=errors, parent=parent
         )
         seconds = None if timeout is None else parse_duration(timeout, "timeout")
         return self._page(selection, before, limit, seconds)
@@ -200,34 +202,11 @@ class Jobs:
         parent: str | None = None,
     ) -> dict[str, int]:
         """Count what `list` finds in each state, and under "errors" with `errors=True`."""
-        selection = self._filter(
-            None, name, queue, search, since, until, errors=False, parent=parent
+        view = self._broker.holder.view
+        selection = job_search.make_filter(
+            view, None, name, queue, since, until, search=search, parent=parent
         )
         return {key: count.jobs for key, count in self._search(selection).counts().items()}
-
-    def _filter(
-        self,
-        state: JobState | None,
-        name: str | None,
-        queue: str | None,
-        search: str | None,
-        since: PastTime | None,
-        until: PastTime | None,
-        *,
-        errors: bool,
-        parent: str | None,
-    ) -> job_scan.JobFilter:
-        return job_search.make_filter(
-            self._broker.holder.view,
-            state=state,
-            name=name,
-            queue=queue,
-            search=search,
-            since=since,
-            until=until,
-            errors=errors,
-            parent=parent,
-        )
 
     def _search(self, selection: job_scan.JobFilter) -> job_search.JobSearch:
         view = self._broker.holder.view

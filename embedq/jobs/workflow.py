@@ -11,7 +11,14 @@ from typing import Any, Final, Generic, Literal, NamedTuple, NoReturn, TypeVar, 
 from embedq.broker.features import Feature
 from embedq.broker.jobs.suspension import Children, WaitRequest
 from embedq.clock import parse_duration, to_ms
-from embedq.errors import InvalidOption, InvalidPayload, JobError, UsageError, short_repr
+from embedq.errors import (
+    InvalidOption,
+    InvalidPayload,
+    JobError,
+    UsageError,
+    invalid_value,
+    short_repr,
+)
 from embedq.jobs.call import JobCall
 from embedq.jobs.context import CURRENT_JOB, current_job
 from embedq.jobs.encoding.values import ValueCodec, type_codec
@@ -185,11 +192,7 @@ def _first(
 
 def _checked_signals(signals: object) -> list[str]:
     if isinstance(signals, str | bytes) or not isinstance(signals, Iterable):
-        raise InvalidOption(
-            f"signals must be a list of names, got {short_repr(signals)}",
-            hint='write signals=["stop"]',
-            argument="signals",
-        )
+        raise invalid_value("signals", signals, "a list of names", 'write signals=["stop"]')
     names = [check_key(each, "signal name") for each in islice(signals, _SIGNALS_MAX + 1)]
     if len(names) > _SIGNALS_MAX:
         raise InvalidOption(
@@ -444,10 +447,6 @@ def _duration_ms(duration: Duration, argument: str) -> int:
         return 0
     seconds = parse_duration(duration, argument)
     if seconds > LIMITS.delay_max_s:
-        raise InvalidOption(
-            f"{argument} must be at most {LIMITS.delay_max_s / 86_400:g} days, "
-            f"got {short_repr(duration)}",
-            hint="use several waits, or no timeout",
-            argument=argument,
-        )
+        expected = f"at most {LIMITS.delay_max_s / 86_400:g} days"
+        raise invalid_value(argument, duration, expected, "use several waits, or no timeout")
     return to_ms(seconds)

@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Protocol
 from urllib.parse import quote
@@ -138,23 +138,17 @@ def backup(
     return BackupReport(path, copied, messages, clock.monotonic() - started)
 
 
+@dataclass(eq=False, repr=False)
 class _StepCallback:
     """SQLite's progress callback. Releases the writer lock between backup steps."""
 
-    def __init__(
-        self,
-        connection: sqlite3.Connection,
-        lock: Lock,
-        settle: Callable[[], object] | None,
-        progress: Callable[[int, int], object] | None,
-    ) -> None:
-        self.connection = connection
-        self.lock = lock
-        self._settle = settle
-        self._progress = progress
-        self.thread_id = threading.get_ident()
-        self.source = ""
-        self.interrupted: BaseException | None = None
+    connection: sqlite3.Connection
+    lock: Lock
+    _settle: Callable[[], object] | None
+    _progress: Callable[[int, int], object] | None
+    thread_id: int = field(default_factory=threading.get_ident)
+    source: str = ""
+    interrupted: BaseException | None = None
 
     def acquire(self) -> None:
         """Acquire the writer lock and register this thread as its holder."""

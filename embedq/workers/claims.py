@@ -136,10 +136,6 @@ class Claimer:
             else:
                 self._wait(delay)
 
-    def settle(self, settlements: Settlements) -> None:
-        """Settle messages, retrying transient errors."""
-        self.settle_and_claim(settlements, 0)
-
     def next_leases(self, buffer: PrefetchBuffer) -> Sequence[Lease]:
         """Return the messages for the next handler call, committing and claiming as necessary.
 
@@ -214,7 +210,8 @@ class Claimer:
             suspect = next((lease for lease in claimed if lease.is_suspect), None)
             if suspect is not None:
                 # It may crash the process again, which must not count against other messages.
-                self.settle([(lease, RELEASED) for lease in leases if lease is not suspect])
+                others: Settlements = [(each, RELEASED) for each in leases if each is not suspect]
+                self.settle_and_claim(others, 0)
                 return [suspect]
             remaining = deadline - backend.monotonic()
             if len(leases) >= size or remaining <= 0 or self._is_closed():

@@ -216,25 +216,16 @@ class ConsumerManager:
             if self._halted:
                 pool.halt()
             pool.start()
-        kind = "async" if spec.signature.is_async else "thread"
-        runner.emit(
-            "consumer_registered",
-            concurrency=size or spec.concurrency,
-            kind="process" if spec.uses_processes else kind,
-        )
+        concurrency = size or spec.concurrency
+        runner.emit("consumer_registered", concurrency=concurrency, kind=spec.pool_kind)
 
     def _make_pool(
         self, spec: ConsumerSpec, runner: Runner, size: int | None
     ) -> ThreadPool | TaskPool | ProcessPool:
-        if spec.uses_processes:
-            return self._make_process_pool(spec, runner, size)
-        if spec.signature.is_async and spec.batch is None:
-            return TaskPool(runner, self._notifier, self._prefetcher, self._event_loop())
-        return ThreadPool(runner, self._notifier, self._prefetcher, self._event_loop)
-
-    def _make_process_pool(
-        self, spec: ConsumerSpec, runner: Runner, size: int | None
-    ) -> ProcessPool:
+        if not spec.uses_processes:
+            if spec.signature.is_async and spec.batch is None:
+                return TaskPool(runner, self._notifier, self._prefetcher, self._event_loop())
+            return ThreadPool(runner, self._notifier, self._prefetcher, self._event_loop)
         from embedq.workers.process_pool import ProcessPool  # noqa: PLC0415  # loads multiprocessing
 
         if self._application is None or self._application.path == MEMORY:

@@ -73,9 +73,7 @@ def make_spec(
         _check_type(type, queue)
     _check_pool(pool, is_async=signature.is_async)
     check_int("concurrency", concurrency, 1, _max_concurrency(signature, batch, pool))
-    _check_bool("compete", compete)
-    _check_retry(retry)
-    _check_name(name)
+    _check_types(compete, retry, name)
     name = name or _name_of(function)
     if pool == "process":
         reference_to(function, queue, group, name)
@@ -148,21 +146,15 @@ def _recycling(pool: object, options: Mapping[str, object]) -> dict[str, Any]:
         check_int("max_messages", given["max_messages"], 1, 1_000_000_000)
         found["max_messages"] = given["max_messages"]
     if "max_rss" in given:
-        found["max_rss"] = _parse_size("max_rss", given["max_rss"])
+        found["max_rss"] = parse_size(given["max_rss"], "max_rss")
+        if found["max_rss"] < _RSS_MIN:
+            raise _invalid("max_rss", given["max_rss"], f"at least {_RSS_MIN >> 20} MiB")
     if "max_age" in given:
         seconds = parse_duration(given["max_age"], "max_age")  # type: ignore[arg-type]
         if seconds < _AGE_MIN_S:
             raise _invalid("max_age", given["max_age"], f"{_AGE_MIN_S:g} seconds or more")
         found["max_age"] = seconds
     return found
-
-
-def _parse_size(argument: str, value: object) -> int:
-    """Parse a byte count or a string such as "500MB" or "2GiB"."""
-    size = parse_size(value, argument)
-    if size < _RSS_MIN:
-        raise _invalid(argument, value, f"at least {_RSS_MIN >> 20} MiB")
-    return size
 
 
 def parse_timeout(value: Duration | None) -> float | None:
@@ -203,19 +195,13 @@ def check_int(argument: str, value: object, low: int, high: int) -> None:
         raise _invalid(argument, value, f"an integer from {low} to {high}")
 
 
-def _check_retry(value: object) -> None:
-    if value is not None and not isinstance(value, RetryPolicy):
-        raise _invalid("retry", value, "a RetryPolicy", "write retry=RetryPolicy(max_attempts=3)")
-
-
-def _check_name(value: object) -> None:
-    if value is not None and (not isinstance(value, str) or not value):
-        raise _invalid("name", value, "a non-empty str", "omit it to use the function's name")
-
-
-def _check_bool(argument: str, value: object) -> None:
-    if type(value) is not bool:
-        raise _invalid(argument, value, "True or False")
+def _check_types(compete: object, retry: object, name: object) -> None:
+    if not isinstance(compete, bool):
+        raise _invalid("compete", compete, "True or False")
+    if not isinstance(retry, RetryPolicy | None):
+        raise _invalid("retry", retry, "a RetryPolicy", "write retry=RetryPolicy(max_attempts=3)")
+    if name is not None and (not isinstance(name, str) or not name):
+        raise _invalid("name", name, "a non-empty str", "omit it to use the function's name")
 
 
 def _invalid(

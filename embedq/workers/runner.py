@@ -259,7 +259,7 @@ class Runner:
         kept = []
         for lease in invocation.leases:
             try:
-                bodies.append(self._decode(lease))
+                bodies.append(decode(lease.message.kind, lease.message.body, self._type))
                 kept.append(lease)
             except BaseException as error:  # noqa: BLE001 - as above
                 invocation.undecoded.append((lease, self._decode_failure(lease, error)))
@@ -275,10 +275,6 @@ class Runner:
 
         invocation.batch = Batch(bodies, deliveries)
         return (bodies if self.spec.signature.takes == "bodies" else invocation.batch), None
-
-    def _decode(self, lease: Lease) -> object:
-        message = lease.message
-        return decode(message.kind, message.body, self._type)
 
     def _delivery(self, lease: Lease) -> Delivery[Any]:
         delivery: Delivery[Any] = Delivery(self.backend, lease, self._type)
@@ -310,9 +306,9 @@ class Runner:
         """Handle the less common return values. Its closures would slow down `returned`."""
         if value is None:
             return self._settlements(invocation, lambda _: ACK)
-        unfinished = _unfinished(value)
-        if unfinished is not None:
-            return self.raised(invocation, _unfinished_error(self.spec, unfinished))
+        error = _unfinished_error(self.spec, value)
+        if error is not None:
+            return self.raised(invocation, error)
         return self._settlements(
             invocation, lambda lease: self.outcomes.returned(value, self.attempt_info(lease))
         )
@@ -488,22 +484,19 @@ def _attempt(invocation: Invocation) -> int:
     return invocation.leases[0].attempt if invocation.leases else 0
 
 
-def _unfinished(value: object) -> str | None:
-    """Describe `value` if it is work that has not run. Acknowledging it would lose that work."""
-    if isinstance(value, CoroutineType):
-        value.close()  # Avoids a "never awaited" warning later.
-        return "a coroutine"
+def _unfinished_error(spec: ConsumerSpec, value: object) -> TypeError | None:
+    """Return an error if `value` is work that has not run. Acknowledging it would lose that."""
     if isinstance(value, GeneratorType | AsyncGeneratorType):
-        return "a generator"
-    return "an awaitable" if hasattr(type(value), "__await__") else None
-
-
-def _unfinished_error(spec: ConsumerSpec, what: str) -> TypeError:
-    if what == "a generator":
         return TypeError(
             f"the handler {spec.name!r} returned a generator, and none of its code has run: "
             "call it in a loop, or remove the yield"
         )
+    if not hasattr(type(value), "__await__"):
+        return None
+    what = "an awaitable"
+    if isinstance(value, CoroutineType):
+        value.close()  # Avoids a "never awaited" warning later.
+        what = "a coroutine"
     return TypeError(
         f"the handler {spec.name!r} returned {what} that was never awaited: await it, and declare "
         "the handler and its decorators with async def"

@@ -55,10 +55,6 @@ class Pool(Protocol):
         """Whether the pool has stopped, not counting stuck handlers."""
 
     @property
-    def running(self) -> int:
-        """The number of messages being handled."""
-
-    @property
     def cancel_grace_s(self) -> float:
         """Seconds that handlers need after cancellation, or 0 for the default."""
 
@@ -271,7 +267,19 @@ class Drainable(Protocol):
         """End the grace period immediately."""
 
 
-def drain_on_signal(consumers: Drainable, signals: Signals, grace_s: float) -> Report:
+class Listeners(Protocol):
+    """The network listeners, whose clients are drained together with the consumers."""
+
+    def close(self) -> None:
+        """Wait until all clients have disconnected."""
+
+    def end_grace_period(self) -> None:
+        """Disconnect the remaining clients."""
+
+
+def drain_on_signal(
+    consumers: Drainable, signals: Signals, grace_s: float, listeners: Listeners | None = None
+) -> Report:
     """Drain after the first signal or `stop`. A second signal ends the grace period.
 
     The drain runs on another thread so that the caller can keep handling signals. An exception
@@ -283,7 +291,10 @@ def drain_on_signal(consumers: Drainable, signals: Signals, grace_s: float) -> R
 
     def work() -> None:
         try:
-            results.append(consumers.drain(grace_s, reason=reason))
+            report = consumers.drain(grace_s, reason=reason)
+            if listeners is not None:
+                listeners.close()
+            results.append(report)
         except BaseException as error:  # noqa: BLE001 - raised below, on the caller's thread
             results.append(error)
         signals.stop()
@@ -293,6 +304,8 @@ def drain_on_signal(consumers: Drainable, signals: Signals, grace_s: float) -> R
     while not results:
         if signals.wait() is not None:
             consumers.end_grace_period()
+            if listeners is not None:
+                listeners.end_grace_period()
     thread.join()
     if isinstance(results[0], BaseException):
         raise results[0]

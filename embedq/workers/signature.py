@@ -61,7 +61,7 @@ def read_signature(function: Callable[..., object], *, batch: bool = False) -> S
             f"the parameters of {handler_name} cannot be read: {error}",
             hint="wrap it in a plain function: def handle(body): ...",
         ) from error
-    if parameters and _is_unbound(function, parameters[0].name):
+    if is_unbound_method(function):
         raise InvalidOption(
             f"{handler_name} is an unbound method, so {parameters[0].name!r} has no value",
             hint="register a bound method: queue.consumer(Mailer().send)",
@@ -256,11 +256,12 @@ def _not_callable_hint(function: object) -> str:
     return "decorate a function: @queue.consumer"
 
 
-def _is_unbound(function: Callable[..., object], first: str) -> bool:
-    """Whether `function` is a method that is not bound to an instance."""
-    parent = getattr(function, "__qualname__", "").rpartition(".")[0]
-    in_class = bool(parent) and not parent.endswith("<locals>")
-    return first in {"self", "cls"} and in_class and inspect.isfunction(function)
+def is_unbound_method(function: Callable[..., object]) -> bool:
+    """Return whether `function` is defined in a class body and takes `self` or `cls`."""
+    owner = getattr(function, "__qualname__", "").rpartition(".")[0]
+    if not inspect.isfunction(function) or not owner or owner.endswith("<locals>"):
+        return False
+    return next(iter(inspect_signature(function).parameters), None) in {"self", "cls"}
 
 
 def _annotations_of(
@@ -314,13 +315,11 @@ def _type_argument(annotation: object, name: str) -> object:
         others = [each for each in inner if each is not types.NoneType]
         return _type_argument(others[0], name) if len(others) == 1 else None
     kind = origin or annotation
-    if not isinstance(kind, type) or (kind.__name__, _package(kind)) != (name, "embedq"):
+    if not isinstance(kind, type) or kind.__module__.partition(".")[0] != "embedq":
+        return None
+    if kind.__name__ != name:
         return None
     return inner[0] if inner else _EMPTY
-
-
-def _package(kind: type) -> str:
-    return kind.__module__.partition(".")[0]
 
 
 def _caller(

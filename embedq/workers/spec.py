@@ -110,6 +110,13 @@ class ConsumerSpec(msgspec.Struct, eq=False, kw_only=True):
         """Whether any handler needs an event loop."""
         return self.signature.is_async if self.router is None else self.router.uses_loop
 
+    @property
+    def pool_kind(self) -> str:
+        """The pool's name in events and reports: "process", "async" or "thread"."""
+        if self.uses_processes:
+            return "process"
+        return "async" if self.signature.is_async else "thread"
+
     def handler_name(self, body: bytes) -> str:
         """Return the name of the job that a message calls, or else the consumer's name."""
         return (self.router and job_name(body)[:255]) or self.name

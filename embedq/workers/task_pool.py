@@ -17,9 +17,7 @@ from contextlib import suppress
 from time import perf_counter
 from typing import Any, Final
 
-from embedq.broker.backend import Backend
 from embedq.broker.dispositions import RELEASED, UNSTARTED, Ack
-from embedq.broker.monitoring.processes import StuckCall
 from embedq.broker.state import Lease
 from embedq.platform.sockets import new_background_loop
 from embedq.propagation import context_without
@@ -30,7 +28,7 @@ from embedq.workers.runner import Runner, count_released
 from embedq.workers.supervision import (
     run_with_restart,
 )
-from embedq.workers.thread_pool import CANCEL_GRACE_S, running_loop
+from embedq.workers.thread_pool import CANCEL_GRACE_S, LocalPool, running_loop
 from embedq.workers.timeout_monitor import Notifier
 
 #: Seconds without a response after which the loop is reported as blocked.
@@ -42,7 +40,7 @@ _STACK_FRAMES: Final = 12
 _TEARDOWN_S: Final = 1.0
 
 
-class TaskPool:
+class TaskPool(LocalPool):
     """The tasks of one `async def` consumer."""
 
     def __init__(
@@ -52,15 +50,9 @@ class TaskPool:
         prefetcher: Prefetcher,
         loop: asyncio.AbstractEventLoop,
     ) -> None:
-        self.runner = runner
-        self.spec = runner.spec
-        self.backend: Backend = runner.backend
-        self.notifier = notifier
+        super().__init__(runner, notifier)
         self.closed = False
         self.ended = False
-        self.finished = 0
-        self.released = 0
-        self._stuck: dict[Invocation, StuckCall] = {}
         self.cancel_grace_s = 0.0
         self._loop = loop
         self._tasks: dict[Invocation, asyncio.Task[None]] = {}
@@ -68,7 +60,6 @@ class TaskPool:
         #: The context that handler tasks copy. One task starts the next, but must not affect it.
         self._context = contextvars.Context()
         self._committing = False
-        self._halted = False
         self._claiming: asyncio.Task[None] | None = None
         self._dispatcher: asyncio.Task[None] | None = None
         self._wakeup: asyncio.Event | None = None
@@ -99,15 +90,6 @@ class TaskPool:
     def running_calls(self) -> list[tuple[int, int]]:
         """Return the first seq and the pid of each running handler call."""
         return [(each.leases[0].seq, os.getpid()) for each in list(self._tasks)]
-
-    @property
-    def stuck(self) -> int:
-        """The number of abandoned tasks that are still running."""
-        return len(self._stuck)
-
-    def stuck_calls(self) -> list[StuckCall]:
-        """Return the calls of those tasks."""
-        return list(self._stuck.copy().values())
 
     def _add_stuck(self, invocation: Invocation) -> None:
         seconds = 0.0 if invocation.began is None else perf_counter() - invocation.began
@@ -422,10 +404,6 @@ class TaskPool:
         if task is None or task in list(self._tasks.values()):
             return False
         return getattr(task.get_coro(), "cr_code", None) is TaskPool._handle.__code__
-
-    def halt(self) -> None:
-        """See `ConsumerManager.halt`."""
-        self._halted = True
 
     def close(self) -> None:
         """Stop claiming. The dispatcher exits once all tasks have finished and are settled."""

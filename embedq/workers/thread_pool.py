@@ -58,7 +58,34 @@ class Slot:
         )
 
 
-class ThreadPool:
+class LocalPool:
+    """The state of a pool whose handlers run in this process, on threads or as tasks."""
+
+    def __init__(self, runner: Runner, notifier: Notifier) -> None:
+        self.runner = runner
+        self.spec = runner.spec
+        self.backend: Backend = runner.backend
+        self.notifier = notifier
+        self.finished = 0
+        self.released = 0
+        self._stuck: dict[Slot | Invocation, StuckCall] = {}
+        self._halted = False
+
+    @property
+    def stuck(self) -> int:
+        """The number of abandoned threads or tasks that are still running."""
+        return len(self._stuck)
+
+    def stuck_calls(self) -> list[StuckCall]:
+        """Return the calls of those threads or tasks."""
+        return list(self._stuck.copy().values())
+
+    def halt(self) -> None:
+        """See `ConsumerManager.halt`."""
+        self._halted = True
+
+
+class ThreadPool(LocalPool):
     """The threads of one consumer.
 
     Async batch handlers, and async jobs that share a queue with `def` jobs, run on the loop that
@@ -72,13 +99,7 @@ class ThreadPool:
         prefetcher: Prefetcher,
         get_loop: Callable[[], asyncio.AbstractEventLoop],
     ) -> None:
-        self.runner = runner
-        self.spec = runner.spec
-        self.backend: Backend = runner.backend
-        self.notifier = notifier
-        self.finished = 0
-        self.released = 0
-        self._stuck: dict[Slot, StuckCall] = {}
+        super().__init__(runner, notifier)
         harness = runner.spec.harness
         self.cancel_grace_s = 0.0 if harness is None else harness.cancel_grace_s
         self._get_loop = get_loop
@@ -88,7 +109,6 @@ class ThreadPool:
         self._slots: list[Slot] = []
         self._lock = new_lock()
         self._closing = threading.Event()
-        self._halted = False
         self._number = 0
 
     def start(self) -> None:
@@ -133,15 +153,6 @@ class ThreadPool:
         """Return the first seq and the pid of each running handler call."""
         runs = [slot.invocation for slot in list(self._slots)]
         return [(each.leases[0].seq, os.getpid()) for each in runs if each is not None]
-
-    @property
-    def stuck(self) -> int:
-        """The number of abandoned threads that are still running."""
-        return len(self._stuck)
-
-    def stuck_calls(self) -> list[StuckCall]:
-        """Return the calls of those threads."""
-        return list(self._stuck.copy().values())
 
     @property
     def ended(self) -> bool:
@@ -332,10 +343,6 @@ class ThreadPool:
                 self.runner.emit("slot_replaced", stuck=stuck)
                 return
         self.runner.report_error(error)
-
-    def halt(self) -> None:
-        """See `ConsumerManager.halt`."""
-        self._halted = True
 
     def close(self) -> None:
         """Stop claiming. Each thread exits when its handler returns."""

@@ -7,7 +7,7 @@ import queue
 from collections.abc import Callable, Mapping, MutableSequence
 from contextlib import suppress
 from enum import IntEnum
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
 
 import msgspec
 
@@ -27,7 +27,7 @@ CELLS: Final = 9
 _DEADLINE, _BUSY, _SEQ, _FINISHED, _RELEASED = range(5)
 _ACTION, _TIMEOUT, _RETRY_DELAY, _STOPPING = range(5, CELLS)
 
-
+T = TypeVar("T", bound=float)
 _log = logging.getLogger("embedq.workers")
 
 #: The maximum number of unsent notifications. Further events are dropped.
@@ -57,8 +57,35 @@ class HaltFlag(NamedTuple):
     handlers_may_set: bool
 
 
+class _Cell(Generic[T]):
+    """An attribute of `WorkerStatus` that is stored in one of its cells."""
+
+    def __init__(self, index: int, kind: Callable[[float], T]) -> None:
+        self._index = index
+        self._kind = kind
+
+    def __get__(self, status: WorkerStatus, _owner: type) -> T:
+        return self._kind(status.cells[self._index])
+
+    def __set__(self, status: WorkerStatus, value: T) -> None:
+        status.cells[self._index] = value
+
+
 class WorkerStatus:
     """A worker's counters, readable even if it is blocked or dead. Each has a single writer."""
+
+    #: The monotonic deadline of the running handler, or 0.0 if there is none.
+    deadline = _Cell(_DEADLINE, float)
+    #: The number of messages being handled.
+    busy = _Cell(_BUSY, int)
+    #: The number of messages whose handler has finished.
+    finished = _Cell(_FINISHED, int)
+    #: The number of messages released unfinished.
+    released = _Cell(_RELEASED, int)
+    #: Whether the worker will exit without starting another handler.
+    stopping = _Cell(_STOPPING, bool)
+    #: What the CANCEL signal means. Written by the application.
+    action = _Cell(_ACTION, lambda value: SignalAction(int(value)))
 
     def __init__(self, cells: MutableSequence[float]) -> None:
         self.cells = cells
@@ -78,15 +105,6 @@ class WorkerStatus:
         if released:
             cells[_RELEASED] += released
 
-    @property
-    def deadline(self) -> float:
-        """The monotonic deadline of the running handler, or 0.0 if there is none."""
-        return self.cells[_DEADLINE]
-
-    @deadline.setter
-    def deadline(self, deadline: float) -> None:
-        self.cells[_DEADLINE] = deadline
-
     def has_timed_out(self) -> bool:
         """Return whether the running handler has passed its deadline."""
         return 0 < self.deadline <= SystemClock.monotonic()
@@ -101,42 +119,9 @@ class WorkerStatus:
         self.cells[_TIMEOUT], self.cells[_RETRY_DELAY] = seconds
 
     @property
-    def busy(self) -> int:
-        """The number of messages being handled."""
-        return int(self.cells[_BUSY])
-
-    @property
     def seq(self) -> int:
         """The first message being handled, or 0."""
         return int(self.cells[_SEQ]) if self.busy else 0
-
-    @property
-    def finished(self) -> int:
-        """The number of messages whose handler has finished."""
-        return int(self.cells[_FINISHED])
-
-    @property
-    def released(self) -> int:
-        """The number of messages released unfinished."""
-        return int(self.cells[_RELEASED])
-
-    @property
-    def stopping(self) -> bool:
-        """Whether the worker will exit without starting another handler."""
-        return bool(self.cells[_STOPPING])
-
-    @stopping.setter
-    def stopping(self, stopping: bool) -> None:
-        self.cells[_STOPPING] = stopping
-
-    @property
-    def action(self) -> SignalAction:
-        """What the CANCEL signal means. Written by the application."""
-        return SignalAction(int(self.cells[_ACTION]))
-
-    @action.setter
-    def action(self, action: SignalAction) -> None:
-        self.cells[_ACTION] = action
 
 
 class Notification(msgspec.Struct, frozen=True, array_like=True):

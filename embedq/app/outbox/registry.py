@@ -6,7 +6,8 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any, NamedTuple, TypeVar, cast
+from types import SimpleNamespace
+from typing import Any, TypeVar, cast
 
 from embedq import tracing
 from embedq.app.backend import BackendHolder
@@ -149,7 +150,7 @@ class Outboxes(ServiceFactory):
             for queue, messages in drafts.items():
                 size = max([len(message.body) for message in messages], default=0)
                 if size > limits.body_bytes:
-                    raise body_too_large(_Named(queue), size, limits)
+                    raise body_too_large(SimpleNamespace(name=queue), size, limits)
                 traced = stack.enter_context(tracing.send_span(queue, messages, limits))
                 added = new_rows(scope, queue, messages, now, is_job=is_job)
                 traced += [Receipt(row["key"], 0) for row in added]
@@ -248,7 +249,3 @@ class Outboxes(ServiceFactory):
         for outbox in self._outboxes.values():
             outbox.transfer(lambda transfer: transfer.cancel(key))
         self._check_receiver(key)
-
-
-class _Named(NamedTuple):
-    name: str

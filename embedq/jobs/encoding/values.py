@@ -13,7 +13,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from embedq.errors import InvalidOption, InvalidPayload, short_repr
+from embedq.errors import InvalidPayload, invalid_value
 from embedq.jobs.encoding import marked_json
 from embedq.jobs.encoding.annotations import resolve
 from embedq.payload import JSON, decode, encode, unsupported_type
@@ -284,11 +284,8 @@ def type_codec(hint: object) -> ValueCodec:
         with suppress(NameError, TypeError):
             codec = _codec_for(hint, "argument")
     if codec is None or isinstance(codec, _UnusableCodec):
-        raise InvalidOption(
-            f"type must be a type that JSON can be decoded to, got {short_repr(hint)}",
-            hint="use a type such as bool, list[str] or a dataclass",
-            argument="type",
-        )
+        remedy = "use a type such as bool, list[str] or a dataclass"
+        raise invalid_value("type", hint, "a type that JSON can be decoded to", remedy)
     return codec
 
 

@@ -11,7 +11,9 @@ import msgspec
 from embedq.storage.read.jobs import JobRecord
 
 
-class _Call(msgspec.Struct):
+class StoredCall(msgspec.Struct):
+    """The arguments in the body of a call, as JSON values."""
+
     args: list[Any] = []
     kwargs: dict[str, Any] = {}
     offset: object = 0
@@ -26,7 +28,8 @@ def named_arguments(
     of the signature, all positional arguments remain unnamed.
     """
     try:
-        call = msgspec.json.decode(b"{}" if record.expired else record.body or b"{}", type=_Call)
+        body = None if record.expired else record.body
+        call = msgspec.json.decode(body or b"{}", type=StoredCall)
     except (ValueError, RecursionError):  # any producer can put a malformed body
         return [], {}
     names = parameters[max(0, call.offset) if isinstance(call.offset, int) else 0 :]

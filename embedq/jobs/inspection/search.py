@@ -11,6 +11,7 @@ import re
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -20,9 +21,10 @@ from msgspec.structs import replace
 from embedq.broker.redaction import HIDDEN
 from embedq.broker.redactor import UNAVAILABLE, Redactor
 from embedq.clock import SystemClock, parse_duration
-from embedq.errors import InvalidOption, JobNotFound, UnsupportedOption, short_repr
+from embedq.errors import InvalidOption, JobNotFound, UnsupportedOption, invalid_value, short_repr
 from embedq.ids import MessageIds
 from embedq.jobs.handle import job_seq
+from embedq.jobs.inspection.parameters import StoredCall
 from embedq.jobs.status import PastTime
 from embedq.storage.read.job_scan import JobFilter, ScanResult, is_short_id
 from embedq.storage.read.jobs import LISTED_BYTES, PAGE_MAX, STATES, JobRecord, check_state
@@ -60,13 +62,13 @@ class Count(NamedTuple):
 
 def make_filter(
     view: View,
-    *,
     state: str | None = None,
     name: str | None = None,
     queue: str | None = None,
-    search: str | None = None,
     since: PastTime | None = None,
     until: PastTime | None = None,
+    *,
+    search: str | None = None,
     errors: object = False,
     parent: str | None = None,
 ) -> JobFilter:
@@ -74,8 +76,7 @@ def make_filter(
     check_state(state)
     ids, now_ms, outbox_job = view.ids, view.now_ms(), view.outbox_job
     if not isinstance(errors, bool):
-        message = f"errors must be True or False, got {short_repr(errors)}"
-        raise InvalidOption(message, argument="errors")
+        raise invalid_value("errors", errors, "True or False")
     since_ms, until_ms = _time_ms(since, "since", now_ms), _time_ms(until, "until", now_ms)
     if since_ms is not None and until_ms is not None and since_ms > until_ms:
         raise InvalidOption(
@@ -102,11 +103,9 @@ def _words(search: object) -> tuple[str, ...]:
             words = (word.strip("…") for word in search.lower().split())
             return tuple(dict.fromkeys(filter(None, words)))
     hint = "search for a few words, such as an order number"
-    raise InvalidOption(
-        f"search must be text of at most {SEARCH_CHARS} characters, got {short_repr(search)}",
-        hint=f"pass the number as text: '{short_repr(search)}'" if type(search) is int else hint,
-        argument="search",
-    )
+    if type(search) is int:
+        hint = f"pass the number as text: '{short_repr(search)}'"
+    raise invalid_value("search", search, f"text of at most {SEARCH_CHARS} characters", hint)
 
 
 def _time_ms(time: PastTime | None, name: str, now_ms: int) -> int | None:
@@ -116,11 +115,8 @@ def _time_ms(time: PastTime | None, name: str, now_ms: int) -> int | None:
         try:
             return max(0, now_ms - round(parse_duration(time, name) * 1000))
         except InvalidOption:
-            raise InvalidOption(
-                f"{name} must be an age of zero or more or a datetime, got {short_repr(time)}",
-                hint=_TIME_HINT,
-                argument=name,
-            ) from None
+            expected = "an age of zero or more or a datetime"
+            raise invalid_value(name, time, expected, _TIME_HINT) from None
     if time.utcoffset() is None:
         raise InvalidOption(
             f"{name}={time.isoformat()} has no time zone",
@@ -145,16 +141,14 @@ def jobs_with_short_id(scan: Scan, ids: MessageIds, short_id: str) -> list[JobRe
     return [record for record in search if _has_short_id(record, ids, short_id)]
 
 
+@dataclass(eq=False, repr=False)
 class JobSearch:
     """The jobs that match a filter, newest first."""
 
-    def __init__(
-        self, scan: Scan, ids: MessageIds, redactor: Redactor, selection: JobFilter
-    ) -> None:
-        self._scan = scan
-        self._ids = ids
-        self._redactor = redactor
-        self._selection = selection
+    _scan: Scan
+    _ids: MessageIds
+    _redactor: Redactor
+    _selection: JobFilter
 
     def page(self, before: int | None, limit: int, timeout: float | None = None) -> Found:
         """Return up to `limit` jobs below the seq `before`, or fewer after `timeout` seconds."""
@@ -263,18 +257,12 @@ def _has_failed(record: JobRecord, selection: JobFilter) -> bool:
     return any((selection.since_ms or 0) <= time < until for time in times)
 
 
-class _Arguments(msgspec.Struct):
-    args: list[object] = []
-    kwargs: dict[str, object] = {}
-    offset: object = 0
-
-
 def _searchable_text(record: JobRecord) -> str:
     """Return the name, arguments and errors of a redacted job, in lowercase."""
     errors = (*record.errors, *(failure.error for failure in record.failures))
     parts = [record.name, record.reason, *(f"{each.type}: {each.message}" for each in errors)]
     with suppress(ValueError, RecursionError):  # any producer can put a malformed body
-        call = msgspec.json.decode(record.body or b"{}", type=_Arguments)
+        call = msgspec.json.decode(record.body or b"{}", type=StoredCall)
         pending: list[object] = [each for each in (call.args, call.kwargs) if each]
         parts += (msgspec.json.encode(each).decode() for each in pending)
         while pending:  # also the forms without JSON's escapes, and `name=value`
@@ -296,7 +284,7 @@ def _named_positions(record: JobRecord) -> str:
         return ""
     parts: list[str] = []
     with suppress(ValueError, RecursionError):
-        call = msgspec.json.decode(record.body or b"{}", type=_Arguments)
+        call = msgspec.json.decode(record.body or b"{}", type=StoredCall)
         offset = max(0, call.offset) if isinstance(call.offset, int) else 0
         for position, value in enumerate(call.args, offset):
             if position < len(names) or names[-1].startswith("*"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
 
@@ -74,22 +75,18 @@ class Timeline(Serializable, msgspec.Struct, frozen=True):
     warnings: list[str] = []
 
 
+@dataclass(eq=False, repr=False)
 class TimelineBuilder:
     """Converts and redacts the timeline of `job`, which is not redacted yet."""
 
-    def __init__(
-        self,
-        job: JobRecord,
-        redactor: Redactor,
-        ids: MessageIds,
-        signatures: Mapping[str, Sequence[str]],
-        now_ms: int,
-    ) -> None:
-        self._job = job
-        self._hide = redactor.for_body(job.body)
-        self._ids = ids
-        self._signatures = signatures
-        self._now = now_ms
+    _job: JobRecord
+    _redactor: Redactor
+    _ids: MessageIds
+    _signatures: Mapping[str, Sequence[str]]
+    _now: int
+
+    def __post_init__(self) -> None:
+        self._hide = self._redactor.for_body(self._job.body)
 
     def build(self, stored: TimelineRecord) -> Timeline:
         """Return the timeline. That of an expired job is empty."""
