@@ -549,7 +549,10 @@ class ReleaseAbandonedTask(ReleaseTask):
         """Read the claim's leases only now, when the claim itself has been prepared."""
         self._leases: Sequence[Lease] = self._claim.leases
         _stop_renewal(self._leases)
-        return super().prepare()
+        ops = super().prepare()
+        if (limiter := self._group.index.limiter) is not None:
+            limiter.keep_turns(lease.seq for lease in self._valid)
+        return ops
 
     def _report(self, count: int) -> None:
         if self._leases[0].prefetched_by is None:

@@ -557,10 +557,7 @@ class ReadyIndex:
         """Make due messages ready and return their number."""
         promoted = 0
         for timeline in (self.delayed, self.retries, self.keyed):
-            while timeline.heap:
-                seq = timeline.pop_due(now)
-                if seq is None:
-                    break
+            while timeline.heap and (seq := timeline.pop_due(now)) is not None:
                 entry = self.entries[seq]
                 if entry.key is not None and timeline is self.delayed:
                     self.due_dormant.add(now, seq)

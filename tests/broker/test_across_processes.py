@@ -19,7 +19,7 @@ APPLICATION = """
 import asyncio, fcntl, json, os, sys, time
 import embedq
 
-broker = embedq.Broker("q.db", durability="normal")
+broker = embedq.Broker(os.environ["LOCATION"], durability="normal")
 queue = broker.queue("work")
 
 def handle(name: str, delivery: embedq.Delivery) -> None:
@@ -71,12 +71,12 @@ def start(tmp_path):
     (tmp_path / "application.py").write_text(APPLICATION)
     with ExitStack() as stack:
 
-        def start(env=None, **options):
+        def start(env=None, location="q.db", **options):
             env = env or {**os.environ, "PYTHONPATH": PYTHONPATH}
             process = Application(
                 [sys.executable, "-c", "import application; application.main()"],
                 cwd=tmp_path,
-                env={**env, "OPTIONS": json.dumps(options)},
+                env={**env, "OPTIONS": json.dumps(options), "LOCATION": str(location)},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,
@@ -125,9 +125,9 @@ def test_concurrency_limit_survives_killed_hosts_and_workers(start, starts, tmp_
     assert all(call[3] for call in starts(0))
 
 
-def test_new_key_has_the_next_turn_after_a_failover(start, starts, tmp_path):
-    host = start()
-    worker = start(fair=True, key_header="limit-key")
+def test_new_key_has_the_next_turn_after_a_failover(start, starts, tmp_path, location):
+    host = start(location=location)
+    worker = start(location=location, fair=True, key_header="limit-key")
     host("put('a ' * 20 + 'b ' * 20)")
     starts(1)
     kill(host)

@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-from embedq.broker.claim import ClaimTask, deliverable_leases
+from embedq.broker.claim import ClaimTask, ReleaseAbandonedTask, deliverable_leases
 from embedq.broker.dispositions import UNSTARTED
 from embedq.broker.host import open_engine
 from embedq.broker.limits import limiter, scope
@@ -166,6 +166,41 @@ def test_claims_do_not_wait_for_a_producer_that_outpaces_the_scan(engine, group,
     assert "b" in keys_of(engine.claim(group, 2))
 
 
+@pytest.mark.parametrize("is_scanned_again", [False, True])
+def test_key_keeps_its_turn_if_a_prefetched_message_is_cancelled(
+    engine, queue, group, is_scanned_again
+):
+    declare(engine)
+    first, *_ = put(engine, "abb")
+    engine.settle([(lease, UNSTARTED) for lease in prefetch(engine, group, 2)])
+    if is_scanned_again:
+        put(engine, "x", priority=5)
+        assert keys_of(engine.claim(group)) == "x"
+    put(engine, "a")
+    engine.cancel(queue, first)
+    assert keys_of(engine.claim(group, 3)) == "abb"
+
+
+def test_key_without_messages_loses_its_turn(engine, queue, group):
+    declare(engine)
+    first, *_ = put(engine, "abbcc")
+    engine.settle([(lease, UNSTARTED) for lease in prefetch(engine, group, 1)])
+    engine.cancel(queue, first)
+    assert keys_of(engine.claim(group)) == "b"
+    put(engine, "a")
+    assert keys_of(engine.claim(group, 3)) == "cba"
+
+
+def test_keys_keep_their_turns_if_a_claim_is_abandoned(engine, group):
+    declare(engine)
+    put(engine, "aabbcc")
+    engine.claim(group)
+    task = ClaimTask(engine, group, 1, LEASE_S, engine.session)
+    engine.writer.run(task)
+    engine.writer.run(ReleaseAbandonedTask(engine, group, task))
+    assert keys_of(engine.claim(group, 3)) == "bca"
+
+
 def put_by_name(engine, keys, **options):
     drafts = [draft(key.encode(), 0, None, **options) for key in keys]
     engine.put_drafts(engine.queue("orders"), drafts)
@@ -252,12 +287,14 @@ class Message:
 class Model:
     """Checks each delivery against the documented rules, without predicting the exact order.
 
-    The jobs "f" and "g" are fair, and "p" and "q" are not. The seed selects their limits.
+    The jobs "f" and "g" are fair, and "p" and "q" are not. The seed selects their limits, and
+    whether some messages of "f" have no stored key.
     """
 
     def __init__(self, location, seed):
         self.location, self.random, self.clock = location, random.Random(seed), VirtualClock()
         self.jobs = ("f", "ffg", "ffp", "ffgpq")[seed % 4]
+        self.computes_keys = seed % 3 == 2
         self.slots = {job: self.random.choice((None, None, 1, 2)) for job in "fgq"}
         self.rates = {job: self.random.choice((None, None, 2)) for job in "fgq"}
         self.waiting, self.held, self.starts, self.deliveries = {}, {}, [], 0
@@ -272,6 +309,7 @@ class Model:
                 concurrency_per_key=self.slots[job],
                 rate_per_key=rate and f"{rate}/3s",
                 scope=("job", job),
+                computed_key=self.computes_keys and job == "f",
             )
         declare(self.engine, limits)
 
@@ -329,10 +367,11 @@ class Model:
         choice = self.random.choice
         job, key, priority = choice(self.jobs), choice("aaabbcde"), choice((0, 0, 0, 5))
         delay, ordering_key = choice([(0, None)] * 4 + [(2, None), (0, "x"), (0, "y")])
+        is_by_name = self.computes_keys and job == "f" and choice((False, True))
         message = draft(
-            b"",
+            key.encode(),
             0,
-            {"job": job, "limit-key": key},
+            {"job": job} if is_by_name else {"job": job, "limit-key": key},
             priority=priority,
             ordering_key=ordering_key,
             available_at_ms=self.engine.now_ms() + 1000 * delay if delay else None,
@@ -343,16 +382,19 @@ class Model:
 
     def claim(self):
         count = self.random.choice((1, 1, 4))
-        if self.random.random() < 0.3:
-            leases = prefetch(self.engine, self.group, count)
-        else:
-            leases = self.engine.claim(self.group, count)
+        claim = prefetch if self.random.random() < 0.3 else type(self.engine).claim
+        leases = self.claim_with_keys(claim, count)
         assert leases or not self.allowed(), "a worker is idle"
         for lease in leases:
             self.check_delivery(lease.seq)
             message = self.held[lease] = self.waiting.pop(lease.seq)
             self.starts.append((self.clock.monotonic(), (message.job, message.key)))
             self.deliveries += 1
+
+    def claim_with_keys(self, claim, count):
+        while not (leases := claim(self.engine, self.group, count)) and compute_keys(self.engine):
+            pass
+        return leases
 
     def check_delivery(self, seq):
         allowed = self.allowed()
@@ -370,7 +412,7 @@ class Model:
         """Release a prefetch, which must change nothing."""
         claimed = []
         for _ in range(2):
-            leases = prefetch(self.engine, self.group, 5)
+            leases = self.claim_with_keys(prefetch, 5)
             claimed.append(seqs(leases))
             self.engine.settle([(lease, UNSTARTED) for lease in leases])
         assert all(first == second for first, second in zip(*claimed, strict=False)), "lost turn"
@@ -435,6 +477,7 @@ FAULTS = {
     "no turns": (scope.Turns, "rank", _rank_without_turns),
     "a turn never ends": (scope.Turns, "end", lambda *_: None),
     "a released prefetch uses a turn": (scope.Turns, "restore", lambda *_: None),
+    "a call without a key has no turn": (limiter.FairLimiter, "_awaits_keys", lambda *_: False),
     "incomplete scan": (limiter.FairLimiter, "_is_outpaced", lambda *_: True),
 }
 

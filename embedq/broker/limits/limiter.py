@@ -87,6 +87,8 @@ class Limiter:
         #: The ranks at which leased messages were taken, and those of them that will not start.
         self._taken_at: dict[int, int] = {}
         self._unstarted: set[int] = set()
+        #: Messages that are no longer ready, but may still be in a backlog.
+        self._discarded: set[int] = set()
         self._generation = 0  # the index generation for which the state was built
         self._computed_keys: dict[int, str] = {}  # of leased messages and crash suspects
         self._keys_deadline: float | None = None
@@ -160,7 +162,8 @@ class Limiter:
         others = (each.first() for each in self._scopes.values() if each is not scope)
         end = min(self._scanned_rank, self._end_rank, *[found[0] for found in others if found])
         popped = scope.pop_until("", max(first, end), limit)
-        seqs = [seq for rank in popped if (seq := rank & SEQ_MASK) in self._index.entries]
+        entries, discarded = self._index.entries, self._discarded  # `_is_waiting`, without calls
+        seqs = [n for rank in popped if (n := rank & SEQ_MASK) in entries and n not in discarded]
         self._running.update(dict.fromkeys(seqs, (scope, "")))
         return seqs
 
@@ -209,17 +212,18 @@ class Limiter:
         return self._engine.now_ms() + min(delays) if delays else None
 
     def discard(self, seq: int) -> None:
-        """Remove a message that stays in the index from the backlogs."""
-        for scope in self._scopes.values():
-            scope.discard(seq)
+        """Ignore a message that stays in the index. `_scan` removes many in one search."""
+        self._discarded.add(seq)
+
+    def _is_waiting(self, seq: int) -> bool:
+        return seq in self._index.entries and seq not in self._discarded
 
     def backlog(self) -> Iterator[int]:
         """Iterate over the seqs in all backlogs."""
         if self._generation == self._index.generation:
             for scope in self._scopes.values():
                 for ranks in (*scope.backlogs.values(), scope.unknown.ranks()):
-                    seqs = (rank & SEQ_MASK for rank in ranks)
-                    yield from filter(self._index.entries.__contains__, seqs)
+                    yield from filter(self._is_waiting, (rank & SEQ_MASK for rank in ranks))
 
     @property
     def needs_keys(self) -> bool:
@@ -397,8 +401,8 @@ class Limiter:
     def _first_in_backlogs(self) -> tuple[int, Scope, str] | None:
         best = None
         for scope in self._scopes.values():
-            while (first := scope.first()) and first[0] & SEQ_MASK not in self._index.entries:
-                scope.pop(first[1])  # settled by id
+            while (first := scope.first()) and not self._is_waiting(first[0] & SEQ_MASK):
+                scope.pop(first[1])  # settled by id, or discarded
             if first is not None and (best is None or first[0] < best[0]):
                 best = first[0], scope, first[1]
         return best
@@ -424,6 +428,10 @@ class Limiter:
         index.suspect_leased = leased
         if not moved:
             return False
+        if self._discarded and not self._discarded.isdisjoint(moved):
+            for scope in self._scopes.values():
+                scope.discard(self._discarded)
+            self._discarded = set()
         index.entries.update(moved)
         self._scanned += len(moved)
         for seq, scope, key in self._classify(list(moved)):
@@ -476,8 +484,13 @@ class FairLimiter(Limiter):
     ) -> tuple[list[int], list[tuple[int, Entry]], list[int]]:
         """Remove up to `limit` messages in the order of their turns."""
         fresh, others, order = super().take(limit, now, prefetch=prefetch)
-        if self._awaited_seq and (order or not (self._is_scanning or self.needs_keys)):
+        is_complete = not (self._is_scanning or (self._awaited_seq and self.needs_keys))
+        if order or is_complete:
             self._awaited_seq = 0
+        if is_complete and self._scanned_rank == LAST_RANK:  # in all priorities
+            for scope in self._scopes.values():
+                if isinstance(scope, FairScope):
+                    scope.forget_idle_keys()
         return fresh, others, order
 
     def _begin(self, now: int) -> None:

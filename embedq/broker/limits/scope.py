@@ -45,9 +45,9 @@ def decrement(counts: Counter[str], key: str, amount: int) -> None:
         del counts[key]
 
 
-def _discard(ranks: list[int], seq: int) -> bool:
-    """Remove a message from a heap of ranks, and return whether it was present."""
-    kept = [rank for rank in ranks if rank & SEQ_MASK != seq]
+def _discard(ranks: list[int], seqs: set[int]) -> bool:
+    """Remove messages from a heap of ranks, and return whether any was present."""
+    kept = [rank for rank in ranks if rank & SEQ_MASK not in seqs]
     if is_present := len(kept) < len(ranks):
         heapq.heapify(kept)
         ranks[:] = kept
@@ -115,10 +115,10 @@ class UnknownKeys:
         heapq.heappush(self._ranks, rank)
         self._first = min(self._first, rank)
 
-    def discard(self, seq: int) -> None:
-        """Remove a waiting message, if it is present."""
-        _discard(self._ranks, seq)
-        self.resolve({seq: ""})
+    def discard(self, seqs: set[int]) -> None:
+        """Remove the waiting messages that are present."""
+        _discard(self._ranks, seqs)
+        self.resolve(dict.fromkeys(seqs, ""))
 
     def request(self) -> list[int]:
         """Return the seqs whose keys are needed first."""
@@ -167,10 +167,10 @@ class Scope:
         if backlog[0] == rank:
             self.update(key)
 
-    def discard(self, seq: int) -> None:
-        """Remove a waiting message, if it is present."""
-        self.unknown.discard(seq)
-        for key in [key for key, ranks in self.backlogs.items() if _discard(ranks, seq)]:
+    def discard(self, seqs: set[int]) -> None:
+        """Remove the waiting messages that are present."""
+        self.unknown.discard(seqs)
+        for key in [key for key, ranks in self.backlogs.items() if _discard(ranks, seqs)]:
             self._dropped(key)
 
     def _dropped(self, key: str) -> None:
@@ -343,8 +343,8 @@ class FairScope(PackedScope):
 
     def __init__(self, limit: DeliveryLimit, index: ReadyIndex, turns: Turns) -> None:
         super().__init__(limit, index, turns)
-        #: A heap with the first rank of the keys that wait for the unknown key of a message.
-        self._behind_unknown: list[tuple[int, str]] = []
+        #: Keys that may have a number and no message. A scan can still find one for them.
+        self._idle: set[str] = set()
 
     def next_rank(self, key: str) -> int:
         """Return the rank of a key's first message in the key's turn."""
@@ -359,19 +359,13 @@ class FairScope(PackedScope):
 
     def first(self) -> tuple[int, str] | None:
         """Return the rank and key of the first turn that the limits allow."""
-        candidates, behind, unknown = self._candidates, self._behind_unknown, self.unknown
-        if unknown.blocking or (self.has_rate and self.total.is_full()):
-            return None
-        while behind and not unknown.precede(behind[0][0]):
-            self.update(heapq.heappop(behind)[1])
-        while candidates:
+        candidates = self._candidates
+        while candidates and not (self.has_rate and self.total.is_full()):
             rank, key = candidates[0]
             backlog = self.backlogs.get(key)
             is_full = self.has_key_limit and self.key_is_full(key)
             if backlog and not is_full and self._turns.rank(key, backlog[0]) == rank:
-                if not unknown.precede(backlog[0]):
-                    return rank, key
-                heapq.heappush(behind, (backlog[0], key))
+                return None if self.unknown.precede(backlog[0]) else (rank, key)
             heapq.heappop(candidates)
         return None
 
@@ -383,11 +377,16 @@ class FairScope(PackedScope):
 
     def _dropped(self, key: str) -> None:
         self._shortened(key)
-        if key not in self.backlogs:
-            self._turns.remove(key)
+        self._idle.add(key)
 
     def restore_turn(self, key: str, rank: int) -> None:
-        """Restore the turn of a key that has a waiting message, or will have one again."""
-        if key in self.backlogs or rank & SEQ_MASK in self._index.entries:
-            self._turns.restore(key, rank)
-            self.update(key)
+        """Restore the turn of a key."""
+        self._turns.restore(key, rank)
+        self._idle.add(key)
+        self.update(key)
+
+    def forget_idle_keys(self) -> None:
+        """Drop the numbers of keys without messages. The keys of all messages must be known."""
+        while self._idle:
+            if (key := self._idle.pop()) not in self.backlogs:
+                self._turns.remove(key)
