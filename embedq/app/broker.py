@@ -33,7 +33,7 @@ from embedq.storage.disk.files import check_platform
 from embedq.storage.read.failure_handlers import EVERY_JOB
 from embedq.support.fork import on_fork
 from embedq.support.unknown_names import explain_attributes, explain_keywords
-from embedq.workers.registry import Consumers
+from embedq.workers.registry import Consumers, FairnessCheck
 from embedq.workers.services import Service, ServiceFactory
 from embedq.workers.worker_context import is_importing_handlers, is_worker
 
@@ -317,6 +317,9 @@ class Broker:
             runner = self._runner
         if runner is not None:
             runner.add(spec, replaced)
+        is_fair = any(limit.fair for limit in spec.limits)
+        if is_fair and FairnessCheck not in map(type, self.consumers.services):
+            self.add_service(FairnessCheck(self.consumers))
 
     def add_service(self, service: Service | ServiceFactory) -> None:
         """Register a background service that starts and stops with the consumers.

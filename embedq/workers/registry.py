@@ -6,23 +6,26 @@ import inspect
 import logging
 import weakref
 from collections.abc import Callable, Collection, Iterator
-from typing import TYPE_CHECKING, ClassVar
+from contextlib import suppress
+from typing import TYPE_CHECKING, ClassVar, Final
 
 from msgspec.structs import replace
 
+from embedq.broker.features import Feature
 from embedq.broker.redaction import Redact
-from embedq.errors import DuplicateConsumer, InvalidOption
+from embedq.errors import DuplicateConsumer, EmbedqError, InvalidOption
 from embedq.limits import LIMITS, Limits
 from embedq.support.locks import new_lock
 from embedq.workers.hooks import Hooks
+from embedq.workers.services import Service, ServiceFactory, ServiceThread
 from embedq.workers.signature import describe_handler
 
 if TYPE_CHECKING:
     from embedq.broker.backend import Backend
-    from embedq.workers.services import Service, ServiceFactory
     from embedq.workers.spec import ConsumerSpec
 
 _log = logging.getLogger("embedq.workers")
+_FAIRNESS_CHECK_S: Final = 5.0
 
 
 class Consumers:
@@ -128,6 +131,38 @@ class Consumers:
     def __len__(self) -> int:
         with self._lock:
             return sum(map(len, self._by_group.values()))
+
+
+class FairnessCheck(ServiceFactory):
+    """Warns when the host stops applying `fair=True`. It does not restore the setting."""
+
+    def __init__(self, consumers: Consumers) -> None:
+        self._consumers = consumers
+
+    def create_service(self, backend: Backend) -> ServiceThread:
+        """Return the thread."""
+        return ServiceThread("embedq-fairness", lambda t: self._run(backend, t), stop_timeout_s=0)
+
+    def _run(self, backend: Backend, thread: ServiceThread) -> None:
+        reported: dict[tuple[str, str], str | None] = {}
+        while thread.sleep(_FAIRNESS_CHECK_S):
+            for name, spec in {(each.queue, each.group): each for each in self._consumers}.items():
+                with suppress(EmbedqError):  # the consumer reports it
+                    problem = _fairness_problem(backend, spec)
+                    if problem and problem != reported.get(name):
+                        text = "queue %r: the keys of group %r no longer take turns, because %s"
+                        _log.warning(text, *name, problem)
+                    reported[name] = problem
+
+
+def _fairness_problem(backend: Backend, spec: ConsumerSpec) -> str | None:
+    fair = {each.scope for each in spec.limits if each.fair}
+    applied = backend.admin.limits(spec.queue, spec.group) if fair else ()
+    if fair <= {each.scope for each in applied if each.fair}:
+        return None
+    if not backend.supports(Feature.FAIRNESS):
+        return "the host runs an older release; upgrade every process that can become the host"
+    return "a worker without fair=True has started; declare it in every worker and restart one"
 
 
 def _qualified_name(function: object) -> tuple[str | None, str | None]:

@@ -16,7 +16,7 @@ from embedq.ipc.client.negotiation import host_features
 from embedq.ipc.rpc import method_specs
 from embedq.ipc.runtime_dir import find_host
 from tests.polling import wait_until
-from tests.processes import line_of
+from tests.processes import TIMEOUT_S, line_of
 
 #: Subtract each feature that is added later.
 FEATURES_OF_0_5_0 = set(Feature) - {
@@ -153,6 +153,26 @@ def test_host_of_0_5_0_refuses_a_fair_worker(tmp_path, release_envs):
             client.start()
         assert raised.value.details == {"feature": "fairness"}
         client.stop()
+
+
+@pytest.mark.slow
+def test_fair_worker_warns_when_a_host_of_0_5_0_takes_over(
+    tmp_path, release_envs, caplog, monkeypatch
+):
+    monkeypatch.setattr("embedq.workers.registry._FAIRNESS_CHECK_S", 0.01)
+    path = tmp_path / "q.db"
+    client = Broker(path, role="client")
+    job = client.job(abs, name="job", fair=True, limit_key=str)
+    try:
+        with host(path):
+            client.start()
+        with host(path, release_envs["0.5.0"]):
+            wait_until(lambda: "the host runs an older release" in caplog.text)
+            assert job.enqueue(-1).result(TIMEOUT_S) == 1
+            client.stop()
+    finally:
+        client.stop()
+    assert caplog.text.count("no longer take turns") == 1
 
 
 def test_features_of_a_newer_host_are_ignored():

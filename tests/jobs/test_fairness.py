@@ -2,13 +2,17 @@
 
 import threading
 from contextlib import nullcontext
+from unittest.mock import Mock
 
 import pytest
 
 import embedq
 from embedq import Batch, Broker, RetryPolicy
+from embedq.broker.limits import scope
 from embedq.errors import InvalidOption
-from embedq.testing import Sandbox
+from embedq.storage.read import limits as limit_queries
+from embedq.testing import Crash, Sandbox
+from embedq.workers import registry
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
@@ -97,6 +101,71 @@ def test_calls_that_become_ready_later_take_turns(sandbox, seen):
     assert len(seen) == 14
 
 
+def test_routine_events_do_not_read_the_backlog_again(sandbox, seen, monkeypatch):
+    def send(name):
+        seen.append(name)
+        if name in {"retry", "crash"} and embedq.current_job().attempt == 1:
+            raise OSError if name == "retry" else Crash
+        if name == "dead":
+            raise embedq.Reject("broken")
+        if name == "sleep":
+            embedq.sleep("pause", 1)
+
+    def run(name, times=1):
+        assert sandbox.run_until(lambda: seen.count(name) >= times, timeout=60)
+
+    broker = Broker("app.db")
+    job, queue = declare(broker, send, rate="1/s", retry=RetryPolicy(base=1)), broker.queue("q")
+    *_, cancelled = enqueue(job, "a " * 100)
+    run("a")
+    read, headers_of = [], limit_queries.headers_of
+    monkeypatch.setattr(
+        limit_queries,
+        "headers_of",
+        lambda db, seqs, jobs: read.extend(seqs) or headers_of(db, seqs, jobs),
+    )
+    cancelled.cancel()
+    job.using(ttl=1).enqueue("a")
+    for name in ("retry", "crash", "sleep"):
+        job.enqueue(name)
+        run(name, 2)
+    job.enqueue("dead")
+    run("dead")
+    queue.dead.redrive()
+    run("dead", 2)
+    for name in ("a1", "u"):
+        job.using(unique_key="u", debounce=0).enqueue(name)
+        run("a", seen.count("a") + 1)
+    queue.pause()
+    queue.resume()
+    declare(Broker("app.db"), send, rate="1/s", retry=RetryPolicy(base=1))
+    run("a", seen.count("a") + 2)
+    assert "u" in seen
+    assert min(read) > 100
+
+
+@pytest.mark.parametrize("is_reached", [False, True], ids=["behind a backlog", "reached"])
+def test_replacing_ready_calls_searches_the_backlogs_once(
+    sandbox, seen, record, monkeypatch, is_reached
+):
+    def put(names):
+        for key, name in enumerate(names.split()):
+            job.using(unique_key=str(key), debounce=1 if name[0] == "a" else 10).enqueue(name)
+
+    job = declare(Broker("app.db"), record, rate="1/s" if is_reached else "1/20s")
+    job.using(delay=1).enqueue("a")
+    put("a1 a2 a3 a4")
+    sandbox.advance(1)
+    monkeypatch.setattr(scope, "_discard", search := Mock(wraps=scope._discard))
+    put("b1 b2 c3")
+    assert not search.called
+    sandbox.advance(9)
+    assert seen == (["a", "a4"] if is_reached else ["a"])
+    sandbox.advance(100)
+    assert seen == ["a", "a4", "b1", "c3", "b2"]
+    assert search.call_count <= 3  # the unknown keys of two scopes, and one backlog
+
+
 def test_batch_has_one_message_of_each_key_in_turn(sandbox, seen):
     queue = Broker("app.db").queue("q", str)
 
@@ -131,6 +200,39 @@ def test_worker_that_prefetches_keeps_the_turns(location, seen, record, role, is
         assert [name for name in seen if name[0] == key] == [f"{key}{n}" for n in range(100)]
     if not is_ordered:
         assert "".join(name[0] for name in seen[3:]) == "ab" * 99
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("role", ["client", "host"])
+def test_call_by_name_behind_a_backlog_has_the_next_turn(location, seen, record, role):
+    with Broker(location, durability="normal") as host:
+        names = ["a"] * 300 + ["b"] * 300 + ["c"]
+        host.queue("q").put_many([{"job": "send", "args": [name]} for name in names])
+        worker = host if role == "host" else Broker(location)
+        declare(worker, record)
+        with nullcontext() if worker is host else worker:
+            wait_until(lambda: len(seen) == 601)
+    assert "".join(seen) == "abc" + "ab" * 299
+
+
+@pytest.mark.slow
+def test_worker_warns_once_of_a_removed_setting(idle, path, record, caplog, monkeypatch):
+    def wait_for_checks():
+        done = checks.call_count
+        wait_until(lambda: checks.call_count > done + 2)
+
+    monkeypatch.setattr(registry, "_FAIRNESS_CHECK_S", 0.01)
+    checks = Mock(wraps=registry._fairness_problem)
+    monkeypatch.setattr(registry, "_fairness_problem", checks)
+    declare(idle, record)
+    idle.start()
+    wait_for_checks()
+    assert "take turns" not in caplog.text
+    older = Broker(path)
+    older.job(record, name="send", queue="q")
+    with older:
+        wait_for_checks()
+    assert caplog.text.count("take turns, because a worker without fair=True has started") == 1
 
 
 def test_why_waiting_knows_the_computed_key_of_a_packed_call(broker):
