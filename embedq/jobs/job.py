@@ -22,7 +22,7 @@ from typing import (
 
 import msgspec
 
-from embedq.broker.limits.options import JOB_HEADER, KEY_HEADER, parse_limits
+from embedq.broker.limits.options import JOB_HEADER, KEY_HEADER, LIMIT_KEY_EXAMPLE, parse_limits
 from embedq.clock import parse_duration, to_ms
 from embedq.errors import InvalidOption, invalid_value, short_repr
 from embedq.jobs.call import JobCall, Producer
@@ -377,7 +377,7 @@ def _check_function(function: object) -> None:
 def _checked_limit_key(value: object) -> Callable[..., object] | None:
     if value is None or callable(value):
         return value
-    hint = "for example, limit_key=lambda tenant, *_: tenant"
+    hint = f"write {LIMIT_KEY_EXAMPLE}"
     raise invalid_value("limit_key", value, "a function of the job's arguments", hint)
 
 

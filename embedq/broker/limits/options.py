@@ -17,6 +17,7 @@ from embedq.names import check_header_name
 KEY_HEADER: Final = "limit-key"
 #: The scope header of a job's limits. Hosts of 0.2.0 read it; newer ones read the call's body.
 JOB_HEADER: Final = "embedq-job"
+LIMIT_KEY_EXAMPLE: Final = "limit_key=lambda tenant, document: tenant, with the job's parameters"
 
 _MAX_COUNT: Final = 1_000_000_000
 _MAX_PERIOD_MS: Final = 366 * 86_400_000
@@ -93,7 +94,7 @@ def parse_limits(
     if type(fair) is not bool:
         raise InvalidOption(f"fair must be True or False, got {short_repr(fair)}", argument="fair")
     if fair and key_header is None and not computed_key:
-        example = 'key_header="tenant"' if scope is None else "limit_key=lambda tenant, *_: tenant"
+        example = 'key_header="tenant"' if scope is None else LIMIT_KEY_EXAMPLE
         raise InvalidOption(
             "fair=True needs the keys that take turns, but none is declared",
             hint=f"add an option such as {example}",
