@@ -73,7 +73,7 @@ def replace_waiting(
     if (found := find_replaceable(tx.connection, queue, row, now, is_leased)) is None:
         return None
     seq, first_put, precedes_mark = found
-    due = min(row.due or now, first_put + row.max_delay_ms)
+    due = min(row.due or now, first_put + (row.max_delay_ms or 0))
     options = (row.priority, due, row.expires, row.max_attempts, row.headers)
     tx.execute(_REPLACE, (row.crc, *options, row.body, seq))
     return seq, row._replace(due=due), precedes_mark
