@@ -34,14 +34,16 @@ class MultiQueuePut(BoundedPut):
     def prepare(self) -> Sequence[Op]:
         """Return the operations of all puts, or nothing."""
         self.full = self.enqueued = False
+        # Computed once, because a prefetched job releases its unique key without the writer lock.
+        excess = {put: put.excess() for _, put in self._parts}
         for queue, put in self._parts:
             is_deleted = queue.discard_put is not None
-            if is_deleted or (not isinstance(put, DropOldestPut) and put.excess() > 0):
+            if is_deleted or (not isinstance(put, DropOldestPut) and excess[put] > 0):
                 self.full, self.refusing = True, queue
                 self._active = [] if is_deleted else [put]
-                return () if is_deleted else put.prepare()
+                return () if is_deleted else put.reserve(excess[put])
         self._active = [put for _, put in self._parts]
-        return [*[op for put in self._active for op in put.prepare()], self.op]
+        return [*[op for put in self._active for op in put.reserve(excess[put])], self.op]
 
     def apply(self) -> None:
         """Apply the puts, or enqueue the waiter on the full queue."""

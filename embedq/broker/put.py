@@ -384,9 +384,12 @@ class BoundedPut(RowsPut):
         self.enqueued = False
 
     def prepare(self) -> Sequence[Op]:
-        """Reserve capacity, so that other puts in the same commit cannot use it."""
+        """Return the put and its handoffs, or nothing if the queue is full."""
+        return self.reserve(self.excess())
+
+    def reserve(self, excess: int) -> Sequence[Op]:
+        """Prepare with a result of `excess`, and keep the capacity from the rest of the commit."""
         queue = self._queue
-        excess = self.excess()
         self.full = self.enqueued = False
         ops = self._handle_overflow(excess) if excess > 0 else []
         if self.full:
@@ -420,6 +423,9 @@ class BoundedPut(RowsPut):
             return
         self._unreserve()
         super().apply()
+        if self._queue.blocked_puts and (unused := len(self.op.rows) - len(self.op.stored)):
+            # This put may have been woken for space that its duplicates have not used.
+            self._queue.blocked_puts.wake(min(unused, -excess_length(self._queue, 0)))
 
     def undo(self) -> None:
         """Cancel the reservation and the handoffs."""
@@ -440,10 +446,10 @@ class DropOldestPut(BoundedPut):
 
     exclusive = True  # `prepare` reads the oldest messages from the store
 
-    def prepare(self) -> Sequence[Op]:
+    def reserve(self, excess: int) -> Sequence[Op]:
         """Return the drops and the put."""
         self._drop = None
-        return super().prepare()
+        return super().reserve(excess)
 
     def _handle_overflow(self, excess: int) -> list[Op]:
         self._drop = CancelTask(

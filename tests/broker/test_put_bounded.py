@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -19,9 +20,10 @@ from embedq.broker.state import QueueState, Waiter
 from embedq.errors import QueueFull
 from embedq.message import draft
 from embedq.policy import QueuePolicy
-from embedq.storage.ops import OpenSession
+from embedq.storage.ops import OpenSession, PutRows
 from tests.attribute_race import with_attribute_race
 from tests.broker.support import TIMEOUT_S, commit_together, plain
+from tests.polling import wait_until
 
 
 def bounded(engine: Engine, when_full: str, limit: int = 3, **more: object) -> QueueState:
@@ -289,3 +291,39 @@ def test_a_duplicate_makes_no_capacity_for_other_messages(engine: Engine) -> Non
         with pytest.raises(QueueFull):
             engine.put_drafts(queue, drafts)
     assert queue_length(queue) == 2
+
+
+@pytest.mark.parametrize("is_held_first", [True, False])
+def test_a_put_to_several_queues_is_atomic_while_a_key_changes_hands(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch, *, is_held_first: bool
+) -> None:
+    """A prefetched job releases its unique key without the writer lock."""
+    queue, other = bounded(engine, "reject", 1), engine.queue("other")
+    engine.put(queue, b"x")
+    held = iter([is_held_first, not is_held_first])
+    monkeypatch.setattr(PutRows, "count_held", lambda *_: next(held))
+    batches = [(queue, [draft(b"y", dedup_key="k")]), (other, [draft(b"z")])]
+    if is_held_first:
+        assert len(engine.put_batches(batches, 0)) == 2
+    else:
+        with pytest.raises(QueueFull):
+            engine.put_batches(batches, 0)
+    assert (queue.stored, other.stored) == ((2, 1) if is_held_first else (1, 0))
+    assert queue.reserved == 0
+
+
+def test_a_blocked_duplicate_passes_the_free_space_on(engine: Engine) -> None:
+    queue = bounded(engine, "block", 1)
+    group = engine.group(queue)
+    engine.put(queue, b"x")
+    with ThreadPoolExecutor(3) as pool:
+        puts = []
+        for key in "aab":
+            drafts = [draft(key.encode(), dedup_key=key)]
+            puts.append(pool.submit(engine.put_drafts, queue, drafts, 2 * TIMEOUT_S))
+            wait_until(lambda: len(queue.blocked_puts) == len(puts))
+        for put in puts[:2]:
+            engine.ack(*engine.claim(group))
+            put.result(TIMEOUT_S)
+        puts[2].result(TIMEOUT_S)
+    assert [message.body for message in engine.peek(queue)] == [b"b"]
