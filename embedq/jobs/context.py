@@ -17,7 +17,7 @@ from embedq.broker.encoding import truncate_text
 from embedq.broker.features import Feature
 from embedq.broker.jobs.schedules import TICK_HEADER
 from embedq.clock import SystemClock
-from embedq.errors import InvalidOption, QueueError, StaleLease, invalid_value, short_repr
+from embedq.errors import EmbedqError, InvalidOption, StaleLease, invalid_value, short_repr
 from embedq.ids import OUTBOX_ID_HEADER, MessageIds
 from embedq.jobs.attempt import call_store, write_fenced
 from embedq.jobs.cleanup_poll import CleanupPoll
@@ -387,8 +387,9 @@ def report_wait(ids: MessageIds, seq: int, *, is_poll: bool) -> None:
         polls[seq] = polls.get(seq, 0) + 1
         if polls[seq] < _POLLS_OF_A_WAIT:
             return
-    if running.backend.supports(Feature.RESULT_WAITS):
-        with suppress(StaleLease, QueueError):  # an attempt that has ended blocks nothing
+    # The attempt may have ended, or its connection may be closed or belong to the parent process.
+    with suppress(EmbedqError):
+        if running.backend.supports(Feature.RESULT_WAITS):
             write_fenced(running, running.backend.admin.job_report_wait, seq)
 
 

@@ -1,6 +1,7 @@
 """Debounced calls. `test_model` explores their races."""
 
 import asyncio
+import contextvars
 import itertools
 import subprocess
 import sys
@@ -207,6 +208,35 @@ def test_call_that_polls_or_waits_through_other_jobs_lets_its_successor_start(
             assert debounced.enqueue(1).result(2 * TIMEOUT_S) == 2
     finally:
         host.stop()
+
+
+def test_calls_that_wait_for_the_successors_of_each_other_let_them_start(location):
+    both_run = threading.Barrier(2)
+
+    def reindex(other):
+        if other is None:
+            return "successor"
+        both_run.wait(TIMEOUT_S)
+        return wait(job.using(unique_key=other, debounce=0).enqueue(None))
+
+    with Broker(location, durability="normal") as broker:
+        job = broker.job(reindex, name="job", concurrency=4, prefetch=1, retry=RetryPolicy(1))
+        handles = [job.using(unique_key=x, debounce=0).enqueue(y) for x, y in ("ab", "ba")]
+        assert [each.result(2 * TIMEOUT_S) for each in handles] == ["successor"] * 2
+
+
+def test_wait_needs_no_connection_of_the_running_job(path):
+    """A thread or a forked child can inherit the context of a job without its connection."""
+    contexts = []
+    with Broker(path, durability="normal") as host:
+        host.wait_until_served()
+        delayed = host.job(abs, name="abs").using(delay="1h").enqueue(1)
+        with Broker(path) as worker:
+            job = worker.job(lambda: contexts.append(contextvars.copy_context()), name="job")
+            wait(job.enqueue())
+        assert {contexts[0].run(delayed.status).state for _ in range(5)} == {"delayed"}
+        with pytest.raises(TimeoutError):
+            contexts[0].run(delayed.result, 0)
 
 
 def test_two_status_reads_and_the_waits_of_unrelated_jobs_keep_the_order(location, caplog):

@@ -30,8 +30,12 @@ def report_wait(engine: Core, queue: str, seq: int, token: int, awaited: int) ->
         waits.setdefault(lease, set()).add(awaited)
         graph = {each.seq: seqs for each, seqs in waits.items()}
         leases = list(waits)
-    needed = _reachable(graph, awaited)
-    blockers = engine.reader.read(predecessors, list(needed))
+    needed: set[int] = set()
+    blockers: dict[int, int] = {}
+    while new := _reachable(graph, awaited) - needed:  # a blocked call waits for its predecessor
+        needed |= new
+        blockers |= engine.reader.read(predecessors, list(new))
+        graph |= {newer: {older, *graph.get(newer, ())} for newer, older in blockers.items()}
     for each in leases:
         if not (blockers or each.is_suspect) or seq not in _reachable(graph, each.seq):
             continue
@@ -42,8 +46,7 @@ def report_wait(engine: Core, queue: str, seq: int, token: int, awaited: int) ->
             _warn(engine, each.group.queue.name, each.seq, successors[0])
         with engine.writer.entry, engine.writer.lock:
             engine.writer.settle()
-            admit = partial(each.group.admit_awaited_suspect, each, [*needed, *blockers.values()])
-            engine.writer.change(admit)
+            engine.writer.change(partial(each.group.admit_awaited_suspect, each, list(needed)))
 
 
 def _reachable(graph: dict[int, set[int]], seq: int) -> set[int]:
