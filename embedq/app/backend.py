@@ -16,12 +16,7 @@ from embedq.access.location import Location, locate
 from embedq.app.host import Host
 from embedq.app.roles import Node, open_node
 from embedq.app.runtime import Runtime
-from embedq.app.settings import (
-    Settings,
-    check_arguments,
-    check_clock_and_limits,
-    resolve,
-)
+from embedq.app.settings import Settings, check_arguments, check_clock_and_limits, resolve
 from embedq.broker.features import Feature
 from embedq.broker.redaction import safe_redactor
 from embedq.clock import Clock

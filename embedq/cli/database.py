@@ -15,10 +15,7 @@ from embedq.access.location import Location, locate
 from embedq.cli.options import GlobalOptions
 from embedq.cli.output import Progress, note
 from embedq.clock import Clock, SystemClock
-from embedq.errors import (
-    InvalidOption,
-    QueueNotFound,
-)
+from embedq.errors import InvalidOption, QueueNotFound
 from embedq.support.database_url import without_credentials
 
 if TYPE_CHECKING:

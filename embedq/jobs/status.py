@@ -20,11 +20,7 @@ from embedq.broker.jobs.status import (
     to_datetime,
 )
 from embedq.ids import MessageIds
-from embedq.storage.read.jobs import (
-    MISSED_AFTER_MS,
-    JobState,
-    ScheduleRecord,
-)
+from embedq.storage.read.jobs import MISSED_AFTER_MS, JobState, ScheduleRecord
 from embedq.support.serializable import Serializable
 
 __all__ = [

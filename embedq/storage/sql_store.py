@@ -20,22 +20,10 @@ from embedq.ids import new_store_key
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
 from embedq.storage.catalogue import Catalogue
-from embedq.storage.connection import (
-    DECODE_ERRORS,
-    ERRORS,
-    translate_error,
-)
+from embedq.storage.connection import DECODE_ERRORS, ERRORS, translate_error
 from embedq.storage.database import Connection
 from embedq.storage.epochs import CLOSING_SHIFT, record_start
-from embedq.storage.ops import (
-    Ack,
-    DeleteQueue,
-    Op,
-    PutPlain,
-    SaveState,
-    Transaction,
-    execute_acks,
-)
+from embedq.storage.ops import Ack, DeleteQueue, Op, PutPlain, SaveState, Transaction, execute_acks
 from embedq.storage.read import expiry, queries
 from embedq.storage.rows import (
     Chunk,

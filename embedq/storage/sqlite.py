@@ -18,13 +18,7 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 
 from embedq.clock import Clock, SystemClock
-from embedq.errors import (
-    ForkedBroker,
-    StorageError,
-    StoreBusy,
-    StoreClosed,
-    StoreFull,
-)
+from embedq.errors import ForkedBroker, StorageError, StoreBusy, StoreClosed, StoreFull
 from embedq.limits import LIMITS, Limits
 from embedq.platform.files import boot_id
 from embedq.platform.locks import readers_of
@@ -50,17 +44,9 @@ from embedq.storage.disk.lockfile import OwnerLock, PreviousOwner
 from embedq.storage.disk.space import DiskSpace, free_space_for_open
 from embedq.storage.disk.wal import WalHealth, WriteAheadLog, checkpoint_pages
 from embedq.storage.inherited import INHERITED
-from embedq.storage.ops import (
-    PUT_OPS,
-    Op,
-    PutPlain,
-    PutRows,
-)
+from embedq.storage.ops import PUT_OPS, Op, PutPlain, PutRows
 from embedq.storage.read import queries
-from embedq.storage.rows import (
-    CrashReport,
-    Tally,
-)
+from embedq.storage.rows import CrashReport, Tally
 from embedq.storage.sql_store import PAGE_SHIFT, SqlStore
 from embedq.support.fork import on_fork
 

@@ -48,9 +48,7 @@ from embedq.workers.console_log import ConsoleHandler
 from embedq.workers.main_module import MainModule
 from embedq.workers.runner import Runner
 from embedq.workers.spec import reference_to
-from embedq.workers.supervision import (
-    run_with_restart,
-)
+from embedq.workers.supervision import run_with_restart
 from embedq.workers.timeout_monitor import Notifier
 from embedq.workers.worker_context import EXIT_UNGUARDED, UNGUARDED_TEXT, WORKER_NAME_PREFIX
 from embedq.workers.worker_handle import State, WorkerHandle

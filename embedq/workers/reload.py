@@ -11,9 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from embedq.workers.file_watcher import FileWatcher
-from embedq.workers.supervision import (
-    supervised_thread,
-)
+from embedq.workers.supervision import supervised_thread
 
 #: Seconds without file events before a scan. Editors save files in several steps.
 DEBOUNCE_S: Final = 0.3

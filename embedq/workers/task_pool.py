@@ -25,9 +25,7 @@ from embedq.workers.claims import Backoff
 from embedq.workers.invocation import CancelReason, Invocation, Settlements
 from embedq.workers.prefetch import PrefetchBuffer, Prefetcher, split_releases
 from embedq.workers.runner import Runner, count_released
-from embedq.workers.supervision import (
-    run_with_restart,
-)
+from embedq.workers.supervision import run_with_restart
 from embedq.workers.thread_pool import CANCEL_GRACE_S, LocalPool, running_loop
 from embedq.workers.timeout_monitor import Notifier
 

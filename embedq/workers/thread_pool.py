@@ -22,10 +22,7 @@ from embedq.workers.claims import Claimer
 from embedq.workers.invocation import CancelReason, Invocation, Settlements
 from embedq.workers.prefetch import PrefetchBuffer, Prefetcher
 from embedq.workers.runner import Runner, count_released
-from embedq.workers.supervision import (
-    MIN_BACKOFF_S,
-    run_with_restart,
-)
+from embedq.workers.supervision import MIN_BACKOFF_S, run_with_restart
 from embedq.workers.timeout_monitor import Notifier
 
 #: Seconds that a handler with a Delivery has to react to its timeout.

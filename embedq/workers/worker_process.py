@@ -58,9 +58,7 @@ from embedq.workers.registry import Consumers
 from embedq.workers.runner import Runner, count_released
 from embedq.workers.shutdown import install_handler
 from embedq.workers.spec import ConsumerSpec, HandlerReference
-from embedq.workers.supervision import (
-    supervised_thread,
-)
+from embedq.workers.supervision import supervised_thread
 from embedq.workers.worker_context import (
     CURRENT_WORKER,
     EXIT_STARTUP_FAILED,

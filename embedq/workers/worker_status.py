@@ -18,9 +18,7 @@ from embedq.ipc.client.engine import RemoteEvents
 from embedq.platform.pipes import PipeEnd, read_available, send_frame
 from embedq.support.locks import new_lock
 from embedq.support.log_entries import LogEntry
-from embedq.workers.supervision import (
-    supervised_thread,
-)
+from embedq.workers.supervision import supervised_thread
 
 #: The number of values in `WorkerStatus`.
 CELLS: Final = 9

@@ -19,11 +19,7 @@ from embedq.broker.registry import declare_queue
 from embedq.errors import InvalidOption, ScheduleNotFound
 from embedq.storage.ops import DeleteSchedule, MarkJobQueue, Op, SaveSchedule
 from embedq.storage.read import jobs as job_queries
-from embedq.storage.read.jobs import (
-    FINAL_STATES,
-    ScheduleDefinition,
-    ScheduleRecord,
-)
+from embedq.storage.read.jobs import FINAL_STATES, ScheduleDefinition, ScheduleRecord
 from embedq.storage.writer import Task
 
 #: Headers of a scheduled job: the schedule's name, and the tick in Unix milliseconds.

@@ -12,12 +12,7 @@ from embedq.clock import from_ms
 from embedq.headers import decode_headers, without_credentials
 from embedq.ids import OUTBOX_ID_HEADER, MessageIds
 from embedq.message import ErrorInfo
-from embedq.storage.read.jobs import (
-    FINAL_STATES,
-    JobProgress,
-    JobRecord,
-    JobState,
-)
+from embedq.storage.read.jobs import FINAL_STATES, JobProgress, JobRecord, JobState
 from embedq.storage.read.workflows import SignalRecord, WaitKind, WaitRecord
 from embedq.storage.rows import REDRIVEN_FROM
 from embedq.support.lazy_modules import lazy_module

@@ -52,12 +52,7 @@ from embedq.storage.disk.files import (
 from embedq.storage.disk.lockfile import Owner, resume_hint
 from embedq.storage.inspect import Finding, Severity
 from embedq.storage.ownership import find_owner
-from embedq.storage.read.counts import (
-    STRANDED_MAX,
-    GroupCount,
-    OfflineStats,
-    QueueCount,
-)
+from embedq.storage.read.counts import STRANDED_MAX, GroupCount, OfflineStats, QueueCount
 from embedq.storage.read.readonly import ReadOnlyStore, sqlite_version
 from embedq.storage.read.standalone import StandaloneReader
 from embedq.support.printable import escape_controls

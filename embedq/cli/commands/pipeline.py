@@ -20,13 +20,7 @@ from embedq.cli import database, output
 from embedq.cli.database import find_queue
 from embedq.cli.exits import stop_at_sigterm
 from embedq.cli.formatting import ABSENT, iso, number, pluralize, table, timestamp, truncate
-from embedq.cli.options import (
-    GlobalOptions,
-    combine,
-    db_option,
-    json_option,
-    pass_global_options,
-)
+from embedq.cli.options import GlobalOptions, combine, db_option, json_option, pass_global_options
 from embedq.cli.output import Steps
 from embedq.cli.values import UserPath, parse_period
 from embedq.errors import InvalidOption

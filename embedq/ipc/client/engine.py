@@ -52,12 +52,7 @@ from embedq.ipc.protocol import (
 )
 from embedq.ipc.rows import Debounced, Row as WireRow, UniqueKeys, rows_to_wire
 from embedq.ipc.rpc import admin_proxy, encode_arguments, method_specs
-from embedq.ipc.runtime_dir import (
-    HostInfo,
-    check_user,
-    create_progress_dir,
-    find_host,
-)
+from embedq.ipc.runtime_dir import HostInfo, check_user, create_progress_dir, find_host
 from embedq.limits import LIMITS, Limits
 from embedq.message import Draft, Receipt
 from embedq.platform.waits import interruptible

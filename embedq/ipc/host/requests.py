@@ -21,13 +21,7 @@ from embedq.broker.multi_put import MultiQueueRequest
 from embedq.broker.put import RowsPut
 from embedq.broker.settle import Settlement, SettlePairs
 from embedq.broker.state import GroupState, Lease, ProgressSource, QueueState
-from embedq.errors import (
-    EmbedqError,
-    GroupNotFound,
-    InvalidOption,
-    QueueNotFound,
-    StaleLease,
-)
+from embedq.errors import EmbedqError, GroupNotFound, InvalidOption, QueueNotFound, StaleLease
 from embedq.ipc import protocol
 from embedq.ipc.host.calls import CallHandler, OnWorkerExit, decode_argument
 from embedq.ipc.host.combined_claims import ClaimCombiner

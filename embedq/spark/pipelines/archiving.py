@@ -12,11 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from embedq.errors import EmbedqError, InvalidOption, short_repr
-from embedq.spark.datasource.options import (
-    QueueOrOptions,
-    parse_read_options,
-    resolve_options,
-)
+from embedq.spark.datasource.options import QueueOrOptions, parse_read_options, resolve_options
 from embedq.spark.datasource.scanner import open_scanner
 from embedq.spark.dependencies import spark_version
 from embedq.spark.pipelines.batches import COLUMNS, SUMMARY, Dataset, retry_if_compacted

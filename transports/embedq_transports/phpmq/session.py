@@ -8,13 +8,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
-from embedq.errors import (
-    EmbedqError,
-    GroupNotFound,
-    QueueNotFound,
-    StaleLease,
-    UnknownMessage,
-)
+from embedq.errors import EmbedqError, GroupNotFound, QueueNotFound, StaleLease, UnknownMessage
 from embedq.message import UNLIMITED_BY_DEFAULT, Draft, Receipt as PutReceipt
 from embedq.names import from_wire
 from embedq.net import (

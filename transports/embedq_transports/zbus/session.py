@@ -30,11 +30,7 @@ from embedq_transports.zbus.codec.responses import (
 from embedq_transports.zbus.codec.signing import verifier
 from embedq_transports.zbus.codec.websocket import close_frame
 from embedq_transports.zbus.commands import CommandHandler
-from embedq_transports.zbus.context import (
-    FlushCallback,
-    RequestContext,
-    ResponseQueue,
-)
+from embedq_transports.zbus.context import FlushCallback, RequestContext, ResponseQueue
 from embedq_transports.zbus.filters import BadFilter
 from embedq_transports.zbus.options import ListenerConfig
 from embedq_transports.zbus.registry import Registry
