@@ -266,7 +266,8 @@ class RowsPut(PutTask):
     def _prepare_keys(self) -> list[Op]:
         """Tell the operation the real state of leased calls, and return the releases it needs."""
         op, queue = self.op, self._queue
-        op.prefetched = self._engine.prefetched.has_finished(queue)
+        if not op.holders:  # otherwise the check of `max_length` relies on the earlier state
+            op.prefetched = self._engine.prefetched.has_finished(queue)
         if all(row.max_delay_ms is None for row in op.rows):
             return []
         queue.has_unique_keys = True
@@ -401,6 +402,7 @@ class BoundedPut(RowsPut):
     def excess(self) -> int:
         """Return the `excess_length` of the put. A row whose key is held needs no space."""
         queue, op, count = self._queue, self.op, len(self.op.rows)
+        op.holders = ()
         if excess_length(queue, count) > 0 and any(x.dedup_key or x.unique_key for x in op.rows):
             if self.has_unique_keys:
                 op.prefetched = self._engine.prefetched.has_finished(queue)
@@ -437,6 +439,12 @@ class BoundedPut(RowsPut):
         self._reserved = 0
 
 
+class _KeyedPut(BoundedPut):
+    """A put with unique keys, which a claim in the same commit could release after `excess`."""
+
+    exclusive = True
+
+
 class DropOldestPut(BoundedPut):
     """Store messages, dropping the oldest ones if the queue is full."""
 
@@ -452,9 +460,8 @@ class DropOldestPut(BoundedPut):
         return super().reserve(excess)
 
     def _handle_overflow(self, excess: int) -> list[Op]:
-        self._drop = CancelTask(
-            self._engine, self._queue, oldest_unleased(self._engine, self._queue, excess)
-        )
+        oldest = oldest_unleased(self._engine, self._queue, excess, self.op.holders)
+        self._drop = CancelTask(self._engine, self._queue, oldest)
         return list(self._drop.prepare())
 
     def apply(self) -> None:
@@ -469,23 +476,25 @@ class DropOldestPut(BoundedPut):
         super().apply()
 
 
-def oldest_unleased(engine: Core, queue: QueueState, count: int) -> list[int]:
-    """Return the seqs of the `count` oldest unsettled messages that are not leased."""
-    leased = {seq for group in queue.groups for seq in group.leases}
+def oldest_unleased(
+    engine: Core, queue: QueueState, count: int, keep: Sequence[int] = ()
+) -> list[int]:
+    """Return the seqs of the `count` oldest unsettled messages that are not leased or in `keep`."""
+    excluded = {seq for group in queue.groups for seq in group.leases}.union(keep)
     sole = len(queue.groups) < 2 and queue.policy.retain_ms is None  # noqa: PLR2004
     found: list[int] = []
     after = queue.floor
     if not sole:  # skip the settled messages that are retained
         after = min((group.current_floor() for group in queue.groups), default=after)
     while len(found) < count:
-        rows = queue.read(engine.store, after, count + len(leased))
+        rows = queue.read(engine.store, after, count + len(excluded))
         if not rows:
             break
         after = rows[-1].seq
         found += [
             row.seq
             for row in rows
-            if row.seq not in leased and (sole or engine.store.unsettled(row.seq))
+            if row.seq not in excluded and (sole or engine.store.unsettled(row.seq))
         ]
     return found[:count]
 
@@ -548,8 +557,11 @@ class PutRequest:
         """Return the next task to commit."""
         self.queue.check_exists()
         policy = self.queue.policy
-        drops = policy.max_length is not None and policy.when_full == "drop_oldest"
-        task_type = DropOldestPut if drops else BoundedPut
+        task_type = BoundedPut
+        if policy.max_length is not None and policy.when_full == "drop_oldest":
+            task_type = DropOldestPut
+        elif policy.max_length is not None and any(row.unique_until_start for row in self._rows):
+            task_type = _KeyedPut
         now = self.engine.now_ms() if self._put_at is None else self._put_at
         return task_type(
             self.engine, self.queue, self._rows, now, waiter if self.may_wait else None

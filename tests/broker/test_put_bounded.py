@@ -8,14 +8,16 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from embedq.broker.aio import LoopWaiter, aput_drafts, aput_idempotent
+from embedq.broker.claim import ClaimTask
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.encoding import plain_row
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.broker.idempotence import RequestLog
-from embedq.broker.put import BoundedPut, put_bounded, queue_length
+from embedq.broker.put import BoundedPut, PutRequest, put_bounded, queue_length
 from embedq.broker.state import QueueState, Waiter
 from embedq.errors import QueueFull
 from embedq.message import draft
@@ -327,3 +329,31 @@ def test_a_blocked_duplicate_passes_the_free_space_on(engine: Engine) -> None:
             put.result(TIMEOUT_S)
         puts[2].result(TIMEOUT_S)
     assert [message.body for message in engine.peek(queue)] == [b"b"]
+
+
+def unique_put(engine: Engine, queue: QueueState, **fields: object) -> BoundedPut:
+    call = replace(draft(b"x"), unique_key="a", **fields)
+    return PutRequest.from_drafts(engine, queue, [call], 0).next_task(None)
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["claim first", "put first"])
+@pytest.mark.parametrize("max_delay_ms", [None, 1000])
+def test_max_length_holds_while_the_holder_of_a_key_starts(engine: Engine, order, max_delay_ms):
+    queue = bounded(engine, "reject", 1)
+    assert not engine.claim(group := engine.group(queue))  # loads the ready index
+    claim = ClaimTask(engine, group, 1, 30.0, engine.session)
+    fields = {"unique_until_start": True, "max_delay_ms": max_delay_ms}
+    engine.writer.run(unique_put(engine, queue, **fields))
+    put = unique_put(engine, queue, **fields)
+    commit_together(engine, *[claim, put][::order])
+    assert (len(claim.leases), queue_length(queue), put.full) == (1, 1, order == 1)
+
+
+def test_max_length_holds_while_a_prefetched_holder_finishes(engine: Engine, monkeypatch):
+    queue = bounded(engine, "reject", 1)
+    engine.writer.run(unique_put(engine, queue))
+    (lease,) = engine.claim(engine.group(queue))
+    states = iter([{lease.seq: False}, {lease.seq: True}])
+    monkeypatch.setattr(type(engine.prefetched), "has_finished", lambda *_: next(states))
+    engine.writer.run(put := unique_put(engine, queue))
+    assert (queue_length(queue), put.op.seqs) == (1, [lease.seq])

@@ -156,3 +156,19 @@ def test_duplicate_needs_no_capacity(location, when_full, options):
                 unique.using(unique_key="b").enqueue(4)
     finally:
         broker.stop()
+
+
+@pytest.mark.parametrize("options", [{}, {"debounce": "1h"}])
+def test_batch_does_not_drop_the_holder_of_its_key(location, options):
+    broker = Broker(location, durability="normal")
+    try:
+        broker.queue("settle", max_length=2, when_full="drop_oldest")
+        job = broker.job(settle, name="settle")
+        unique = job.using(unique_key="a", **options)
+        unique.enqueue(1)
+        job.enqueue(2)
+        broker.jobs.enqueue_many([unique.call(3), job.call(4)])
+        kept = [each.args for each in broker.jobs.list() if not each.finished]
+        assert kept == [[4], [3 if options else 1]]
+    finally:
+        broker.stop()

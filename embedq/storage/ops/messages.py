@@ -85,6 +85,8 @@ class PutRows(Op, msgspec.Struct, eq=False):
     replaced: dict[int, Row] = {}
     #: The replaced calls that a stream may have read.
     streamed: set[int] = set()
+    #: The seqs that `count_held` has found.
+    holders: Sequence[int] = ()
 
     def execute(self, tx: Transaction) -> None:
         self.seqs, self.stored, self.replaced = [], [], {}
@@ -123,17 +125,19 @@ class PutRows(Op, msgspec.Struct, eq=False):
 
     def count_held(self, db: Connection) -> int:
         """Return how many of the rows are duplicates of stored messages, or would replace one."""
-        return sum(self._is_held(db, row) for row in self.rows)
+        self.holders = [seq for row in self.rows if (seq := self._holder(db, row)) is not None]
+        return len(self.holders)
 
-    def _is_held(self, db: Connection, row: Row) -> bool:
-        queue, now = self.queue, self.put_at
-        if row.dedup_key and db.execute(DEDUP_FIND, (queue, row.dedup_key, now)).fetchall():
-            return True
+    def _holder(self, db: Connection, row: Row) -> int | None:
+        queue, now, key = self.queue, self.put_at, row.dedup_key
+        if key and (originals := db.execute(DEDUP_FIND, (queue, key, now)).fetchall()):
+            return int(originals[0][0])
         if row.unique_key is None:
-            return False
+            return None
         if row.max_delay_ms is None:
-            return bool(job_queries.unique_holder(db, queue, row.unique_key, self.prefetched))
-        return bool(find_replaceable(db, queue, row, now, self.is_leased))
+            return job_queries.unique_holder(db, queue, row.unique_key, self.prefetched)
+        found = find_replaceable(db, queue, row, now, self.is_leased)
+        return None if found is None else found[0]
 
     def _debounce(self, tx: Transaction, row: Row, pending: list[object]) -> int | None:
         """Insert the `pending` rows, then return the seq of the call that `row` has replaced."""
