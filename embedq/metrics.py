@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from embedq.access.location import locate
-from embedq.access.observer import NO_RESPONSE, Observer
+from embedq.access.observer import NO_RESPONSE, TIMEOUT_S, Observer
 from embedq.access.records import JobTotals
 from embedq.access.view import HostView, detached_view
 from embedq.broker.monitoring.consumer_metrics import BUCKETS, ConsumerMetrics, Histogram
@@ -44,7 +44,6 @@ if TYPE_CHECKING:
 __all__ = ["Collector", "render"]
 
 _CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
-_HOST_TIMEOUT_S: Final = 5.0
 _GROUP_LABELS: Final = ("queue", "group")
 # (metric name, statistics attribute, help text)
 _QUEUE_GAUGES: Final = (
@@ -159,7 +158,7 @@ class Collector:
         holder = broker.holder
         try:
             # A permanent connection would keep a sidecar running after its application stops.
-            with closing(Observer("metrics", _HOST_TIMEOUT_S)) as observer:
+            with closing(Observer("metrics", TIMEOUT_S)) as observer:
                 backend, stats = _host_stats(broker, observer)
                 stats = stats or detached_view(holder.path).without_host().stats()
                 return list(_Scrape(backend, holder.path, stats).collect())

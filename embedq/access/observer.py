@@ -20,9 +20,7 @@ if TYPE_CHECKING:
     from embedq.ipc.client.engine import RemoteEngine
 
 #: A host that neither accepts a connection nor answers a ping in this time is not responding.
-TIMEOUT_S = 2.0
-#: The same limit for a caller that fails without the host's answer.
-REQUIRED_TIMEOUT_S = 3.0
+TIMEOUT_S = 5.0
 #: The errors of a host that is not responding.
 NO_RESPONSE: Final = (NoHost, HostGone, StoreClosed)
 
@@ -95,8 +93,8 @@ class Observer:
 
 @contextmanager
 def observe_host(path: str, *, required: bool = False) -> Iterator[Backend | None]:
-    """Like `Observer.host`, for one block. A `required` host has `REQUIRED_TIMEOUT_S`."""
-    with closing(Observer(timeout=REQUIRED_TIMEOUT_S if required else None)) as observer:
+    """Like `Observer.host`, for one block. If `required`, it waits for a suspended host."""
+    with closing(Observer(timeout=TIMEOUT_S if required else None)) as observer:
         yield observer.host(path)
 
 

@@ -50,8 +50,7 @@ INTERFACES = {
 
 def set_timeouts(monkeypatch, seconds):
     monkeypatch.setattr(observer, "TIMEOUT_S", seconds)
-    monkeypatch.setattr(observer, "REQUIRED_TIMEOUT_S", seconds)
-    monkeypatch.setattr("embedq.metrics._HOST_TIMEOUT_S", seconds)
+    monkeypatch.setattr("embedq.metrics.TIMEOUT_S", seconds)
 
 
 @pytest.fixture(autouse=True)
