@@ -479,7 +479,7 @@ class DropOldestPut(BoundedPut):
 def oldest_unleased(
     engine: Core, queue: QueueState, count: int, keep: Sequence[int] = ()
 ) -> list[int]:
-    """Return the seqs of the `count` oldest unsettled messages that are not leased or in `keep`."""
+    """Return the seqs of the `count` oldest unsettled messages not leased and not in `keep`."""
     excluded = {seq for group in queue.groups for seq in group.leases}.union(keep)
     sole = len(queue.groups) < 2 and queue.policy.retain_ms is None  # noqa: PLR2004
     found: list[int] = []

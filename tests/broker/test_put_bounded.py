@@ -340,7 +340,8 @@ def unique_put(engine: Engine, queue: QueueState, **fields: object) -> BoundedPu
 @pytest.mark.parametrize("max_delay_ms", [None, 1000])
 def test_max_length_holds_while_the_holder_of_a_key_starts(engine: Engine, order, max_delay_ms):
     queue = bounded(engine, "reject", 1)
-    assert not engine.claim(group := engine.group(queue))  # loads the ready index
+    group = engine.group(queue)
+    assert not engine.claim(group)  # loads the ready index
     claim = ClaimTask(engine, group, 1, 30.0, engine.session)
     fields = {"unique_until_start": True, "max_delay_ms": max_delay_ms}
     engine.writer.run(unique_put(engine, queue, **fields))
