@@ -31,7 +31,7 @@ _REDACT_FUNCTION: Final = "EMBEDQ_REDACT_FUNCTION"
 
 #: How long to wait for a host to accept a connection, or for another command to release the
 #: database. Restarts for each new holder.
-WAIT_S: Final = 3.0
+WAIT_S: Final = 5.0
 #: The key of the command's view in the `meta` of its context.
 _VIEW: Final = "embedq.view"
 _IN_MEMORY: Final = "commands cannot use an in-memory database"

@@ -58,16 +58,16 @@ def delay(monkeypatch):
 
 
 @pytest.mark.parametrize("is_suspended", [False, True])
-def test_workers_and_history_wait_for_3_seconds(path, backlog, delay, monkeypatch, is_suspended):
+def test_workers_and_history_wait_for_5_seconds(path, backlog, delay, monkeypatch, is_suspended):
     monkeypatch.setattr(observer, "is_suspended", lambda _: is_suspended)
     stopped, run = Broker(path), Command(path)
     stopped.holder.close()
-    delay(3, 3)
+    delay(5, 5)
     assert [len(stopped.workers()), len(run.json("workers")["workers"])] == [1, 1]
     assert [run.json(*command)["exact"] for command in HISTORY] == [True, True]
 
 
-@pytest.mark.parametrize("delays", [(3.1, 0), (0, 3.1)])
+@pytest.mark.parametrize("delays", [(5.1, 0), (0, 5.1)])
 def test_exit_codes_for_a_silent_host(path, backlog, delay, delays):
     delay(*delays)
     errors = [Command(path).error(*command) for command in [*HISTORY, ["workers"]]]
@@ -91,7 +91,7 @@ def test_command_waits_for_a_remote_host_that_it_has_reached(path, tmp_path, mon
     monkeypatch.setenv("EMBEDQ_KEYS", str(tmp_path / "keys"))
     address = f"tcp://127.0.0.1:{free_port()}"
     with busy_host(path, endpoint=address):
-        delay(3, math.inf)
+        delay(5, math.inf)
         assert Command(address).json("jobs", "count")["running"] == 1
 
 
@@ -101,7 +101,7 @@ def test_command_waits_for_a_remote_host_that_it_has_reached(path, tmp_path, mon
     ["stats", "queues", "jobs list", "jobs count", "jobs show {0}", "jobs show {1}", "peek work"],
 )
 def test_json_marks_a_stored_answer(path, backlog, delay, command, is_silent):
-    delay(math.inf if is_silent else 0, 0)
+    delay(5.1 if is_silent else 5, 0)
     arguments = command.format(backlog.ids[backlog.held], backlog.ids[-1]).split()
     assert Command(path).json(*arguments).get("exact", True) is not is_silent
 
