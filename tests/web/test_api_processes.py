@@ -1,5 +1,6 @@
 """The JSON API with other processes: hosts, clients, `embedq web`, curl, Node and Schemathesis."""
 
+import asyncio
 import os
 import signal
 import subprocess
@@ -14,6 +15,7 @@ from click.testing import CliRunner
 
 import embedq.web
 from embedq import Broker
+from embedq.broker.admin import Admin
 from embedq.cli.commands.web import web
 from embedq.cli.database import open_backend
 from embedq.cli.options import GlobalOptions
@@ -128,6 +130,37 @@ def test_key_and_waiting_request_survive_a_failover(location, interface, reads):
             wait_until(lambda: api.signal(job_id, "approval", "yes").status_code != 503)
             assert status.result()["result"] == "yes"
         assert api.enqueue("shop.approve", key="k").json() == status.result() | {"duplicate": True}
+
+
+@every_store_and_route
+@pytest.mark.parametrize("caller", ["request", "aresult"])
+def test_host_ends_a_wait_that_its_client_has_abandoned(location, route, caller, monkeypatch):
+    """Otherwise, such waits use up the requests that the host allows for the whole process."""
+    monkeypatch.setattr("embedq.broker.jobs.waiting.WAIT_MAX_S", 3600)
+    monkeypatch.setattr("embedq.web.api._MAX_WAIT_S", 3600)
+    waits, wait = [], Admin._async_job_wait
+
+    async def record_wait(self, seq, timeout):
+        waits.append(asyncio.current_task())
+        await wait(self, seq, timeout)
+
+    monkeypatch.setattr(Admin, "_async_job_wait", record_wait)
+
+    async def abandon_wait():
+        transport = httpx.ASGITransport(embedq.web.app(client, **OPTIONS))
+        async with httpx.AsyncClient(transport=transport, headers=API) as http:
+            url = f"http://localhost/api/v1/jobs/{job.id}?wait=3600"
+            task = asyncio.create_task(http.get(url) if caller == "request" else job.aresult())
+            await asyncio.to_thread(wait_until, lambda: waits)
+            task.cancel()
+            await asyncio.wait([task])
+
+    with Broker(location), Broker(location, role="client") as client:
+        job = declare_shop(client).approve.enqueue()
+        asyncio.run(abandon_wait())
+        wait_until(waits[0].done)
+        job.signal("approval", "yes")
+        assert job.result(processes.TIMEOUT_S) == "yes"
 
 
 @pytest.mark.parametrize("when_full", ["block", "drop_oldest"])

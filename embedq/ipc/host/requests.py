@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
 from embedq.broker.aio import LoopWaiter, aput_idempotent, arun_idempotent, current_bridge
@@ -211,7 +212,8 @@ class RequestHandler:
             return
         if getattr(request, "wait_ms", 0) != 0 and n not in session.waiters:
             session.waiters[n] = LoopWaiter()  # a Cancel can arrive before the task starts
-        session.tasks[n] = self._loop.create_task(self._run_request(session, n, handler, request))
+        run = self._run_request(session, n, handler, request)
+        session.tasks[n] = self._loop.create_task(run, name=getattr(request, "verb", None))
 
     async def _run_request(
         self,
@@ -605,6 +607,11 @@ class RequestHandler:
         waiter = session.waiters.get(request.n)
         if waiter is not None:
             self._engine.cancel_wait(waiter)
+        elif (task := session.tasks.get(request.n)) and task.get_name() == "job_wait":
+            # An abandoned wait would count against `_MAX_IN_FLIGHT` until its timeout.
+            session.tasks.pop(request.n).cancel()
+            result = msgspec.Raw(msgspec.msgpack.encode(None))
+            self.respond(session, protocol.CallResult(request.n, result))
 
     async def _extend(self, session: Session, request: protocol.Extend) -> None:
         held, seq = session.find(request.token), request.token.seq
