@@ -264,7 +264,10 @@ class UniqueKeyHeld(JobError):
     """
 
     code = "unique_key_held"
-    hint = "if the other call is debounced, purge the failed job; otherwise redrive it afterwards"
+    hint = (
+        "if the other call is debounced, it has replaced this job, which `embedq dead purge QUEUE "
+        "ID` removes; otherwise redrive the job after that call"
+    )
 
 
 class ScheduleNotFound(JobError):

@@ -9,7 +9,7 @@ import logging
 import os
 import sys
 import traceback
-from pathlib import PureWindowsPath
+from pathlib import Path, PureWindowsPath
 from types import FunctionType, ModuleType
 from typing import Final
 
@@ -112,6 +112,10 @@ def _import_error(module: str, error: BaseException) -> NoApplication:
     is_django = type(error).__name__ in {"AppRegistryNotReady", "ImproperlyConfigured"}
     if is_django and not os.environ.get("DJANGO_SETTINGS_MODULE"):
         failure.hint = "set DJANGO_SETTINGS_MODULE, or use `python manage.py runconsumers`"
+    elif isinstance(error, ImportError) and Path("__init__.py").exists():
+        package = Path.cwd().name
+        if error.name in {None, package}:  # None for a relative import
+            failure.hint = f"see the traceback, or pass {package}.{module} in the parent directory"
     return failure
 
 

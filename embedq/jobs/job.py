@@ -318,7 +318,12 @@ class Job(Generic[P, C, R]):
             return None
         call = self.codec.signature_for(self._limit_key).bind(*args, **kwargs)
         call.apply_defaults()
-        return str(self._limit_key(*call.args, **call.kwargs))
+        try:
+            return str(self._limit_key(*call.args, **call.kwargs))
+        except TypeError as error:
+            names = ", ".join(call.arguments)
+            error.add_note(f"the limit_key of job {self.name!r} must accept ({names})")
+            raise
 
     def bind_spark(self, session: object, args: list[Any], kwargs: dict[str, Any]) -> None:
         """Add the Spark session to the arguments of a call."""
@@ -367,11 +372,11 @@ def _check_function(function: object) -> None:
     generates = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
     if generates or not callable(function) or isinstance(function, type | Job):
         found = "a generator function" if generates else short_repr(function)
-        raise InvalidOption(
-            f"a job must be a function, got {found}",
-            hint='decorate a function, with options as keywords: @broker.job(queue="mail")',
-            argument="function",
-        )
+        hint = 'decorate a function, with options as keywords: @broker.job(queue="mail")'
+        if generates:
+            hint = "return a list instead of using yield"
+        message = f"a job must be a function, got {found}"
+        raise InvalidOption(message, hint=hint, argument="function")
 
 
 def _checked_limit_key(value: object) -> Callable[..., object] | None:

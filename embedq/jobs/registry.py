@@ -114,6 +114,9 @@ class Jobs:
         Defaults are included if this broker declares the job. Otherwise the names are read from
         the database.
         """
+        if not hasattr(job, "name"):
+            message = f"job must be a JobStatus, got {short_repr(job)}"
+            raise InvalidOption(message, hint="pass handle.status()", argument="job")
         if (declared := self._jobs.get(job.name)) is not None:
             return arguments_by_name(job, declared.positional_names(), declared.codec.defaults())
         names = self._broker.holder.view.job_signatures().get(job.name, [])

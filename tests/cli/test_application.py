@@ -136,3 +136,11 @@ def test_factory_errors(write):
     assert error.message == "loaded_errors:fail(...) failed: KeyError: 'DATABASE_URL'"
     assert "in fail" in error.traceback
     assert "origin.py" not in error.traceback
+
+
+@pytest.mark.parametrize("statement", ["import loaded_shop.queues", "from . import queues"])
+def test_hint_for_a_working_directory_inside_the_package(write, monkeypatch, statement):
+    write("loaded_shop/__init__.py", "")
+    write("loaded_shop/loaded_worker.py", statement)
+    monkeypatch.chdir("loaded_shop")
+    assert "loaded_shop.loaded_worker" in refused("loaded_worker:broker").hint

@@ -132,7 +132,8 @@ def test_skipped_redrive_of_an_older_debounced_call_names_the_cause(path):
         job.enqueue(1).result(TIMEOUT_S)
     _, error = Command(path).error("jobs", "redrive", older.id)
     assert f"job {older.id} shares its unique key with another call" in error["message"]
-    assert "purge" in error["hint"]
+    command = error["hint"].split("`")[1].replace("QUEUE", job.queue).replace("ID", older.id)
+    assert "1 dead letter" in Command(path).ok(*command.split()[1:], "--yes")
 
 
 def test_an_action_refuses_a_state_to_which_it_never_applies(path):

@@ -424,3 +424,18 @@ def test_scripts_with_the_same_name_in_two_packages_are_not_confused(tmp_path):
         python(tmp_path, f"{name}/tasks.py")
     python(tmp_path, "-c", "from shop.tasks import *; broker.run(burst=True)")
     assert (tmp_path / "ran").read_text() == "shop1 "
+
+
+def test_hint_for_a_generator(broker):
+    def rows():
+        yield 1
+
+    with pytest.raises(InvalidOption) as caught:
+        broker.job(rows)
+    assert "yield" in caught.value.hint
+
+
+def test_error_of_a_limit_key_function_names_the_option(broker):
+    job = broker.job(lambda _tenant, _document: None, name="render", limit_key=lambda x: x)
+    with pytest.raises(TypeError, match=r"limit_key of job 'render'.*\(_tenant, _document\)"):
+        job.enqueue("a", 1)

@@ -320,6 +320,8 @@ def test_arguments_of_a_job_that_is_not_declared(path):
     status = producer.job(charge).enqueue(7, how="reject").status()
     producer.stop()
     assert reader.jobs.arguments(status) == {"order": 7, "how": "reject"}
+    with pytest.raises(InvalidOption, match="JobStatus"):
+        reader.jobs.arguments(reader.jobs.get(status.id))
     reader.stop()
 
 

@@ -83,7 +83,7 @@ def enqueue(
     first call is stored.
 
     The job's code is not imported. A worker checks the arguments when it receives the call, and
-    the job's default priority and limit_key function do not apply.
+    the job's default priority does not apply. Without --limit-key, a worker computes the key.
 
     \b
     Examples:
