@@ -59,6 +59,7 @@ _KEY_WINDOW_MS: Final = 7 * 86_400_000
 #: A host without this feature ignores the dedup key of a call that has a unique key.
 _BOTH_KEYS: Final = Feature.UNIQUE_UNTIL_START
 _RECONNECT_S: Final = 0.2
+_POLL_S: Final = 2.0
 #: A host that answers no ping or put in this time is unavailable.
 _HOST_TIMEOUT_S: Final = 10.0
 _HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
@@ -104,7 +105,7 @@ class JobApi:
     async def _dispatch(self, request: Request, path: str) -> Any:  # noqa: ANN401
         self._policy.check_host(request)
         if not self._policy.has_api_token(request):
-            detail = 'the API token is missing or invalid; send "Authorization: Bearer TOKEN"'
+            detail = 'the token is missing or not an api_token; send "Authorization: Bearer TOKEN"'
             raise Problem(401, detail, **{"WWW-Authenticate": 'Bearer realm="embedq API"'})
         match = next(filter(None, (each.fullmatch(path) for each in ROUTES)), None)
         if match is None:
@@ -219,6 +220,8 @@ class JobApi:
                 if BLOCKING in request.scope:
                     backend.wait_for_job(record.seq, seconds)
                 else:
+                    if wait_slots().locked():  # Other waits can hold all slots until the deadline.
+                        seconds = min(seconds, _POLL_S)
                     wait = partial(backend.acall, "job_wait", record.seq, seconds)
                     await _while_connected(request, wait, seconds)
             except NO_RESPONSE:  # A new host can start before the deadline.
@@ -250,8 +253,10 @@ class JobApi:
             record = self._find(job_id)
             if is_accepted or record.state == "cancelled":
                 return self._describe(job_id, record)
-            hint = '; send {"cleanup": true} to ask it to stop' * (record.state == "running")
-            raise Problem(409, f"cannot cancel the job: its state is {record.state}{hint}")
+            detail = f"cannot cancel the job: its state is {record.state}"
+            if record.state == "running":
+                detail += '; send {"cleanup": true} to cancel it at its next wait, if it has one'
+            raise Problem(409, detail)
 
         return await run_blocking(request, send)
 

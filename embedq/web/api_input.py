@@ -101,7 +101,10 @@ class Cancellation(msgspec.Struct, forbid_unknown_fields=True):
 
 async def read_json(request: Request, document: type[T], default: bytes = b"") -> T:
     """Decode the body, or `default` if it is empty. Raises Problem."""
-    body = await read_body(request)
+    try:
+        body = await read_body(request)
+    except HTTPException as error:
+        raise Problem(error.status_code, error.detail, "body") from None
     if BLOCKING in request.scope:  # A WSGI server passes on an incomplete body without an error.
         length = request.headers.get("content-length", "")
         if not body and "transfer-encoding" in request.headers:
@@ -152,7 +155,9 @@ def checked_put_options(job: AnyJob, call: Call) -> Mapping[str, Any]:
     except (TypeError, InvalidPayload) as error:
         detail = str(error.args[0])
         named = re.search("argument '(.*?)'", detail)
-        field = f"kwargs.{named[1]}" if named and named[1] in call.kwargs else "args"
+        field = "kwargs" if call.kwargs and not call.args else "args"
+        if named and named[1] in call.kwargs:
+            field = f"kwargs.{named[1]}"
         raise Problem(422, detail, field) from None
     except Exception:
         logging.getLogger("embedq.web").exception("job %r has rejected its arguments", job.name)

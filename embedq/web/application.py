@@ -91,7 +91,7 @@ class Dashboard:
             path, root = scope["path"], scope.get("root_path", "").rstrip("/")
             if path.startswith(f"{root}/"):  # some servers have already removed it
                 path = path.removeprefix(root)
-            if path.startswith(f"{PREFIX}/"):
+            if path.startswith("/api/"):  # the 404 of another version names the right one
                 request = Request(scope, receive)
                 response = await self._api.respond(request, path.removeprefix(PREFIX))
                 await response(scope, receive, send)

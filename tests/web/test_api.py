@@ -132,6 +132,12 @@ def test_unknown_host_route_method_and_parameter_are_refused(any_api, shop):
     assert "in the body" in response.json()["detail"]
 
 
+def test_path_without_the_version_names_the_routes(broker):
+    response = Client(embedq.web.app(broker, **OPTIONS), API).request("POST", "/api/jobs")
+    assert_problem(response, 404)
+    assert "/api/v1/" in response.json()["detail"]
+
+
 def test_read_only_application_only_reads(broker, shop):
     api, job_id = Api.asgi(broker, read_only=True), shop.approve.enqueue().id
     for path in ("/jobs", f"/jobs/{job_id}/cancel", f"/jobs/{job_id}/signals/approval"):
@@ -230,6 +236,7 @@ def test_first_state_follows_the_due_time(broker, api):
         ({"args": {}}, "args"),
         ({"args": [1], "kwargs": {"b": 2.5}}, "kwargs.b"),
         ({"kwargs": {"c": 1}}, "kwargs.c"),
+        ({"args": [], "kwargs": {"a": 1, "misspelled": 2}}, "kwargs"),
         ({"job": "shop.\0"}, "job"),
         ({"queue": "other"}, "queue"),
         ({"transaction": True}, "transaction"),
@@ -288,7 +295,7 @@ def test_ambiguous_or_malformed_json_is_refused(broker, shop, api, value):
 
 
 def test_oversized_and_empty_bodies_are_refused(any_api):
-    assert_problem(any_api.enqueue("shop.echo", args=["x" * (1 << 20)]), 413)
+    assert_problem(any_api.enqueue("shop.echo", args=["x" * (1 << 20)]), 413, "body")
     assert_problem(any_api.request("POST", "/jobs"), 400, "body")
 
 

@@ -132,6 +132,16 @@ def test_key_and_waiting_request_survive_a_failover(location, interface, reads):
         assert api.enqueue("shop.approve", key="k").json() == status.result() | {"duplicate": True}
 
 
+def test_request_without_a_wait_slot_polls(broker, reads, monkeypatch):
+    monkeypatch.setattr("embedq.jobs.handle._ASYNC_WAITS_MAX", 0)
+    job = declare_shop(broker).approve.enqueue()
+    with ThreadPoolExecutor() as pool:
+        status = pool.submit(Api.asgi(broker).status, job.id, wait=60)
+        wait_until(lambda: len(reads) > 1 or status.done())
+        job.signal("approval", "yes")
+        assert status.result()["result"] == "yes"
+
+
 @every_store_and_route
 @pytest.mark.parametrize("caller", ["request", "aresult"])
 def test_host_ends_a_wait_that_its_client_has_abandoned(location, route, caller, monkeypatch):
