@@ -166,6 +166,18 @@ def test_replacing_ready_calls_searches_the_backlogs_once(
     assert search.call_count <= 3  # the unknown keys of two scopes, and one backlog
 
 
+def test_dropped_calls_leave_the_turns(sandbox, seen, record):
+    broker = Broker("app.db")
+    broker.queue("q", max_length=5, when_full="drop_oldest")
+    job = declare(broker, record, rate="1/s")
+    enqueue(job, "a1 a2 a3 a4 a5")
+    sandbox.run_until_idle()
+    enqueue(job, "b1 b2 c1")
+    sandbox.advance(60)
+    assert sorted(seen[:4]) == ["a1", "a4", "b1", "c1"]
+    assert sorted(seen[4:]) == ["a5", "b2"]
+
+
 def test_batch_has_one_message_of_each_key_in_turn(sandbox, seen):
     queue = Broker("app.db").queue("q", str)
 
