@@ -5,7 +5,6 @@ import random
 import pytest
 
 from embedq.broker import gaps, state
-from embedq.storage.connection import ReaderPool
 from embedq.storage.ops import SaveGaps
 from embedq.storage.salvage import salvage
 from tests.broker.support import die, open_test_engine, seqs
@@ -40,7 +39,7 @@ def test_sqlite_steps_after_a_restart(path, clock, monkeypatch, stop):
     with open_test_engine(path, clock) as engine:
         engine.maintenance.recount()
         connection = engine.store.connection
-        monkeypatch.setattr(ReaderPool, "run", lambda _, query: query(connection))
+        monkeypatch.setattr(engine.store._readers, "run", lambda query: query(connection))
         connection.set_progress_handler(lambda: steps.append(1), 1)
         for name, operation in OPERATIONS.items():
             steps.clear()
@@ -99,7 +98,7 @@ def test_messages_on_both_sides_of_a_backlog(path, clock, monkeypatch, cause):
             engine.maintenance.run_once()
         assert seqs(OPERATIONS["list jobs"](engine)) == [last, first]
         steps, connection = [], engine.store.connection
-        monkeypatch.setattr(ReaderPool, "run", lambda _, query: query(connection))
+        monkeypatch.setattr(engine.store._readers, "run", lambda query: query(connection))
         connection.set_progress_handler(lambda: steps.append(1), 1)
         for name, operation in operations.items():
             steps.clear()

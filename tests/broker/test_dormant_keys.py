@@ -9,7 +9,6 @@ from embedq.broker.host import open_engine
 from embedq.broker.successors import KeyHead, claim_successors, settle_successors
 from embedq.limits import LIMITS
 from embedq.message import draft
-from embedq.storage.connection import ReaderPool
 from embedq.storage.ops.scan_starts import SaveScanStarts
 from embedq.storage.salvage import salvage
 from tests.broker.support import die, open_test_engine, seqs, wait
@@ -119,7 +118,7 @@ def first_claim_cost(path, clock, fill, limits=WINDOW):
     host.kill_and_restart()
     with host.engine, pytest.MonkeyPatch.context() as patches:
         connection = host.engine.store.connection
-        patches.setattr(ReaderPool, "run", lambda _, query: query(connection))
+        patches.setattr(host.engine.store._readers, "run", lambda query: query(connection))
         connection.set_progress_handler(lambda: steps.append(1), 1)
         connection.set_trace_callback(statements.append)
         assert seqs(host.claim()) == expected
