@@ -172,6 +172,10 @@ def puts(d):
     d.broker.queue("puts").put(b"", dedup_key="key", ordering_key="key", priority=1, ttl="30d")
     d.broker.queue("bounded", max_length=5).put(b"")
     dropping.put_many([b"", b""])
+    d.broker.queue("unique", max_length=1).stats()
+    for _ in range(2):  # the second put looks for the holder of its key in a full queue
+        call = Draft(b"", unique_key="key", unique_until_start=True)
+        engine.put_drafts(engine.queue("unique"), [call])
     for other in ("bounded", "drop"):
         engine.put_batches([(plain, [Draft(b"")]), (engine.queue(other), [Draft(b"")])])
 
