@@ -33,7 +33,7 @@ spec:
       containers:
         - name: worker
           image: registry.example.com/shop:1.0
-          command: [python, -m, embedq, run, "shop.tasks:broker"]
+          command: [python, -m, embedq, run, "shop.worker:broker"]
           env:
             - {name: EMBEDQ_PATH, value: /data/embedq/shop.db}
             - {name: EMBEDQ_GRACE, value: 30s}

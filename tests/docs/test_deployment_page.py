@@ -75,7 +75,7 @@ def systemd_warnings(text: str, folder: Path) -> str:
 
 
 def test_systemd_understands_the_unit(tmp_path: Path) -> None:
-    start = "/opt/shop/.venv/bin/embedq run shop.tasks:broker"
+    start = "/opt/shop/.venv/bin/embedq run shop.worker:broker"
     text = only_block("ini")
     assert start in text
     here = text.replace(start, "/bin/true").replace("User=shop", "User=root")

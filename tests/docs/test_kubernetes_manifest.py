@@ -67,7 +67,7 @@ class Pod:
         self.volume.mkdir()
         self.volume.chmod(0o777)  # as an emptyDir, and the volumes of some provisioners
         (folder / "shop").mkdir()
-        (folder / "shop" / "tasks.py").write_text(TASKS)
+        (folder / "shop" / "worker.py").write_text(TASKS)
         source = folder / "keys"
         keys.new_pair(source, "host")
         keys.allow(source, "ada", keys.new_pair(source, "ada").public)
@@ -106,7 +106,7 @@ def test_the_pod_runs_jobs_and_passes_its_probes_after_a_restart(tmp_path_factor
                 wait_until(lambda: container.poll() is not None or not pod.run(*probe).returncode)
                 assert container.poll() is None
                 done = pod.run(
-                    "python", "-c", f"import shop.tasks as t; t.ship.enqueue({order!r})"
+                    "python", "-c", f"import shop.worker as t; t.ship.enqueue({order!r})"
                 )
                 assert done.returncode == 0, done.stderr
                 shipped = Path(pod.env["EMBEDQ_PATH"]).with_name(order)
