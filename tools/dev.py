@@ -59,7 +59,7 @@ COMMANDS = {
         program=("-m", "tests.last_release.run"),
     ),
     "bench": Command(
-        "run the benchmarks; see --help", ("bench",), ("tools/benchmarks",), ("web",)
+        "run the benchmarks; see --help", ("bench",), ("tools/benchmarks",), ("web", "zbus")
     ),
     "docs": Command(
         "build the documentation site; --serve also serves it", ("docs",), ("tools/docsite.py",)

@@ -1,5 +1,6 @@
 """`POST /jobs` beside a bare Starlette route, and the cost of 1,000 waiting requests."""
 
+import gc
 import socket
 import threading
 from collections.abc import Iterator
@@ -120,6 +121,7 @@ def waiting(run: Run) -> dict[str, float]:
                     request = f"GET /api/v1/jobs/{each.id}?wait=60 {HEADERS}\r\n"
                     stack.enter_context(connect(port)).sendall(request.encode())
                 wait_until(partial(has_waiters, broker, len(handles)))
+                gc.collect()  # otherwise the requests of the previous pass are freed in this one
                 started, cpu = perf_counter(), process_time()
                 broker.jobs.enqueue_many(job.call(1, 2) for _ in range(count))[-1].result()
                 samples.setdefault(name, []).append(count / (perf_counter() - started))
