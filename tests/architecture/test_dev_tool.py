@@ -370,7 +370,7 @@ def toy_tree(tmp_path: Path) -> Path:
         (tree / "tools" / source.name).write_text(source.read_text())
     project = project_from(tree, PROJECT)
     env = empty_environment(tree / ".venv")
-    env.write_stamp(project, Needs(("bench", "dev"), ("web",)))
+    env.write_stamp(project, Needs(("bench", "dev"), ("web", "zbus")))
     return tree
 
 
