@@ -30,6 +30,7 @@ from embedq.jobs.host import JobBroker, JobOutboxes
 from embedq.jobs.logs.records import JobLogRecord, log_records
 from embedq.jobs.status import JobStatus, job_status
 from embedq.message import Receipt
+from embedq.names import check_key
 from embedq.policy import Duration
 from embedq.storage.read.jobs import FINAL_STATES, JobRecord
 from embedq.support.lazy_modules import lazy_module
@@ -256,7 +257,7 @@ class JobHandle(Serializable, Generic[R]):
         self._record()  # raises JobNotFound
         return False
 
-    def signal(self, name: str, value: object = None) -> bool:
+    def signal(self, name: str, value: object = None, *, dedup_key: str | None = None) -> bool:
         """Send a value to the job's `wait_for` or `first`. It is kept until the job waits.
 
         A job receives one value per name. Only a failed job accepts a replacement or a late
@@ -265,11 +266,14 @@ class JobHandle(Serializable, Generic[R]):
         Args:
             name: The name of the signal.
             value: Any value that can be encoded as JSON, such as a dataclass.
+            dedup_key: Identifies the event. For 30 days, or the queue's `dedup_window` if that is
+                longer, a signal with the same name and key returns True and has no effect, also
+                after `continue_as` or the job's end.
 
         Returns:
             True once the signal is durable. False if the job has succeeded or was cancelled, the
-                wait has timed out, the job already has another value, or it has used the name for
-                a step, a sleep or a gather.
+                wait has timed out, the job already has another value or another event's signal, or
+                it has used the name for a step, a sleep or a gather.
 
         Raises:
             InvalidPayload: The value cannot be encoded.
@@ -279,10 +283,11 @@ class JobHandle(Serializable, Generic[R]):
         backend = self._broker.backend
         data = UNTYPED.encode(value, f"signal {short_repr(name)}", exact=False)
         suspension.check_signal(name, data, backend.limits)
-        accepted = backend.admin.job_signal(self._stored_seq(), name, data)
-        if accepted is None:
-            existing(None, self.id)
-        return bool(accepted)
+        if dedup_key is None:
+            return existing(backend.admin.job_signal(self._stored_seq(), name, data), self.id)
+        check_key(dedup_key, "dedup_key")
+        outcome = backend.admin.job_signal_once(self._stored_seq(), name, data, dedup_key)
+        return existing(outcome, self.id).is_received
 
     asignal = async_variant(signal)
     alogs = async_variant(logs)
@@ -466,7 +471,7 @@ def job_seq(
         raise JobNotFound(message, hint=hint) from None
 
 
-def existing(record: JobRecord | None, id: str) -> JobRecord:
+def existing(record: R | None, id: str) -> R:
     """Return `record`, or raise JobNotFound if it is None."""
     if record is None:
         raise JobNotFound(

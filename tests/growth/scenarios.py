@@ -437,6 +437,7 @@ def workflows(d):
     d.run()
     yield
     signalled.signal("paid")
+    signalled.signal("shipped", dedup_key="event")
     cancelled.cancel()
     compensated.cancel(cleanup=True)
     handle = app.workflow.enqueue()

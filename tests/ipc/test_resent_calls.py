@@ -150,6 +150,7 @@ RECORDED = {
     ),
     "job_run_now": (lambda r: [[r.delayed_job()]], fail_for_an_hour),
     "job_signal": (lambda r: [r.put(queue="jobs"), "go", b"1"], continue_job),
+    "job_signal_once": (lambda r: [r.put(queue="jobs"), "go", b"1", "key"], continue_job),
     "pause": (lambda _: ["orders", True], lambda r, _: r.admin.pause("orders", paused=False)),
     "redaction_add": (lambda _: [[RULE]], lambda r, _: r.admin.redaction_clear()),
     "redaction_clear": (lambda _: [], lambda r, _: r.admin.redaction_add([RULE])),

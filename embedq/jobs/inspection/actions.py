@@ -14,6 +14,7 @@ import msgspec
 from embedq.broker.backend import Backend
 from embedq.broker.dead_letters import DeadLetterFilter
 from embedq.broker.features import Feature
+from embedq.broker.jobs.signal_keys import SignalOutcome
 from embedq.broker.jobs.suspension import check_signal
 from embedq.errors import InvalidOption, InvalidPayload, JobError, UnknownMessage, short_repr
 from embedq.jobs.handle import existing, job_seq
@@ -218,8 +219,13 @@ def _redacted(names: dict[int, list[str]], hide: Hide) -> list[str]:
     return [*dict.fromkeys(name for seq, each in names.items() for name in hide(seq, each))]
 
 
-def signal(backend: Backend, job_id: str, name: str, text: bytes) -> None:
-    """Send JSON text as a signal. Raises JobError if the job does not accept it."""
+def signal(
+    backend: Backend, job_id: str, name: str, text: bytes, key: str | None = None
+) -> SignalOutcome | None:
+    """Send JSON text as a signal, and return the outcome if it has a key.
+
+    Raises JobError if the job does not accept it.
+    """
     seq = job_seq(backend.ids, job_id, backend.admin.outbox_job)
     try:
         msgspec.json.decode(text)
@@ -233,8 +239,11 @@ def signal(backend: Backend, job_id: str, name: str, text: bytes) -> None:
             ),
         ) from None
     check_signal(name, value, backend.limits)
-    if backend.admin.job_signal(seq, name, value):
-        return
+    if key is None:
+        if backend.admin.job_signal(seq, name, value):
+            return None
+    elif outcome := backend.admin.job_signal_once(seq, name, value, key):
+        return outcome
     state = existing(backend.admin.job_get(seq), job_id).state
     problem = "its wait has already ended, or it has another value or a step with this name"
     hint = "a job accepts one value for each name of a wait_for(), until the wait times out"

@@ -231,6 +231,7 @@ class SaveSignal(Op, msgspec.Struct):
     """Store a signal and resume the job that waits for it.
 
     Result: `accepted`, whether the job has this signal now, or None if the job does not exist.
+    `is_stored` is False if the job had it before.
     """
 
     seq: int
@@ -238,11 +239,13 @@ class SaveSignal(Op, msgspec.Struct):
     value: bytes
     now: int
     accepted: bool | None = None
+    is_stored: bool = False
 
     def execute(self, tx: Transaction) -> None:
         db = tx.connection
         job = job_queries.locate(db, self.seq, self.now)
         self.accepted = None if job is None else False
+        self.is_stored = False
         if job is None or job.state in {"succeeded", "cancelled"}:
             return
         named = workflow_queries.get_wait(db, job.seq, self.name)
@@ -267,7 +270,7 @@ class SaveSignal(Op, msgspec.Struct):
             _SAVE_SIGNAL,
             (job.seq, self.name, self.now, crc32(self.value), self.value),
         )
-        self.accepted = True
+        self.accepted = self.is_stored = True
         for each in races + ([wait] if wait else []):
             if each.state == "open" and (self._is_pending(each) or job.state == "failed"):
                 tx.workflows.receive(each, job.seq, self.name)

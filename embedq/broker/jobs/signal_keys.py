@@ -1,0 +1,95 @@
+"""Signals with a dedup key, which take effect once although `continue_as` frees their name."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from hashlib import blake2b
+from typing import Final
+
+import msgspec
+
+from embedq.broker.call_records import commit_once
+from embedq.broker.core import Core, StoreOnlyTask
+from embedq.broker.jobs.suspension import check_signal
+from embedq.storage.ops import Op, SaveSignal, Transaction
+from embedq.storage.ops.messages import DEDUP_FIND, DEDUP_SET
+from embedq.storage.read import jobs as job_queries
+from embedq.storage.read.workflows import get_signal
+from embedq.support.pydantic_dump import without_marks
+
+#: Longer than the time for which the providers of webhooks commonly repeat an event.
+_KEY_WINDOW_MS: Final = 30 * 86_400_000
+
+
+class SignalOutcome(IntEnum):
+    """The result of a signal with a key. Only `STORED` changes the job or records the key."""
+
+    REFUSED = 0
+    STORED = 1
+    #: The key was used with this value.
+    REPEATED = 2
+    #: The key was used with another value.
+    KEY_REUSED = 3
+    #: The key is new, but the job's current run already has this value.
+    VALUE_PRESENT = 4
+
+    @property
+    def is_received(self) -> bool:
+        """Whether the job has received a signal with the key, now or earlier."""
+        return self in {SignalOutcome.STORED, SignalOutcome.REPEATED, SignalOutcome.KEY_REUSED}
+
+
+class _SaveKeyedSignal(Op, msgspec.Struct):
+    """Store a signal, with one dedup row for its key and one for its key and value."""
+
+    signal: SaveSignal
+    key: str
+    queue: int
+    expires: int
+    outcome: SignalOutcome | None = None
+
+    def execute(self, tx: Transaction) -> None:
+        signal = self.signal
+        job = job_queries.locate(tx.connection, signal.seq, signal.now)
+        self.outcome = None if job is None else self._save(tx, job)
+
+    def _save(self, tx: Transaction, job: job_queries.JobLocation) -> SignalOutcome:
+        signal = self.signal
+        if self._is_known(tx, signal.value):
+            return SignalOutcome.REPEATED
+        if self._is_known(tx, b""):
+            # A failed job accepts a correction of the value that was sent with this key.
+            stored = job.state == "failed" and get_signal(tx.connection, job.seq, signal.name)
+            if not (stored and self._is_known(tx, stored)):
+                return SignalOutcome.KEY_REUSED
+        signal.execute(tx)
+        if not signal.is_stored:
+            return SignalOutcome.VALUE_PRESENT if signal.accepted else SignalOutcome.REFUSED
+        for value in (b"", signal.value):
+            tx.execute(DEDUP_SET, (self.queue, self._row_key(value), job.seq, self.expires))
+        return SignalOutcome.STORED
+
+    def _is_known(self, tx: Transaction, value: bytes) -> bool:
+        arguments = (self.queue, self._row_key(value), self.signal.now)
+        return tx.execute(DEDUP_FIND, arguments).fetchone() is not None
+
+    def _row_key(self, value: bytes) -> str:
+        content = msgspec.json.encode([self.key, self.signal.name]) + without_marks(value)
+        return blake2b(content, digest_size=16, person=b"signal").hexdigest()
+
+
+def send_signal(engine: Core, seq: int, name: str, value: bytes, key: str) -> SignalOutcome | None:
+    """Implement `Admin.job_signal_once`."""
+    check_signal(name, value, engine.limits)
+    now, read = engine.now_ms(), engine.reader.read
+    job = read(job_queries.locate, seq, now)
+    if job is None or (queue := engine.queues.get(job.queue)) is None:
+        return None
+    op = _SaveKeyedSignal(
+        SaveSignal(seq, name, value, now),
+        f"{read(job_queries.first_seq, seq)} {key}",
+        queue.id,
+        now + max(_KEY_WINDOW_MS, queue.policy.dedup_window_ms),
+    )
+    outcome = commit_once(engine, StoreOnlyTask(op, len(value)), lambda: op.outcome)
+    return None if outcome is None else SignalOutcome(outcome)
