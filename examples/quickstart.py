@@ -1,24 +1,24 @@
-"""Parse the Python standard library in the background, and survive kill -9.
+"""Parse Python files in the background, and survive kill -9.
 
     python examples/quickstart.py --crash    # kills itself halfway
     python examples/quickstart.py            # finishes the work; nothing is lost
     python examples/quickstart.py --web      # keeps running and serves the dashboard
 
 Each file is one message. A file that cannot be parsed is attempted three times and then becomes a
-dead letter with its traceback. Pass a folder to parse other files. The queue and the results are
-stored in ./quickstart-data.
+dead letter with its traceback. The input is the top-level modules of the standard library and two
+invalid files; pass a folder to parse its files instead. The queue and the results are stored in
+./quickstart-data.
 """
 
 import argparse
 import ast
 import logging
-import sysconfig
 import time
 import warnings
 from pathlib import Path
 
 from quickstart_progress import Progress
-from quickstart_results import FOLDER, Results, make_folder, python_files, summary
+from quickstart_results import FOLDER, Results, default_files, make_folder, python_files, summary
 from quickstart_web import serve_dashboard
 
 from embedq import Broker, Delivery, RetryPolicy
@@ -53,15 +53,15 @@ def put(files: list[str]) -> None:
 def main() -> int:
     """Run the demo; return 1 if a message was lost."""
     parser = argparse.ArgumentParser()
-    parser.add_argument("folder", nargs="?", default=sysconfig.get_path("stdlib"))
+    parser.add_argument("folder", nargs="?")
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--web", action="store_true", help="serve the dashboard until Ctrl-C")
     mode.add_argument("--crash", action="store_true", help="kill the program halfway")
     options = parser.parse_args()
-    files = python_files(options.folder)
     warnings.simplefilter("ignore")  # ignore syntax warnings from the parsed files
     logging.getLogger("embedq").setLevel(logging.ERROR)  # the summary lists the dead letters
     make_folder()
+    files = python_files(options.folder) if options.folder else default_files()
     results.open()
     put(files)
     if options.web:

@@ -1,15 +1,28 @@
 """The input files, result table, simulated crash and summary of quickstart.py."""
 
+import io
 import os
 import shutil
 import sqlite3
 import sys
+import sysconfig
 import threading
 from pathlib import Path
 
 from embedq import DeadLetter
 
 FOLDER = Path("quickstart-data")
+#: Files that no version of Python 3 can parse. They become the demo's dead letters.
+INVALID_FILES = {"python2.py": 'print "hello"\n', "truncated.py": "def total(prices,\n"}
+
+
+def default_files() -> list[str]:
+    """Write the invalid files, and return them after the top-level standard library modules."""
+    paths = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
+    for name, source in INVALID_FILES.items():
+        paths.append(FOLDER.resolve() / name)
+        paths[-1].write_text(source, encoding="utf-8")
+    return [str(path) for path in paths]
 
 
 def python_files(folder: str) -> list[str]:
@@ -58,7 +71,8 @@ class Results:
 
 def summary(results: Results, files: list[str], letters: list[DeadLetter]) -> int:
     """Print the results. Return 1 unless every file was either counted or dead-lettered."""
-    sys.stdout.reconfigure(errors="backslashreplace")  # errors quote text in any language
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="backslashreplace")  # errors quote text in any language
     counted = {row[0]: row for row in results.rows()}
     dead = {letter.body.decode(): letter for letter in letters}
     lost = len(set(files) - counted.keys() - dead.keys())
@@ -68,12 +82,13 @@ def summary(results: Results, files: list[str], letters: list[DeadLetter]) -> in
     print(f"{sum(row[1] for row in counted.values()):,} functions and classes")
     if again := len([row for row in counted.values() if row[2] > 1]):
         print(f"{again:,} files were interrupted by the crash, redelivered and counted once")
-    top = os.path.commonpath([Path(name).parent for name in files])
+    error = None
     for name, letter in sorted(dead.items()):
-        error = letter.attempts[-1].error
-        print(f"dead after {len(letter.attempts)} attempts: {os.path.relpath(name, top)}")
-        print(f"    {error.type}: {error.message}")
-    if dead:
+        short_name = Path(*Path(name).parts[-2:])
+        print(f"dead after {len(letter.attempts)} attempts: {short_name}")
+        if error := letter.attempts[-1].error:
+            print(f"    {error.type}: {error.message}")
+    if error:
         print(f"traceback of the last dead letter:\n{error.traceback}", end="")
     (FOLDER / "finished").touch()
     return int(bool(lost or both))

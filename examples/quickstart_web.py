@@ -31,16 +31,16 @@ def add_jobs(broker: embedq.Broker, files: list[str], results: Results) -> None:
                 break
         return len(files)
 
-    def count_by_package() -> dict[str, int]:
-        counts = Counter()
+    def count_by_module() -> dict[str, int]:
+        counts: Counter[str] = Counter()
         for name, definitions, _ in results.rows():
-            counts[Path(name).parent.name] += definitions
+            counts[Path(name).stem] += definitions
         return dict(counts)
 
     @broker.schedule(every="5s", kwargs={"top": 5})
-    @broker.job(name="largest_packages", queue="reports")
-    def largest_packages(top: int) -> dict[str, int]:
-        counts = embedq.step("count definitions", count_by_package)
+    @broker.job(name="largest_modules", queue="reports")
+    def largest_modules(top: int) -> dict[str, int]:
+        counts = embedq.step("count definitions", count_by_module)
         return dict(Counter(counts).most_common(top))
 
 

@@ -29,8 +29,8 @@ def rows(path: Path, query: str) -> list[tuple]:
 
 @pytest.mark.essential
 def test_demo_on_standard_library_files_survives_a_kill(tmp_path: Path) -> None:
-    folder = "" if LONG else str(Path(sysconfig.get_path("stdlib"), "encodings"))
-    stdlib = Path(folder or sysconfig.get_path("stdlib")).resolve()
+    folder = Path(sysconfig.get_path("stdlib"), "" if LONG else "encodings")
+    stdlib = folder.resolve()
     files = {str(path) for path in stdlib.rglob("*.py") if "site-packages" not in path.parts}
     data = tmp_path / "quickstart-data"
 
@@ -49,6 +49,17 @@ def test_demo_on_standard_library_files_survives_a_kill(tmp_path: Path) -> None:
     assert before <= counted
     assert "0 lost, 0 counted and dead" in printed
     assert rows(data / "queue.db", "SELECT count(*) FROM msg") == [(0,)]
+
+
+def test_default_input_has_two_dead_letters_on_every_python(tmp_path: Path) -> None:
+    printed = transcript.run("quickstart.py --crash", EXAMPLES, tmp_path)
+    assert printed.endswith("Killed\n"), printed
+    printed = transcript.run("quickstart.py", EXAMPLES, tmp_path)
+    modules = len(list(Path(sysconfig.get_path("stdlib")).glob("*.py")))
+    assert f"100% of {modules + 2} files" in printed
+    assert f"{modules} counted, 2 dead letters, 0 lost, 0 counted and dead" in printed
+    assert "redelivered and counted once" in printed
+    assert printed.count("    SyntaxError: ") == 2
 
 
 def test_planted_fault_deleting_a_message_is_reported_as_lost(tmp_path: Path) -> None:
