@@ -30,7 +30,7 @@ def examine(number: int) -> None:
 def main() -> None:
     """Examine numbers in two processes. One number crashes its worker and one hangs."""
     logging.getLogger("embedq").setLevel(logging.ERROR)  # failures are printed below
-    crashes = []
+    crashes: list[object] = []
     broker.on("worker_died", crashes.append)
 
     with broker:
@@ -38,7 +38,7 @@ def main() -> None:
         numbers.join()
         print("primes:", sorted(delivery.body for delivery in primes.get_many(100, 5)))
         for letter in sorted(numbers.dead.list(), key=lambda letter: letter.body):
-            errors = [attempt.error.type for attempt in letter.attempts]
+            errors = [attempt.error.type for attempt in letter.attempts if attempt.error]
             print(f"{letter.body.decode()} is dead: {letter.reason}, {errors}")
     print("worker crashes:", len(crashes))
 

@@ -9,7 +9,7 @@ FAILURES = {"good": 0, "flaky": 1, "broken": 99}  # failed attempts before each 
 
 broker = Broker(":memory:")
 tasks = broker.queue("tasks", str, retry=RetryPolicy(max_attempts=3, base="100ms"))
-succeeded = {}
+succeeded: dict[str, int] = {}
 
 
 @tasks.consumer
@@ -29,4 +29,5 @@ with broker:
     for letter in tasks.dead.list():
         print(f"{letter.body.decode()}: dead-lettered, reason {letter.reason}")
         for record in letter.attempts:
-            print(f"  attempt {record.attempt}: {record.error.type}: {record.error.message}")
+            if error := record.error:
+                print(f"  attempt {record.attempt}: {error.type}: {error.message}")

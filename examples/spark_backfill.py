@@ -42,7 +42,9 @@ def load(spark: SparkSession, day: date) -> int:
 @broker.job
 def backfill(days: list[date]) -> int:
     """Load all partitions and return the number of rows. The wait occupies no worker."""
-    return sum(gather("days", [load.call(day) for day in days], timeout="6h"))
+    # The worker supplies `spark`, but type checkers expect it from the caller.
+    calls = [load.call(day) for day in days]  # type: ignore[call-arg, arg-type]
+    return sum(gather("days", calls, timeout="6h"))
 
 
 # While the backfill is unfinished, the unique key makes this return the existing job.

@@ -10,10 +10,12 @@ from pyspark.sql import SparkSession
 from embedq import Broker, Delivery
 from embedq.spark import session
 
+Order = dict[str, str]
+
 logging.getLogger("embedq").setLevel(logging.ERROR)
 home = Path(tempfile.mkdtemp())
 broker = Broker(home / "jobs.db")
-reports = broker.queue("reports", dict)
+reports = broker.queue("reports", Order)
 ended = threading.Semaphore(0)
 broker.on("dead", lambda _: ended.release())
 
@@ -24,7 +26,7 @@ def start_spark() -> SparkSession:
 
 
 @reports.consumer(spark=start_spark, spark_session="isolated", concurrency=2, timeout="10m")
-def report(order: dict, spark: SparkSession, delivery: Delivery) -> None:
+def report(order: Order, spark: SparkSession, delivery: Delivery[Order]) -> None:
     """Write a report to a directory named after the message, so that a retry overwrites it."""
     table = spark.sql(order["query"])
     table.write.mode("overwrite").parquet(str(home / "reports" / delivery.id))

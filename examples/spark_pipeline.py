@@ -13,6 +13,7 @@ import argparse
 import logging
 import sysconfig
 from pathlib import Path
+from typing import Any
 
 from pyspark.sql import functions as f
 from spark_pipeline_work import broker, files, results
@@ -29,7 +30,7 @@ def arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def cluster_options() -> dict[str, object]:
+def cluster_options() -> dict[str, Any]:
     """Return the options for remote executors, if the broker has a TCP endpoint."""
     if (endpoint := broker.settings.endpoint) is not None:
         keys = Path(broker.settings.keys or "") / "executors.secret"
@@ -55,7 +56,7 @@ def main() -> int:
         writer = rows.writeStream.option("checkpointLocation", str(home / "checkpoint"))
         run_query(lambda: writer.trigger(availableNow=True).start(str(home / "results")))
         table = spark.read.schema(rows.schema).parquet(str(home / "results"))
-        found = table.agg(f.count("file"), f.sum(table.functions + table.classes)).head()
+        [found] = table.agg(f.count("file"), f.sum(table.functions + table.classes)).collect()
         print(f"Parquet: {found[0]:,} rows, {found[1]:,} functions and classes")
 
         done = report(spark, files.spark_options(**cluster_options()), home / "report")

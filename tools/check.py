@@ -24,8 +24,17 @@ class Step(NamedTuple):
     name: str
     command: tuple[str, ...]
     fix: str
+    #: Further commands, each of which runs if the previous one has succeeded.
+    then: tuple[tuple[str, ...], ...] = ()
 
 
+MYPY = (PYTHON, "-m", "mypy", "--platform=linux")
+#: An example imports its modules from its own folder. Two folders have a gunicorn.conf.py, and
+#: mypy refuses to check both in one run.
+MYPY_EXAMPLES = (
+    (*MYPY, "--no-explicit-package-bases", "--exclude=^examples/wsgi/", "examples"),
+    (*MYPY, "--no-explicit-package-bases", "examples/wsgi"),
+)
 #: The packages that run on Windows.
 PORTABLE = ("embedq", "pytest_embedq", "transports/embedq_transports")
 STEPS = (
@@ -37,7 +46,7 @@ STEPS = (
     ),
     Step("imports", (str(BIN / "lint-imports"),), "follow the import contracts in pyproject.toml"),
     Step("reference", (PYTHON, "tools/gendocs.py", "--check"), "python tools/gendocs.py"),
-    Step("types", (PYTHON, "-m", "mypy", "--platform=linux"), "correct the type errors above"),
+    Step("types", MYPY, "correct the type errors above", then=MYPY_EXAMPLES),
     Step(
         "windows",
         (PYTHON, "-m", "mypy", "--platform=win32", "--cache-dir=.mypy_cache/win32", *PORTABLE),
@@ -61,12 +70,11 @@ class Result(NamedTuple):
     seconds: float
 
 
-def run_step(step: Step, *, show: bool) -> Result:
-    """Run a step. Unless `show` is set, print its output only if it fails."""
-    started = time.monotonic()
+def run_command(command: tuple[str, ...], *, show: bool) -> tuple[int, str | None]:
+    """Run a command, and return its exit code and, unless `show` is set, its output."""
     try:
         done = subprocess.run(
-            step.command,
+            command,
             cwd=ROOT,
             stdin=subprocess.DEVNULL,
             stdout=None if show else subprocess.PIPE,
@@ -74,9 +82,18 @@ def run_step(step: Step, *, show: bool) -> Result:
             text=True,
             check=False,
         )
-        code, output = done.returncode, done.stdout
     except OSError as error:
-        code, output = 127, f"{step.command[0]} cannot be run: {error}\n"
+        return 127, f"{command[0]} cannot be run: {error}\n"
+    return done.returncode, done.stdout
+
+
+def run_step(step: Step, *, show: bool) -> Result:
+    """Run a step. Unless `show` is set, print its output only if it fails."""
+    started = time.monotonic()
+    for command in (step.command, *step.then):
+        code, output = run_command(command, show=show)
+        if code != 0:
+            break
     result = Result(step, code, time.monotonic() - started)
     if code != 0 and output:
         end = "" if output.endswith("\n") else "\n"

@@ -4,13 +4,13 @@ The application is imported inside the hook. A top-level import would load it in
 SIGHUP would then keep the old code.
 """
 
-from gunicorn.arbiter import Arbiter
-from gunicorn.workers.base import Worker
+# ruff: noqa: ANN401  # gunicorn has no type annotations
+from typing import Any
 
 graceful_timeout = 30  # more than the broker's grace (20 s) plus 5 s
 
 
-def post_worker_init(worker: Worker) -> None:
+def post_worker_init(worker: Any) -> None:
     """Start the consumers in a new worker."""
     from shop import broker
 
@@ -18,7 +18,7 @@ def post_worker_init(worker: Worker) -> None:
     worker.broker = broker
 
 
-def worker_exit(_server: Arbiter, worker: Worker) -> None:
+def worker_exit(_server: Any, worker: Any) -> None:
     """Stop the broker. The master also calls this for dead workers, without a broker."""
     broker = getattr(worker, "broker", None)
     if broker is not None:
