@@ -13,7 +13,7 @@ from sphinx.application import Sphinx
 
 #: The sections of the sidebar and their pages, relative to docs/. Every page must be listed.
 NAVIGATION = {
-    "Introduction": "getting-started choosing migrating guarantees ../examples/README",
+    "Introduction": "getting-started choosing migrating guarantees ../examples/README README",
     "Jobs": """
         jobs retries finding-jobs schedules workflows rate-limits outbox testing frameworks
         django-tasks recipes

@@ -45,6 +45,14 @@ def blocks(page: str) -> Iterator[Block]:
             text.append(line.removeprefix(opened["indent"]) + "\n")
 
 
+def readme_example(text: str) -> str:
+    """Return the README's `no-run` example that contains a text, after the examples before it."""
+    found = list(blocks((ROOT / "README.md").read_text("utf-8")))
+    [example] = [block for block in found if block.info == "python no-run" and text in block.text]
+    before = [block for block in found if block.info == "python" and block.line < example.line]
+    return "\n\n".join(block.text for block in [*before, example])
+
+
 def prose(page: str) -> str:
     """Return a page without its code blocks and code spans."""
     outside: list[str] = []

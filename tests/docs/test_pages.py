@@ -27,6 +27,8 @@ RUNNABLE = [
 ]
 OUTPUT = "output"
 FIGURE = re.compile(r"(?<![\d.,])\d+[.,]\d+(?![.,]?\d)")
+#: As counted by `cat docs/*.md | wc -w`.
+GUIDE_WORD_LIMIT = 36_000
 SHELL = {"console", "sh", "shell", "bash"}
 
 
@@ -155,6 +157,20 @@ def test_every_page_can_be_reached_from_the_readme() -> None:
         reached.add(path)
         todo += [path.parent / link.partition("#")[0] for link in links(path.read_text("utf-8"))]
     assert [path for path in PAGES if path.resolve() not in reached] == []
+
+
+def test_the_index_lists_every_guide_and_reference_page() -> None:
+    docs = ROOT / "docs"
+    listed = {docs / link for link in links((docs / "README.md").read_text("utf-8"))}
+    assert {*docs.glob("*.md"), *docs.glob("reference/*.md")} - listed == {docs / "README.md"}
+
+
+def test_the_guides_are_within_the_word_limit() -> None:
+    words = sum(len(path.read_text("utf-8").split()) for path in ROOT.glob("docs/*.md"))
+    assert words <= GUIDE_WORD_LIMIT, (
+        f"the guides have {words:,} words; expected at most {GUIDE_WORD_LIMIT:,}. "
+        "Remove repetition, or move exact rules and rare details to docs/reference."
+    )
 
 
 # Self-tests of the checks

@@ -173,6 +173,30 @@ def test_the_jobs_of_a_failing_batch_fail_at_their_timeout(sandbox, load):
         shop.classify.enqueue("a").result()
 
 
+@pytest.mark.slow
+def test_the_model_is_loaded_once_in_each_worker_and_not_in_the_application(tmp_path):
+    application = """
+import os
+import types
+
+
+def load_model():
+    with open("loads.txt", "a") as loads:
+        print(os.getpid(), file=loads)
+    return types.SimpleNamespace(transcribe=lambda path: str(os.getpid()))
+
+
+if __name__ == "__main__":
+    with broker:
+        handles = [transcribe.enqueue("a.wav") for _ in range(6)]
+        print(*{handle.result(timeout=60) for handle in handles})
+"""
+    (tmp_path / "shop.py").write_text(source_of("Loading a model once per worker") + application)
+    done = processes.run([sys.executable, "shop.py"], cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert sorted((tmp_path / "loads.txt").read_text().split()) == sorted(done.stdout.split())
+
+
 def test_an_encrypted_argument_is_not_in_the_database(load, tmp_path):
     iban = "DE02120300000000202051"
     shop = load(source_of("Encrypted arguments"), check_iban=lambda text: text == iban)

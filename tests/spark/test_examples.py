@@ -15,7 +15,7 @@ import pytest
 
 from tests import released
 from tests.docs import transcript
-from tests.docs.markdown import ROOT
+from tests.docs.markdown import ROOT, readme_example
 from tests.spark import attached
 
 FOLDER = ROOT / "examples"
@@ -70,6 +70,13 @@ def test_example_output(version, name, spark, tmp_path, monkeypatch, capsys):
     assert transcript.fits(expected, printed), printed
     if name == "spark_report":
         check_demo_report(Path(printed.splitlines()[-1].removeprefix("open ")))
+
+
+def test_readme_example(spark, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    path = tmp_path / "app.py"
+    path.write_text(readme_example("embedq.spark"), "utf-8")
+    run(path)  # The example asserts its result.
 
 
 def check_demo_report(page: Path) -> None:
