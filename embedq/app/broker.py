@@ -838,7 +838,7 @@ class Broker:
 
         Raises:
             QueueNotFound: The queue does not exist.
-            UnsupportedOption: The host runs embedq 0.2.0 or earlier.
+            UnsupportedOption: The host runs an older version of embedq.
         """
         from embedq.broker.monitoring.history import check_period  # noqa: PLC0415
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from embedq.app.options import check_flag
 from embedq.errors import InsecureListener, InvalidOption, invalid_value
@@ -215,7 +215,7 @@ class BrokerListener:
         return self.inner
 
     @property
-    def address(self) -> tuple[str, int] | str:
+    def address(self) -> tuple[str, int] | Any:  # noqa: ANN401  # not str, so TCP needs no check
         """The bound (host, port) or Unix socket path. Raises NotRunning if not bound."""
         return self._running().address
 

@@ -75,14 +75,14 @@ class WorkerInfo(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         queues: The queues that it consumes.
         concurrency: The total concurrency of its consumers.
         running: The number of running jobs and messages. Prefetched ones are not running.
-        jobs: Up to 100 of them as `RunningJob`, the longest-running first. None if the host runs
-            embedq 0.3.0 or earlier.
+        jobs: Up to 100 of them as `RunningJob`, the longest-running first. None if the host does
+            not report them.
         stuck: The number of threads and tasks that were abandoned, for example after a timeout,
             and have not returned. They do not count as running.
         stuck_jobs: Up to 100 of them as `RunningJob`, the longest-running first.
         start_failures: The `consumer`, `queue`, `failed`, `concurrency` and `error` of each
             process pool whose worker processes cannot start. This and `stuck_jobs` are empty if
-            the process or the host runs embedq 0.4.0 or earlier.
+            the process or the host does not report them.
         route: How the process reaches the host: "host" if it or its own sidecar is the host,
             "socket" on the host's machine, "tcp", or "database" through PostgreSQL. It is None in
             the same cases, and for a process without consumers.

@@ -163,7 +163,7 @@ class JobContext:
         return self.used_waits is not None and self.used_waits.ending is not None
 
     @property
-    def id(self) -> str | None:
+    def id(self) -> str | Any:  # noqa: ANN401  # not None, so that a job needs no check
         """The job id, which a redrive does not change, or None outside a job."""
         delivery = self._delivery
         if self._id is None and delivery is not None:
@@ -174,7 +174,7 @@ class JobContext:
         return self._id
 
     @property
-    def original_id(self) -> str | None:
+    def original_id(self) -> str | Any:  # noqa: ANN401  # like `id`
         """The id that `enqueue` returned. It differs from `id` for a call from an outbox."""
         if (delivery := self._delivery) is None or OUTBOX_ID_HEADER not in delivery.headers:
             return self.id

@@ -535,7 +535,7 @@ class Jobs:
             period: The last "hour", "day" or "week".
 
         Raises:
-            UnsupportedOption: The host runs embedq 0.2.0 or earlier.
+            UnsupportedOption: The host runs an older version of embedq.
         """
         check_period(period)
         return self._broker.holder.view.job_stats(period)
@@ -552,7 +552,7 @@ class Jobs:
             period: The last "hour" by minute, "day" by 15 minutes, or "week" by hour.
 
         Raises:
-            UnsupportedOption: The host runs embedq 0.2.0 or earlier.
+            UnsupportedOption: The host runs an older version of embedq.
         """
         check_key(name, "job name")
         check_period(period)
@@ -582,7 +582,7 @@ class Jobs:
 
         Raises:
             LimitExceeded: The calls exceed `batch_messages` or `batch_bytes`.
-            UnsupportedOption: The calls use several queues, and the host runs embedq 0.2.0.
+            UnsupportedOption: The calls use several queues, which the host does not support.
             EmbedqError: Any error that `Job.enqueue` raises. No call is stored.
         """
         batch = CallBatch(calls, self, self._broker.holder.limits)
