@@ -5,6 +5,7 @@ from typing import Any
 
 from django.contrib.auth.views import redirect_to_login
 from django.core.exceptions import ImproperlyConfigured
+from django.db import connections, transaction
 from django.http import HttpRequest, HttpResponse, HttpResponseBase
 from django.urls import NoReverseMatch, get_script_prefix, re_path, reverse
 from django.utils.encoding import escape_uri_path
@@ -73,7 +74,7 @@ def dashboard_urls(
             query=request.META.get("QUERY_STRING", "").encode("latin-1", "replace"),
             headers={**request.headers, "Host": request.get_host()},
             read=lambda size: blocking.read_fully(request.read, size),
-            extra={},
+            extra={"wsgi_environ": request.META},
         )
         result = mounted.respond(converted, lambda: auth(request), HttpResponseBase)
         if not isinstance(result, blocking.HttpResponse):
@@ -89,6 +90,8 @@ def dashboard_urls(
     # The dashboard has its own CSRF check, and accepts a token without LoginRequiredMiddleware.
     exempt = csrf_exempt(view)
     exempt.login_required = False
+    for alias in connections:  # With ATOMIC_REQUESTS, a wait could hold a lock that its job needs.
+        transaction.non_atomic_requests(using=alias)(exempt)
     patterns = [
         re_path(r"^$", exempt, name="dashboard"),
         re_path(r"^(?P<path>.+)$", exempt, name="dashboard"),
