@@ -55,10 +55,13 @@ ROUTES: Final = {
     re.compile(r"/openapi\.json"): ("GET", "describe"),
 }
 _MAX_WAIT_S: Final = 60
+#: By default, gunicorn kills a single-threaded worker whose request takes 30 seconds.
+_MAX_SINGLE_THREADED_WAIT_S: Final = 20
 _KEY_WINDOW_MS: Final = 7 * 86_400_000
 #: A host without this feature ignores the dedup key of a call that has a unique key.
 _BOTH_KEYS: Final = Feature.UNIQUE_UNTIL_START
 _RECONNECT_S: Final = 0.2
+_RECEIVE_INTERVAL_S: Final = 0.2
 _POLL_S: Final = 2.0
 #: A host that answers no ping or put in this time is unavailable.
 _HOST_TIMEOUT_S: Final = 10.0
@@ -94,7 +97,8 @@ class JobApi:
             if path == "/jobs":
                 status = 201
                 headers["Location"] = f"{url_prefix(request)}{PREFIX}/jobs/{document['id']}"
-        except Exception as error:  # noqa: BLE001 - `_problem` logs unexpected errors
+        # A stopping server cancels its requests, and would send a plain 500 if that propagated.
+        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - logged by `_problem`
             problem = error if isinstance(error, HTTPException) else _problem(error)
             status, media_type = problem.status_code, "application/problem+json"
             title, field = HTTPStatus(status).phrase, getattr(problem, "field", None)
@@ -140,7 +144,7 @@ class JobApi:
             await run_blocking(request, lambda: self._backend().require(_BOTH_KEYS))
         job = None if self._broker is None else self._broker.jobs.declared(new.job)
         identity = (job.codec.instance, job.codec.imported_as) if job else (0, "")
-        call = Call(new.job, new.args, new.kwargs, *identity, typed=True)
+        call = Call(new.job, *new.arguments(), *identity, typed=True)
         if job is None:
             put = partial(self._put_by_name, call, call_options(new.job, options) | hold)
             stored = await self._put_with_timeout(request, put)
@@ -320,10 +324,11 @@ def _call_with_timeout(function: Callable[[], object]) -> object:
 
 
 def _wait_seconds(request: Request) -> float:
+    is_concurrent = request.scope.get("wsgi_environ", {}).get("wsgi.multithread", True)
     with suppress(ValueError):
         [text] = request.query_params.getlist("wait") or ["0"]
         if 0 <= float(text) <= _MAX_WAIT_S:
-            return float(text)
+            return min(float(text), _MAX_WAIT_S if is_concurrent else _MAX_SINGLE_THREADED_WAIT_S)
     raise Problem(400, f"wait must be a number of seconds from 0 to {_MAX_WAIT_S}", "wait")
 
 
@@ -335,8 +340,12 @@ async def _while_connected(request: Request, wait: Any, seconds: float) -> None:
             await wait()
 
     async def watch_client() -> None:
-        while (await request.receive())["type"] != "http.disconnect":
-            pass
+        # Behind middleware that replays the body, `receive` returns or raises without suspending.
+        while True:
+            with suppress(Exception):
+                if (await request.receive())["type"] == "http.disconnect":
+                    break
+            await asyncio.sleep(_RECEIVE_INTERVAL_S)
         raise ClientDisconnect
 
     tasks = asyncio.create_task(wait_in_slot()), asyncio.create_task(watch_client())
@@ -348,11 +357,13 @@ async def _while_connected(request: Request, wait: Any, seconds: float) -> None:
             task.cancel()
 
 
-def _problem(error: Exception) -> Problem:  # noqa: PLR0911
+def _problem(error: BaseException) -> Problem:  # noqa: C901, PLR0911
     """Convert an error. One that the caller has not caused can name paths, so it is logged."""
     match error:
         case ClientDisconnect():
             return Problem(400, "the connection ended before the request was complete")
+        case asyncio.CancelledError():
+            return Problem(503, "the server has cancelled the request; try again", **_RETRY)
         case errors.JobNotFound():
             return Problem(404, "no job has this id, or its result has expired", "id")
         case errors.JobError():

@@ -47,8 +47,8 @@ class NewJob(msgspec.Struct, forbid_unknown_fields=True):
     """The body of `POST /jobs`. The fields after `kwargs` are options of `Job.using`."""
 
     job: str
-    args: list[msgspec.Raw] = []
-    kwargs: dict[str, msgspec.Raw] = {}
+    args: list[msgspec.Raw] | None = None
+    kwargs: dict[str, msgspec.Raw] | list[msgspec.Raw] | None = None
     delay: float | str | None = None
     at: datetime | Annotated[float, msgspec.Meta(ge=0)] | None = None
     ttl: float | str | None = None
@@ -60,10 +60,19 @@ class NewJob(msgspec.Struct, forbid_unknown_fields=True):
     limit_key: str | None = None
     headers: dict[str, str] | None = None
 
+    def arguments(self) -> tuple[list[msgspec.Raw], dict[str, msgspec.Raw]]:
+        """Return `args` and `kwargs`. Go encodes empty ones as null, and PHP as []."""
+        kwargs = self.kwargs or {}
+        if isinstance(kwargs, list):
+            detail = "kwargs must be an object, got an array; send positional arguments in args"
+            raise Problem(422, detail, "kwargs")
+        return self.args or [], kwargs
+
     def options(self, key: str | None) -> dict[str, Any]:
         """Return the options of `Job.using` for a request with the Idempotency-Key `key`."""
         options = {name: x for name, x in msgspec.structs.asdict(self).items() if x is not None}
-        del options["job"], options["args"], options["kwargs"]
+        for name in ("job", "args", "kwargs"):
+            options.pop(name, None)
         if not options and key is None:
             return options
         for name in filter(_RESERVED.fullmatch, self.headers or ()):
@@ -81,6 +90,7 @@ class NewJob(msgspec.Struct, forbid_unknown_fields=True):
                 raise Problem(422, detail, IDEMPOTENCY_KEY)
             # The control character separates it from the unique keys of the application.
             options["dedup_key"] = key_digest(self.job, f"\0{check_key(key, IDEMPOTENCY_KEY)}")
+            self.args, self.kwargs = self.arguments()  # All forms of empty ones have one digest.
             content = msgspec.json.decode(msgspec.json.encode(self))
             digest = key_digest(self.job, msgspec.json.encode(content, order="sorted").decode())
             options["headers"] = {**(self.headers or {}), REQUEST_HEADER: digest}

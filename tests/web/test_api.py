@@ -2,6 +2,7 @@
 
 import asyncio
 import io
+import itertools
 import json
 import re
 import sqlite3
@@ -208,6 +209,14 @@ def test_declared_job_converts_its_arguments_and_keeps_its_options(broker, api):
     assert (status.priority, status.headers["limit-key"]) == (7, "2027-01-31")
 
 
+@pytest.mark.parametrize("fields", [{"args": None}, {"kwargs": None}, {"kwargs": []}])
+def test_empty_arguments_of_php_and_go_equal_omitted_ones(broker, api, fields):
+    broker.job(name="shop.count")(lambda *args, **kwargs: len(args) + len(kwargs))
+    job_id = api.enqueue("shop.count", key="k", **fields).json()["id"]
+    assert api.status(job_id, wait=60)["result"] == 0
+    assert api.enqueue("shop.count", key="k").json()["id"] == job_id
+
+
 def test_options_are_those_of_the_command(broker, api):
     others = {"name", "arguments", "queue", "csv", "encoding", *CSV_OPTIONS}
     options = {each.name for each in enqueue_command.params} - others
@@ -234,6 +243,7 @@ def test_first_state_follows_the_due_time(broker, api):
         ({"args": [1, "2"]}, "args"),
         ({"args": [1]}, "args"),
         ({"args": {}}, "args"),
+        ({"kwargs": [1]}, "kwargs"),
         ({"args": [1], "kwargs": {"b": 2.5}}, "kwargs.b"),
         ({"kwargs": {"c": 1}}, "kwargs.c"),
         ({"args": [], "kwargs": {"a": 1, "misspelled": 2}}, "kwargs"),
@@ -545,6 +555,25 @@ def test_invalid_wait_is_refused(shop, api, wait):
 def test_wait_ends_with_the_current_state(shop, any_api):
     job_id = shop.approve.using(delay="1d").enqueue().id
     assert any_api.status(job_id, wait=0.01)["state"] == "delayed"
+
+
+@pytest.mark.parametrize("has_http_middleware", [False, True])
+def test_wait_returns_behind_middleware_that_replays_the_body(broker, shop, has_http_middleware):
+    site, calls = FastAPI(), itertools.count()
+    site.mount("/", embedq.web.app(broker, **OPTIONS))
+    if has_http_middleware:  # It raises an error for a second body.
+        site.middleware("http")(lambda request, call_next: call_next(request))
+
+    async def replay():
+        if next(calls) > 1000:
+            return {"type": "http.disconnect"}  # ends a loop that would block the test
+        return {"type": "http.request", "body": b""}
+
+    async def app(scope, _receive, send):
+        await site(scope, replay, send)
+
+    job_id = shop.approve.using(delay="1d").enqueue().id
+    assert Api(Client(app, API).request).status(job_id, wait=0.5)["state"] == "delayed"
 
 
 @pytest.mark.slow
