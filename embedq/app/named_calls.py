@@ -46,24 +46,29 @@ def call_options(name: str, options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def find_job_queue(backend: Backend, name: str) -> str:
-    """Return a job's queue from workers, stored calls or schedules. Raises QueueNotFound."""
+    """Return the queue that the latest worker has declared for a job. Raises QueueNotFound.
+
+    Workers and hosts up to 0.6.0 do not store it, so calls and schedules are the fallback.
+    """
     admin = backend.admin
     declared = {
         job: consumer.queue
-        for process in admin.processes()
+        for process in sorted(admin.processes(), key=lambda each: each.started_ms)
         for consumer in process.consumers
         for job in consumer.jobs or ()
     }
+    if name not in declared and backend.supports(Feature.DEFAULT_JOB_QUEUES):
+        declared = admin.job_default_queues() | declared
     if name in declared:
         return declared[name]
-    queues = admin.job_queues() if backend.supports(Feature.JOB_DISCOVERY) else admin.queues()
-    if name in queues and name not in declared.values():
-        return name
     for record in admin.job_list(None, name, None, None, 1):
         return record.queue
     for schedule in admin.schedule_list():
         if schedule.definition.job == name:
             return schedule.definition.queue
+    queues = admin.job_queues() if backend.supports(Feature.JOB_DISCOVERY) else admin.queues()
+    if name in queues and name not in declared.values():
+        return name
     similar = get_close_matches(name, [*declared, *queues], 1)
     raise QueueNotFound(
         f"cannot find the queue of job {name!r}: no running worker declares the job, and the "

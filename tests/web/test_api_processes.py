@@ -20,6 +20,7 @@ from embedq.cli.commands.web import web
 from embedq.cli.database import open_backend
 from embedq.cli.options import GlobalOptions
 from embedq.cli.program import program
+from embedq.errors import NoHost
 from embedq.web.api import JobApi
 from embedq.web.application import Dashboard
 from embedq.web.security import AccessPolicy
@@ -193,7 +194,7 @@ def test_standalone_server_waits_for_a_host_but_never_becomes_one(location, read
             assert str(location) not in response.text
             assert "start the application" in response.json()["detail"]
         with python("-c", HOST, location):
-            assert_problem(api.enqueue("shop.add", args=[1, 2]), 503)  # its queue is unknown
+            assert api.enqueue("shop.add", args=[1, 2]).status_code == 201  # its queue is stored
             reads.clear()
             status = pool.submit(api.status, job_id, wait=60)
             wait_until(lambda: reads)
@@ -201,6 +202,14 @@ def test_standalone_server_waits_for_a_host_but_never_becomes_one(location, read
             declare_shop(broker)
             broker.get_job(job_id).signal("approval", "yes")
             assert status.result()["result"] == "yes"
+
+
+def test_job_whose_worker_has_never_started_gives_503(path):
+    with closing((broker := Broker(path)).holder):
+        declare_shop(broker).echo.enqueue(1)
+        broker.wait_until_served()
+        with standalone(path) as api:
+            assert_problem(api.enqueue("shop.add", args=[1, 2]), 503)  # its queue is unknown
 
 
 @needs("SIGSTOP")
@@ -288,12 +297,25 @@ def test_example_of_the_guide_approves_a_workflow(tmp_path, monkeypatch, languag
     monkeypatch.setenv("EMBEDQ_WEB_API_TOKEN", API_TOKEN)
     module = {"__name__": "shop"}
     exec(GUIDE["python no-run"], module)
+    # Each route fails once with 503, and the first wait ends before the job does.
+    failed, waits, dispatch = set(), [], JobApi._dispatch
+
+    async def dispatch_with_faults(self, request, path):
+        if path not in failed:
+            failed.add(path)
+            raise NoHost("no process hosts the database", hint="start the application")
+        document = await dispatch(self, request, path)
+        waits.extend(request.query_params.getlist("wait"))
+        return document if len(waits) > 1 else document | {"state": "running", "result": None}
+
+    monkeypatch.setattr(JobApi, "_dispatch", dispatch_with_faults)
     with serve(module["app"]) as url:
         env = os.environ | {"API": f"{url}/queues/api/v1", "no_proxy": "127.0.0.1"}
         done = processes.run(
             command, input=GUIDE[language], env=env, text=True, capture_output=True, check=True
         )
     assert "refunded 17" in done.stdout
+    assert set(waits) == {"20"}
 
 
 HOOKS = """
