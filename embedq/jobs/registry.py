@@ -425,6 +425,8 @@ class Jobs:
                 self._broker.holder.store_redaction(self._broker.backend)
                 self._store_signatures([job])
                 self._store_failure_handlers()
+                if self._broker.holder.runner is not None:
+                    _store_default_queues(self._broker.backend, [job])
 
     def _log_level(self, job: AnyJob) -> int | None:
         return LEVELS.get(job.job_logs or self._broker.holder.settings.job_logs)
@@ -456,6 +458,8 @@ class Jobs:
             backend.require(Feature.JOB_LOGS)
         if self._jobs:
             self._failure_handlers.synchronize(backend)
+            jobs = [job for each in list(self._members.values()) for job in each.values()]
+            _store_default_queues(backend, jobs)
 
     def compute_keys(self, queue: str) -> bool:
         """Compute missing limit keys on this thread. Return whether there were any."""
@@ -769,6 +773,13 @@ class Jobs:
     def _result_codec(self, name: str) -> ValueCodec:
         job = self._jobs.get(name)
         return UNTYPED if job is None else job.result_codec
+
+
+def _store_default_queues(backend: Backend, jobs: Iterable[AnyJob]) -> None:
+    """Store the queues of a worker's jobs, for calls by name while no worker is running."""
+    queues = {job.name: job.queue for job in jobs if job.is_default_queue}
+    with suppress(UnsupportedOption, StorageError):  # jobs also run without them
+        backend.admin.job_save_default_queues(queues)
 
 
 def _origin(job: AnyJob) -> tuple[object, object]:

@@ -386,6 +386,7 @@ def jobs(d):
     delayed[1].cancel()
     d.broker.jobs.enqueue_many([app.echo.call(), app.limited.call(1), app.limited.call(2)])
     d.engine.admin.job_save_signatures({"other": ["value"]})
+    d.engine.admin.job_save_default_queues({"other": "jobs"})
     d.engine.admin.job_register("puts")
     d.run()
     d.engine.admin.set_limits("limited", "default", [])

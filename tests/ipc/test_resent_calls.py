@@ -39,7 +39,7 @@ READS = {
     "newest_batch", "outbox_generation", "outbox_job", "outbox_keys", "outbox_reports", "peek",
     "position", "process_activity", "processes", "queue_history", "queue_stats", "queues",
     "redaction_rules", "schedule_get", "schedule_list", "stats", "stored_counts", "wait_idle",
-    "batch_origin",
+    "batch_origin", "job_default_queues",
 }
 #: These change the host's memory, so the next host must run them.
 IN_MEMORY = {
@@ -188,6 +188,7 @@ DECLARATIONS = {
         [FailureHandler("work", "alert", "app", "jobs", Draft(CALL))],
         ["app"],
     ],
+    "job_save_default_queues": lambda _: [{"work": "jobs"}],
     "job_save_signatures": lambda _: [{"work": ["a"]}],
     "outbox_report": lambda _: [OutboxStatus("app", 1)],
     "schedule_declare": lambda _: ["s", definition(), 1, None],

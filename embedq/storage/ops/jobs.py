@@ -91,6 +91,16 @@ class SaveJobSignatures(Op, msgspec.Struct):
             tx.execute(_SAVE_SIGNATURE, (job, " ".join(names)))
 
 
+class SaveDefaultQueues(Op, msgspec.Struct):
+    """Replace the stored default queues of some jobs."""
+
+    queues: dict[str, str]
+
+    def execute(self, tx: Transaction) -> None:
+        for job, queue in self.queues.items():
+            tx.execute(sql.META_SET_TEXT, (f"job_queue:{job}", queue))
+
+
 @cache
 def _insert_results(rows: int) -> str:
     values = ",".join(["(?,?,?,?,?,?,?,?)"] * rows)

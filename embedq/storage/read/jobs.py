@@ -21,6 +21,7 @@ from embedq.message import AttemptRecord, Draft, ErrorInfo
 from embedq.storage.database import Connection
 from embedq.storage.dialect import (
     JOB_NAME,
+    META_TEXT,
     NOT_INDEXED,
     SORTED_ID,
     among,
@@ -532,6 +533,15 @@ def few_failed_jobs(db: Connection) -> list[int] | None:
 def job_queues(db: Connection) -> list[str]:
     """Return the names of the queues whose messages are jobs."""
     return [name for (name,) in db.execute("SELECT name FROM queue WHERE is_job ORDER BY id")]
+
+
+def default_queues(db: Connection) -> dict[str, str]:
+    """Return the stored default queue of each job, unless that queue has been deleted."""
+    rows = db.execute(
+        f"SELECT m.key,q.name FROM meta m {lookup('queue q', f'q.name=m.{META_TEXT}')} "
+        "WHERE m.key>'job_queue:' AND m.key<'job_queue;'"
+    )
+    return {key.partition(":")[2]: queue for key, queue in rows}
 
 
 def signatures(db: Connection) -> dict[str, list[str]]:
