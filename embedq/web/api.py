@@ -29,6 +29,7 @@ from embedq.app.broker import Broker
 from embedq.app.named_calls import NamedProducer, call_options
 from embedq.broker.backend import Backend
 from embedq.broker.features import Feature
+from embedq.broker.jobs.signal_keys import SignalOutcome
 from embedq.clock import SystemClock
 from embedq.headers import decode_headers
 from embedq.ids import is_outbox_id
@@ -69,6 +70,10 @@ _HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosni
 _RETRY: Final = {"Retry-After": "1"}
 _UNKNOWN_NAME: Final = (
     "no such job is available; check the name and api_jobs, and start its worker"
+)
+_KEY_IGNORED: Final = (
+    "the host runs an older version of embedq, which ignores the Idempotency-Key of a signal, so "
+    "job %s can receive it again after continue_as; upgrade the host"
 )
 #: The part of a request that the `argument`, `what` or `limit` of an error refers to.
 _FIELDS: Final[dict[object, str]] = {
@@ -242,8 +247,16 @@ class JobApi:
 
         def send() -> Document:
             self._find(job_id)
-            actions.signal(self._backend(), job_id, name, value)
-            return self._describe(job_id, self._find(job_id))
+            backend, key = self._backend(), request.headers.get(IDEMPOTENCY_KEY) or None
+            if key and not backend.supports(Feature.SIGNAL_KEYS):  # A refusal would lose it.
+                _log.warning(_KEY_IGNORED, job_id)
+                key = None
+            outcome = actions.signal(backend, job_id, name, value, key)
+            if outcome is SignalOutcome.KEY_REUSED:
+                detail = "this key was used with another value; use a new key"
+                raise Problem(422, detail, IDEMPOTENCY_KEY)
+            status = self._describe(job_id, self._find(job_id))
+            return status | {"duplicate": outcome is not SignalOutcome.STORED} if key else status
 
         return await run_blocking(request, send)
 

@@ -57,8 +57,9 @@ class Api:
         assert response.status_code == 200, response.text
         return response.json()
 
-    def signal(self, job_id, name, value):
-        return self.request("POST", f"/jobs/{job_id}/signals/{name}", json=value)
+    def signal(self, job_id, name, value, key=None):
+        headers = {} if key is None else {"Idempotency-Key": key}
+        return self.request("POST", f"/jobs/{job_id}/signals/{name}", json=value, headers=headers)
 
     def cancel(self, job_id, **body):
         return self.request("POST", f"/jobs/{job_id}/cancel", json=body or None)

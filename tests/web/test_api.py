@@ -606,6 +606,36 @@ def test_waiting_requests_hold_no_thread_and_end_when_their_clients_leave(broker
 # Signals and cancellation
 
 
+def test_signal_with_a_key_is_received_once(broker, any_api):
+    shipped = []
+
+    @broker.job(name="shop.subscription")
+    def subscription(month: int) -> None:
+        embedq.step("ship", shipped.append, embedq.wait_for("paid"))
+        if month == 1:
+            embedq.continue_as(subscription.call(2))
+
+    def is_duplicate(value, key):
+        return any_api.signal(handle.id, "paid", value, key).json()["duplicate"]
+
+    handle = subscription.enqueue(1)
+    assert not is_duplicate("first", "event-1")
+    wait_until(lambda: handle.status().args == [2])
+    assert is_duplicate("first", "event-1")
+    assert_problem(any_api.signal(handle.id, "paid", "other", "event-1"), 422, "Idempotency-Key")
+    assert not is_duplicate("second", "event-2")
+    handle.result(timeout=30)
+    assert is_duplicate("second", "event-2")
+    assert_problem(any_api.signal(handle.id, "paid", "third", "event-3"), 409)
+    assert shipped == ["first", "second"]
+
+
+def test_signal_with_a_new_key_can_repeat_the_value(shop, api):
+    job_id = api.enqueue("shop.approve").json()["id"]
+    responses = [api.signal(job_id, "other", 1, key).json() for key in ("a", "b" * 300)]
+    assert [each["duplicate"] for each in responses] == [False, True]
+
+
 def test_signal_resumes_a_workflow_and_can_be_repeated(shop, any_api):
     job_id = any_api.enqueue("shop.approve").json()["id"]
     assert any_api.signal(job_id, "a%2Fb", 1).status_code == 200

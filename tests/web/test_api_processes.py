@@ -249,7 +249,9 @@ def test_enqueue_on_a_frozen_host_gives_503_and_repeats_store_nothing(
     ("version", "unsupported"),
     [("0.5.0", []), ("0.2.0", ["key", "signal", "cleanup"]), ("0.1.0", ["enqueue", "key"])],
 )
-def test_older_host_works_or_gives_one_clear_error(path, release_envs, version, unsupported):
+def test_older_host_works_or_gives_one_clear_error(
+    path, release_envs, version, unsupported, caplog
+):
     with python("-c", HOST, path, env=release_envs[version], cwd=path.parent):
         broker = Broker(path, role="client")
         with closing(broker.holder):
@@ -262,10 +264,11 @@ def test_older_host_works_or_gives_one_clear_error(path, release_envs, version, 
                 assert keyed().json()["id"] == job_id
             if job_id := responses["enqueue"].json().get("id"):
                 assert api.status(job_id, wait=0.01)["state"] == "queued"
-                responses["signal"] = api.signal(job_id, "approval", 1)
+                responses["signal"] = api.signal(job_id, "approval", 1, key="k")
                 responses["cleanup"] = api.cancel(job_id, cleanup=True)
                 responses["cancel"] = api.cancel(job_id)
     assert [name for name, each in responses.items() if not each.is_success] == unsupported
+    assert version != "0.5.0" or "ignores the Idempotency-Key" in caplog.text
     for name in unsupported:
         assert_problem(responses[name], 501)
         assert "upgrade embedq" in responses[name].json()["detail"]
