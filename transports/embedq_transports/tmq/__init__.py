@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from embedq.net import Connection, Session, Site
+from embedq_transports.tmq.callbacks import Reply as Reply
 from embedq_transports.tmq.options import parse_config
 from embedq_transports.tmq.registry import Registry
 from embedq_transports.tmq.session import TmqSession

@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 
 #: Maximum number of tracked requests. The oldest are evicted first.
 _MAX_REQUESTS: Final = 10_000
+DIRECT: Final = "@direct"  # The channel key of a request to another client.
 
 
 @dataclass(eq=False, repr=False, slots=True)
@@ -94,9 +95,15 @@ class PendingRequests:
         self._evict()
         return next(iter(self._by_id.get((channel, message_id), ())), None)
 
+    def get(self, channel: str, message_id: bytes, producer: bytes) -> PendingRequest | None:
+        """Return the request that was added with these arguments, if it is still pending."""
+        self._evict()
+        return self._all.get((channel, message_id, producer))
+
     def remove(self, request: PendingRequest) -> None:
         """Stop tracking a request. Further Responses to it are dropped."""
         self._clear_pull(request)
+        request.deadline = float("-inf")  # A callback may still hold the request.
         key = (request.channel, request.message_id)
         del self._all[(*key, request.producer)]
         _drop(self._by_id, key, request)

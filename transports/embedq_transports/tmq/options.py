@@ -9,6 +9,7 @@ from typing import Any, Final, Literal, cast
 
 from embedq.limits import LIMITS
 from embedq.net import Options, Site
+from embedq_transports.tmq.callbacks import CallbackRunner
 from embedq_transports.tmq.frames import TMQ_LIMITS, TmqLimits
 from embedq_transports.tmq.payloads import QueueOptions, QueueStatus
 
@@ -48,6 +49,9 @@ class ListenerConfig:
     window: int = 1_024
     ping_s: float = 120.0
     response_timeout_s: float = 30.0
+    redirect: bool = False
+    on_response: CallbackRunner | None = None
+    on_delivery: CallbackRunner | None = None
 
     @property
     def generate_ids(self) -> bool:
@@ -128,4 +132,12 @@ def parse_config(options: Options, site: Site) -> ListenerConfig:
         window=options.number("window", _WINDOW, 1, _MAX_WINDOW),
         ping_s=options.seconds("ping", 120.0),
         response_timeout_s=options.seconds("answers", 30.0),
+        redirect=options.flag("redirect", default=False),
+        on_response=_callback(options, site, "on_response"),
+        on_delivery=_callback(options, site, "on_delivery"),
     )
+
+
+def _callback(options: Options, site: Site, name: str) -> CallbackRunner | None:
+    function = options.function(name)
+    return None if function is None else CallbackRunner(site, name, function)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from embedq.errors import EmbedqError
 from embedq.message import Receipt
-from embedq.net import Connection, Credentials, Delivery, Identity, Session
+from embedq.net import ANYBODY, Connection, Credentials, Delivery, Identity, Session
 from embedq_transports.pending_puts import PendingPuts
 from embedq_transports.tmq.answers import (
     accepted,
@@ -23,8 +23,9 @@ from embedq_transports.tmq.answers import (
     server_ack,
     status_for,
 )
+from embedq_transports.tmq.callbacks import Reply, ReplyKind
 from embedq_transports.tmq.commands import CommandRunner, create_queue, error_status
-from embedq_transports.tmq.correlation import PendingRequest
+from embedq_transports.tmq.correlation import DIRECT, PendingRequest
 from embedq_transports.tmq.frames import (
     ID_BYTES,
     PING,
@@ -184,7 +185,9 @@ class TmqSession(Session):
             self._handler.handle(frame)
 
     def _drop(self, frame: Frame, reason: str) -> None:
-        if reason == "ttl" or not self._reject_foreign_source(frame):
+        if reason == "type" and frame.kind == Kind.REDIRECT and self._registry.config.redirect:
+            self._handle_frame(frame)
+        elif reason == "ttl" or not self._reject_foreign_source(frame):
             self._connection.site.count("dropped", reason)
 
     def _reject_foreign_source(self, frame: Frame) -> bool:
@@ -390,7 +393,7 @@ class FrameHandler:
                 self._command(frame)
             case Kind.CHANNEL:
                 self._channel(frame)
-            case Kind.CLIENT:
+            case Kind.CLIENT | Kind.REDIRECT:
                 self._peer(frame)
             case Kind.DELIVERY:
                 self._delivery(frame)
@@ -585,6 +588,8 @@ class FrameHandler:
         if forwarded is None:
             self._connection.site.count("dropped", "ttl")
             return True
+        if frame.response_required and self._registry.config.on_response is not None:
+            self._registry.pending_requests.add(DIRECT, frame.message_id, frame.source)
         ready = [client for client in clients if not client.is_full]
         for client in ready:
             client.send(forwarded)
@@ -606,9 +611,13 @@ class FrameHandler:
         if client is not None and (frame.priority or channel is None):
             self._relay(frame, [client])
         elif channel is not None:
-            in_flight = pending.find(channel.queues.get(frame.content_type), frame.message_id)
+            callback = self._registry.config.on_delivery
+            queue = channel.queues.get(frame.content_type)
+            in_flight = pending.find(queue, frame.message_id)
             if in_flight is not None:
                 self._settle(frame, in_flight)
+            elif callback and queue and self._broker.may("consume", queue.name):
+                callback.submit(self, self._reply("unmatched", frame, channel.name))
 
     def _settle(self, frame: Frame, in_flight: InFlightMessage) -> None:
         if frame.payload in _NACK_PAYLOADS:
@@ -616,6 +625,16 @@ class FrameHandler:
             in_flight.nack(self._session, frame.payload.decode())
         else:
             in_flight.ack(self._notify_producer(frame, in_flight))
+        if (callback := self._registry.config.on_delivery) is not None:
+            kind: ReplyKind = "nack" if frame.payload in _NACK_PAYLOADS else "ack"
+            frame = replace(frame, message_id=in_flight.producer_message_id)
+            reply = self._reply(kind, frame, in_flight.queue.channel.name, in_flight.source)
+            callback.submit(self, reply)
+
+    def _reply(self, kind: ReplyKind, frame: Frame, channel: str, producer: bytes = b"") -> Reply:
+        ids = (frame.message_id, producer, frame.source)
+        user = (self._connection.identity or ANYBODY).name
+        return Reply(kind, channel, frame.content_type, frame.payload, user, *ids)
 
     def _notify_producer(
         self, frame: Frame, in_flight: InFlightMessage
@@ -640,12 +659,29 @@ class FrameHandler:
         """Relay a Response to its target, or to the producer of the channel message."""
         client = self._registry.client(frame.target)
         request = self._find_request(frame, client)
-        if request is not None:
+        callback, pending = self._registry.config.on_response, self._registry.pending_requests
+        if callback is not None:
+            ids = (frame.message_id, frame.target)  # The target can also be the producer.
+            for each in self._session.joined:
+                request = request or pending.get(channel_key(each.name), *ids)
+            if request is not None:
+                frame = replace(frame, message_id=request.message_id)
+                channel = self._registry.channels.get(request.channel)
+                name = request.channel if channel is None else channel.name
+                reply = self._reply("response", frame, name, request.producer)
+                callback.submit(self, reply, partial(self._forward, frame, request, None))
+                return
+            if pending.get(DIRECT, *ids) is None:
+                client = None  # The request may have expired, which must not bypass the callback.
+        self._forward(frame, request, client)
+
+    def _forward(self, frame: Frame, request: PendingRequest | None, to: Member | None) -> None:
+        if request is not None and request.deadline > self._connection.site.now():
             self._registry.pending_requests.remove(request)
-            client = self._registry.client(request.producer)
+            to = self._registry.client(request.producer)
             frame = replace(frame, message_id=request.message_id)
-        if client is not None:
-            self._relay(frame, [client])
+        if to is not None:
+            self._relay(frame, [to])
         else:
             self._connection.site.count("dropped", "response")
 
