@@ -90,7 +90,7 @@ def to_http(kind: int, body: bytes, content_type: str | None) -> bytes:
     if kind != TEXT:
         return body
     name, parameters = parse_content_type(content_type)
-    if name.startswith("application/json") and not _is_json(body):
+    if name.startswith("application/json") and not is_json(body):
         return bytes(to_json(TEXT, body))
     charset = parameters.get("charset")
     codec = _codec(charset) if charset else None
@@ -133,7 +133,8 @@ def _parse_content_type(value: str) -> tuple[str, Mapping[str, str]]:
 _cached_content_type: Final = lru_cache(_CACHE_SIZE)(_parse_content_type)
 
 
-def _is_json(body: bytes) -> bool:
+def is_json(body: bytes) -> bool:
+    """Return whether the body is valid JSON."""
     try:
         msgspec.json.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
