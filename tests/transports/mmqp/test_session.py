@@ -386,3 +386,14 @@ def test_configured_queues_exist_when_listen_returns(broker, tmp_path, encoding)
     file.write_text(json.dumps([{"name": n, "pending_mode": "Read"} for n in names]), encoding)
     broker.listen(URL, config=str(file))
     assert set(broker.backend.admin.queues()) == names
+
+
+@pytest.mark.parametrize(
+    ("group", "ending", "stored"),
+    [(None, b"|\0", ("", "text")), (None, b"\0", ("text", None)), ("g", b"|\0", ("text", "g"))],
+)
+def test_bar_after_a_lone_body_makes_it_the_group(orders, address, group, ending, stored):
+    request = encode_request(Send("orders", b"text", group), ending=ending)
+    assert round_trip(address, request) == b""
+    with orders.get(timeout=60) as delivery:
+        assert (delivery.body, delivery.ordering_key) == stored
