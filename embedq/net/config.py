@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -181,6 +181,16 @@ class Options:
         if isinstance(value, str) and value.replace(".", "", 1).isdigit():
             value = float(value)
         return parse_duration(value, name)  # type: ignore[arg-type]  # validates the type
+
+    def function(self, name: str) -> Callable[..., object] | None:
+        """Return a callable option, which only a keyword argument can supply."""
+        value = self._get(name)
+        if value is None or callable(value):
+            return value
+        hint = (
+            f"a URL or configuration file cannot set it; use broker.listen(url, {name}=function)"
+        )
+        raise invalid_value(name, value, "a function", hint)
 
     def _get(self, name: str) -> object:
         self._known[name] = None
