@@ -397,7 +397,7 @@ class Broker:
         )
         with self.holder.lock:
             if (service := self._lifecycle.listeners) is None:
-                service = self._lifecycle.listeners = listeners.ListenerService()
+                service = self._lifecycle.listeners = listeners.ListenerService(self._holder)
                 self.add_service(service)
         listener = listeners.BrokerListener(config)
         service.add(listener)

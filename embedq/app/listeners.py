@@ -20,6 +20,7 @@ from embedq.support.locks import LazyRLock
 from embedq.workers.services import ServiceFactory
 
 if TYPE_CHECKING:
+    from embedq.app.backend import BackendHolder
     from embedq.broker.backend import Backend
 
 
@@ -90,7 +91,8 @@ class ListenerConfig:
 class ListenerService(ServiceFactory):
     """A background service that runs all listeners of one broker."""
 
-    def __init__(self) -> None:
+    def __init__(self, holder: BackendHolder) -> None:
+        self._holder = holder
         self._grace_s = GRACE_S
         #: Held while listeners are bound, so that `close` finds all of them.
         self.lock = LazyRLock()
@@ -134,7 +136,9 @@ class ListenerService(ServiceFactory):
         """Bind all listeners. If one fails, close the others and raise its error."""
         with self.lock.get():
             try:
-                self._network, self._closing = Network(self._backend), False
+                runner = self._holder.runner
+                self._network = Network(self._backend, runner.share_loop() if runner else None)
+                self._closing = False
                 for listener in self._listeners:
                     listener.begin(self._network)
             except BaseException:

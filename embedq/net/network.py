@@ -92,8 +92,12 @@ class Network:
     if the event loop, which needs three descriptors, cannot be created.
     """
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(
+        self, backend: Backend, handler_loop: Callable[[], asyncio.AbstractEventLoop] | None = None
+    ) -> None:
         self.backend = backend
+        #: Returns the event loop of the application's async handlers. Thread-safe.
+        self.handler_loop = handler_loop or (lambda: self.loop)
         self.desk = backend  # Compatibility alias (0.1.0).
         #: Used for closed connections, which must not create queues.
         self.null_creator = QueueCreator(backend, 0)

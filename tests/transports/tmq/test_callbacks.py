@@ -23,8 +23,7 @@ URL = "tmq://127.0.0.1:0"
 
 def as_coroutine_function(function):
     async def callback(reply):
-        await asyncio.sleep(0)
-        return function(reply)
+        return await asyncio.to_thread(function, reply)
 
     return callback
 
@@ -282,6 +281,44 @@ def test_stop_waits_for_a_call_that_uses_the_broker(path, monkeypatch):
         consumer.send(Frame(DELIVERY, 1, b"m", b"", b"ch"))
         sync(consumer)
     assert len(receipts) == 1
+
+
+@pytest.mark.parametrize("has_own_loop", [False, True])
+def test_async_callback_runs_on_the_loop_of_the_consumers_until_the_listener_ends(
+    path, monkeypatch, has_own_loop
+):
+    monkeypatch.setattr(callbacks, "_STOP_TIMEOUT_S", TIMEOUT_S)
+    broker, loops, drained = Broker(path), [], threading.Event()
+
+    async def record(message):
+        loops.append(asyncio.get_running_loop())
+
+    async def record_after_the_drain(reply):
+        await asyncio.to_thread(drained.wait, TIMEOUT_S)
+        await record(reply)
+
+    def send(stack):
+        broker.queue("audit", bytes).put(b"")
+        wait_until(lambda: loops)
+        consumer = Server(stack, broker, on_delivery=record_after_the_drain).member("c")
+        for _ in range(2):
+            consumer.send(Frame(DELIVERY, 1, b"m", b"", b"ch"))
+        sync(consumer)
+
+    async def main(stack):
+        async with broker:
+            await asyncio.to_thread(send, stack)
+
+    broker.queue("audit", bytes).consumer(record)
+    broker.on("drain_finished", lambda event: drained.set())
+    with ExitStack() as stack:
+        if has_own_loop:
+            asyncio.run(main(stack))
+        else:
+            with broker:
+                send(stack)
+    assert loops == [loops[0]] * 3
+    wait_until(loops[0].is_closed)
 
 
 def test_callback_may_stop_the_broker(path, monkeypatch):

@@ -8,7 +8,7 @@ import logging
 import threading
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from queue import Empty, SimpleQueue
@@ -78,22 +78,21 @@ class CallbackRunner:
 
     def _work(self) -> None:
         """Serve the connections in rotation, until none has been ready for `_POLL_S`."""
-        with closing(asyncio.Runner()) as runner:  # It creates its loop on first use.
-            while not self._is_stopped:
-                try:
-                    self._call_next(self._ready.get(timeout=_POLL_S), runner)
-                except Empty:
-                    with self._lock:
-                        if self._ready.empty():
-                            self._threads -= 1
-                            return
+        while not self._is_stopped:
+            try:
+                self._call_next(self._ready.get(timeout=_POLL_S))
+            except Empty:
+                with self._lock:
+                    if self._ready.empty():
+                        self._threads -= 1
+                        return
 
-    def _call_next(self, key: object, runner: asyncio.Runner) -> None:
+    def _call_next(self, key: object) -> None:
         reply, then = self._backlogs[key][0]  # A call stays in its backlog while it runs.
         try:
             result = self._function(reply)
             if inspect.isawaitable(result):
-                result = runner.run(_await(result))
+                result = self._run_on_handler_loop(result)
             then = then and (then if result else partial(self._count, "rejected"))
         except BaseException:  # noqa: BLE001  # includes CancelledError and SystemExit
             _log.exception("%s of %s failed for %r", self._name, self._site.url, reply.message_id)
@@ -110,6 +109,13 @@ class CallbackRunner:
             else:
                 del self._backlogs[key], self._sizes[key]
 
+    def _run_on_handler_loop(self, call: Awaitable[object]) -> object:
+        future = asyncio.run_coroutine_threadsafe(_await(call), self._site.network.handler_loop())
+        try:
+            return future.result(_TIMEOUT_S)
+        finally:
+            future.cancel()
+
     async def _watch_for_stop(self) -> None:
         """Run while calls are unfinished, so that a stop waits for them for a limited time."""
         remaining_s = _STOP_TIMEOUT_S
@@ -125,5 +131,7 @@ class CallbackRunner:
 
 
 async def _await(result: Awaitable[object]) -> object:
-    async with asyncio.timeout(_TIMEOUT_S):
+    try:
         return await result
+    except SystemExit as error:  # It would end the application's event loop.
+        raise RuntimeError("the callback raised SystemExit") from error
