@@ -9,16 +9,18 @@ import sys
 import threading
 import weakref
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from embedq.app.backend import BackendHolder
 from embedq.errors import UsageError
+from embedq.support.imports import imported_module
 from embedq.workers.registry import Consumers
 
 if TYPE_CHECKING:
-    from embedq.workers.spec import ConsumerSpec
+    from embedq.jobs.registry import Jobs
 
 _log = logging.getLogger("embedq")
+_reported: weakref.WeakSet[AnyBroker] = weakref.WeakSet()
 
 T = TypeVar("T")
 
@@ -28,6 +30,10 @@ class AnyBroker(Protocol):
 
     holder: BackendHolder
     consumers: Consumers
+
+    @property
+    def jobs(self) -> Jobs:
+        """The declared jobs."""
 
     def stop(self) -> object:
         """Stop the broker."""
@@ -56,16 +62,25 @@ class Predecessors:
 
 
 def warn_about_old_handlers(broker: AnyBroker, running: Iterable[AnyBroker]) -> None:
-    """Warn if a running broker on the same database has an older definition of a handler."""
-    for other in running:
-        names = redefined_consumers(other.consumers, broker.consumers)
-        if names and not broker.holder.location.is_memory and _shares_database(broker, other):
-            _log.warning(
-                "another %r in this process still runs an older definition of %s and will "
-                "receive some of the messages; call its stop() method or restart Python",
-                other,
-                ", ".join(names),
-            )
+    """Warn if a running broker on the same database has an older definition of a handler.
+
+    There is no further warning while the broker that was reported is running.
+    """
+    older = {
+        other: names
+        for other in running
+        if _shares_database(broker, other) and (names := _redefined_handlers(other, broker))
+    }
+    if older and not broker.holder.location.is_memory and _reported.isdisjoint(older):
+        other, names = older.popitem()
+        _reported.add(other)
+        _log.warning(
+            "another %r in this process still runs an older definition of %s and will receive "
+            "some of the messages; call its stop() method or restart Python. With Streamlit, "
+            "create and start the broker in a function that has @st.cache_resource",
+            other,
+            ", ".join(names),
+        )
 
 
 def _shares_database(broker: AnyBroker, other: AnyBroker) -> bool:
@@ -78,24 +93,35 @@ def interactive_variables(cls: type[T]) -> dict[str, T]:
     """Return the variables of type `cls` in a notebook or REPL. Other programs have none."""
     if not hasattr(sys, "ps1"):
         return {}
-    variables = dict(vars(sys.modules["__main__"]))
+    variables = dict(getattr(imported_module("__main__"), "__dict__", {}))
     # IPython keeps recent results in _, __ and ___. isinstance() would evaluate lazy proxies.
     return {n: v for n, v in variables.items() if n.strip("_") and issubclass(type(v), cls)}
 
 
-def redefined_consumers(old: Iterable[ConsumerSpec], new: Iterable[ConsumerSpec]) -> list[str]:
-    """Return the names of the consumers in `old` whose handler was compiled again for `new`."""
-    current = {_identity(spec): _code(spec) for spec in new}
+def _redefined_handlers(old: AnyBroker, new: AnyBroker) -> list[str]:
+    """Return the names of the handlers of `old` whose module was executed again for `new`.
+
+    A reload compiles new code, and a Streamlit rerun executes the same code with new globals.
+    """
+    current = _handlers(new)
     return [
-        spec.name for spec in old if current.get(_identity(spec), _code(spec)) is not _code(spec)
+        key[0]
+        for key, one in _handlers(old).items()
+        if (other := current.get(key)) is not None
+        and (one.__code__ is not other.__code__ or one.__globals__ is not other.__globals__)
     ]
 
 
-def _identity(spec: ConsumerSpec) -> tuple[object, ...]:
-    names = (getattr(spec.function, name, None) for name in ("__module__", "__qualname__"))
-    return spec.queue, spec.group, *names
-
-
-def _code(spec: ConsumerSpec) -> object:
-    code = getattr(inspect.unwrap(spec.function), "__code__", None)
-    return None if code is None or code.co_name == "<lambda>" else code
+def _handlers(broker: AnyBroker) -> dict[tuple[str, ...], Any]:
+    """Return the functions of consumers and jobs by name, queue, group and qualified name."""
+    found: dict[tuple[str, ...], Any] = {}
+    for spec in broker.consumers:
+        functions = {spec.name: spec.function}
+        if spec.router is not None:
+            jobs = filter(None, map(broker.jobs.declared, spec.router.members))
+            functions = {job.name: job.function for job in jobs}
+        for name, function in functions.items():
+            inner = inspect.unwrap(function)
+            if hasattr(inner, "__globals__") and inner.__name__ != "<lambda>":
+                found[name, spec.queue, spec.group, inner.__module__, inner.__qualname__] = inner
+    return found

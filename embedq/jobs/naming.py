@@ -7,7 +7,6 @@ run as `python shop/tasks.py`. Stored calls use either one, so a worker accepts 
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from importlib.util import find_spec
@@ -15,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from embedq.errors import InvalidOption
+from embedq.support.imports import imported_module
 
 _MAIN: Final = frozenset({"__main__", "__mp_main__"})
 
@@ -98,4 +98,5 @@ def _function_name(function: Callable[..., object]) -> str:
 
 
 def _namespace(function: Callable[..., object]) -> dict[str, Any]:
-    return getattr(inspect.unwrap(function), "__globals__", vars(sys.modules["__main__"]))
+    main = getattr(imported_module("__main__"), "__dict__", {})  # Gradio's reload removes it.
+    return getattr(inspect.unwrap(function), "__globals__", main)

@@ -13,6 +13,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import NamedTuple
 
+from embedq.support.imports import imported_module
+
 
 class UnguardedMain(Exception):
     """A worker process needs a `__main__.py` that it cannot import safely."""
@@ -27,7 +29,7 @@ class MainModule(NamedTuple):
     @classmethod
     def of_this_process(cls) -> MainModule | None:
         """Return the main module if `multiprocessing` does not import it."""
-        spec = getattr(sys.modules["__main__"], "__spec__", None)
+        spec = getattr(imported_module("__main__"), "__spec__", None)
         if spec is None or not spec.origin or spec.name.rpartition(".")[2] != "__main__":
             return None
         return cls(spec.name, spec.origin)

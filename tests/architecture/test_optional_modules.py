@@ -21,9 +21,7 @@ from embedq.support.imports import imported_module, is_importing
 from embedq.workers import worker_context
 
 ROOT = Path(__file__).parents[2]
-#: The main module exists from the start, and the import system does not mark it as incomplete.
-MAIN = "sys.modules['__main__']"
-#: The other uses, by file and function.
+#: The uses of `sys.modules`, by file and function.
 ALLOWED = {
     "embedq/support/imports.py:imported_module": "implements the rule",
     "embedq/support/imports.py:is_importing": "implements the rule",
@@ -40,8 +38,6 @@ ALLOWED = {
 
 def uses(node, function=None):
     """Yield the name of the outermost function around each use of `sys.modules`."""
-    if isinstance(node, ast.Subscript) and ast.unparse(node) == MAIN:
-        return
     if isinstance(node, ast.Attribute) and node.attr == "modules":
         if ast.unparse(node.value) == "sys":
             yield function
