@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
+from itertools import chain
 from typing import TYPE_CHECKING, ClassVar, TypeAlias
 
 from embedq.access.location import Location, locate
@@ -30,10 +31,13 @@ from embedq.errors import (
 )
 from embedq.events import Events, Listener, check_listener
 from embedq.limits import Limits, queue_defaults_of, unsupported_values
+from embedq.platform import is_frozen_child
 from embedq.support.fork import detect_fork, immortalise, on_fork
 from embedq.support.imports import imported_module
 from embedq.support.lazy_modules import lazy_module
 from embedq.support.locks import LazyRLock, new_lock
+from embedq.workers.registry import Consumers
+from embedq.workers.worker_context import CURRENT_WORKER, EXIT_UNGUARDED
 
 if TYPE_CHECKING:
     from embedq.access import host_view, observer as observers
@@ -55,6 +59,11 @@ else:
 OpenQueue: TypeAlias = "tuple[Backend, QueueHandle]"
 #: How many deleted queues keep their settings although no `Queue` object refers to them.
 _DELETED_QUEUES_KEPT = 1000
+#: The number of unstarted brokers on one database that causes a warning.
+_MANY_BROKERS = 10
+#: The process and database of each broker that was opened without a start and is still open.
+_unstarted: dict[object, tuple[int, str]] = {}
+_reported: set[tuple[int, str]] = set()
 
 
 class Declaration(dict[str, object]):
@@ -115,6 +124,7 @@ class BackendHolder:
         self._closed_memory: RetainedMemoryStore | None = None
         self._pid = os.getpid()
         self._finalizer_pid = 0
+        self._key = object()
         on_fork(self)
 
     @property
@@ -276,6 +286,8 @@ class BackendHolder:
                 return self.current
             if self._stopped and not reopen:
                 raise NotRunning(f"{self.label} was stopped")
+            if is_frozen_child() and any(x.uses_processes for x in chain(*Consumers.instances())):
+                os._exit(EXIT_UNGUARDED)  # Each worker would repeat the program's puts.
             node = self.runtime.open_node(self, self.pinned_settings, self.clock, self.limits)
             backend: Backend = node.backend
             try:
@@ -301,7 +313,29 @@ class BackendHolder:
             self._stopped = False
             self._closed_memory = None
             self._close_when_child_exits()
+            if not reopen and node.backend is not CURRENT_WORKER.backend:
+                self._warn_if_many_are_open()
             return node
+
+    def _warn_if_many_are_open(self) -> None:
+        """Detect a program that opens a broker for each call.
+
+        A finalizer cannot close such brokers, because deliveries and other processes can still
+        use the backend of a broker that has no references.
+        """
+        if self.location.is_memory or not self.runtime.closes_backends:
+            return
+        database = _unstarted[self._key] = os.getpid(), self.location.identity
+        count = list(_unstarted.values()).count(database)
+        if count >= _MANY_BROKERS and database not in _reported:
+            _reported.add(database)
+            logging.getLogger("embedq").warning(
+                "this process has opened %d brokers on %s and not stopped them, and each keeps "
+                "file descriptors and threads even without references; create one Broker at "
+                "module level, or use `with Broker(...)`",
+                count,
+                self.location.name,
+            )
 
     def _store_queue_defaults(self, backend: Backend) -> None:
         if defaults := queue_defaults_of(self.limits):
@@ -366,6 +400,7 @@ class BackendHolder:
             with self.lock:
                 self._queues = {}
                 node, self.current = self.current, None
+                _unstarted.pop(self._key, None)
                 self._stopped = self.runtime.closes_backends
                 if isinstance(node, Host):
                     self._closed_memory = node.memory

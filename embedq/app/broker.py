@@ -28,12 +28,14 @@ from embedq.errors import UsageError
 from embedq.events import Listener, check_listener
 from embedq.limits import LIMITS, Limits
 from embedq.names import check_queue_name
+from embedq.platform import is_frozen_child
 from embedq.policy import Duration, RetryPolicy
 from embedq.propagation import with_variables
 from embedq.storage.disk.files import check_platform
 from embedq.storage.read.failure_handlers import EVERY_JOB
 from embedq.support.fork import on_fork
 from embedq.support.unknown_names import explain_attributes, explain_keywords
+from embedq.workers.origin import current_origin
 from embedq.workers.registry import Consumers, FairnessCheck
 from embedq.workers.services import Service, ServiceFactory
 from embedq.workers.worker_context import is_importing_handlers, is_worker
@@ -77,6 +79,9 @@ class Broker:
     database opens it. The first process to open a file becomes its host, and later processes
     connect to the host as clients. Consumers run only inside `with broker:`, `async with broker:`,
     `run()` or the ASGI `lifespan`, or between `start()` and `stop()`.
+
+    Create one broker per database and process. An open broker keeps about 12 file descriptors and
+    its threads until `stop()`, even if nothing refers to it.
 
     A setting that is not passed is read from its environment variable (EMBEDQ_PATH,
     EMBEDQ_DURABILITY and so on), then from [tool.embedq] in the nearest pyproject.toml.
@@ -331,6 +336,7 @@ class Broker:
             runner = self._runner
         if runner is not None:
             runner.add(spec, replaced)
+            self._lifecycle.warn_about_old_handlers()
         is_fair = any(limit.fair for limit in spec.limits)
         if is_fair and FairnessCheck not in map(type, self.consumers.services):
             self.add_service(FairnessCheck(self.consumers))
@@ -668,7 +674,7 @@ class Broker:
             StorageError: The database cannot be opened, or its host cannot be reached.
             ListenFailed: A listener cannot bind its address.
         """
-        if not is_importing_handlers():
+        if not (is_importing_handlers() or (is_frozen_child() and current_origin())):
             self._start()
 
     def _start(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
@@ -715,6 +721,8 @@ class Broker:
         Raises:
             TimeoutError: Messages remain after the timeout.
             UsageError: The call would deadlock, because a handler or its event loop made it.
+            QueueError: There is no timeout, and the messages need a process pool that cannot
+                ever start, as in a script without a main guard.
         """
         self._join().wait(timeout_seconds(timeout))
 

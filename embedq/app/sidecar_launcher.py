@@ -26,12 +26,12 @@ from embedq.app.sidecar import SidecarConfig
 from embedq.app.worker_sidecar import EXIT_TIMEOUT_S, WorkerSidecar
 from embedq.broker.redaction import Patterns
 from embedq.clock import SystemClock
-from embedq.errors import EmbedqError, StoreFailed, StoreInUse
+from embedq.errors import EmbedqError, InvalidOption, StoreFailed, StoreInUse
 from embedq.events import Notice
 from embedq.ipc.protocol import ErrorResponse, error_from_wire
 from embedq.ipc.runtime_dir import check_user, create_runtime_dir, resolve_runtime_dir
 from embedq.limits import Limits
-from embedq.platform import locks
+from embedq.platform import is_frozen, locks
 from embedq.platform.files import NO_FOLLOW, open_descriptor
 from embedq.platform.interpreter import python_executable
 from embedq.platform.pipes import pass_to_child
@@ -139,6 +139,12 @@ def _launch_lock(path: str) -> Iterator[None]:
 
 
 def _spawn(config: SidecarConfig) -> subprocess.Popen[bytes]:
+    if is_frozen() and python_executable() == sys.executable:
+        raise InvalidOption(
+            "cannot start a sidecar, because a frozen program has no Python interpreter for it",
+            hint="remove sidecar=True; after a fork, keep the broker open in the parent process",
+            argument="sidecar",
+        )
     # Ctrl-C must not reach the sidecar, so that the application can still drain.
     python, variables = python_command(python_executable())
     try:

@@ -24,3 +24,17 @@ def is_supported() -> bool:
 def name() -> str:
     """Return the name of this system, for messages."""
     return sys.platform
+
+
+def is_frozen() -> bool:
+    """Return whether `sys.executable` is the application itself, as with PyInstaller."""
+    return bool(getattr(sys, "frozen", False))
+
+
+def is_frozen_child() -> bool:
+    """Return whether `multiprocessing` started this frozen program, and it still runs its script.
+
+    `freeze_support` ends that state: it replaces `sys.argv`, or never returns.
+    """
+    prefixes = ("--multiprocessing-fork", "from multiprocessing.resource_tracker import")
+    return is_frozen() and any(argument.startswith(prefixes) for argument in sys.argv[1:])

@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from embedq.platform import is_frozen
 from embedq.platform.interpreter import python_executable
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 
@@ -50,7 +51,7 @@ class Watchdog:
         with suppress(OSError):
             if self._process is None or self._process.poll() is not None:
                 self.close()
-                if not line or getattr(sys, "frozen", False):  # It has no interpreter to run.
+                if not line or is_frozen():  # It has no interpreter to run.
                     return
                 self._process = _spawn()
             if self._process.stdin is not None:

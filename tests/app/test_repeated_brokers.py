@@ -1,0 +1,119 @@
+"""Programs that run their declarations again, or create a broker for each call."""
+
+import sys
+from contextlib import ExitStack
+
+import pytest
+
+from embedq import Broker, InvalidOption
+from embedq.app import backend
+
+DECORATORS = {"job": "@broker.job", "consumer": "@broker.queue('q').consumer"}
+CREATE = "broker = Broker(PATH)\n"
+DECLARE = "{decorator}\ndef work(number: int) -> None: ...\n"
+START = "stack.enter_context(broker)\n"
+FACTORY = "def create():\n" + "".join(
+    f"    {line}\n" for line in (CREATE + DECLARE + START).splitlines()
+)
+PROGRAMS = {
+    "top level": CREATE + DECLARE + START,
+    "started first": CREATE + START + DECLARE,
+    "function": FACTORY + "create()\n",
+}
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def namespace(stack, tmp_path):
+    path = tmp_path / "q.db"
+    return {"__name__": "page", "Broker": Broker, "PATH": path, "stack": stack}
+
+
+@pytest.fixture(params=DECORATORS.values(), ids=DECORATORS)
+def compiled(request):
+    return lambda source: compile(source.format(decorator=request.param), "page.py", "exec")
+
+
+@pytest.mark.parametrize("program", PROGRAMS.values(), ids=PROGRAMS)
+@pytest.mark.parametrize("how", ["same code", "same namespace"])
+def test_repeated_declarations_give_one_warning(compiled, namespace, caplog, program, how):
+    code = compiled(program)
+    for expected in (0, 1, 1):
+        if how == "same code":  # as in a Streamlit rerun
+            exec(code, dict(namespace))
+        else:  # as in a reload or a notebook
+            exec(compiled(program), namespace)
+        assert len(caplog.messages) == expected
+    assert "older definition of " in caplog.text
+    assert "work" in caplog.messages[0]
+    assert "stop()" in caplog.messages[0]
+
+
+@pytest.mark.parametrize("how", ["factory", "stopped", "other file", "memory", "not started"])
+def test_other_repetitions_give_no_warning(compiled, namespace, tmp_path, caplog, how):
+    program = PROGRAMS["top level"]
+    if how == "factory":
+        exec(compiled(FACTORY + "create()\ncreate()\n"), namespace)
+    elif how == "stopped":
+        for _ in range(2):
+            exec(compiled(program + "broker.stop()\n"), namespace)
+    elif how == "not started":
+        for source in (program, CREATE + DECLARE + "broker.queue('other').put(1)\nbroker.stop()"):
+            exec(compiled(source), namespace)
+    else:
+        for name in "ab":
+            path = ":memory:" if how == "memory" else tmp_path / name
+            exec(compiled(program), namespace | {"PATH": path})
+    assert caplog.messages == []
+
+
+def test_declaring_needs_no_main_module(namespace, monkeypatch):
+    source = CREATE + "@broker.job\ndef double(number: int) -> int: return 2 * number\n" + START
+    namespace["__name__"] = "__main__"
+    with monkeypatch.context() as patch:
+        patch.delitem(sys.modules, "__main__")
+        patch.setattr(sys, "ps1", ">>> ", raising=False)
+        exec(source, namespace)
+        assert namespace["double"].enqueue(2).result(timeout=60) == 4
+        with pytest.raises(InvalidOption, match="define it in a module"):
+            namespace["broker"].job(namespace["double"].function, name="other", pool="process")
+
+
+def test_brokers_that_stay_open_give_one_warning(tmp_path, stack, caplog, monkeypatch):
+    monkeypatch.setattr(backend, "_MANY_BROKERS", 3)
+    for expected in (0, 0, 1, 1):
+        broker = Broker(tmp_path / "q.db")
+        stack.callback(broker.stop)
+        broker.queue("q").put(1)
+        assert len(caplog.messages) == expected
+    assert "with Broker(" in caplog.text
+
+
+@pytest.mark.parametrize("how", ["stopped", "started", "other file"])
+def test_other_brokers_are_not_counted(tmp_path, stack, caplog, monkeypatch, how):
+    monkeypatch.setattr(backend, "_MANY_BROKERS", 2)
+    for number in range(2):
+        broker = Broker(tmp_path / f"{number if how == 'other file' else 'q'}.db")
+        stack.callback(broker.stop)
+        if how == "started":
+            broker.start()
+        broker.queue("q").put(1)
+        if how == "stopped":
+            broker.stop()
+    assert caplog.messages == []
+
+
+def test_consumer_of_a_broker_names_the_queue_method():
+    with pytest.raises(AttributeError, match=r'@broker\.queue\("orders"\)\.consumer'):
+        Broker(":memory:").consumer("q")
+
+
+def test_frozen_program_refuses_a_sidecar(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "frozen", True, raising=False)
+    with pytest.raises(InvalidOption, match="frozen program"):
+        Broker(tmp_path / "q.db", sidecar=True).queue("q").put(1)
