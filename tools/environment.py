@@ -42,6 +42,8 @@ ROOT = Path(__file__).resolve().parent.parent
 CONSTRAINTS = "constraints.txt"
 #: The lowest versions that pyproject.toml allows for the package, its extras and its tests.
 LOWEST_CONSTRAINTS = "constraints-lowest.txt"
+#: The versions for the dependency group "embedding", which constraints.txt omits.
+EMBEDDING_CONSTRAINTS = "constraints-embedding.txt"
 STAMP = "embedq-stamp.json"
 
 # Debian and Ubuntu ship ensurepip in a separate package.

@@ -166,9 +166,20 @@ def package_requirements():
 @pytest.mark.parametrize("name", [environment.CONSTRAINTS, environment.LOWEST_CONSTRAINTS])
 def test_constraints_pin_every_dependency_within_its_range(name):
     versions, project = pinned_versions(name), Project.read(dev.ROOT / "pyproject.toml")
-    groups = list(project.groups) if name == environment.CONSTRAINTS else ["test"]
+    groups = (
+        [*project.groups.keys() - {"embedding"}] if name == environment.CONSTRAINTS else ["test"]
+    )
     for text in chain(package_requirements(), project.requirements(groups)):
         requirement = Requirement(text)
+        assert versions[requirement.name] in requirement.specifier, "run tools/dev.py lock"
+
+
+def test_embedding_constraints_pin_the_group_and_the_package():
+    versions = pinned_versions(environment.EMBEDDING_CONSTRAINTS)
+    project = Project.read(dev.ROOT / "pyproject.toml")
+    others = {*project.extras["spark"], *project.extras["postgres"], *project.extras["otel"]}
+    needed = {*package_requirements()} - others | {*project.requirements(["embedding"])}
+    for requirement in map(Requirement, needed):
         assert versions[requirement.name] in requirement.specifier, "run tools/dev.py lock"
 
 

@@ -23,10 +23,11 @@ def run(tmp_path):
     shutil.copy(ROOT / ".ci" / "run", tmp_path / ".ci")
     (tmp_path / ".ci" / "install-programs").touch()
     (tmp_path / ".ci" / "install-s3").touch()
+    (tmp_path / ".ci" / "install-embedding").write_text("EMBEDQ_TEST_EMBEDDING=.venv-embedding\n")
     (tmp_path / ".ci" / "install-wine").write_text(WINE)
     (tmp_path / ".ci" / "install-postgresql").write_text("EMBEDQ_TEST_POSTGRES=bin\n")
     names = [f"bin/{name}" for name in ("python3", "micromamba", "postgres")]
-    names += [f".venv-{name}/bin/python" for name in ("conda", "newest", "lowest")]
+    names += [f".venv-{name}/bin/python" for name in ("conda", "embedding", "newest", "lowest")]
     for file in map(tmp_path.joinpath, names):
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(PROGRAM)
