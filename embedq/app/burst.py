@@ -28,7 +28,7 @@ def stop_on_start_failure(
     def watch(thread: ServiceThread) -> None:
         while not errors and thread.sleep(_POLL_S):
             with suppress(EmbedqError):  # The burst's own wait reports a failure of the store.
-                if (error := _find_failure(manager, backend)) is not None:
+                if (error := find_failure(manager, backend)) is not None:
                     errors.append(error)
                     stop()
 
@@ -42,7 +42,7 @@ def stop_on_start_failure(
         raise errors[0]
 
 
-def _find_failure(manager: ConsumerManager, backend: Backend) -> QueueError | None:
+def find_failure(manager: ConsumerManager, backend: Backend) -> QueueError | None:
     """Return an error if only pools that cannot start have messages, and nobody consumes them."""
 
     def is_idle(targets: list[Target]) -> bool:

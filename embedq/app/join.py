@@ -32,6 +32,7 @@ class Join:
     def __init__(self, holder: BackendHolder, targets: list[Target] | None) -> None:
         self._holder = holder
         self._targets = targets
+        self._has_checked = False
         runner = holder.runner
         self._pools = [
             pool
@@ -58,11 +59,11 @@ class Join:
             time.sleep(pause)
 
     def _wait_for_queues(self, backend: Backend, timeout: float | None) -> None:
-        if timeout is None:
+        while timeout is None:
             with suppress(TimeoutError):
                 join(backend, self._targets, WARN_AFTER_S)
                 return
-            self._warn_if_unconsumed(backend)
+            self._check_consumers(backend)
         join(backend, self._targets, timeout)
 
     async def await_idle(self, timeout: float | None) -> None:
@@ -90,12 +91,24 @@ class Join:
     async def _await_queues(self, backend: Backend, timeout: float | None) -> None:
         import asyncio  # noqa: PLC0415
 
-        if timeout is None:
+        while timeout is None:
             with suppress(TimeoutError):
                 await ajoin(backend, self._targets, WARN_AFTER_S)
                 return
-            await asyncio.to_thread(self._warn_if_unconsumed, backend)
+            await asyncio.to_thread(self._check_consumers, backend)
         await ajoin(backend, self._targets, timeout)
+
+    def _check_consumers(self, backend: Backend) -> None:
+        """Warn once about missing consumers. Raise QueueError if a process pool cannot start."""
+        from embedq.app.burst import find_failure  # noqa: PLC0415  # lazy import
+
+        if not self._has_checked:
+            self._has_checked = True
+            self._warn_if_unconsumed(backend)
+        if (runner := self._holder.runner) is not None:
+            is_disabled = any(x.is_disabled and x in self._pools for x in runner.process_pools)
+            if is_disabled and (error := find_failure(runner, backend)):
+                raise error
 
     def _is_idle(self) -> bool:
         return self._holder.backend.admin.wait_idle(self._targets, 0, True).busy is None

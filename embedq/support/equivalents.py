@@ -112,6 +112,7 @@ EQUIVALENTS: Final[dict[str, dict[str, str]]] = {
     },
     "Broker.": {
         "task": "use `@broker.job`",
+        "consumer": 'use `@broker.queue("orders").consumer`',
         "periodic_task add_periodic_task": (
             'put `@broker.schedule("0 3 * * *")` or `@broker.schedule(every="5m")` '
             "above `@broker.job`"

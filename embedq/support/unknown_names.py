@@ -17,7 +17,7 @@ FOREIGN_ATTRIBUTES: Final = {
     "Broker": """
         task periodic_task add_periodic_task enqueue enqueue_call send_task enqueue_in enqueue_at
         enqueue_many AsyncResult fetch_job worker_main create_consumer on_startup on_shutdown
-        autodiscover_tasks config_from_object conf
+        autodiscover_tasks config_from_object conf consumer
     """,
     "Job": """
         delay apply_async schedule delay_on_commit s si signature map starmap apply call_local

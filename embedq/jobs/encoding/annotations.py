@@ -17,6 +17,7 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from embedq.payload import resolve_alias
+from embedq.support.imports import imported_module
 
 
 class Resolved(NamedTuple):
@@ -90,7 +91,7 @@ def _find(name: str, function: Any, namespace: dict[str, Any]) -> object:  # noq
 
 def _import(name: str) -> ModuleType:
     """Import a module. The running script is not executed a second time."""
-    main = sys.modules["__main__"]
+    main = imported_module("__main__") or ModuleType("__main__")
     script = getattr(main.__spec__, "name", None) or Path(getattr(main, "__file__", "")).stem
     return main if name == script and name not in sys.modules else import_module(name)
 
