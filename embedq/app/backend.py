@@ -59,10 +59,10 @@ else:
 OpenQueue: TypeAlias = "tuple[Backend, QueueHandle]"
 #: How many deleted queues keep their settings although no `Queue` object refers to them.
 _DELETED_QUEUES_KEPT = 1000
-#: The number of unstarted brokers on one database that causes a warning.
+#: The number of open brokers on one database that causes a warning.
 _MANY_BROKERS = 10
-#: The process and database of each broker that was opened without a start and is still open.
-_unstarted: dict[object, tuple[int, str]] = {}
+#: The process and database of each open broker.
+_open_brokers: dict[object, tuple[int, str]] = {}
 _reported: set[tuple[int, str]] = set()
 
 
@@ -313,20 +313,20 @@ class BackendHolder:
             self._stopped = False
             self._closed_memory = None
             self._close_when_child_exits()
-            if not reopen and node.backend is not CURRENT_WORKER.backend:
+            if node.backend is not CURRENT_WORKER.backend:
                 self._warn_if_many_are_open()
             return node
 
     def _warn_if_many_are_open(self) -> None:
-        """Detect a program that opens a broker for each call.
+        """Detect a program that opens a broker for each call or rerun.
 
         A finalizer cannot close such brokers, because deliveries and other processes can still
         use the backend of a broker that has no references.
         """
         if self.location.is_memory or not self.runtime.closes_backends:
             return
-        database = _unstarted[self._key] = os.getpid(), self.location.identity
-        count = list(_unstarted.values()).count(database)
+        database = _open_brokers[self._key] = os.getpid(), self.location.identity
+        count = list(_open_brokers.values()).count(database)
         if count >= _MANY_BROKERS and database not in _reported:
             _reported.add(database)
             logging.getLogger("embedq").warning(
@@ -400,7 +400,7 @@ class BackendHolder:
             with self.lock:
                 self._queues = {}
                 node, self.current = self.current, None
-                _unstarted.pop(self._key, None)
+                _open_brokers.pop(self._key, None)
                 self._stopped = self.runtime.closes_backends
                 if isinstance(node, Host):
                     self._closed_memory = node.memory

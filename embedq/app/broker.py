@@ -403,7 +403,7 @@ class Broker:
         )
         with self.holder.lock:
             if (service := self._lifecycle.listeners) is None:
-                service = self._lifecycle.listeners = listeners.ListenerService(self._holder)
+                service = self._lifecycle.listeners = listeners.ListenerService(self.holder)
                 self.add_service(service)
         listener = listeners.BrokerListener(config)
         service.add(listener)
