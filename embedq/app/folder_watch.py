@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import math
 import os
 import stat
-from collections.abc import Iterator
+from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -21,7 +22,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from embedq.app.options import Encoder, check_flag
 from embedq.app.settings import expand_home
 from embedq.clock import SystemClock, parse_duration
-from embedq.errors import EmbedqError, invalid_value
+from embedq.errors import EmbedqError, UnsupportedOption, invalid_value
 from embedq.message import Draft
 from embedq.platform.files import NO_BLOCK, NO_FOLLOW, is_in_use, is_junction, open_descriptor
 from embedq.policy import Duration
@@ -30,6 +31,7 @@ from embedq.workers.services import ServiceFactory, ServiceThread
 if TYPE_CHECKING:
     from embedq.app.backend import BackendHolder
     from embedq.broker.backend import Backend
+    from embedq.broker.monitoring.stats import QueueStats
     from embedq.workers.file_watcher import FileWatcher
 
 _log = logging.getLogger("embedq")
@@ -84,7 +86,8 @@ def watch_options(
     if not isinstance(text, str) or not text or "\0" in text:
         raise invalid_value("path", path, "a folder path")
     if not isinstance(pattern, str) or not pattern or "/" in pattern or os.sep in pattern:
-        raise invalid_value("pattern", pattern, 'a file name pattern such as "*.csv"')
+        hint = "leave folders out of the pattern; to include subfolders, pass recursive=True"
+        raise invalid_value("pattern", pattern, 'a file name pattern such as "*.csv"', hint)
     seconds = parse_duration(settle, "settle")
     if not 0 <= seconds <= _SETTLE_MAX_S:
         raise invalid_value("settle", settle, f"at most {_SETTLE_MAX_S:g} seconds")
@@ -121,22 +124,29 @@ class WatchedFolder(ServiceFactory):
 
     def create_service(self, backend: Backend) -> ServiceThread:
         """Return the scanning thread. Files that it does not put are found at the next start."""
-        return FolderWatch(self, backend).thread
+        watch = self.holder.folder_watches[id(self)] = FolderWatch(self, backend)
+        return watch.thread
 
 
 class FolderWatch:
     """Scans one folder and puts messages into a queue, during one run of the broker."""
 
     def __init__(self, folder: WatchedFolder, backend: Backend) -> None:
-        self._holder, self._queue, self._options = folder.holder, folder.queue, folder.options
+        self._holder, self.queue, self._options = folder.holder, folder.queue, folder.options
         self._backend = backend
-        self._encode = Encoder(self._queue, WatchedFile)
+        self._encode = Encoder(self.queue, WatchedFile)
         self._monotonic = SystemClock().monotonic
         #: Files that have been put or skipped, and files that are waiting for the settle time.
         self._known: dict[str, _FileState] = {}
         self._unsettled: dict[str, tuple[_FileState, float]] = {}
         #: Files that each scan tries to read again. Gaining access need not change their state.
         self._denied: dict[str, _FileState] = {}
+        #: The paths that the latest scan could not list or examine.
+        self._faults: set[str] = set()
+        #: Each file that has not changed since this monotonic time has been put or skipped.
+        self.complete_until = -math.inf
+        #: Set by a join, so that the next scan starts without a delay.
+        self.is_awaited = False
         self._has_file_in_use = False
         self._root = ""
         self._initial_scan = True
@@ -144,16 +154,25 @@ class FolderWatch:
         self._watcher: FileWatcher | None = None
         self._inode = (0, 0)
         self._skip_existing = not self._options.existing
-        name = f"embedq-folder-{self._queue}"
+        name = f"embedq-folder-{self.queue}"
         self.thread = ServiceThread(name, self._run, stop_timeout_s=_JOIN_TIMEOUT_S)
 
     def _run(self, thread: ServiceThread) -> None:
+        previous = -math.inf  # when the previous scan began, if it put all settled files
         try:
             while not thread.stopped:
                 thread.wait(0)  # The scan covers all changes so far.
+                began, self.is_awaited = self._monotonic(), False
                 try:
                     self._report_error(self._scan())
+                    if all(since >= began for _, since in self._unsettled.values()):
+                        self.complete_until = previous if self._unsettled else began
+                    previous = began
+                except EmbedqError as error:
+                    previous = -math.inf
+                    self._report_error("" if self.thread.stopped else error.message)
                 except Exception as error:  # noqa: BLE001 - the thread must keep running
+                    previous = -math.inf
                     if repr(error) != self._last_error:
                         _log.exception("scanning folder %s failed; retrying", self._options.folder)
                     with suppress(Exception):  # already logged
@@ -167,7 +186,8 @@ class FolderWatch:
         if self._unsettled:
             self.thread.sleep(settle)
             return
-        if self.thread.wait(_RETRY_S if failed or self._has_file_in_use else _RESCAN_S):
+        woken = self.thread.wait(_RETRY_S if failed or self._has_file_in_use else _RESCAN_S)
+        if woken and not self.is_awaited:
             self.thread.sleep(settle)
 
     def _report_error(self, detail: str) -> None:
@@ -176,34 +196,41 @@ class FolderWatch:
             self._emit("folder_trouble", path=str(self._options.folder), detail=detail)
 
     def _emit(self, event: str, **fields: object) -> None:
-        self._backend.events.emit(event, times=1, queue=self._queue, **fields)
+        self._backend.events.emit(event, times=1, queue=self.queue, **fields)
 
     def _scan(self) -> str:
-        """Put all files that are ready. Return an error description, or "" on success."""
+        """Put all files that are ready. Return an error of the folder or "". A put can raise."""
         skip_existing, self._skip_existing = self._skip_existing, False
         try:
             self._root = os.path.realpath(self._options.folder)
             watch_error = self._open_watcher()
-            found = dict(self._list_files())
+            found = self._list_files()
         except OSError as error:
             self._close_watcher()
+            self._unsettled = {}
             return error.strerror or str(error)
         if skip_existing:
             self._known = found
-        self._known = {path: s for path, s in self._known.items() if path in found}
+        hidden = tuple(self._faults)
+        self._known = {p: s for p, s in self._known.items() if p in found or p.startswith(hidden)}
         self._denied = {path: s for path, s in self._denied.items() if found.get(path) == s}
         self._has_file_in_use = False
-        ready = self._ready(found)
-        try:
-            put = sum(
-                self._put(ready[n : n + _BATCH_SIZE]) for n in range(0, len(ready), _BATCH_SIZE)
-            )
-        except EmbedqError as error:
-            return "" if self.thread.stopped else error.message
+        ready, put = self._ready(found), 0
+        while ready and not self.thread.stopped:
+            stats = self.queue_stats()
+            space = stats.max_length - stats.length if stats.max_length else _BATCH_SIZE
+            size = max(1, min(space, _BATCH_SIZE))
+            put += self._put(ready[:size])
+            del ready[:size]
         if self._initial_scan and not self._unsettled:
             self._initial_scan = False
             self._emit("folder_watched", path=self._root, count=put)
         return watch_error
+
+    def queue_stats(self) -> QueueStats:
+        """Return the statistics of the queue, and declare it if necessary."""
+        self._holder.queue_on(self._backend, self.queue)
+        return self._backend.admin.queue_stats(self.queue)
 
     def _open_watcher(self) -> str:
         """Start the file watcher if needed, and return an error description or "".
@@ -214,7 +241,7 @@ class FolderWatch:
 
         status = os.stat(self._root)  # noqa: PTH116
         inode = (status.st_dev, status.st_ino)
-        if self._watcher is not None and inode == self._inode:
+        if self._watcher is not None and self._watcher.is_alive and inode == self._inode:
             return ""
         self._close_watcher()  # the folder may have been replaced
         watcher = FileWatcher(
@@ -232,32 +259,39 @@ class FolderWatch:
             self._watcher.close()
             self._watcher = None
 
-    def _list_files(self) -> Iterator[tuple[str, _FileState]]:
-        """Yield the path and state of every matching file."""
+    def _list_files(self) -> dict[str, _FileState]:  # noqa: C901
+        """Return the state of every matching file. Raises OSError only for the folder itself."""
         database = os.path.realpath(self._holder.path)
-        folders = [self._root]
-        while folders:
-            with os.scandir(folders.pop()) as entries:
-                for entry in entries:
-                    name = entry.name
-                    if name.startswith(".") and not self._options.pattern.startswith("."):
-                        continue
-                    if entry.is_dir(follow_symlinks=False):
-                        if self._options.recursive and not (name[0] == "." or is_junction(entry)):
-                            folders.append(entry.path)
-                    elif fnmatchcase(name, self._options.pattern):
-                        state = self._state(entry)
-                        if state is not None and not entry.path.startswith(database):
-                            yield entry.path, state
+        entries, found, faults = deque(os.scandir(self._root)), {}, set()
+        while entries:
+            name, path = (entry := entries.popleft()).name, entry.path
+            if name.startswith(".") and not self._options.pattern.startswith("."):
+                continue
+            try:
+                if entry.is_dir(follow_symlinks=False):
+                    if self._options.recursive and not (name[0] == "." or is_junction(entry)):
+                        entries += os.scandir(path)
+                elif fnmatchcase(name, self._options.pattern):
+                    state = self._state(entry)
+                    if state is not None and not path.startswith(database):
+                        found[path] = state
+            except (FileNotFoundError, NotADirectoryError):
+                continue  # deleted during the scan, or a dangling link
+            except OSError as error:
+                faults.add(path)
+                if path not in self._faults:
+                    self._report_unreadable(path, error)
+        if self._faults - faults:  # the watcher does not cover a folder that it could not read
+            self._close_watcher()
+            self.thread.wake()
+        self._faults = faults
+        return found
 
     def _state(self, entry: os.DirEntry[str]) -> _FileState | None:
         """Return the state of a regular file inside the folder, or None for anything else."""
         if entry.is_symlink() and not Path(os.path.realpath(entry)).is_relative_to(self._root):
             return None
-        try:
-            return _state_of(entry.path)
-        except OSError:
-            return None  # deleted during the scan, or a dangling link
+        return _state_of(entry.path)
 
     def _ready(self, found: dict[str, _FileState]) -> list[tuple[str, _FileState]]:
         """Return the changed files that have been stable for the settle time."""
@@ -278,7 +312,7 @@ class FolderWatch:
 
     def _put(self, batch: list[tuple[str, _FileState]]) -> int:
         """Put one message per file and return the number that were not duplicates."""
-        backend, queue = self._backend, self._holder.queue_on(self._backend, self._queue)
+        backend, queue = self._backend, self._holder.queue_on(self._backend, self.queue)
         done: dict[str, _FileState] = {}
         drafts: list[Draft] = []
         for path, state in batch:
@@ -294,8 +328,26 @@ class FolderWatch:
                 done[path] = state
                 drafts.append(self._draft(file))
         receipts = backend.put_drafts(queue, drafts, _PUT_TIMEOUT_S) if drafts else []
+        files = zip(done.items(), drafts, receipts, strict=True)
+        if duplicates := [(*file, draft) for file, draft, receipt in files if receipt.duplicate]:
+            self._report_repeats(duplicates)
         self._known |= done
         return sum(not receipt.duplicate for receipt in receipts)
+
+    def _report_repeats(self, duplicates: list[tuple[str, _FileState, Draft]]) -> None:
+        """Warn about files that arrived after their put. The key's expiry records the arrival."""
+        keys = [
+            (str(draft.dedup_key), state.ctime_ns // 1_000_000 + DEDUP_WINDOW_MS)
+            for _, state, draft in duplicates
+        ]
+        with suppress(UnsupportedOption):
+            for index in self._backend.admin.extend_dedup_keys(self.queue, keys):
+                _log.warning(
+                    "queue %r: ignored %r, because the same path and content were put before; "
+                    "to handle the file again, give it another name",
+                    self.queue,
+                    duplicates[index][0],
+                )
 
     def _on_unreadable(self, path: str, state: _FileState, error: Exception) -> None:
         """Report a file once, and either skip it until it changes or try it again."""
@@ -307,11 +359,14 @@ class FolderWatch:
         else:
             self._known[path] = state
         if not is_expected:
-            self._emit(
-                "file_unreadable",
-                path=os.fsencode(path).decode(errors="backslashreplace"),
-                error=getattr(error, "strerror", None) or str(error),
-            )
+            self._report_unreadable(path, error)
+
+    def _report_unreadable(self, path: str, error: Exception) -> None:
+        self._emit(
+            "file_unreadable",
+            path=os.fsencode(path).decode(errors="backslashreplace"),
+            error=getattr(error, "strerror", None) or str(error),
+        )
 
     def _read(self, path: str, state: _FileState) -> WatchedFile | None:
         """Hash a file. Return None if it changed during the read or the watch is stopping."""

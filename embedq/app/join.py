@@ -22,7 +22,7 @@ _log = logging.getLogger("embedq")
 
 #: After this many seconds, a join without a timeout warns if nothing consumes its messages.
 WARN_AFTER_S: Final = 5.0
-_OUTBOX_POLL_S: Final = 0.05
+_POLL_S: Final = 0.05
 _monotonic = SystemClock.monotonic
 
 
@@ -38,6 +38,13 @@ class Join:
             for pool in (runner.pools if runner else ())
             if targets is None or any(queue == pool.spec.queue for queue, _ in targets)
         ]
+        self._began = _monotonic()
+        # `Broker.join` names groups, and waits for all folders. `Queue.join` names its queue.
+        self._watches = [
+            watch
+            for watch in (list(holder.folder_watches.values()) if runner else ())
+            if all(group or queue == watch.queue for queue, group in targets or ())
+        ]
 
     def wait(self, timeout: float | None) -> None:
         """Block until the targets are idle, or raise TimeoutError."""
@@ -45,6 +52,9 @@ class Join:
         backend = self._holder.backend
         self._check_worker(backend)
         timeout = self._holder.runtime.prepare_wait(self._is_idle, timeout)
+        while self._watches and self._has_files(timeout):
+            time.sleep(_POLL_S)
+        timeout = self._remaining(timeout)
         if (outboxes := self._holder.outboxes) is None:
             self._wait_for_queues(backend, timeout)
             return
@@ -75,6 +85,9 @@ class Join:
         backend = self._holder.backend
         self._check_worker(backend)
         timeout = await self._holder.runtime.aprepare_wait(self._is_idle, timeout)
+        while bool(self._watches) and await asyncio.to_thread(self._has_files, timeout):  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
+        timeout = self._remaining(timeout)
         if (outboxes := self._holder.outboxes) is None:
             await self._await_queues(backend, timeout)
             return
@@ -96,6 +109,34 @@ class Join:
                 return
             await asyncio.to_thread(self._warn_if_unconsumed, backend)
         await ajoin(backend, self._targets, timeout)
+
+    def _remaining(self, timeout: float | None) -> float | None:
+        elapsed = _monotonic() - self._began if self._watches else 0
+        return timeout and max(0.0, timeout - elapsed)
+
+    def _has_files(self, timeout: float | None) -> bool:
+        """Return whether a watch has yet to put files that existed when the join began."""
+        for watch in self._watches:
+            # Without time for another scan, a completed one suffices.
+            since = -math.inf if timeout == 0 else self._began
+            if watch.complete_until > since or watch.thread.stopped:
+                continue
+            before, is_idle, after = watch.queue_stats(), self._is_idle(), watch.queue_stats()
+            if (
+                is_idle
+                and before.put == after.put
+                and after.length >= (after.max_length or math.inf)
+            ):
+                continue  # The queue is full of messages that this join does not wait for.
+            watch.is_awaited = True
+            watch.thread.wake()
+            if self._remaining(timeout) == 0:
+                raise TimeoutError(
+                    f"queue {watch.queue!r} still waits for the files of its watched folder after "
+                    f"{timeout:g} s; increase the timeout, or decrease `settle`"
+                )
+            return True
+        return False
 
     def _is_idle(self) -> bool:
         return self._holder.backend.admin.wait_idle(self._targets, 0, True).busy is None
@@ -199,7 +240,7 @@ class _OutboxCheck:
         if waiting is not None and _monotonic() >= self._warn_at:
             self._warn_at = math.inf
             _log.warning("join() is waiting, because %s; %s", problem, advice)
-        return 0.0 if waiting is None else _OUTBOX_POLL_S
+        return 0.0 if waiting is None else _POLL_S
 
 
 @contextmanager

@@ -59,6 +59,14 @@ class FileWatcher:
         self._on_change = on_change
         self._recursive = recursive
         self._observer: BaseObserver | None = None
+        self._is_deleted = False
+
+    @property
+    def is_alive(self) -> bool:
+        """Whether changes are still reported. Deleting a watched folder ends that."""
+        if (observer := self._observer) is None or self._is_deleted:
+            return False
+        return all(thread.is_alive() for thread in (observer, *observer.emitters))
 
     def open(self) -> str | None:
         """Start watching. On failure, return the reason so that the caller can poll instead."""
@@ -99,6 +107,8 @@ class FileWatcher:
             return
         if event.is_directory and event.event_type == "modified":
             return  # The changed entry has its own event.
+        if event.event_type == "deleted" and Path(str(event.src_path)) in self._folders:
+            self._is_deleted = True  # The emitter's thread ends only after this event.
         for path in (event.src_path, event.dest_path):
             if path:
                 try:
