@@ -7,6 +7,7 @@ handoff saves one commit and one read of the body.
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -530,6 +531,11 @@ class PutRequest:
         now = engine.now_ms()
         return cls(engine, queue, [row_from_draft(draft, now) for draft in drafts], timeout, now)
 
+    @property
+    def remaining(self) -> float:
+        """The seconds until the timeout."""
+        return math.inf if self.deadline is None else self.deadline - self.engine.monotonic()
+
     def next_task(self, waiter: Waiter | None) -> BoundedPut:
         """Return the next task to commit."""
         self.queue.check_exists()
@@ -569,7 +575,7 @@ def run_put(request: PutRequest) -> list[Receipt]:
     engine = request.engine
     if needs_recount(engine, request.queue):
         engine.maintenance.recount()
-    waiter = Waiter()
+    waiter, warned = Waiter(), False
     while True:
         task = request.next_task(waiter)
         try:
@@ -577,8 +583,14 @@ def run_put(request: PutRequest) -> list[Receipt]:
             if request.is_stored(task):
                 return task.receipts()
             if task.enqueued:  # after a timeout, try once more without waiting
-                waiters = request.queue.blocked_puts
-                request.may_wait = wait_until(engine, waiters, waiter, request.deadline)
+                from embedq.broker import stalls  # noqa: PLC0415  # lazy import
+
+                waiters, woken = request.queue.blocked_puts, False
+                while not (woken or warned) and request.remaining > stalls.WARN_AFTER_S:
+                    woken = waiter.wait(stalls.WARN_AFTER_S)
+                    warned = not woken and stalls.check_put(engine, [request.queue])
+                deadline = 0.0 if woken else request.deadline
+                request.may_wait = wait_until(engine, waiters, waiter, deadline) or woken
         except BaseException:
             request.abandon(task)
             raise

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from embedq.broker.async_variant import async_variant
 from embedq.clock import SystemClock, parse_duration
 from embedq.errors import (
+    EmbedqError,
     InvalidOption,
     InvalidPayload,
     JobNotFound,
@@ -63,6 +64,8 @@ _monotonic = SystemClock.monotonic
 #: While a call is in an outbox: how often a wait asks the host, and the application's database.
 _RELAY_POLL_S: Final = 0.01
 _OUTBOX_POLL_S: Final = 1.0
+#: How often a wait checks whether anything can complete its job.
+WARN_AFTER_S: Final = 10.0
 
 
 @explain_attributes
@@ -159,9 +162,11 @@ class JobHandle(Serializable, Generic[R]):
         if CURRENT_JOB.get() is not None and timeout != 0:
             self._warn_of_deadlock(self._record(deadline))
         allowed = runtime.prepare_wait(self._is_finished, _seconds(timeout))
-        deadline = min(deadline, _deadline(allowed))
+        deadline, check_at = min(deadline, _deadline(allowed)), _deadline(WARN_AFTER_S)
         while (record := self._record(deadline)).state not in FINAL_STATES:
             self._unblock(record)
+            if check_at <= _monotonic() < deadline:
+                check_at = self._warn_if_stalled(record)
             seconds = self._remaining(record, deadline)
             self._check_loop(record)
             if record.seq:
@@ -180,11 +185,13 @@ class JobHandle(Serializable, Generic[R]):
         if CURRENT_JOB.get() is not None and timeout != 0:
             self._warn_of_deadlock(await self._arecord(deadline))
         allowed = await runtime.aprepare_wait(self._is_finished, _seconds(timeout))
-        deadline = min(deadline, _deadline(allowed))
+        deadline, check_at = min(deadline, _deadline(allowed)), _deadline(WARN_AFTER_S)
         slots = wait_slots()
         while (record := await self._arecord(deadline)).state not in FINAL_STATES:
             if _is_in_job():
                 await asyncio.to_thread(self._unblock, record)
+            if check_at <= _monotonic() < deadline:
+                check_at = await asyncio.to_thread(self._warn_if_stalled, record)
             seconds = self._remaining(record, deadline)
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds), slots:
@@ -361,6 +368,18 @@ class JobHandle(Serializable, Generic[R]):
                 record.queue,
             )
 
+    def _warn_if_stalled(self, record: JobRecord) -> float:
+        """Warn if nothing running can complete the job. Return the time of the next check."""
+        from embedq.broker import stalls  # noqa: PLC0415  # lazy import
+        from embedq.jobs.inspection import explanation  # noqa: PLC0415  # lazy import
+
+        with suppress(EmbedqError):  # the wait reports the error
+            remedy = explanation.stall_remedy(record, self._broker.backend)
+            if remedy and (reason := self.why_waiting()):
+                stalls.warn(f"result() is waiting for job {record.name!r}. {reason} {remedy}")
+                return math.inf
+        return _deadline(WARN_AFTER_S)
+
     def _unblock(self, record: JobRecord, *, is_poll: bool = False) -> None:
         """Keep a job that waits for this one from blocking it, or a job that it needs."""
         if _is_in_job() and record.seq and record.state not in FINAL_STATES:
@@ -387,7 +406,7 @@ class JobHandle(Serializable, Generic[R]):
                 f"job {record.name!r} ({self.id}) is still {record.state}"
                 + (hint if record.state == "queued" else "")
             )
-        return min(seconds, waiting.WAIT_MAX_S)
+        return min(seconds, waiting.WAIT_MAX_S, WARN_AFTER_S)
 
     def _outcome(self, record: JobRecord) -> R:
         label = f"job {record.name!r} ({self.id})"

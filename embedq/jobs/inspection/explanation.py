@@ -14,6 +14,7 @@ from embedq.access.view import StoreView, View
 from embedq.broker.features import Feature
 from embedq.broker.jobs.blockers import Blocker, Blockers, is_waiting
 from embedq.broker.limits.options import Rate
+from embedq.broker.stalls import START_HINT
 from embedq.errors import short_repr
 from embedq.ids import MessageIds
 from embedq.jobs.inspection.unknown import unknown_calls
@@ -90,6 +91,20 @@ def explain(
         clauses = [*_with_child(record, partial(_ask_database, view.stored_blockers), hide), last]
     parts = _join(clauses, "; ")
     return parts and [f"{parts[0]}"[0].upper() + f"{parts[0]}"[1:], *parts[1:], "."]
+
+
+def stall_remedy(record: JobRecord, host: Backend) -> str:
+    """Return what to do about a job that nothing running can complete, or "" for any other."""
+    if not record.seq:
+        return f"Start a broker that declares the outbox, {START_HINT}."
+    found = older_hosts.job_blockers(host, record) if is_waiting(record) else None
+    if found is not None and found.child is not None:
+        return stall_remedy(found.child, host)
+    if found is None or _TIMED & (kinds := {each.kind for each in found.reasons}):
+        return ""
+    if _worker_problem(record, host, found):
+        return f"Start a worker that declares the job, {START_HINT}."
+    return "Resume the queue with queue.resume()." if "paused" in kinds else ""
 
 
 def as_text(parts: Parts, ids: MessageIds, now_ms: int) -> str | None:

@@ -1,0 +1,74 @@
+"""Warn about a call that has made no progress, and that nothing running can complete."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import Any, Final
+
+from embedq.broker.core import Core
+from embedq.broker.state import QueueState
+from embedq.clock import SystemClock
+from embedq.errors import EmbedqError
+
+WARN_AFTER_S: Final = 10.0
+START_HINT: Final = "with `with broker:` or `embedq run MODULE`"
+#: The queue and group whose handler runs the current code. Set once for each pool or thread.
+HANDLER_OF: Final[ContextVar[tuple[str, str] | None]] = ContextVar("embedq_group", default=None)
+_logged_at: dict[str, float] = {}
+
+
+def warn(text: str) -> None:
+    """Log a warning, unless a concurrent call has just logged the same one."""
+    now = SystemClock.monotonic()
+    if now - _logged_at.get(text, -math.inf) >= WARN_AFTER_S:
+        _logged_at[text] = now
+        logging.getLogger("embedq").warning("%s", text)
+
+
+def check_put(backend: Any, queues: Sequence[Any]) -> bool:  # noqa: ANN401  # `Backend` imports this module
+    """Warn if a put into `queues` cannot complete, and return whether that is the case."""
+    with suppress(EmbedqError):  # the host is older, or the put reports the error
+        for text in backend.admin.put_blockers([q.name for q in queues], HANDLER_OF.get()):
+            warn(f"a put or enqueue is waiting for space in {backend.path}: {text}")
+            return True
+    return False
+
+
+async def await_put(backend: Any, queues: Sequence[Any], response: Any) -> None:  # noqa: ANN401
+    """Call `check_put` periodically, until it warns or the future `response` is done."""
+    import asyncio  # noqa: PLC0415
+
+    while not (await asyncio.wait([response], timeout=WARN_AFTER_S))[0]:
+        if await asyncio.to_thread(check_put, backend, queues):
+            return
+
+
+def put_blockers(engine: Core, queue: QueueState, caller: object) -> Iterator[str]:
+    """Yield the reasons why no consumer can free space in a queue, each with its remedy."""
+    if not queue.blocked_puts or SystemClock.monotonic() - queue.freed_at < WARN_AFTER_S:
+        return
+    full = f"queue {queue.name!r} is full (max_length={queue.policy.max_length})"
+    if queue.paused and not any(group.leases for group in queue.groups):
+        yield f"{full} and paused; call queue.resume()"
+    if not queue.groups:
+        yield f"{full} and has no consumer; start one {START_HINT}"
+    consumers = [c for each in engine.process_registry.processes() for c in each.consumers]
+    for group in queue.groups:
+        key, leased, idle = (queue.name, group.name), len(group.leases), len(group.waiters)
+        if group.hold_ms is not None or queue.stored - group.settled < queue.length:
+            continue  # a stream, or another group is further behind
+        slots = sum(c.concurrency for c in consumers if (c.queue, c.group) == key)
+        if not (slots or leased or idle):
+            yield (
+                f"{full}, and its group {group.name!r} has no running consumer; start one "
+                f"{START_HINT}, or remove the group if it is unused"
+            )
+        elif key == caller and 0 < min(leased, slots - idle) <= len(queue.blocked_puts):
+            yield (
+                f"{full}, and the running handlers of its group {group.name!r} all wait to put "
+                "into it, which is a deadlock; remove max_length, or put with a timeout"
+            )
