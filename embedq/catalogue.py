@@ -299,7 +299,7 @@ CATALOGUE: Final[Mapping[str, EventSpec]] = {
         WARNING,
         "queue path error",
         "queue {queue!r}: skipped {path}: {error}",
-        "a watched file is unreadable; retried when it changes",
+        "a watched file or subfolder is unreadable; retried when it changes",
     ),
     # Listeners
     "listening": _spec(

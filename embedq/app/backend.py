@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from itertools import chain
-from typing import TYPE_CHECKING, ClassVar, TypeAlias
+from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
 from embedq.access.location import Location, locate
 from embedq.app.host import Host
@@ -103,6 +103,8 @@ class BackendHolder:
         self.current: Node | None = None
         #: The running consumers, or None unless the broker is started.
         self.runner: ConsumerManager | None = None
+        #: The latest `FolderWatch` of each watched folder. Its module imports this one.
+        self.folder_watches: dict[int, Any] = {}
         #: None unless the application has declared an outbox.
         self.outboxes: DeclaredOutboxes | None = None
         #: The context variables that each put copies into headers.

@@ -748,6 +748,8 @@ class Broker:
             self.holder.outboxes.relay_now()
         if len(self.consumers):
             self.join()
+        elif self.holder.folder_watches:
+            Join(self.holder, []).wait(None)
 
     def run(self, grace: Duration | None = None, *, burst: bool = False) -> Report:
         """Run the consumers until SIGTERM, SIGINT or `stop`, then shut down gracefully.

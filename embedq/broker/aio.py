@@ -12,6 +12,7 @@ from typing import TypeVar
 from weakref import WeakKeyDictionary, ref
 from zlib import crc32
 
+from embedq.broker import stalls
 from embedq.broker.claim import (
     ClaimRequest,
     abandon_claim,
@@ -227,15 +228,20 @@ async def _arun_put(
     engine = request.engine
     if needs_recount(engine, request.queue):
         await asyncio.to_thread(engine.maintenance.recount)
+    warned = wrap is not None  # a client logs its own warning
     while True:
         task = request.next_task(waiter)
         try:
             await commit(engine.writer, task if wrap is None else wrap(task))
+            if request.is_stored(task):
+                return task
+            while task.enqueued and not warned and request.remaining > stalls.WARN_AFTER_S:
+                if await waiter.await_signal(stalls.WARN_AFTER_S):
+                    break
+                warned = await asyncio.to_thread(stalls.check_put, engine, [request.queue])
         except BaseException:
             request.abandon(task)
             raise
-        if request.is_stored(task):
-            return task
         if task.enqueued:
             request.may_wait = await _await_until(
                 engine, request.queue.blocked_puts, waiter, request.deadline

@@ -70,5 +70,5 @@ def put_blockers(engine: Core, queue: QueueState, caller: object) -> Iterator[st
         elif key == caller and 0 < min(leased, slots - idle) <= len(queue.blocked_puts):
             yield (
                 f"{full}, and the running handlers of its group {group.name!r} all wait to put "
-                "into it, which is a deadlock; remove max_length, or put with a timeout"
+                "into it, which is a deadlock; declare the queue with max_length=None"
             )

@@ -39,7 +39,7 @@ READS = {
     "newest_batch", "outbox_generation", "outbox_job", "outbox_keys", "outbox_reports", "peek",
     "position", "process_activity", "processes", "queue_history", "queue_stats", "queues",
     "redaction_rules", "schedule_get", "schedule_list", "stats", "stored_counts", "wait_idle",
-    "batch_origin", "job_default_queues",
+    "batch_origin", "job_default_queues", "put_blockers",
 }
 #: These change the host's memory, so the next host must run them.
 IN_MEMORY = {
@@ -197,6 +197,9 @@ DECLARATIONS = {
 }
 #: A key, a position or a final state shows that the call has run.
 KEYED = {
+    "extend_dedup_keys": lambda r: (
+        r.put(dedup_key="k", dedup_window_ms=60_000) and ["orders", [("k", 1 << 50)]]
+    ),
     "feed_commit": lambda r: [*offset_group(r), r.put()],
     "import_dead_letters": lambda _: ["orders", [LETTER]],
     "job_cancel": lambda r: [r.delayed_job(), False],

@@ -61,6 +61,7 @@ class PutPlain(Op, msgspec.Struct, eq=False):
 
 
 DEDUP_FIND = "SELECT seq FROM dedup WHERE queue=? AND key=? AND expires>?"
+DEDUP_EXTEND = "UPDATE dedup SET expires=? WHERE queue=? AND key=? AND expires<?"
 DEDUP_SET = (
     "INSERT INTO dedup(queue,key,seq,expires) VALUES (?,?,?,?) "
     "ON CONFLICT(queue,key) DO UPDATE SET seq=excluded.seq, expires=excluded.expires"
@@ -170,6 +171,21 @@ class JoinRows(PutRows):
 
 
 SET_EXPIRY = "UPDATE msg SET expires=? WHERE seq=? AND queue=?"
+
+
+class ExtendDedupKeys(Op, msgspec.Struct):
+    """Postpone the expiry of dedup keys. Result: `extended`, the indexes of the changed keys."""
+
+    queue: int
+    keys: list[tuple[str, int]]
+    extended: Sequence[int] = ()
+
+    def execute(self, tx: Transaction) -> None:
+        self.extended = [
+            index
+            for index, (key, expires) in enumerate(self.keys)
+            if tx.execute(DEDUP_EXTEND, (expires, self.queue, key, expires)).rowcount
+        ]
 
 
 class SetExpiry(Op, msgspec.Struct):
