@@ -3,7 +3,7 @@
 import dataclasses
 import random
 import tracemalloc
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
@@ -123,7 +123,9 @@ def test_new_key_behind_a_backlog_after_a_restart(location, clock, stop):
     first.ack(*first.claim(group))
     stop(first)
     with open_test_engine(location, clock) as second:
-        assert keys_of(second.claim(second.group(second.queue("orders")), 5)) == "abcab"
+        order = keys_of(second.claim(second.group(second.queue("orders")), 5))
+    assert sorted(order[:3]) == ["a", "b", "c"]
+    assert order[3:] == order[:3].replace("c", "")
 
 
 @pytest.mark.slow
@@ -214,51 +216,87 @@ def compute_keys(engine):
     return len(keys)
 
 
-@pytest.mark.parametrize("put_backlog", [put, put_by_name])
-def test_call_without_a_stored_key_misses_no_turn(engine, group, put_backlog):
+def test_known_keys_run_while_the_keys_of_an_import_are_computed(engine, group):
     declare(engine, fair(computed_key=True))
-    put_backlog(engine, "a" * 200 + "b" * 200)
-    put_by_name(engine, "c")
-    order = keys_of(engine.claim(group, 5))
-    while compute_keys(engine):
-        order += keys_of(engine.claim(group, 5))
-    assert order == "abcab"
+    put(engine, "bb")
+    put_by_name(engine, "a" * 200)
+    put(engine, "c")
+    put_by_name(engine, "d")
+    assert keys_of(engine.claim(group, 9)) == "bcb"
+    assert compute_keys(engine) == 128
+    assert keys_of(engine.claim(group, 2)) == "aa"
+    assert compute_keys(engine) == 73
+    assert keys_of(engine.claim(group, 3)) == "ada"
 
 
-def test_claim_does_not_wait_for_the_keys_of_later_calls(engine, group):
-    declare(engine, fair(computed_key=True))
-    put_by_name(engine, "aab")
-    assert not engine.claim(group, 2)
-    compute_keys(engine)
-    put_by_name(engine, "c")
-    assert keys_of(engine.claim(group, 2)) == "ab"
-    assert not engine.claim(group, 2)
-    compute_keys(engine)
-    assert keys_of(engine.claim(group, 2)) == "ac"
-
-
-def test_claim_does_not_wait_for_the_keys_of_a_lower_priority(engine, group):
-    declare(engine, fair(computed_key=True))
-    put(engine, "a")
-    put_by_name(engine, "b")
-    assert not engine.claim(group)
-    put(engine, "x", priority=5)
-    assert keys_of(engine.claim(group, 3)) == "x"
-
-
-def test_other_messages_wait_for_the_keys_of_a_fair_scope_only(engine, group):
-    limits = [
-        *fair(computed_key=True, scope=("job", "f")),
-        *parse_limits(concurrency_per_key=1, computed_key=True, scope=("job", "q")),
-    ]
-    declare(engine, limits)
+def test_unknown_keys_delay_no_other_priority_or_job(engine, group):
+    declare(engine, fair(computed_key=True, scope=("job", "f")))
+    engine.put_drafts(engine.queue("orders"), [draft(b"f", 0, {"job": "f"}, priority=5)])
     put(engine, "pp")
-    engine.put_drafts(engine.queue("orders"), [draft(b"q", 0, {"job": "q"})])
     assert keys_of(engine.claim(group)) == "p"
-    engine.put_drafts(engine.queue("orders"), [draft(b"f", 0, {"job": "f"})])
+    compute_keys(engine)
+    assert seqs(engine.claim(group)) == [1]
+
+
+def test_released_prefetch_keeps_its_computed_keys(engine, group):
+    declare(engine, fair(computed_key=True))
+    put_by_name(engine, "aaaabb")
     assert not engine.claim(group)
     compute_keys(engine)
-    assert sorted(keys_of(engine.claim(group, 2))) == ["f", "p"]
+    leases = prefetch(engine, group, 3)
+    engine.settle([(lease, UNSTARTED) for lease in leases])
+    assert seqs(engine.claim(group, 3)) == seqs(leases)
+
+
+def test_running_call_with_an_unknown_key_keeps_its_slot(engine, group):
+    put_by_name(engine, "a")
+    (running,) = engine.claim(group)
+    declare(engine, fair(computed_key=True, concurrency_per_key=1))
+    put(engine, "ab")
+    assert not engine.claim(group, 2)
+    compute_keys(engine)
+    assert keys_of(engine.claim(group, 2)) == "b"
+    engine.ack(running)
+    assert keys_of(engine.claim(group, 2)) == "a"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("backlog", ["stored", "computed", "low priority", "changed limits"])
+def test_restarts_favour_no_key(location, clock, backlog):
+    computed, tenants, served = backlog == "computed", "abcdef", Counter()
+    with open_test_engine(location, clock) as engine:
+        engine.group(engine.queue("orders"))
+        declare(engine, fair(computed_key=computed))
+        (put_by_name if computed else put)(engine, "".join(key * 70 for key in tenants))
+    for restart in range(20):
+        with open_test_engine(location, clock) as engine:
+            group = engine.group(engine.queue("orders"))
+            if backlog == "low priority":
+                put(engine, "x", priority=5)
+                engine.ack(*engine.claim(group))
+            elif backlog == "changed limits":
+                declare(engine, ())
+                declare(engine, fair(concurrency_per_key=restart + 1))
+            elif computed:  # the oldest calls run before the other keys are known
+                assert not engine.claim(group)
+                compute_keys(engine)
+                engine.ack(*engine.claim(group, 3))
+                while compute_keys(engine):
+                    pass
+            leases = engine.claim(group, 2)
+            served.update(keys_of(leases))
+            engine.ack(*leases)
+    assert min(served[key] for key in tenants[2:]) >= 2
+    assert max(served.values()) < 16
+
+
+def test_keys_that_are_put_after_a_restart_keep_the_order_of_the_puts(location, clock):
+    with open_test_engine(location, clock) as engine:
+        engine.group(engine.queue("orders"))
+        declare(engine)
+    with open_test_engine(location, clock) as engine:
+        put(engine, "abcdefgh")
+        assert keys_of(engine.claim(engine.group(engine.queue("orders")), 8)) == "abcdefgh"
 
 
 def test_seq_set_matches_a_set():
@@ -282,13 +320,15 @@ class Message:
     priority: int
     due: float
     ordering_key: str | None
+    is_by_name: bool
 
 
 class Model:
     """Checks each delivery against the documented rules, without predicting the exact order.
 
     The jobs "f" and "g" are fair, and "p" and "q" are not. The seed selects their limits, and
-    whether some messages of "f" have no stored key.
+    whether some messages of "f" have no stored key. Those must obey the limits, but need no turn
+    until their keys are computed.
     """
 
     def __init__(self, location, seed):
@@ -300,6 +340,8 @@ class Model:
         self.waiting, self.held, self.starts, self.deliveries = {}, {}, [], 0
         #: The turns that were taken while a turn with an allowed message was waiting.
         self.passed_by = defaultdict(set)
+        #: The messages whose computed key the host knows.
+        self.computed = set()
         self.open()
         limits = []
         for job, rate in self.rates.items():
@@ -326,15 +368,16 @@ class Model:
 
     def run(self, steps):
         weights = {"put": 5, "claim": 6, "settle": 8, "advance": 2, "cancel": 1, "recall": 2}
-        weights |= {"interrupt": 0.2, "restart": 0.1}
+        weights |= {"interrupt": 0.2, "restart": 0.1, "compute": 2 * self.computes_keys}
         for action in self.random.choices(list(weights), list(weights.values()), k=steps):
             getattr(self, action)()
-            ready = {self.turn_of(each) for each in self.ready().values()}
+            ready = {self.turn_of(each) for each in self.known().values()}
             for turn in self.passed_by.keys() - ready:
                 del self.passed_by[turn]
             assert self.group.current_floor() < min([*self.waiting, *self.group.leases, 2**62])
         while self.waiting or self.held:
             self.advance()
+            self.compute()
             self.claim()
             self.ack_all()
         assert self.deliveries > steps // 8
@@ -360,8 +403,28 @@ class Model:
         slots, rate = self.slots.get(message.job), self.rates.get(message.job)
         return not (slots and running >= slots) and not (rate and recent >= rate)
 
+    def known(self):
+        return {n: x for n, x in self.ready().items() if n in self.computed or not x.is_by_name}
+
     def allowed(self):
-        return {seq: each for seq, each in self.ready().items() if self.is_allowed(each)}
+        return {seq: each for seq, each in self.known().items() if self.is_allowed(each)}
+
+    def scan(self):
+        limiter = self.group.index.limiter
+        while True:
+            limiter.can_deliver(self.engine.now_ms())
+            if limiter.needs_refill is not None:
+                refill_index(self.engine, self.group, limiter.needs_refill, 1)
+            elif not limiter.should_retry:
+                return
+
+    def compute(self):
+        exchange = partial(self.engine.admin.limit_keys_exchange, "orders", "default")
+        self.scan()
+        keys = {seq: body.decode() for seq, body in exchange({}).items()}
+        exchange(keys)
+        self.scan()  # counts the leases whose keys were unknown
+        self.computed |= keys.keys() & self.waiting.keys()
 
     def put(self):
         choice = self.random.choice
@@ -378,23 +441,19 @@ class Model:
         )
         for seq in seqs(self.engine.put_drafts(self.queue, [message] * choice((1, 1, 2, 9)))):
             due = self.clock.monotonic() + delay
-            self.waiting[seq] = Message(job, key, priority, due, ordering_key)
+            self.waiting[seq] = Message(job, key, priority, due, ordering_key, is_by_name)
 
     def claim(self):
         count = self.random.choice((1, 1, 4))
         claim = prefetch if self.random.random() < 0.3 else type(self.engine).claim
-        leases = self.claim_with_keys(claim, count)
+        leases = claim(self.engine, self.group, count)
         assert leases or not self.allowed(), "a worker is idle"
         for lease in leases:
             self.check_delivery(lease.seq)
             message = self.held[lease] = self.waiting.pop(lease.seq)
             self.starts.append((self.clock.monotonic(), (message.job, message.key)))
+            self.computed.discard(lease.seq)
             self.deliveries += 1
-
-    def claim_with_keys(self, claim, count):
-        while not (leases := claim(self.engine, self.group, count)) and compute_keys(self.engine):
-            pass
-        return leases
 
     def check_delivery(self, seq):
         allowed = self.allowed()
@@ -412,7 +471,7 @@ class Model:
         """Release a prefetch, which must change nothing."""
         claimed = []
         for _ in range(2):
-            leases = self.claim_with_keys(prefetch, 5)
+            leases = prefetch(self.engine, self.group, 5)
             claimed.append(seqs(leases))
             self.engine.settle([(lease, UNSTARTED) for lease in leases])
         assert all(first == second for first, second in zip(*claimed, strict=False)), "lost turn"
@@ -447,12 +506,16 @@ class Model:
     def interrupt(self):
         self.engine.interrupted()
         self.passed_by.clear()
+        self.computed &= self.group.index.limiter._computed_keys.keys()
+        if self.slots["f"] and any(each.is_by_name for each in self.held.values()):
+            self.compute()  # the limit cannot be checked without the keys of running calls
 
     def restart(self):
         self.ack_all()
         self.close()
         self.open()
         self.passed_by.clear()
+        self.computed.clear()
 
 
 def run_model(location, seed, monkeypatch):
@@ -473,11 +536,15 @@ def _rank_without_turns(self, key, rank, original=scope.Turns.rank):
     return rank
 
 
+def _first_after_unknown_keys(self, original=scope.FairScope.first):
+    return None if self.unknown else original(self)
+
+
 FAULTS = {
     "no turns": (scope.Turns, "rank", _rank_without_turns),
     "a turn never ends": (scope.Turns, "end", lambda *_: None),
     "a released prefetch uses a turn": (scope.Turns, "restore", lambda *_: None),
-    "a call without a key has no turn": (limiter.FairLimiter, "_awaits_keys", lambda *_: False),
+    "known keys wait for unknown ones": (scope.FairScope, "first", _first_after_unknown_keys),
     "incomplete scan": (limiter.FairLimiter, "_is_outpaced", lambda *_: True),
 }
 
@@ -491,5 +558,5 @@ def test_model_detects_a_planted_fault(tmp_path, monkeypatch, fault):
         for seed in range(24):
             run_model(tmp_path / f"{seed}.db", seed, monkeypatch)
 
-    with pytest.raises(AssertionError, match=r"turn|order|priority"):
+    with pytest.raises(AssertionError, match=r"turn|order|priority|idle"):
         run_all()

@@ -139,7 +139,8 @@ def _assert_limits(broker):
 def _assert_fairness(broker):
     tenants = broker.queue("tenants")
     tenants.resume()
-    assert [tenants.get(TIMEOUT_S).body for _ in range(3)] == ["a1", "b1", "a2"]
+    order = [tenants.get(TIMEOUT_S).body for _ in range(3)]
+    assert order in (["a1", "b1", "a2"], ["b1", "a1", "a2"])  # a restart shuffles the keys
 
 
 def _assert_jobs(broker, ids):

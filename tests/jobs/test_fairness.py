@@ -216,15 +216,39 @@ def test_worker_that_prefetches_keeps_the_turns(location, seen, record, role, is
 
 @pytest.mark.slow
 @pytest.mark.parametrize("role", ["client", "host"])
-def test_call_by_name_behind_a_backlog_has_the_next_turn(location, seen, record, role):
+def test_tenants_run_while_a_worker_computes_the_keys_of_an_import(location, seen, record, role):
+    def tenant_of(name):
+        if name == "a0":
+            resume.wait(TIMEOUT_S)
+        return name[0]
+
+    resume, imported = threading.Event(), [f"a{n}" for n in range(300)]
     with Broker(location, durability="normal") as host:
-        names = ["a"] * 300 + ["b"] * 300 + ["c"]
-        host.queue("q").put_many([{"job": "send", "args": [name]} for name in names])
+        host.queue("q").put_many([{"job": "send", "args": [name]} for name in imported])
         worker = host if role == "host" else Broker(location)
-        declare(worker, record)
+        job = worker.job(record, name="send", queue="q", fair=True, limit_key=tenant_of)
         with nullcontext() if worker is host else worker:
-            wait_until(lambda: len(seen) == 601)
-    assert "".join(seen) == "abc" + "ab" * 299
+            try:
+                job.enqueue("b").result(TIMEOUT_S / 2)
+                assert seen == ["b"]
+            finally:
+                resume.set()
+            wait_until(lambda: len(seen) == 301)
+    assert seen == ["b", *imported]
+
+
+@pytest.mark.slow
+def test_backlog_of_a_known_key_does_not_starve_a_call_by_name(broker, seen):
+    def send(name):
+        seen.append(name)
+        if "b" not in seen:
+            job.enqueue("a")
+
+    job = declare(broker, send)
+    enqueue(job, "a a a")
+    wait_until(lambda: seen)
+    broker.queue("q").put({"job": "send", "args": ["b"]})
+    wait_until(lambda: "b" in seen)
 
 
 @pytest.mark.slow

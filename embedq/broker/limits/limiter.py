@@ -19,6 +19,7 @@ import logging
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import count, islice
+from random import Random
 from typing import Final
 
 import msgspec
@@ -27,6 +28,7 @@ from embedq.broker.call_records import commit_recorded
 from embedq.broker.core import Core
 from embedq.broker.limits.options import JOB_HEADER, DeliveryLimit
 from embedq.broker.limits.scope import (
+    FIRST_TURN,
     LAST_RANK,
     POSITION_MASK,
     SEQ_MASK,
@@ -36,7 +38,6 @@ from embedq.broker.limits.scope import (
     Turns,
     decrement,
     rank_of,
-    with_place,
 )
 from embedq.broker.ready import FRESH, Entry, Timeline
 from embedq.broker.refill import rebuild_index, recover_leases
@@ -90,7 +91,7 @@ class Limiter:
         #: Messages that are no longer ready, but may still be in a backlog.
         self._discarded: set[int] = set()
         self._generation = 0  # the index generation for which the state was built
-        self._computed_keys: dict[int, str] = {}  # of leased messages and crash suspects
+        self._computed_keys: dict[int, str] = {}  # of messages outside the backlogs
         self._keys_deadline: float | None = None
         self._keys_timed_out = False
         # The state of the current claim.
@@ -315,6 +316,7 @@ class Limiter:
             if seq in self._unstarted:
                 self._unstarted.remove(seq)
                 scope.restore_turn(key, rank)
+                self._computed_keys[seq] = key  # otherwise later calls could overtake it
         if len(leases) > len(self._running):
             self._count_leases(list(leases.keys() - self._running.keys()))
 
@@ -449,6 +451,8 @@ class Limiter:
             scope.add(key, rank)
             if self._filled and (scope, key) in self._filled:
                 self._end_rank = min(self._end_rank, scope.next_rank(key))
+        kept = (n for n in self._computed_keys if n in index.entries or n in self._group.leases)
+        self._computed_keys = {n: self._computed_keys[n] for n in kept if n not in moved}
         return True
 
     def _count_running(self, seq: int, scope: Scope, key: str) -> None:
@@ -474,26 +478,21 @@ class FairLimiter(Limiter):
     """Selects the deliveries of a group in which keys take turns.
 
     Any ready message can have a new key, so a delivery waits until the backlogs hold all ready
-    messages of its priority. That scan can take many claims, each of which asks for a retry. The
-    delivery also waits for the keys that workers must compute, except those of later puts.
+    messages of its priority. That scan can take many claims, each of which asks for a retry. A
+    call whose key a worker must compute takes no turn until then, and delays no other message.
     """
 
     #: Whether the latest claim ended before it could deliver a message.
     _is_scanning = False
     #: The queue's number of puts when that scan began, and the messages that it has scanned.
     _puts_before_scan = _scan_total = 0
-    #: The queue's last seq when claims began to wait for computed keys, or 0.
-    _awaited_seq = 0
 
     def take(
         self, limit: int, now: int, *, prefetch: bool = False
     ) -> tuple[list[int], list[tuple[int, Entry]], list[int]]:
         """Remove up to `limit` messages in the order of their turns."""
         fresh, others, order = super().take(limit, now, prefetch=prefetch)
-        is_complete = not (self._is_scanning or (self._awaited_seq and self.needs_keys))
-        if order or is_complete:
-            self._awaited_seq = 0
-        if is_complete and self._scanned_rank == LAST_RANK:  # in all priorities
+        if not self._is_scanning and self._scanned_rank == LAST_RANK:  # in all priorities
             for scope in self._scopes.values():
                 if isinstance(scope, FairScope):
                     scope.forget_idle_keys()
@@ -508,11 +507,12 @@ class FairLimiter(Limiter):
         super()._begin(now)
 
     def _create_scopes(self, limits: Sequence[DeliveryLimit]) -> Iterable[Scope]:
-        numbers = count()
-        shared = Turns(numbers)
+        rng = Random(self._engine.store.epoch)  # noqa: S311 - reproducible in tests
+        numbers, recovered_seq = count(FIRST_TURN), self._index.recovered_seq
+        shared = Turns(numbers, rng, recovered_seq)
         for limit in limits:
             if limit.fair:
-                yield FairScope(limit, self._index, Turns(numbers))
+                yield FairScope(limit, self._index, Turns(numbers, rng, recovered_seq))
             else:
                 yield SharedTurnScope(limit, self._index, shared)
 
@@ -522,17 +522,7 @@ class FairLimiter(Limiter):
             return None
         self._is_scanning = False
         best = self._first_in_backlogs()
-        rank = LAST_RANK if best is None else best[0]
-        return None if self._awaits_keys(rank) or rank > self._end_rank else best
-
-    def _awaits_keys(self, rank: int) -> bool:
-        """Return whether a call whose key is unknown may have its turn before `rank`."""
-        for scope in self._scopes.values():
-            if scope.limit.fair and scope.unknown:
-                self._awaited_seq = self._awaited_seq or self._group.queue.last
-                if scope.unknown.precede(with_place(rank, self._awaited_seq + 1)):
-                    return True
-        return False
+        return None if best is None or best[0] > self._end_rank else best
 
     def _scan_priority(self, limit: int, now: int) -> bool:
         """Continue the scan, and return whether the claim may deliver the next turn."""
@@ -602,6 +592,7 @@ def load_limits(engine: Core) -> None:
             _log.warning("ignoring the damaged limits of %r: %s", group, error)
             continue
         if limits != limits_of(group):
+            group.index.recovered_seq = engine.store.last_seq
             _install(engine, group, limits)
 
 

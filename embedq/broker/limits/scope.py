@@ -7,6 +7,7 @@ from array import array
 from bisect import bisect_left
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Mapping
+from random import Random
 from typing import Final
 
 from embedq.broker.limits.options import DeliveryLimit, Rate
@@ -22,6 +23,8 @@ POSITION_MASK: Final = (1 << _POSITION_BITS) - 1
 #: The rank of a plain, fresh message is `_FRESH_RANK + seq * _FRESH_STEP`.
 _FRESH_RANK: Final = PRIORITY_LEVELS - 1 << _POSITION_BITS
 _FRESH_STEP: Final = 1 << _SEQ_BITS | 1
+#: The first turn number that is drawn in sequence. Random numbers are lower.
+FIRST_TURN: Final = 1 << 62
 #: The number of a key's first messages that are not packed.
 _UNPACKED: Final = 8
 #: The number of limit keys that workers are asked for at once.
@@ -31,11 +34,6 @@ _REQUEST_BATCH: Final = 128
 def rank_of(priority: int, place: int, seq: int) -> int:
     """Return an integer that sorts in delivery order and has `seq` in its low bits."""
     return ((PRIORITY_LEVELS - 1 - priority) << _SEQ_BITS | place) << _SEQ_BITS | seq
-
-
-def with_place(rank: int, place: int) -> int:
-    """Return a rank with the same priority and seq at another place."""
-    return (rank >> _POSITION_BITS << _SEQ_BITS | place) << _SEQ_BITS | rank & SEQ_MASK
 
 
 def decrement(counts: Counter[str], key: str, amount: int) -> None:
@@ -92,7 +90,7 @@ class UnknownKeys:
     """The messages of a scope whose limit key a worker has yet to compute."""
 
     def __init__(self) -> None:
-        #: Leased messages and crash suspects. No other message starts until their keys are known.
+        #: Leased messages and crash suspects. Each may hold a slot of any key.
         self.blocking: set[int] = set()
         self._ranks: list[int] = []  # a heap
         self._requested: dict[int, int] = {}  # seq -> rank
@@ -234,11 +232,13 @@ class Turns:
     """The order in which keys take turns within each priority.
 
     A key draws the next of the group's `numbers` when it has a message and no number, and gives
-    the number up with a delivery. The key with the lowest number is next.
+    the number up with a delivery. The key with the lowest number is next. So that restarts favour
+    no key, a key's first number is random if its message is not later than `recovered_seq`.
     """
 
-    def __init__(self, numbers: Iterator[int]) -> None:
-        self._numbers = numbers
+    def __init__(self, numbers: Iterator[int], rng: Random, recovered_seq: int) -> None:
+        self._numbers, self._rng, self._recovered_seq = numbers, rng, recovered_seq
+        self._seen: set[tuple[int, str]] = set()
         self._by_priority: defaultdict[int, dict[str, int]] = defaultdict(dict)
 
     def rank(self, key: str, rank: int) -> int:
@@ -247,7 +247,16 @@ class Turns:
         numbers = self._by_priority[level]
         if (number := numbers.get(key)) is None:
             number = numbers[key] = next(self._numbers)
+            if self._recovered_seq and (level, key) not in self._seen:
+                self._seen.add((level, key))
+                if rank & SEQ_MASK <= self._recovered_seq:
+                    number = numbers[key] = int(self._rng.random() * FIRST_TURN)
         return (level << _SEQ_BITS | number) << _SEQ_BITS | rank & SEQ_MASK
+
+    def stop_shuffling(self) -> None:
+        """Draw all further numbers in sequence."""
+        self._recovered_seq = 0
+        self._seen.clear()
 
     def end(self, key: str, rank: int) -> None:
         """End a key's turn in the priority of `rank`."""
@@ -365,7 +374,8 @@ class FairScope(PackedScope):
             backlog = self.backlogs.get(key)
             is_full = self.has_key_limit and self.key_is_full(key)
             if backlog and not is_full and self._turns.rank(key, backlog[0]) == rank:
-                return None if self.unknown.precede(backlog[0]) else (rank, key)
+                may_be_full = self.unknown.blocking and self.limit.concurrency_per_key
+                return None if may_be_full else (rank, key)
             heapq.heappop(candidates)
         return None
 
@@ -386,7 +396,9 @@ class FairScope(PackedScope):
         self.update(key)
 
     def forget_idle_keys(self) -> None:
-        """Drop the numbers of keys without messages. The keys of all messages must be known."""
+        """Drop the numbers of keys without messages. All ready messages must be scanned."""
+        if not self.unknown:
+            self._turns.stop_shuffling()
         while self._idle:
             if (key := self._idle.pop()) not in self.backlogs:
                 self._turns.remove(key)
