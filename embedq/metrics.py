@@ -16,6 +16,7 @@ from embedq.access.location import locate
 from embedq.access.observer import NO_RESPONSE, TIMEOUT_S, Observer
 from embedq.access.records import JobTotals
 from embedq.access.view import HostView, detached_view
+from embedq.broker.features import Feature
 from embedq.broker.monitoring.consumer_metrics import BUCKETS, ConsumerMetrics, Histogram
 from embedq.errors import EmbedqError, MissingExtra, invalid_value
 from embedq.support.extras import install_hint
@@ -62,6 +63,14 @@ _CONSUMER_GAUGES: Final = (
     ("embedq_stuck_handlers", "stuck", "Abandoned handlers that are still running."),
     ("embedq_failed_workers", "failed_workers", "Worker processes whose latest start has failed."),
 )
+_LISTENER_HELP: Final = {
+    "accepted": "Connections accepted.",
+    "refused": "Connections and requests from web pages refused.",
+    "closed": "Connections closed.",
+    "failed_logins": "Logins that failed.",
+    "received_bytes": "Bytes received from clients.",
+    "sent_bytes": "Bytes sent to clients.",
+}
 #: The events that are exported as values of the `outcome` label.
 _OUTCOMES: Final = (
     "acked",
@@ -234,6 +243,7 @@ class _Scrape(NamedTuple):
                 yield from _consumers(stats.queues, backend.admin.consumer_metrics())
                 processes = backend.admin.processes() if processes is None else processes
                 yield from _worker_problems(stats.queues, processes)
+                yield from _listeners(backend, processes)
             with suppress(EmbedqError):  # A 0.2.0 host does not have them.
                 yield from _jobs(backend)
 
@@ -338,6 +348,22 @@ def _worker_problems(
         for labels in ((queue.name, group.name) for queue in queues for group in queue.groups):
             family.add_metric(labels, totals[labels])
         yield family
+
+
+def _listeners(backend: Backend, processes: list[ProcessInfo]) -> list[Metric]:
+    totals = backend.admin.listener_totals() if backend.supports(Feature.LISTENER_TOTALS) else []
+    connections = Counter({protocol: 0 for (_, protocol, *_), _ in totals})
+    for listener in (each for process in processes for each in process.listeners):
+        connections[listener.protocol] += listener.connections
+    gauge = Metric("embedq_listener_connections", "Open connections.", "gauge")
+    for protocol, n in connections.items():
+        gauge.add_sample(gauge.name, {"protocol": protocol}, n)
+    counters: dict[str, CounterMetricFamily] = {}
+    for (name, *labels), n in totals:
+        text = _LISTENER_HELP.get(name, "")  # a newer host may have more counters
+        empty = CounterMetricFamily(f"embedq_listener_{name}", text, labels=["protocol", "cause"])
+        counters.setdefault(name, empty).add_metric(labels, n)
+    return [gauge, *counters.values()] if connections else []
 
 
 def _jobs(backend: Backend) -> list[Metric]:

@@ -96,6 +96,8 @@ class ProcessReporter(ServiceFactory):
                     refused=sum(stats.refused.values()),
                     bytes_in=stats.bytes_in,
                     bytes_out=stats.bytes_out,
+                    failed_logins=stats.refused.get("login", 0),
+                    closed=dict(stats.closed),
                 )
                 for stats in self._listeners()
             ),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
@@ -16,6 +17,11 @@ REPORT_INTERVAL_S: Final = 2.0
 REPORT_TTL_S: Final = 7.0
 #: How many running messages are listed per process.
 LISTED_MAX: Final = 100
+#: The close causes in the listener metrics. Any further cause counts as "other".
+_CLOSE_CAUSES: Final = (
+    *("end", "reset", "protocol", "refused", "tls", "server", "drain", "defect", "replaced"),
+    *("idle", "login_timeout", "frame_timeout", "stalled", "too_slow", "no_pong", "held_too_long"),
+)
 
 
 class StuckCall(msgspec.Struct, frozen=True):
@@ -63,6 +69,27 @@ class ListenerInfo(msgspec.Struct, frozen=True, kw_only=True):
     refused: int
     bytes_in: int
     bytes_out: int
+    #: Releases up to 0.6.0 report neither field. `refused` includes the failed logins.
+    failed_logins: int = 0
+    closed: dict[str, int] = {}
+
+    @property
+    def protocol(self) -> str:
+        """The URL's scheme, which is the same for TCP and Unix sockets."""
+        return self.url.partition(":")[0].removesuffix("+unix")
+
+    def counts(self) -> dict[tuple[str, ...], int]:
+        """Return the totals by counter name and label values, which are part of the IPC format."""
+        closed = {cause: self.closed.get(cause, 0) for cause in _CLOSE_CAUSES}
+        closed["other"] = sum(self.closed.values()) - sum(closed.values())
+        return {
+            ("accepted", self.protocol): self.accepted,
+            ("refused", self.protocol): self.refused - self.failed_logins,
+            ("failed_logins", self.protocol): self.failed_logins,
+            ("received_bytes", self.protocol): self.bytes_in,
+            ("sent_bytes", self.protocol): self.bytes_out,
+            **{("closed", self.protocol, cause): n for cause, n in closed.items()},
+        }
 
 
 class ProcessInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -112,10 +139,15 @@ class ClientSession(Protocol):
 class ProcessRegistry:
     """Keeps the latest report of each client in memory. Thread-safe."""
 
-    def __init__(self, monotonic: Callable[[], float]) -> None:
+    def __init__(self, monotonic: Callable[[], float], started_ms: int) -> None:
         self._monotonic = monotonic
         self._lock = new_lock()
         self._reports: dict[str, tuple[float, ProcessInfo]] = {}
+        self._listener_totals: Counter[tuple[str, ...]] = Counter()
+        #: The listener counts of each reporter that must not be added again.
+        self._counted: dict[str, Counter[tuple[str, ...]]] = {}
+        #: A client that started before this time may have been counted, here or by another host.
+        self._counted_before_ms = started_ms
         #: Describes the host's own broker on demand, so that the host needs no reporting thread.
         self.describe_host: Callable[[], ProcessInfo] | None = None
         #: Replaced by the IPC server.
@@ -129,7 +161,9 @@ class ProcessRegistry:
             self._expire()
             if info is None:
                 self._reports.pop(key, None)
+                self._counted.pop(key, None)
             else:
+                self._count(key, info, is_new=info.started_ms >= self._counted_before_ms)
                 self._reports[key] = (self._monotonic() + REPORT_TTL_S, info)
         if info is not None:
             self.on_report(info)
@@ -151,14 +185,30 @@ class ProcessRegistry:
         describe = self.describe_host
         return clients if describe is None else [describe(), *clients]
 
+    def listener_totals(self) -> list[tuple[tuple[str, ...], int]]:
+        """Return the sums of `ListenerInfo.counts` since the host started. They never decrease."""
+        host = None if (describe := self.describe_host) is None else describe()
+        with self._lock:
+            if host is not None:
+                self._count("", host, is_new=True)
+            return list(self._listener_totals.items())
+
+    def _count(self, key: str, info: ProcessInfo, *, is_new: bool) -> None:
+        counts: Counter[tuple[str, ...]] = Counter()
+        for listener in info.listeners:
+            counts.update(listener.counts())
+        counted = self._counted.setdefault(key, Counter() if is_new else counts)
+        for name, n in counts.items():
+            self._listener_totals[name] += max(0, n - counted[name])
+        counted |= counts  # the maximum, because a listener's counts are read without a lock
+
     def _expire(self) -> None:
         now = self._monotonic()
         kept = {each.id for each in self.client_sessions() if each.is_unresponsive}
-        self._reports = {
-            key: (expires, info)
-            for key, (expires, info) in self._reports.items()
-            if expires > now or info.session in kept
-        }
+        for key, (expires, info) in list(self._reports.items()):
+            if expires <= now and info.session not in kept:
+                del self._reports[key], self._counted[key]
+                self._counted_before_ms = max(self._counted_before_ms, info.started_ms + 1)
 
 
 def unreported(name: str, pid: int) -> ProcessInfo:
