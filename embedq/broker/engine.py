@@ -103,7 +103,7 @@ class Engine:
         self.result_waits: dict[Lease, set[int]] = {}
         self.limit_key_waiters = JobWaiters()
         self.metrics_registry = MetricsRegistry()
-        self.process_registry = ProcessRegistry(self.monotonic)
+        self.process_registry = ProcessRegistry(self.monotonic, self.now_ms())
         self.recalls = Recalls()
         self.ids = MessageIds(store.key)
         self.events = Events(self.clock)

@@ -97,7 +97,8 @@ class InlineConsumer(Runner):
     ) -> Steps[list[Attempt]]:
         """Handle one message or batch, if any is ready. `prepare` runs before the handler."""
         engine = self._engine
-        if self._is_fair:
+        if self._is_fair:  # the idle check scans the backlog, which requests the missing keys
+            engine.admin.wait_idle([(self.spec.queue, self.spec.group)], 0, retries=False)
             self.broker.jobs.compute_keys(self.spec.queue)  # a call without a key has no turn
         leases = self._claim()
         while not leases and self.spec.limits and self.broker.jobs.compute_keys(self.spec.queue):

@@ -39,7 +39,7 @@ READS = {
     "newest_batch", "outbox_generation", "outbox_job", "outbox_keys", "outbox_reports", "peek",
     "position", "process_activity", "processes", "queue_history", "queue_stats", "queues",
     "redaction_rules", "schedule_get", "schedule_list", "stats", "stored_counts", "wait_idle",
-    "batch_origin", "job_default_queues", "put_blockers",
+    "batch_origin", "job_default_queues", "listener_totals", "put_blockers",
 }
 #: These change the host's memory, so the next host must run them.
 IN_MEMORY = {
