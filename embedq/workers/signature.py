@@ -16,6 +16,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from embedq.errors import InvalidOption
+from embedq.message import Message
 from embedq.payload import resolve_alias, unsupported_type
 
 Role = Literal["body", "delivery", "batch", "bodies"]
@@ -205,6 +206,9 @@ class _Roles:
             )
         if annotation in _ANYTHING or isinstance(annotation, typing.TypeVar):
             return
+        if annotation is Message:
+            hint = "use the type of the body, or Delivery, which also has the id and the headers"
+            raise self._invalid(name, "is a Message, which handlers do not receive", hint)
         unsupported = unsupported_type(annotation)
         if unsupported is not None:
             raise self._invalid(
