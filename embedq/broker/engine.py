@@ -12,7 +12,7 @@ from zlib import crc32
 from embedq.broker import queue_defaults, registry
 from embedq.broker.acks import AckTask, ReleaseTask
 from embedq.broker.attempt_limits import JobLimits
-from embedq.broker.claim import ClaimRequest, ClaimResult, abandon_claim, run_claim
+from embedq.broker.claim import ClaimRequest, ClaimResult, ClaimTask, abandon_claim, run_claim
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.crash_reports import host_crash_error, host_crash_summary
 from embedq.broker.dead_letters import record_dead_letter
@@ -42,6 +42,7 @@ from embedq.broker.settle import Settlement, SettlePairs, settle_by_seq
 from embedq.broker.single import AckOneTask, claim_one
 from embedq.broker.state import (
     GroupState,
+    KeyTail,
     Lease,
     LivenessCheck,
     ProgressSource,
@@ -413,6 +414,7 @@ class Engine:
         session: int | None = None,
         auto_renew: LivenessCheck | bool = False,
         prefetch: ProgressSource | None = None,
+        tails: Sequence[KeyTail] | None = None,
     ) -> ClaimResult:
         """Settle deliveries and claim the next messages in one commit.
 
@@ -430,6 +432,7 @@ class Engine:
                 remote backend one request.
             prefetch: The progress record of a consumer that starts the messages later. The claim
                 then never waits, and is empty if the queue does not allow prefetching now.
+            tails: Claim only the successors of these leases. Requires a timeout of 0.
 
         Returns:
             The new leases, and the leases in `pairs` that were stale.
@@ -439,6 +442,8 @@ class Engine:
         """
         request = ClaimRequest(self, group, pairs, limit, lease_s, session)
         request.prefetch = prefetch
+        if tails:
+            request.task_type = _successor_claim(tails)
         request.liveness_check = auto_renew if callable(auto_renew) else None
         if prefetch is None and (timeout is None or timeout > 0):
             waiter = waiter or Waiter()
@@ -457,12 +462,15 @@ class Engine:
         session: int | None = None,
         auto_renew: LivenessCheck | bool = False,
         prefetch: ProgressSource | None = None,
+        tails: Sequence[KeyTail] | None = None,
     ) -> ClaimResult:
         """Async variant of `settle_and_claim`. Cancellation releases any claimed messages."""
         from embedq.broker import aio  # noqa: PLC0415  # loads asyncio
 
         request = ClaimRequest(self, group, pairs, limit, lease_s, session)
         request.prefetch = prefetch
+        if tails:
+            request.task_type = _successor_claim(tails)
         request.liveness_check = auto_renew if callable(auto_renew) else None
         if prefetch is None and (timeout is None or timeout > 0):
             waiter = waiter or aio.LoopWaiter()
@@ -800,6 +808,12 @@ class Engine:
         return await self.asettle_and_claim(
             group, pairs, most, lease_s=lease_s, timeout=timeout, waiter=waiter, session=session
         )
+
+
+def _successor_claim(tails: Sequence[KeyTail]) -> Callable[..., ClaimTask]:
+    from embedq.broker.successors import LeaseSuccessorsTask  # noqa: PLC0415  # lazy import
+
+    return partial(LeaseSuccessorsTask, tails)
 
 
 def _stale_error(stale: Sequence[Lease]) -> StaleLease:

@@ -104,6 +104,8 @@ def _settle_tasks(engine: Core, pairs: SettlePairs) -> list[SettleTask]:
     tasks += [AckTask(engine, group, leases) for group, leases in acked.items()]
     tasks += [AckWithResultsTask(engine, group, each) for group, each in results.items()]
     tasks += [task_type(engine, group, each) for (group, task_type), each in released.items()]
+    if any(lease.group.has_successors for lease in dispositions):
+        tasks.sort(key=lambda task: task.releases_successors)  # or a successor's ack is stale
     return tasks
 
 
@@ -121,6 +123,7 @@ def _reject_task(engine: Core, lease: Lease, disposition: Rejected) -> RejectTas
     task.cause = encode_error(disposition.error, engine.redact, engine.limits)
     task.outcome = disposition.outcome
     task.logged = disposition.logged
+    task.releases_successors = disposition.outcome is Outcome.TIMED_OUT
     return task
 
 

@@ -8,17 +8,24 @@ A successor gets an open delivery row but no lease: the lease on the first messa
 the key away from other consumers. Successors must be settled before that message. If they are
 not, `refill.admit` recovers each one when it reaches the front of its key, and counts an attempt
 only if the host died in between.
+
+A consumer with `batch_per_key` settles each message separately, so its successors have leases.
+The leases of a key are always its first unsettled messages: a task that fails or releases one of
+them also releases the later ones (`SettleTask.releases_successors`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import msgspec
 
+from embedq.broker.claim import ClaimTask
 from embedq.broker.core import Core
 from embedq.broker.encoding import checksum
-from embedq.broker.state import GroupState
+from embedq.broker.ready import Entry
+from embedq.broker.state import GroupState, KeyTail
 from embedq.storage.ops import Ack, Op, Release, Start
 from embedq.storage.rows import Stored
 from embedq.storage.writer import Task
@@ -30,6 +37,42 @@ class KeyHead(msgspec.Struct, frozen=True, array_like=True):
     seq: int
     counter: int
     after: int
+
+
+def _find_successors(engine: Core, group: GroupState, head: KeyHead, limit: int) -> list[int]:
+    """Return the seqs of up to `limit` successors that may start. Requires the writer lock."""
+    if group.queue.paused or group.isolated or group.index.suspects or group.index.limiter:
+        return []
+    lease = group.leases.get(head.seq)
+    if lease is None or lease.counter != head.counter or lease.key is None or lease.is_suspect:
+        return []
+    after, now = max(head.seq, head.after), engine.now_ms()
+    return engine.store.undelivered_of_key(group.id, lease.key, after, limit, now)
+
+
+class LeaseSuccessorsTask(ClaimTask):
+    """A claim that leases only the successors of `tails`."""
+
+    exclusive = True  # `prepare` reads the store
+
+    def __init__(self, tails: Sequence[KeyTail], *args: Any, **options: Any) -> None:  # noqa: ANN401
+        super().__init__(*args, **options)
+        self._tails = tails
+
+    def prepare(self) -> Sequence[Op]:
+        """Select the successors in the order of `tails`."""
+        engine, group = self._engine, self._group
+        self._dead_letters, self._blocked, self._order, self.leases = [], {}, [], []
+        self._start = self._withhold = None
+        self._refused = True  # other ready messages are no reason to repeat this claim
+        found: dict[int, Entry] = {}
+        for seq, counter, count in self._tails:
+            if (limit := min(count, self._limit - len(found))) > 0:
+                for each in _find_successors(engine, group, KeyHead(seq, counter, seq), limit):
+                    found[each] = Entry(key=group.leases[seq].key)
+                    group.has_successors = True
+        group.index.discard_many(list(found))  # those that were delayed may still be dormant
+        return self._start_deliveries([], list(found.items()), engine.now_ms())
 
 
 class _ClaimSuccessorsTask(Task):
@@ -47,18 +90,12 @@ class _ClaimSuccessorsTask(Task):
     def prepare(self) -> Sequence[Op]:
         engine, group = self._engine, self._group
         self.counters = {}
-        if group.queue.paused or group.isolated or group.index.suspects or group.index.limiter:
-            return ()
         now = engine.now_ms()
         seqs: list[int] = []
         for position, head in enumerate(self._heads):
-            lease = group.leases.get(head.seq)
-            if lease is None or lease.counter != head.counter or lease.key is None:
-                continue
             share = -((len(seqs) - self._limit) // (len(self._heads) - position))  # rounded up
-            if share > 0 and not lease.is_suspect:
-                after = max(head.seq, head.after)
-                seqs += engine.store.undelivered_of_key(group.id, lease.key, after, share, now)
+            if share > 0:
+                seqs += _find_successors(engine, group, head, share)
         if not seqs:
             return ()
         seqs = sorted(set(seqs))

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 from typing import TYPE_CHECKING, Generic, TypeVar, overload
 
-from embedq.broker.dispositions import ACK, Disposition
+from embedq.broker.dispositions import ACK, RELEASED, Ack, Disposition, Rejected
 from embedq.decisions import Reject, Retry
 from embedq.errors import InvalidOption, invalid_value, short_repr
 from embedq.limits import LIMITS
@@ -14,6 +14,7 @@ from embedq.workers.outcomes import AttemptInfo, OutcomePolicy, check_delay
 
 if TYPE_CHECKING:
     from embedq.broker.delivery import Delivery
+    from embedq.broker.state import Lease
 
 T_co = TypeVar("T_co", covariant=True)
 
@@ -165,6 +166,22 @@ class Batch(Sequence[T_co], Generic[T_co]):
             else:
                 result.append(outcomes.raised(outcome, attempt_info))
         return result
+
+    def release_successors(self, leases: Sequence[Lease], dispositions: list[Disposition]) -> None:
+        """Release the messages behind a failed one of their ordering key. Internal.
+
+        An explicit ack or rejection stands, and is not a failure.
+        """
+        failed_keys: set[str] = set()
+        deliveries = self._cached_deliveries
+        for index, (lease, outcome) in enumerate(zip(leases, self._outcomes, strict=True)):
+            key, settled = lease.key, deliveries[index].disposition if deliveries else None
+            if key is None or isinstance(settled or outcome, Ack | Rejected | str | Reject):
+                continue
+            if key in failed_keys:
+                dispositions[index] = RELEASED
+            elif not isinstance(settled or dispositions[index], Ack):
+                failed_keys.add(key)
 
     # Compatibility alias (0.1.0).
     def endings(

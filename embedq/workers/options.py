@@ -40,6 +40,7 @@ def make_spec(
     concurrency: int = 1,
     timeout: Duration | None = None,
     batch: int | None = None,
+    batch_per_key: int = 1,
     linger: Duration | None = None,
     prefetch: int | None = None,
     rate: str | None = None,
@@ -67,6 +68,10 @@ def make_spec(
     check_group_name(group)
     if batch is not None:
         check_int("batch", batch, 1, LIMITS.batch_messages)
+    check_int("batch_per_key", batch_per_key, 1, LIMITS.batch_messages)
+    if batch is None and batch_per_key > 1:
+        hint = f"add batch={batch_per_key}"
+        raise _invalid("batch_per_key", batch_per_key, "used with batch=", hint)
     harness = spark_harness(spark, spark_session, function, pool)
     called = function if harness is None or not callable(function) else harness.adapt(function)
     signature = read_signature(called, batch=batch is not None)
@@ -96,6 +101,7 @@ def make_spec(
         concurrency=concurrency,
         timeout=parse_timeout(timeout),
         batch=batch,
+        batch_per_key=batch_per_key,
         linger=_linger(linger, batch),
         prefetch=_prefetch(prefetch, batch, has_rate=bool(rate or rate_per_key)),
         limits=limits,
