@@ -18,6 +18,7 @@ def test_ratios_are_computed_within_each_round():
     [
         ("producers", "put over IPC"),
         ("consumers", "2 worker processes"),
+        ("consumers", "one key, batches of 100"),
         ("scaling", "stats ms, 300 queues"),
         ("listeners", "TMQ"),
         ("job_limits", "jobs beside an exhausted rate"),

@@ -23,6 +23,10 @@ async def handle_async(body: bytes) -> None:
     """Do nothing."""
 
 
+def handle_batch(bodies: list[bytes]) -> None:
+    """Do nothing."""
+
+
 def fill(queue: Queue[Any], total: int) -> None:
     """Put `total` messages."""
     for start in range(0, total, 1000):
@@ -42,6 +46,17 @@ def in_process(handler: Callable[[bytes], Any], run: Run, prefetch: int | None =
     broker = Broker(run.path)
     broker.queue("bench").consumer(prefetch=prefetch)(handler)
     return drain(broker, run.count(1000 if prefetch == 1 else 30_000))
+
+
+def ordered_batches(size: int, run: Run) -> float:
+    """One ordering key, in batches of `size`."""
+    broker, total = Broker(run.path), run.count(1000 if size == 1 else 30_000)
+    queue = broker.queue("bench")
+    queue.consumer(batch=size, batch_per_key=size)(handle_batch)
+    for start in range(0, total, 1000):
+        queue.put_many([BODY] * min(1000, total - start), ordering_key="device")
+    with broker:
+        return drain_rate(lambda: queue.stats().length, total)
 
 
 def worker_processes(run: Run) -> float:
@@ -115,6 +130,8 @@ CASES: dict[str, Case] = {
     "async consumer": partial(in_process, handle_async),
     "thread consumer, prefetch=1": partial(in_process, handle, prefetch=1),
     "async consumer, prefetch=1": partial(in_process, handle_async, prefetch=1),
+    "one key, batches of 1": partial(ordered_batches, 1),
+    "one key, batches of 100": partial(ordered_batches, 100),
     "2 worker processes": worker_processes,
     "huey, 2 processes": huey_processes,
     "get + ack": partial(get_and_ack, libraries.embedq, 1000),
@@ -126,6 +143,7 @@ RATIOS = [
     ("async consumer", "put"),
     ("thread consumer, prefetch=1", "put"),
     ("async consumer, prefetch=1", "put"),
+    ("one key, batches of 100", "one key, batches of 1"),
     ("2 worker processes", "huey, 2 processes"),
     *(("get + ack", f"{name} get + ack") for name in PEERS),
     ("put to handler, p50 ms", "idle put, p50 ms"),
