@@ -57,6 +57,7 @@ class ConsumerOptions(TypedDict, total=False):
     concurrency: int
     timeout: Duration | None
     batch: int | None
+    batch_per_key: int
     linger: Duration | None
     pool: str | None
     retry: RetryPolicy | None

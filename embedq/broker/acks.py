@@ -16,13 +16,14 @@ from embedq.broker.dispositions import LOG_SEPARATOR, AckWithResult
 from embedq.broker.encoding import truncate_text
 from embedq.broker.prefetched import load_times
 from embedq.broker.redaction import safe_redactor
-from embedq.broker.refill import advance_key
+from embedq.broker.refill import admit, advance_key
 from embedq.broker.state import NO_TIMES, GroupState, Lease
 from embedq.lifecycle import Outcome, Reason
 from embedq.storage.ops import Ack as AckOp, MoveToDead, Op, Release, SaveResults, ToTail
 from embedq.storage.ops.job_logs import SaveLogs
 from embedq.storage.ops.prefetch import SetStarted
 from embedq.storage.read.job_logs import LogChunk
+from embedq.storage.rows import Waiting
 from embedq.storage.writer import Task
 
 _session_of: Final = attrgetter("session")
@@ -32,7 +33,10 @@ _decode_chunk = msgspec.msgpack.Decoder(LogChunk).decode
 class SettleTask(Task):
     """Base class for tasks that end leases of one group. Stale leases are listed in `stale`."""
 
-    __slots__ = ("_engine", "_group", "_leases", "_valid", "stale")
+    __slots__ = ("_engine", "_group", "_leases", "_successors", "_valid", "stale")
+
+    #: Whether the later leases of an ordering key are released together with one that ends.
+    releases_successors = False
 
     def __init__(self, engine: Core, group: GroupState, leases: Sequence[Lease]) -> None:
         super().__init__(16 * len(leases))
@@ -41,6 +45,7 @@ class SettleTask(Task):
         # Remove duplicates so that each lease is counted once.
         self._leases = leases if len(leases) == 1 else list(dict.fromkeys(leases))
         self._valid: list[Lease] = []
+        self._successors: Sequence[Lease] = ()
         self.stale: list[Lease] = []
 
     def prepare(self) -> Sequence[Op]:
@@ -54,15 +59,23 @@ class SettleTask(Task):
         self.stale = []  # `prepare` runs again after a failed commit
         if len(self._valid) != len(leases):
             self.stale = [lease for lease in leases if table.get(lease.seq) is not lease]
+        if self._group.has_successors and self.releases_successors:
+            self._successors = self._group.successors_of(self._valid)
+            for lease in self._successors:  # each is indexed when it becomes the first of its key
+                del table[lease.seq]
+            self._valid = [lease for lease in self._valid if lease.is_held]
         for lease in self._valid:
             del table[lease.seq]
         if not self._valid:
             return ()
-        return self.ops() if self._group.queue.policy.retain_ms is None else self.history_ops()
+        ops = self.ops() if self._group.queue.policy.retain_ms is None else self.history_ops()
+        if not self._successors:
+            return ops
+        return [*ops, Release(self._group.id, [(n.seq, n.attempt) for n in self._successors])]
 
     def undo(self) -> None:
         """Restore the leases."""
-        for lease in self._valid:
+        for lease in (*self._valid, *self._successors):
             self._group.add_lease(lease)
 
     def ops(self) -> Sequence[Op]:
@@ -180,8 +193,6 @@ def _split_log(seq: int, data: bytes, logs: list[tuple[int, LogChunk]]) -> bytes
 class RejectTask(SettleTask):
     """Dead-letter messages regardless of their remaining attempts."""
 
-    __slots__ = ("_detail", "_moved_by", "_ops", "_reason", "cause", "logged", "outcome")
-
     def __init__(
         self,
         engine: Core,
@@ -237,6 +248,8 @@ class ReleaseTask(SettleTask):
 
     __slots__ = ()
 
+    releases_successors = True
+
     def ops(self) -> Sequence[Op]:
         """Return one operation for all leases."""
         deliveries = [(lease.seq, lease.attempt) for lease in self._valid]
@@ -253,8 +266,9 @@ class ReleaseTask(SettleTask):
         group = self._group
         for lease in self._valid:
             group.remove_lease(lease)
-            self._requeue(lease)
-        count = len(self._valid)
+            if not (group.has_successors and reload_key(self._engine, group, lease)):
+                self._requeue(lease)
+        count = len(self._valid) + len(self._successors)
         if group.waiters:
             group.waiters.wake(count)
         self._report(count)
@@ -330,6 +344,19 @@ class DropLeasesTask(ReleaseTask):
             self._group.remove_lease(lease)
             if lease.key is not None:
                 advance_key(self._engine, self._group, lease.key, lease.seq)
+
+
+def reload_key(engine: Core, group: GroupState, lease: Lease) -> bool:
+    """Index the first message of an ended lease's key, if the key may have had several leases.
+
+    Returns False if the caller must requeue the lease's message. Requires the writer lock.
+    """
+    if not group.has_successors or (key := lease.key) is None:
+        return False
+    if group.index.keys.active.get(key) == lease.seq:
+        del group.index.keys.active[key]
+        admit(engine, group, Waiting(lease.seq, 0, key, None, None, None), engine.now_ms())
+    return True
 
 
 def tail_op(group: GroupState, lease: Lease, now: int) -> ToTail:

@@ -29,7 +29,7 @@ from embedq.errors import EmbedqError
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.storage import statements as sql
-from embedq.storage.ops import Fail, Op
+from embedq.storage.ops import Fail, Op, Release
 from embedq.storage.ops.recovery import MarkUnreported
 from embedq.storage.read.open_deliveries import unreported_attempts
 from embedq.storage.rows import DeliveryRow
@@ -179,7 +179,11 @@ class _RecordTask(Task):
             row, group = found.row, groups.get(found.row.group)
             if group is None or row.seq in group.leases:
                 continue
-            if engine.store.latest(row.group, row.seq) == row:
+            if engine.store.latest(row.group, row.seq) != row:
+                continue
+            if found.outcome is Outcome.CRASHED and _is_successor(engine, row):
+                ops.append(Release(group.id, [(row.seq, row.attempt)]))
+            else:
                 error = encode_error(found.cause, self._redact, engine.limits)
                 ops.append(Fail(group.id, row.seq, row.attempt, now, found.outcome, now, error))
                 ops.append(MarkUnreported(group.id, row.seq, row.attempt))
@@ -191,6 +195,14 @@ class _RecordTask(Task):
             self._on_recorded(group, found)
         for group in {group for group, _ in self._planned}:
             rebuild_index(self._engine, group)
+
+
+def _is_successor(engine: Core, row: DeliveryRow) -> bool:
+    """Return whether an earlier message with the same ordering key is unsettled."""
+    waiting = engine.store.query(lambda db: db.execute(sql.WAITING, (row.seq,)).fetchone())
+    key = None if waiting is None else waiting[2]
+    first = engine.store.next_of_key(row.group, key, 0) if isinstance(key, str) else None
+    return first is not None and first.seq < row.seq
 
 
 def _cause(found: Interruption) -> str:

@@ -73,6 +73,14 @@ def adopt_delivery(engine: Core, group: GroupState, seq: int, entry: Entry) -> b
     if row.session not in recovered.sessions:
         return False
     _restore_lease(engine, recovered, group, row, entry, _recovered_counter(engine, row))
+    # Restore the leased successors too, so that a failure of this delivery releases them.
+    while entry.key is not None and (found := group.index.keys.find(entry.key, seq)):
+        seq, later = found.seq, engine.store.latest(group.id, found.seq)
+        if later is None or later.ended is not None or later.session != row.session:
+            break
+        if seq not in group.leases:
+            entry = Entry(found.priority, key=found.key, max_attempts=found.max_attempts)
+            _restore_lease(engine, recovered, group, later, entry, later.counter)
     return True
 
 

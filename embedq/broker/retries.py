@@ -11,7 +11,7 @@ from collections.abc import Container, Iterable, Sequence
 from typing import Final
 
 from embedq.broker import batching
-from embedq.broker.acks import SettleTask, requeue_at_tail, tail_op
+from embedq.broker.acks import SettleTask, reload_key, requeue_at_tail, tail_op
 from embedq.broker.core import Core, emit_message_event
 from embedq.broker.crash_reports import crash_summary
 from embedq.broker.dead_letters import record_dead_letter
@@ -38,6 +38,8 @@ class NackTask(SettleTask):
     """
 
     __slots__ = ("_delay_ms", "_error", "_outcome", "_planned", "_tail")
+
+    releases_successors = True
 
     def __init__(
         self,
@@ -100,7 +102,8 @@ class NackTask(SettleTask):
                 requeue_at_tail(group, lease, op, lease.attempt)
                 self._emit_retried(lease)
             else:
-                group.index.retry_at(op.due, lease.seq, lease.requeue_entry(lease.attempt))
+                if not reload_key(self._engine, group, lease):
+                    group.index.retry_at(op.due, lease.seq, lease.requeue_entry(lease.attempt))
                 if not self._delay_ms:  # the retry precedes prefetched messages
                     self._engine.recalls.recall(group.queue.id)
                 self._emit_retried(lease)
@@ -162,6 +165,8 @@ def expire_leases(engine: Core) -> int:
 
 class CrashTask(SettleTask):
     """Fail attempts whose worker died. Each message becomes a suspect or a dead letter."""
+
+    releases_successors = True
 
     def __init__(
         self, engine: Core, group: GroupState, leases: Sequence[Lease], cause: ErrorInfo
@@ -230,7 +235,8 @@ class CrashTask(SettleTask):
                 crashes=crashes,
                 cause=self._cause,
             )
-            group.index.suspect(lease.seq, entry)
+            if not reload_key(engine, group, lease):
+                group.index.suspect(lease.seq, entry)
             engine.recalls.recall(group.queue.id)
             emit_message_event(engine, "suspect", group, lease.seq, crashes=crashes)
         if group.waiters:

@@ -64,6 +64,11 @@ EQUIVALENTS: Final[dict[str, dict[str, str]]] = {
         ),
         "on_failure": _ON_FAILURE,
     },
+    "consumer": {
+        "max_attempts max_retries retries": (
+            f"use `@queue.consumer(retry=RetryPolicy(max_attempts=4))`; {_ATTEMPTS}"
+        ),
+    },
     "job.using": {
         "countdown": "use `job.using(delay=60)`",
         "eta": "use `job.using(at=when)` with a timezone-aware datetime",

@@ -8,6 +8,7 @@ import random
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 from embedq.app.broker import Broker
@@ -22,6 +23,7 @@ from embedq.message import ErrorInfo
 from embedq.payload import decode
 from embedq.propagation import context_without
 from embedq.testing.loops import call_sync
+from embedq.workers.claims import key_tails
 from embedq.workers.invocation import Invocation, Settlements
 from embedq.workers.runner import Runner
 from embedq.workers.spec import ConsumerSpec
@@ -131,12 +133,13 @@ class InlineConsumer(Runner):
         return [self._attempt(lease, dispositions.get(lease), error) for lease in leases]
 
     def _claim(self) -> list[Lease]:
+        claim = partial(self._engine.settle_and_claim, self._group, (), auto_renew=lambda: True)
         try:
-            return self._engine.settle_and_claim(
-                self._group, (), self.spec.batch or 1, auto_renew=lambda: True
-            ).leases
+            leases = claim(size := self.spec.batch or 1).leases
         except GroupNotFound:
             return []
+        tails = key_tails(self, leases)
+        return leases + claim(size - len(leases), tails=tails).leases if tails else leases
 
     def _call_handler(self, invocation: Invocation) -> Steps[Settlements | None]:
         if not invocation.route.is_async:

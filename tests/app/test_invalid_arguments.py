@@ -254,6 +254,7 @@ INVALID: dict[str, tuple[Call, dict[str, list[Any]]]] = {
             "concurrency": [0, -1, True, "5", 1_001],
             "timeout": [*_DURATIONS, 0],
             "batch": [0, "5", True, 10_001],
+            "batch_per_key": [0, "5", True, None, 10_001, 2],
             "linger": [*_DURATIONS, "1s"],
             "pool": ["fibre", 5, "process", [1]],
             "retry": [5, "3"],

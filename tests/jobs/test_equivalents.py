@@ -53,6 +53,7 @@ def objects(broker):
 def test_every_name_fails_with_its_hint_and_the_usual_exception(scope, objects):
     kind, use = {
         "broker.job": (InvalidOption, lambda name: objects["Broker"].job(print, **{name: 1})),
+        "consumer": (InvalidOption, lambda n: objects["Broker"].queue("q").consumer(**{n: 1})),
         "job.using": (InvalidOption, lambda name: objects["Job"].using(**{name: 1})),
         "RetryPolicy": (TypeError, lambda name: RetryPolicy(**{name: 1})),
         "Broker": (TypeError, lambda name: Broker(**{name: 1})),
@@ -88,7 +89,7 @@ def test_example_runs(code, tmp_path, monkeypatch):
         handle = job.enqueue(1)
         names = {"embedq": embedq, "Broker": Broker, "RetryPolicy": RetryPolicy, "broker": broker}
         names |= {"job": job, "handle": handle, "job_id": handle.id, "calls": [job.call(1)]}
-        names |= {"args": (1,), "kwargs": {}, "items": [1, 2]}
+        names |= {"args": (1,), "kwargs": {}, "items": [1, 2], "queue": broker.queue("q")}
         names["when"] = sandbox.now + timedelta(hours=1)
         if code.startswith("@"):
             below = "@broker.job\n" * code.startswith("@broker.schedule")
