@@ -99,7 +99,7 @@ class AckOneTask(AckTask):
         self._engine = engine
         self._group = lease.group
         self._leases = (lease,)
-        self._valid = []
+        self._valid, self._successors = [], ()
 
     def prepare(self) -> Sequence[Op]:
         """Remove the lease from the group, unless it is stale (guarantee P6)."""
