@@ -361,11 +361,13 @@ class Jobs:
         self, function: Callable[..., Any], options: JobOptions, *, is_default_queue: bool = True
     ) -> AnyJob:
         """Declare a job and update the consumer of its queue. See `Broker.job`."""
-        inherits_from = None
-        if isinstance(function, Job):
-            options, inherits_from = inherit_options(function, options), function.name
-            function = function.function
+        original = function if isinstance(function, Job) else None
+        if original is not None:
+            options, function = inherit_options(original, options), original.function
         job = self._make_job(function, options)
+        inherits_from = None if original is None else original.name
+        if original is not None and original.name == job.name and original.queue != job.queue:
+            is_default_queue = False  # It runs the calls in the former queue of a moved job.
         job.is_default_queue, job.inherits_from = is_default_queue, inherits_from
         self._add(job)
         if "name" not in options:
@@ -707,7 +709,11 @@ class Jobs:
 
     def declared(self, name: str) -> AnyJob | None:
         """Return the job that this process has declared with a name, if any."""
-        return self._jobs.get(name)
+        job = self._jobs.get(name)
+        if job is None or job.is_default_queue:
+            return job
+        others = (each[name] for each in list(self._members.values()) if name in each)
+        return next((each for each in others if each.is_default_queue), job)
 
     def _host(self) -> tuple[object, ...]:
         backend = self._broker.backend

@@ -262,8 +262,8 @@ class JobApi:
 
     async def cancel(self, request: Request, job_id: str) -> Document:
         """Cancel a waiting job, or ask a job to compensate."""
-        body = await read_json(request, api_input.Cancellation, b"{}")
-        action = actions.cancel_with_cleanup if body.cleanup else actions.cancel
+        body = await read_json(request, api_input.CANCELLATION, b"{}")
+        action = actions.cancel_with_cleanup if body and body.cleanup else actions.cancel
 
         def send() -> Document:
             is_accepted = action(self._backend(), [self._find(job_id).seq])

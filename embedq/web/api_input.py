@@ -31,6 +31,8 @@ _RESERVED: Final = re.compile(
     "(?i)(embedq|django|tmq)-.*|limit-key|outbox-id|redriven-from|replayed-from|wire-id|zbus"
     "|traceparent|tracestate|baggage"
 )
+#: PHP encodes an empty object as [].
+_EmptyArray = tuple[()]
 #: Far below the depth at which a worker or the dashboard could not decode a value.
 _MAX_DEPTH: Final = 64
 
@@ -58,7 +60,7 @@ class NewJob(msgspec.Struct, forbid_unknown_fields=True):
     dedup_key: str | None = None
     ordering_key: str | None = None
     limit_key: str | None = None
-    headers: dict[str, str] | None = None
+    headers: dict[str, str] | _EmptyArray | None = None
 
     def arguments(self) -> tuple[list[msgspec.Raw], dict[str, msgspec.Raw]]:
         """Return `args` and `kwargs`. Go encodes empty ones as null, and PHP as []."""
@@ -70,6 +72,8 @@ class NewJob(msgspec.Struct, forbid_unknown_fields=True):
 
     def options(self, key: str | None) -> dict[str, Any]:
         """Return the options of `Job.using` for a request with the Idempotency-Key `key`."""
+        if isinstance(self.headers, tuple):
+            self.headers = None
         options = {name: x for name, x in msgspec.structs.asdict(self).items() if x is not None}
         for name in ("job", "args", "kwargs"):
             options.pop(name, None)
@@ -93,7 +97,7 @@ class NewJob(msgspec.Struct, forbid_unknown_fields=True):
             self.args, self.kwargs = self.arguments()  # All forms of empty ones have one digest.
             content = msgspec.json.decode(msgspec.json.encode(self))
             digest = key_digest(self.job, msgspec.json.encode(content, order="sorted").decode())
-            options["headers"] = {**(self.headers or {}), REQUEST_HEADER: digest}
+            options["headers"] = {**options.get("headers", {}), REQUEST_HEADER: digest}
         return options
 
     def is_delayed(self) -> bool:
@@ -107,6 +111,9 @@ class Cancellation(msgspec.Struct, forbid_unknown_fields=True):
     """The body of `POST /jobs/ID/cancel`."""
 
     cleanup: bool = False
+
+
+CANCELLATION: Final[Any] = Cancellation | _EmptyArray | None
 
 
 async def read_json(request: Request, document: type[T], default: bytes = b"") -> T:

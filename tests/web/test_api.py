@@ -23,6 +23,7 @@ import embedq
 import embedq.web
 from embedq import RetryPolicy
 from embedq.access.records import STATES
+from embedq.app.named_calls import find_job_queue
 from embedq.cli.commands.enqueue import enqueue as enqueue_command
 from embedq.cli.options import GlobalOptions
 from embedq.cli.put_options import CSV_OPTIONS
@@ -209,12 +210,28 @@ def test_declared_job_converts_its_arguments_and_keeps_its_options(broker, api):
     assert (status.priority, status.headers["limit-key"]) == (7, "2027-01-31")
 
 
-@pytest.mark.parametrize("fields", [{"args": None}, {"kwargs": None}, {"kwargs": []}])
+@pytest.mark.parametrize(
+    "fields", [{"args": None}, {"kwargs": None}, {"kwargs": []}, {"headers": []}]
+)
 def test_empty_arguments_of_php_and_go_equal_omitted_ones(broker, api, fields):
     broker.job(name="shop.count")(lambda *args, **kwargs: len(args) + len(kwargs))
     job_id = api.enqueue("shop.count", key="k", **fields).json()["id"]
     assert api.status(job_id, wait=60)["result"] == 0
     assert api.enqueue("shop.count", key="k").json()["id"] == job_id
+
+
+@pytest.mark.parametrize(("body", "status"), [(b"[]", 200), (b"null", 200), (b"[true]", 422)])
+def test_empty_cancellation_of_php_and_go_equals_an_omitted_one(api, body, status):
+    job_id = api.enqueue("shop.approve", delay="1h").json()["id"]
+    assert api.request("POST", f"/jobs/{job_id}/cancel", content=body).status_code == status
+
+
+def test_call_skips_the_former_queue_that_a_moved_job_still_consumes(broker, api):
+    job = broker.job(name="shop.moved", queue="new")(lambda: None)
+    broker.job(job, name="shop.moved", queue="former")
+    assert broker.jobs.status(api.enqueue("shop.moved").json()["id"]).queue == "new"
+    assert find_job_queue(broker.backend, "shop.moved") == "new"
+    assert broker.backend.admin.job_default_queues()["shop.moved"] == "new"
 
 
 def test_options_are_those_of_the_command(broker, api):
