@@ -127,6 +127,16 @@ def test_response_that_is_accepted_after_the_deadline_is_dropped(serve, clock):
     assert server.responses() == []
 
 
+def test_client_outside_the_channel_can_respond_to_a_redirected_request(serve):
+    server = serve(on_response=lambda reply: reply.payload == b"good", redirect=True)
+    server.member("c")
+    server.request()
+    outsider = server.connect("d")
+    for body in (b"bad", b"good"):
+        respond(outsider, body, target=b"p")
+    assert server.producer.answer(b"m").body == b"good"
+
+
 def test_replies_to_direct_messages_are_relayed_without_a_callback(serve):
     seen = []
     server = serve(on_response=seen.append, on_delivery=seen.append)

@@ -662,7 +662,11 @@ class FrameHandler:
         callback, pending = self._registry.config.on_response, self._registry.pending_requests
         if callback is not None:
             ids = (frame.message_id, frame.target)  # The target can also be the producer.
-            for each in self._session.joined:
+            # The receiver of a Redirect frame need not be a member of the request's channel.
+            is_redirected = self._registry.config.redirect and request is None
+            for each in (
+                self._registry.channels.values() if is_redirected else self._session.joined
+            ):
                 request = request or pending.get(channel_key(each.name), *ids)
             if request is not None:
                 frame = replace(frame, message_id=request.message_id)
