@@ -164,7 +164,9 @@ class FolderWatch:
                 thread.wait(0)  # The scan covers all changes so far.
                 began, self.is_awaited = self._monotonic(), False
                 try:
-                    self._report_error(self._scan())
+                    # A full queue is reported once, until all waiting files have been put.
+                    if (detail := self._scan()) or not self._unsettled:
+                        self._report_error(detail)
                     if all(since >= began for _, since in self._unsettled.values()):
                         self.complete_until = previous if self._unsettled else began
                     previous = began
@@ -344,7 +346,7 @@ class FolderWatch:
             for index in self._backend.admin.extend_dedup_keys(self.queue, keys):
                 _log.warning(
                     "queue %r: ignored %r, because the same path and content were put before; "
-                    "to handle the file again, give it another name",
+                    "if it is a new file that must be handled, give it another name",
                     self.queue,
                     duplicates[index][0],
                 )

@@ -9,6 +9,8 @@ import sys
 import threading
 import weakref
 from collections.abc import Iterable
+from contextlib import suppress
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from embedq.app.backend import BackendHolder
@@ -76,8 +78,9 @@ def warn_about_old_handlers(broker: AnyBroker, running: Iterable[AnyBroker]) -> 
         _reported.add(other)
         _log.warning(
             "another %r in this process still runs an older definition of %s and will receive "
-            "some of the messages; call its stop() method or restart Python. With Streamlit, "
-            "create and start the broker in a function that has @st.cache_resource",
+            "some of the messages; call its stop() method, or start only one broker. With "
+            "Streamlit, import its module in a function that has @st.cache_resource; with Gradio, "
+            "create it under `if gr.NO_RELOAD:`. Then restart Python after each edit of a handler",
             other,
             ", ".join(names),
         )
@@ -99,17 +102,25 @@ def interactive_variables(cls: type[T]) -> dict[str, T]:
 
 
 def _redefined_handlers(old: AnyBroker, new: AnyBroker) -> list[str]:
-    """Return the names of the handlers of `old` whose module was executed again for `new`.
+    """Return the names of the handlers of `old` that were defined again for `new`.
 
-    A reload compiles new code, and a Streamlit rerun executes the same code with new globals.
+    A reload compiles new code, a Streamlit rerun executes the same code with new globals, and a
+    factory creates a new closure.
     """
     current = _handlers(new)
     return [
         key[0]
         for key, one in _handlers(old).items()
-        if (other := current.get(key)) is not None
-        and (one.__code__ is not other.__code__ or one.__globals__ is not other.__globals__)
+        if (other := current.get(key)) is not None and _identity(one) != _identity(other)
     ]
+
+
+def _identity(function: FunctionType) -> list[int]:
+    parts: list[object] = [function.__code__, function.__globals__]
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # The variable has no value yet.
+            parts.append(cell.cell_contents)
+    return list(map(id, parts))
 
 
 def _handlers(broker: AnyBroker) -> dict[tuple[str, ...], Any]:

@@ -404,8 +404,8 @@ class JobHandle(Serializable, Generic[R]):
             )
         if seconds <= 0:
             hint = (
-                f"; check that a worker is running for queue {record.queue!r} in {path}, or call "
-                "why_waiting() for the reason"
+                f"; check that a worker is running for queue {record.queue!r} in {path} and is "
+                "not busy, or call why_waiting() for the reason"
             )
             raise TimeoutError(
                 f"job {record.name!r} ({self.id}) is still {record.state}"

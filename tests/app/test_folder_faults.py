@@ -150,6 +150,17 @@ def test_burst_without_consumers_puts_the_files_that_fit(tmp_path, max_length, s
     assert app.files.stats().length == stored
 
 
+def test_queue_that_rejects_files_is_reported_once(tmp_path, caplog):
+    app = Application(tmp_path, max_length=1, when_full="reject", consumes=False)
+    for name in NAMES[:3]:
+        app.write(name)
+    with app.broker:
+        for _ in range(3):
+            wait_until(lambda: "is full" in caplog.text)
+            app.files.get(TIMEOUT_S).ack()
+    assert caplog.text.count("is full") == 1
+
+
 def test_join_ends_although_a_file_keeps_changing(tmp_path):
     app, done = Application(tmp_path, settle="200ms"), threading.Event()
     stable = app.write("stable.csv")

@@ -72,6 +72,13 @@ def test_other_repetitions_give_no_warning(compiled, namespace, tmp_path, caplog
     assert caplog.messages == []
 
 
+def test_factory_whose_handler_has_a_new_closure_gives_one_warning(compiled, namespace, caplog):
+    source = FACTORY.replace("create()", "create(factor)").replace("...", "print(factor)")
+    exec(compiled(source + "create(1)\ncreate(2)\ncreate(3)\n"), namespace)
+    [message] = caplog.messages
+    assert "older definition of " in message
+
+
 def test_declaring_needs_no_main_module(namespace, monkeypatch):
     source = CREATE + "@broker.job\ndef double(number: int) -> int: return 2 * number\n" + START
     namespace["__name__"] = "__main__"
@@ -84,24 +91,25 @@ def test_declaring_needs_no_main_module(namespace, monkeypatch):
             namespace["broker"].job(namespace["double"].function, name="other", pool="process")
 
 
-def test_brokers_that_stay_open_give_one_warning(tmp_path, stack, caplog, monkeypatch):
+@pytest.mark.parametrize("starts", [False, True])
+def test_brokers_that_stay_open_give_one_warning(tmp_path, stack, caplog, monkeypatch, starts):
     monkeypatch.setattr(backend, "_MANY_BROKERS", 3)
     for expected in (0, 0, 1, 1):
         broker = Broker(tmp_path / "q.db")
         stack.callback(broker.stop)
+        if starts:
+            broker.start()
         broker.queue("q").put(1)
         assert len(caplog.messages) == expected
     assert "with Broker(" in caplog.text
 
 
-@pytest.mark.parametrize("how", ["stopped", "started", "other file"])
+@pytest.mark.parametrize("how", ["stopped", "other file"])
 def test_other_brokers_are_not_counted(tmp_path, stack, caplog, monkeypatch, how):
     monkeypatch.setattr(backend, "_MANY_BROKERS", 2)
     for number in range(2):
         broker = Broker(tmp_path / f"{number if how == 'other file' else 'q'}.db")
         stack.callback(broker.stop)
-        if how == "started":
-            broker.start()
         broker.queue("q").put(1)
         if how == "stopped":
             broker.stop()
