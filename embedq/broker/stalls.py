@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
@@ -24,7 +23,10 @@ _logged_at: dict[str, float] = {}
 def warn(text: str) -> None:
     """Log a warning, unless a concurrent call has just logged the same one."""
     now = SystemClock.monotonic()
-    if now - _logged_at.get(text, -math.inf) >= WARN_AFTER_S:
+    for earlier, logged_at in list(_logged_at.items()):
+        if now - logged_at >= WARN_AFTER_S:
+            _logged_at.pop(earlier, None)
+    if text not in _logged_at:
         _logged_at[text] = now
         logging.getLogger("embedq").warning("%s", text)
 
