@@ -172,6 +172,7 @@ def puts(d):
     engine.put(plain, b"")
     asyncio.run(Engine.aput(engine, plain, b""))
     d.broker.queue("puts").put(b"", dedup_key="key", ordering_key="key", priority=1, ttl="30d")
+    d.engine.admin.extend_dedup_keys("puts", [("key", 1 << 50)])
     d.broker.queue("bounded", max_length=5).put(b"")
     dropping.put_many([b"", b""])
     d.broker.queue("unique", max_length=1).stats()
@@ -232,6 +233,9 @@ def successors(d):
     )
     tokens = [{message.seq: token} for token, message in claimed]
     engine.admin.settle_successors("ordered", "default", tokens[0], tokens[1] | tokens[2])
+    tails = [(head.seq, head.counter, 2)]
+    leased = engine.settle_and_claim(head.group, (), 2, timeout=0, tails=tails).leases
+    engine.release(leased[:1])
     engine.ack(head)
 
 
