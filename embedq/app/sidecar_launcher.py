@@ -38,6 +38,7 @@ from embedq.platform.pipes import pass_to_child
 from embedq.platform.processes import DETACHED, exit_status, python_command
 from embedq.platform.signals import send_signal
 from embedq.storage.disk.lockfile import Owner, owner_of
+from embedq.support.spawning import SPAWN_LOCK
 
 if TYPE_CHECKING:
     from embedq.storage.postgres.election import PublishedHost
@@ -148,8 +149,10 @@ def _spawn(config: SidecarConfig) -> subprocess.Popen[bytes]:
     # Ctrl-C must not reach the sidecar, so that the application can still drain.
     python, variables = python_command(python_executable())
     try:
-        reader, writer = os.pipe()
-        with os.fdopen(reader, "rb"), os.fdopen(writer, "wb"):
+        with SPAWN_LOCK, ExitStack() as stack:
+            reader, writer = os.pipe()
+            stack.enter_context(os.fdopen(reader, "rb"))
+            stack.enter_context(os.fdopen(writer, "wb"))
             (number,), options = pass_to_child([writer], ())
             process = subprocess.Popen(  # noqa: S603
                 [python, "-P", "-m", _MODULE, config.path],

@@ -15,6 +15,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterable
 from functools import cache
+from importlib import import_module
 from typing import Any, Final, Protocol
 
 from embedq.app.backend import BackendHolder
@@ -52,6 +53,8 @@ def install_hooks(brokers: Callable[[], Iterable[_Broker]]) -> None:
     if uwsgi.worker_id() == 0:
         hook = _MasterHooks(uwsgi, brokers).before_fork
         _register_with_libc(hook)
+        # Later hooks run first, and this one stops pools that need the lock of `spawning`.
+        import_module("embedq.support.spawning")
         # With --py-call-uwsgi-fork-hooks, the C hook runs too late: imports are already blocked.
         register_at_fork(before=hook)
 
