@@ -22,6 +22,7 @@ from embedq.workers.services import ServiceFactory
 if TYPE_CHECKING:
     from embedq.app.backend import BackendHolder
     from embedq.broker.backend import Backend
+    from embedq.workers.manager import ConsumerManager
 
 
 class ListenerConfig:
@@ -93,6 +94,7 @@ class ListenerService(ServiceFactory):
 
     def __init__(self, holder: BackendHolder) -> None:
         self._holder = holder
+        self._runner: ConsumerManager | None = None
         self._grace_s = GRACE_S
         #: Held while listeners are bound, so that `close` finds all of them.
         self.lock = LazyRLock()
@@ -104,7 +106,7 @@ class ListenerService(ServiceFactory):
     def forked_in_child(self) -> None:
         """Forget the bound listeners, which keep running in the parent."""
         immortalise(self._network)
-        self._network = None
+        self._network = self._runner = None
         for listener in self._listeners:
             listener.inner = None
 
@@ -136,7 +138,7 @@ class ListenerService(ServiceFactory):
         """Bind all listeners. If one fails, close the others and raise its error."""
         with self.lock.get():
             try:
-                runner = self._holder.runner
+                runner = self._runner = self._holder.runner
                 self._network = Network(self._backend, runner.share_loop() if runner else None)
                 self._closing = False
                 for listener in self._listeners:
@@ -157,12 +159,14 @@ class ListenerService(ServiceFactory):
         """Wait until all clients have disconnected and their work is settled. Idempotent."""
         with self.lock.get():
             network, self._closing = self._network, True
-        if network is None:
-            return
-        for listener in self._listeners:
-            listener.end(self._grace_s)
-        network.stop()
-        self._network = None
+        if network is not None:
+            for listener in self._listeners:
+                listener.end(self._grace_s)
+            network.stop()
+            self._network = None
+        if (runner := self._runner) is not None:
+            runner.stop_loop()
+            self._runner = None
 
     def end_grace_period(self) -> None:
         """End the grace period and disconnect the remaining clients."""
