@@ -5,6 +5,7 @@ import threading
 
 import pytest
 
+from embedq.broker.dispositions import ACK
 from embedq.errors import StoreFailed
 from embedq.ipc import protocol
 from embedq.ipc.client.connection import Connection
@@ -152,3 +153,41 @@ def test_client_reconnects_when_the_host_drops_its_session(unstarted, client):
     unstarted.server._loop.call_soon_threadsafe(sessions.drop, session, "too_slow", "")
     assert client.admin.queues() == ["orders"]
     assert sessions.by_token[client.token] is not session
+
+
+@pytest.mark.parametrize("how", ["blocking", "async", "fetch"])
+def test_lease_survives_a_reconnect_before_its_caller_has_taken_it(client, monkeypatch, how):
+    finish, receive, reconnects = client._finish_claim, client._connection._receive, []
+
+    def disconnect(dealer):
+        receive(dealer)
+        if reconnects:
+            dealer.disconnected = reconnects.pop()
+
+    def reconnect_and_finish(*args, **options):
+        before = client.handshakes
+        reconnects.append(True)
+        client._connection._wake()
+        wait_until(lambda: client.handshakes > before)
+        return finish(*args, **options)
+
+    queue = client.declare("orders", {})
+    group = client.group(queue)
+    client.put(queue, b"order")
+    monkeypatch.setattr(client._connection, "_receive", disconnect)
+    monkeypatch.setattr(client, "_finish_claim", reconnect_and_finish)
+    if how == "fetch":
+        monkeypatch.setattr(client, "_build_claim", without_prefetch(client._build_claim))
+        [lease] = client.fetch(group, (), 1).result()
+    elif how == "async":
+        [lease] = asyncio.run(client.await_claim(group))
+    else:
+        [lease] = client.wait_claim(group)
+    assert client._connection.welcome.tokens == [(0, lease.counter)]
+    assert client.settle([(lease, ACK)]) == []
+    assert (len(client.held_leases), client._claims) == (0, {})
+
+
+def without_prefetch(build):
+    """A client without a progress table would receive nothing."""
+    return lambda *args, **options: build(*args, **options | {"permits": None})

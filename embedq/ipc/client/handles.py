@@ -9,6 +9,7 @@ from embedq.broker.admin import GroupInfo, QueueInfo
 from embedq.broker.attempt_limits import AttemptLimits
 from embedq.broker.ready import Entry
 from embedq.broker.state import NO_TIMES, Lease
+from embedq.ipc.client.request_table import PendingRequest
 from embedq.ipc.progress.table import Progress, encode_word
 from embedq.ipc.protocol import REPORTED_SLOT, HeldLease, WireLease
 from embedq.support.locks import new_lock
@@ -141,10 +142,18 @@ class HeldLeases:
         now: float,
         *,
         for_listener: bool = False,
+        claim: PendingRequest | None = None,
+        is_renewed: bool = False,
     ) -> list[RemoteLease]:
-        """Register and return leases received from the host."""
+        """Register and return leases received from the host, only once for each `claim`."""
         leases = [RemoteLease(group, each, now) for each in wire]
         with self._lock:
+            if claim is not None:
+                if claim.leases is not None:
+                    return claim.leases
+                claim.leases = leases
+            if is_renewed:
+                self._renewed.update(dict.fromkeys(leases, _always))
             for lease in leases:
                 lease.for_listener = for_listener
                 self._by_counter[lease.counter] = lease

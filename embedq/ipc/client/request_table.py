@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass, field
 from operator import attrgetter
-from typing import Final
+from typing import Any, Final
 
 from embedq.broker.backend import waits_for_host
 from embedq.ipc import protocol
@@ -45,6 +45,8 @@ class PendingRequest:
     #: The size of its message, if the host may have a lower limit that it does not state.
     unchecked_bytes: int = 0
     disconnects: int = 0
+    #: The leases of a claim's response, once they are registered.
+    leases: list[Any] | None = None
 
     def __repr__(self) -> str:
         return f"<request {self.n}: {type(self.frame).__name__}>"
