@@ -134,7 +134,7 @@ def test_restarted_clients_add_to_the_same_series(path):
             assert after.keys() == series
 
 
-@pytest.mark.skipif(WINDOWS, reason="needs Unix sockets")
+@pytest.mark.skipif(WINDOWS, reason="only on POSIX, which has Unix sockets")
 def test_unix_socket_and_custom_close_cause_add_no_label_values(path):
     with Broker(path) as broker:
         listen(broker)

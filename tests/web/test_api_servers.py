@@ -110,7 +110,8 @@ def uvicorn_of_the_guide():
             ["hypercorn", "shop:app", "-b", "127.0.0.1:PORT"],
             id="hypercorn",
             marks=pytest.mark.skipif(
-                sys.version_info >= (3, 12), reason="hypercorn ignores its graceful timeout"
+                sys.version_info >= (3, 12),
+                reason="only on Python 3.11; see docs/reference/signals.md",
             ),
         ),
         pytest.param(ASGI + WORKER, [*GUNICORN, "-k", "shop.Worker"], id="gunicorn"),

@@ -45,7 +45,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no fork")
+@pytest.mark.skipif(sys.platform == "win32", reason="only on POSIX, which has fork")
 def test_forked_children_do_not_keep_a_pool_from_starting(tmp_path):
     (tmp_path / "app.py").write_text(PROGRAM)
     command = [sys.executable, "app.py"]

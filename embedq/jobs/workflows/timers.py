@@ -13,14 +13,17 @@ from asyncio import Future, Task, Timeout
 from collections.abc import Callable, Container, Iterable
 from functools import partial
 from typing import Any, Final
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
+from embedq.clock import SystemClock
 from embedq.jobs.workflows.timer_gate import TimerGate
 from embedq.support import awaiting
 from embedq.support.awaiting import Timer, due
 
+#: A shorter sleep expires at once. It is 16 ms on Windows before Python 3.13.
+_TICK_S: Final = time.get_clock_info("monotonic").resolution
 #: An event loop can run a timer this much too early.
-_RESOLUTION_S: Final = time.get_clock_info("monotonic").resolution + 0.001
+_RESOLUTION_S: Final = _TICK_S + 0.001
 #: How often the only task of a job is examined while it runs steps.
 _INTERVAL_S: Final = 0.005
 
@@ -29,13 +32,14 @@ class Timers:
     """The timers of the tasks that use steps and waits, and of those that they await.
 
     `other_tasks` returns further tasks to watch. It is called after a step or wait has started.
+    `on_change` receives `is_yield`: whether a task has only yielded, as with `sleep(0)`.
     """
 
     def __init__(
         self,
         main: Task[Any],
         in_steps: Container[Future[Any]],
-        on_change: Callable[[], None],
+        on_change: Callable[..., None],
         other_tasks: Callable[[], Iterable[Future[Any]]],
         gate: TimerGate,
     ) -> None:
@@ -53,6 +57,7 @@ class Timers:
         self._changed: set[Future[Any]] = {main}
         #: The future that each other task awaits, and the time of the task's next timer.
         self._watched: dict[Future[Any], tuple[Future[Any] | None, Timer | None]] = {}
+        self._watched_at: WeakKeyDictionary[Future[Any], float] = WeakKeyDictionary()
         self._counted: WeakSet[Timeout] = WeakSet()
         self._is_updating = False
         self._next_update = -math.inf
@@ -99,7 +104,11 @@ class Timers:
                 if isinstance(each, Timeout) and self._is_new_expiry(each):
                     self._compare_order(other, each)
         del self._replay_dues[task]
-        self._on_change()  # an outcome may have been waiting for the timer
+        self._report_wakeup(task)  # an outcome may have been waiting for the timer
+
+    def _report_wakeup(self, task: Future[Any]) -> None:
+        waited_s = SystemClock.monotonic() - self._watched_at[task]
+        self._on_change(is_yield=waited_s < 1.5 * _TICK_S)  # at most one tick has passed
 
     def _is_new_expiry(self, timer: Timer) -> bool:
         if isinstance(timer, Timeout):
@@ -144,6 +153,7 @@ class Timers:
             if isinstance(future, Task):
                 waiter, timers = awaiting.waiter(future), awaiting.timers(future)
                 self._watched[future] = (waiter, min(timers, key=due, default=None))
+                self._watched_at[future] = SystemClock.monotonic()
                 if timers:
                     self._replay_dues[future] = [(e, self._replay_due(future, e)) for e in timers]
                 if waiter is None:
@@ -163,4 +173,4 @@ class Timers:
         if task in self._watched and self._watched[task][0] is waiter:
             self.note_running(task)
             self.update_soon()
-            self._on_change()
+            self._report_wakeup(task)
