@@ -127,11 +127,14 @@ def test_unencodable_request_fails_only_itself(client):
 
 def test_persistent_client_error_fails_the_client(client, monkeypatch):
     def broken(*_):
+        has_failed.set()
         raise MemoryError
 
-    events = []
+    events, has_failed = [], threading.Event()
     client.events.on("store_failed", events.append)
     monkeypatch.setattr(Connection, "_flush", broken)
+    client._connection._wake()
+    wait_until(has_failed.is_set)  # A flush that had already begun would send the request.
     with pytest.raises(StoreFailed) as caught:
         client.admin.queues()
     assert caught.value is client.failure
