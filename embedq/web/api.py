@@ -144,7 +144,7 @@ class JobApi:
         key = request.headers.get(IDEMPOTENCY_KEY)
         options = new.options(key)
         hold: Document = {}
-        if key is not None:  # The unique key outlasts the window while the job is unfinished.
+        if key is not None:  # `PutRows` searches all job queues for a key that has both roles.
             hold["unique_key"] = UniqueKey(options["dedup_key"], dedup_window_ms=_KEY_WINDOW_MS)
             await run_blocking(request, lambda: self._backend().require(_BOTH_KEYS))
         job = None if self._broker is None else self._broker.jobs.declared(new.job)

@@ -11,7 +11,7 @@ import msgspec
 from embedq.errors import StoreCorrupt
 from embedq.storage import statements as sql
 from embedq.storage.database import Connection, Cursor
-from embedq.storage.dialect import json_list, listed, lookup
+from embedq.storage.dialect import exists, json_list, listed, lookup
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.debounce import find_replaceable, link_older_calls, replace_waiting
 from embedq.storage.read import jobs as job_queries
@@ -66,10 +66,17 @@ DEDUP_SET = (
     "INSERT INTO dedup(queue,key,seq,expires) VALUES (?,?,?,?) "
     "ON CONFLICT(queue,key) DO UPDATE SET seq=excluded.seq, expires=excluded.expires"
 )
+KEY_QUEUES = (
+    f"SELECT id FROM queue WHERE (is_job OR id=?) AND ({exists('dedup WHERE queue=id AND key=?')} "
+    f"OR {exists('job_key WHERE queue=id AND key=?')})"
+)
 
 
 class PutRows(Op, msgspec.Struct, eq=False):
     """Store messages with options in order, skipping those whose dedup or unique key is held.
+
+    Keys are separate for each queue. A key that is both the dedup key and the unique key of a row
+    is an idempotency key, which all job queues share, because a job can move to another queue.
 
     Result: `seqs` has one seq per row (the original's for a duplicate), and `stored` has the
     indexes of the inserted rows. `replaced` has the new content of debounced calls, by seq.
@@ -94,10 +101,7 @@ class PutRows(Op, msgspec.Struct, eq=False):
         flat: list[object] = []
         unique: dict[str, int] = {}  # the keys of earlier rows, which may not be inserted yet
         for position, row in enumerate(self.rows):
-            known = None
-            if row.dedup_key is not None:
-                found = tx.execute(DEDUP_FIND, (self.queue, row.dedup_key, self.put_at))
-                (known,) = found.fetchone() or (None,)
+            known = None if row.dedup_key is None else self._original(tx.connection, row)
             if known is None and (key := row.unique_key) is not None:
                 if row.max_delay_ms is None:
                     known = unique.get(key) or job_queries.unique_holder(
@@ -129,10 +133,23 @@ class PutRows(Op, msgspec.Struct, eq=False):
         self.holders = [seq for row in self.rows if (seq := self._holder(db, row)) is not None]
         return len(self.holders)
 
+    def _original(self, db: Connection, row: Row) -> int | None:
+        """Return the seq of the message that was put with the dedup key of `row`."""
+        key, now = row.dedup_key, self.put_at
+        if key is None or key != row.unique_key:
+            found = db.execute(DEDUP_FIND, (self.queue, key, now)).fetchall()
+            return found[0][0] if found else None
+        for (queue,) in db.execute(KEY_QUEUES, (self.queue, key, key)).fetchall():
+            for (seq,) in db.execute(DEDUP_FIND, (queue, key, now)).fetchall():
+                return int(seq)
+            if holder := job_queries.unique_holder(db, queue, key, self.prefetched):
+                return holder
+        return None
+
     def _holder(self, db: Connection, row: Row) -> int | None:
-        queue, now, key = self.queue, self.put_at, row.dedup_key
-        if key and (originals := db.execute(DEDUP_FIND, (queue, key, now)).fetchall()):
-            return int(originals[0][0])
+        queue, now = self.queue, self.put_at
+        if row.dedup_key and (original := self._original(db, row)):
+            return original
         if row.unique_key is None:
             return None
         if row.max_delay_ms is None:
