@@ -137,7 +137,10 @@ async def read_json(request: Request, document: type[T], default: bytes = b"") -
     except RecursionError:
         raise Problem(400, f"the body must have at most {_MAX_DEPTH} levels", "body") from None
     except ValueError as error:
-        raise Problem(400, f"the body must be valid JSON in UTF-8: {error}", "body") from None
+        detail = f"the body must be valid JSON in UTF-8: {error}"
+        if "urlencoded" in request.headers.get("content-type", ""):  # Middleware can consume it.
+            detail += '; send JSON with "Content-Type: application/json", not a form'
+        raise Problem(400, detail, "body") from None
     try:
         return msgspec.json.decode(body, type=document)
     except msgspec.ValidationError as error:

@@ -321,6 +321,12 @@ def test_ambiguous_or_malformed_json_is_refused(broker, shop, api, value):
     assert stored_jobs(broker) == 1
 
 
+def test_error_for_a_form_names_the_content_type(any_api):
+    response = any_api.request("POST", "/jobs", data={"job": "shop.approve"})
+    assert_problem(response, 400, "body")
+    assert "Content-Type: application/json" in response.json()["detail"]
+
+
 def test_oversized_and_empty_bodies_are_refused(any_api):
     assert_problem(any_api.enqueue("shop.echo", args=["x" * (1 << 20)]), 413, "body")
     assert_problem(any_api.request("POST", "/jobs"), 400, "body")
@@ -651,6 +657,13 @@ def test_signal_with_a_new_key_can_repeat_the_value(shop, api):
     job_id = api.enqueue("shop.approve").json()["id"]
     responses = [api.signal(job_id, "other", 1, key).json() for key in ("a", "b" * 300)]
     assert [each["duplicate"] for each in responses] == [False, True]
+
+
+def test_repeated_signal_can_have_its_members_in_another_order(api):
+    job_id = api.enqueue("shop.approve").json()["id"]
+    values = [{"id": "x", "of": [{"a": 1, "b": 2}]}, {"of": [{"b": 2, "a": 1}], "id": "x"}]
+    responses = [api.signal(job_id, "other", each, "k").json() for each in values]
+    assert [each.get("duplicate") for each in responses] == [False, True]
 
 
 def test_signal_resumes_a_workflow_and_can_be_repeated(shop, any_api):

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from embedq import Broker, JobNotFound, RetryPolicy, continue_as, step, wait_for
+from embedq import Broker, JobNotFound, RetryPolicy, continue_as, first, step, wait_for
 from embedq.errors import InvalidName
 from tests.polling import wait_until
 
@@ -45,9 +45,9 @@ def test_each_event_is_received_once_however_it_is_repeated(app, box, seed):
 
 def test_key_decides_whatever_the_value_and_belongs_to_one_job_and_name(app, box):
     subscription, shipped = declare_subscription(app)
-    first, second = subscription.enqueue(1, 3), subscription.enqueue(1, 3)
-    assert first.signal("other", 0, dedup_key="key")
-    for handle, value in [(first, 1), (first, 2), (second, 3)]:
+    one, other = subscription.enqueue(1, 3), subscription.enqueue(1, 3)
+    assert one.signal("other", 0, dedup_key="key")
+    for handle, value in [(one, 1), (one, 2), (other, 3)]:
         assert handle.signal("paid", value, dedup_key="key")
         box.run_until_idle()
     assert shipped == [1, 3]
@@ -68,6 +68,58 @@ def test_failed_job_accepts_a_correction_and_keeps_its_keys_in_a_redrive(app, bo
     assert app.get_job(redriven.id).signal("paid", 1, dedup_key="first")
     box.run_until_idle()
     assert shipped == [1, 2]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_no_event_replaces_another_while_the_job_is_failed(app, box, seed):
+    choose, shipped, outages = random.Random(seed), [], set()
+
+    def check(place):
+        if place in outages:
+            raise ConnectionError(place)
+
+    @app.job(retry=RetryPolicy(max_attempts=1))
+    def subscription() -> None:
+        check("before the wait")
+        if seed % 2:
+            _, amount = first("race", signals=["paid"], timeout="1h")
+        else:
+            amount = wait_for("paid", int, timeout="1h")
+        check("after the wait")
+        step("ship", lambda: check("in the step") or shipped.append(amount))
+        continue_as(subscription.call())
+
+    def recover():
+        outages.clear()
+        if handle.status().state == "failed":
+            app.jobs.redrive([handle.id])
+        box.run_until_idle()
+
+    handle, received = subscription.enqueue(), []
+    for event in range(15):
+        amount = choose.choice([10, 20])
+        if handle.signal("paid", amount, dedup_key=f"event-{event}"):
+            received.append(amount)
+        if choose.random() < 0.3:
+            recover()
+        outages.add(
+            choose.choice(["before the wait", "after the wait", "in the step", None, None])
+        )
+        box.advance(choose.choice(["1s", "1s", "2h"]))
+    recover()
+    assert shipped == received
+
+
+def test_new_key_corrects_only_a_value_of_the_wrong_type(app, box):
+    subscription, shipped = declare_subscription(app)
+    handle, accepted = subscription.enqueue(1, 3), []
+    for value in ("one", 1, 2):
+        accepted.append(handle.signal("paid", value, dedup_key=str(value)))
+        box.advance("1s")
+    assert accepted == [True, True, False]
+    app.jobs.redrive([handle.id])
+    box.run_until_idle()
+    assert shipped == [1]
 
 
 @pytest.mark.slow

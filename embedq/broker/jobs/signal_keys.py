@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from enum import IntEnum
 from hashlib import blake2b
 from typing import Final
@@ -15,7 +16,6 @@ from embedq.storage.ops import Op, SaveSignal, Transaction
 from embedq.storage.ops.messages import DEDUP_FIND, DEDUP_SET
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.workflows import get_signal
-from embedq.support.pydantic_dump import without_marks
 
 #: Longer than the time for which the providers of webhooks commonly repeat an event.
 _KEY_WINDOW_MS: Final = 30 * 86_400_000
@@ -57,7 +57,8 @@ class _SaveKeyedSignal(Op, msgspec.Struct):
         signal = self.signal
         if self._is_known(tx, signal.value):
             return SignalOutcome.REPEATED
-        if self._is_known(tx, b""):
+        signal.is_new_event = not self._is_known(tx, b"")
+        if not signal.is_new_event:
             # A failed job accepts a correction of the value that was sent with this key.
             stored = job.state == "failed" and get_signal(tx.connection, job.seq, signal.name)
             if not (stored and self._is_known(tx, stored)):
@@ -74,7 +75,9 @@ class _SaveKeyedSignal(Op, msgspec.Struct):
         return tx.execute(DEDUP_FIND, arguments).fetchone() is not None
 
     def _row_key(self, value: bytes) -> str:
-        content = msgspec.json.encode([self.key, self.signal.name]) + without_marks(value)
+        with suppress(ValueError, RecursionError):  # A repeat can have its members reordered.
+            value = msgspec.json.encode(msgspec.json.decode(value), order="sorted")
+        content = msgspec.json.encode([self.key, self.signal.name]) + value
         return blake2b(content, digest_size=16, person=b"signal").hexdigest()
 
 

@@ -249,6 +249,10 @@ def signal(
     hint = "a job accepts one value for each name of a wait_for(), until the wait times out"
     if state == "failed":
         hint += f"; to repeat a wait that has timed out, redrive with --reopen {quote(name)} first"
+    if state == "failed" and key is not None:
+        problem += (
+            "; send it again after a redrive, or omit the key to replace a failed job's value"
+        )
     if state in {"succeeded", "cancelled"}:
         problem, hint = f"its state is {state}", "only an unfinished or failed job accepts signals"
     message = f"job {job_id} did not accept the signal {short_repr(name)}: {problem}"
