@@ -15,8 +15,8 @@ from embedq.broker.state import QueueState
 from embedq.errors import EmbedqError
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import DeleteQueue, Op
-from embedq.storage.ops.bulk import GROUP_USAGE, QUEUE_JOB_HISTORY, QUEUE_ROWS
-from embedq.storage.read.job_cleanup import is_job_queue
+from embedq.storage.ops.bulk import GROUP_USAGE, QUEUE_JOB_HISTORY, QUEUE_KEYS, QUEUE_ROWS
+from embedq.storage.read.job_cleanup import is_job_queue, keeps_keys
 from embedq.storage.writer import Task
 
 
@@ -62,6 +62,8 @@ def _delete_rest(engine: Core, queue: QueueState, final: _DeleteQueueTask) -> Ba
     has_jobs = engine.store.query(lambda db: is_job_queue(db, queue.id))
     if has_jobs:
         yield from delete_finished_jobs(engine, queue.name, final.after)
+    if not engine.store.query(lambda db: keeps_keys(db, queue.id)):
+        yield from delete_rows(engine, QUEUE_KEYS, queue.id)
     for selection in QUEUE_ROWS:
         yield from delete_rows(engine, selection, queue.id)
     for group in list(queue.groups):

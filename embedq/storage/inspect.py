@@ -219,7 +219,7 @@ _INVARIANTS: Final[tuple[tuple[Severity, str, str, str], ...]] = (
         "dedup keys belong to no queue",
         (
             "SELECT count(*), min(seq) FROM dedup WHERE queue NOT IN (SELECT id FROM queue) "
-            "AND queue >= 0"
+            f"AND queue NOT IN ({statements.META_KEPT_KEYS}) AND queue >= 0"
         ),  # negative ids hold rate usage; see `format2`
         _BUG,
     ),

@@ -259,6 +259,9 @@ UNREPORTED = "unreported:"
 INTACT_IN_BOOT = "intact_in_boot"
 #: Prefix of the meta key that holds the queue of a removed group until its rows are deleted.
 REMOVED_GROUP = "removed_group:"
+#: Prefix of the meta keys "<id>:<name>" that hold the id of a deleted queue whose keys remain.
+KEPT_KEYS = "deleted:keys:"
+META_KEPT_KEYS = f"SELECT value FROM meta WHERE key>'{KEPT_KEYS}' AND key<'deleted:keys;'"
 #: Prefix of the meta key that holds the seq up to which such a removal deletes no message.
 KEPT_BACKLOG = "removed_group_keeps:"
 #: The meta key for `ops.scan_starts`.

@@ -155,7 +155,8 @@ def use_every_table(engine, clock, name):
     engine.maintenance.run_once()  # the result expires, and the failure remains
     admin.feed_register(name, "spark")
     admin.set_limits(name, "default", parse_limits(rate="100/h", rate_per_key="100/h"))
-    engine.put_drafts(queue, [Draft(b"{}", dedup_key=key, unique_key=key) for key in "abcdefg"])
+    keys = [name + letter for letter in "abcdefg"]
+    engine.put_drafts(queue, [Draft(b"{}", dedup_key=key, unique_key=key) for key in keys])
     leases = engine.claim(group, 6, 3600)
     for lease in leases:
         admin.job_start_step(name, lease.seq, lease.counter, "step")
@@ -221,7 +222,8 @@ def test_recreated_queue_has_no_jobs_limits_or_keys(engine, clock):
     use_every_table(engine, clock, "orders")
     engine.admin.delete_queue("orders")
     queue = engine.group(engine.queue("orders")).queue
-    (receipt,) = engine.put_drafts(queue, [Draft(b"text", dedup_key="g", unique_key="g")])
+    key = "ordersg"
+    (receipt,) = engine.put_drafts(queue, [Draft(b"text", dedup_key=key, unique_key=key)])
     assert not receipt.duplicate
     assert engine.admin.job_list(None, None, None, None, 9) == []
     assert engine.admin.limits("orders", "default") == []

@@ -47,7 +47,8 @@ USES = re.findall(r"^#: Uses (\w+)\.\n(\w+) = ", SOURCE, re.MULTILINE)
 SCANS = {
     "QUEUES": "SCAN queue",
     "QUEUE_NAMES": "SCAN queue",
-    "KEY_QUEUES": "SCAN queue",
+    "DEDUP_FIND_IN_JOB_QUEUES": "SCAN queue",
+    "QUEUES_WITH_UNIQUE_KEY": "SCAN queue",
     "GROUPS": "SCAN consumer_group",
     "DEAD_COUNTS": "SCAN dead USING COVERING INDEX dead_queue",
     "OPEN_DELIVERIES": "SCAN delivery",

@@ -1,10 +1,14 @@
 """An Idempotency-Key belongs to a job's name, whichever queue a deployment gives the job."""
 
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
 from embedq import Broker
+from embedq.broker.host import open_engine
+from embedq.storage.inspect import check
+from embedq.storage.salvage import salvage
 from tests.web.api_harness import Api, assert_problem
 
 JOB = "shop.refund"
@@ -17,7 +21,7 @@ def deploy(location, clock):
 
     @contextmanager
     def start(queue, *, by_name=False, **options):
-        with Broker(location, clock=clock) as broker:
+        with Broker(location, clock=clock, role="host") as broker:
             broker.queue(queue, **options).stats()
             if by_name:  # as a worker in another process would
                 broker.backend.admin.job_register(queue)
@@ -66,7 +70,7 @@ def test_key_returns_its_unfinished_job_although_the_new_queue_is_full(
 
 
 def test_key_from_a_client_matches_one_that_the_host_has_stored_in_another_queue(location):
-    with Broker(location) as host, Broker(location, role="client") as client:
+    with Broker(location, role="host") as host, Broker(location, role="client") as client:
         ids = set()
         for broker, queue in [(host, "former"), (client, "new")]:
             broker.job(name=JOB, queue=queue)(lambda: None)
@@ -79,3 +83,45 @@ def test_keys_of_python_calls_remain_separate_for_each_queue(broker, key):
     job = broker.job(name=JOB)(lambda: None)
     handles = [job.using(queue=each, delay="1d", **{key: "k"}).enqueue() for each in "ab"]
     assert [each.duplicate for each in handles] == [False, False]
+
+
+def test_key_outlasts_the_deletion_of_the_former_queue(deploy, location, clock):
+    with deploy("former") as (_, api):
+        api.status(api.enqueue(JOB, key="k", args=[1]).json()["id"], wait=20)
+    with deploy("new") as (broker, api):
+        for _ in range(2):  # a process with the earlier code can create the queue again
+            broker.queue("former").stats()
+            broker.queue("former").delete()
+            assert_problem(api.enqueue(JOB, key="k", args=[1]), 410)
+    if isinstance(location, Path):
+        assert check(location).findings == []
+        assert salvage(location, location.with_name("salvaged.db")).notes == []
+    with deploy("new") as (_, api):
+        assert_problem(api.enqueue(JOB, key="k", args=[1]), 410)
+        clock.advance(7 * DAY + 1)
+        assert api.enqueue(JOB, key="k", args=[1]).json()["duplicate"] is False
+
+
+def test_nothing_remains_of_a_deleted_queue_once_its_keys_have_expired(deploy, location, clock):
+    query = "SELECT 1 FROM dedup UNION ALL SELECT 1 FROM meta WHERE key LIKE 'deleted:keys:%'"
+    with deploy("former", by_name=True) as (broker, api):
+        api.enqueue(JOB, key="k")
+        broker.queue("former").delete()
+    with open_engine(location, clock=clock, maintenance=False) as engine:
+        for remaining in (2, 0):
+            engine.maintenance.run_once()
+            engine.admin.delete_queue(engine.queue("unrelated").name)
+            assert len(engine.store.query(lambda db: db.execute(query).fetchall())) == remaining
+            clock.advance(7 * DAY + 1)
+
+
+def test_deleting_the_current_queue_lets_a_key_be_used_again(deploy):
+    call = {"key": "k", "args": [1], "delay": "1d"}
+    for _ in range(2):
+        with deploy("former", by_name=True) as (broker, api):
+            assert api.enqueue(JOB, **call).json()["duplicate"] is False
+            broker.queue("former").delete()
+    with deploy("former") as (_, api):
+        latest = api.enqueue(JOB, **call).json()
+    with deploy("new") as (_, api):
+        assert api.enqueue(JOB, **call).json() == latest | {"duplicate": True}

@@ -38,13 +38,13 @@ EXPIRED_ROWS: Final = (
 )
 #: The parameter of these filters is the id of a queue.
 QUEUE_ROWS: Final = (
-    RowFilter("dedup", ["queue", "key"], "dedup WHERE queue=?"),
     RowFilter("sink", ["queue", "name"], "sink WHERE queue=?"),
     RowFilter("stage", ["id", "queue"], "stage WHERE queue=?"),
     RowFilter(
         "expired_job", ["seq"], "expired_job WHERE queue=(SELECT name FROM queue WHERE id=?)"
     ),
 )
+QUEUE_KEYS: Final = RowFilter("dedup", ["queue", "key"], "dedup WHERE queue=?")
 QUEUE_JOB_HISTORY: Final = RowFilter(
     "job_history", ["step", "start", "queue", "name"], "job_history WHERE queue=?"
 )

@@ -11,7 +11,7 @@ import msgspec
 from embedq.errors import StoreCorrupt
 from embedq.storage import statements as sql
 from embedq.storage.database import Connection, Cursor
-from embedq.storage.dialect import exists, json_list, listed, lookup
+from embedq.storage.dialect import json_list, listed, lookup
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.debounce import find_replaceable, link_older_calls, replace_waiting
 from embedq.storage.read import jobs as job_queries
@@ -66,9 +66,18 @@ DEDUP_SET = (
     "INSERT INTO dedup(queue,key,seq,expires) VALUES (?,?,?,?) "
     "ON CONFLICT(queue,key) DO UPDATE SET seq=excluded.seq, expires=excluded.expires"
 )
-KEY_QUEUES = (
-    f"SELECT id FROM queue WHERE (is_job OR id=?) AND ({exists('dedup WHERE queue=id AND key=?')} "
-    f"OR {exists('job_key WHERE queue=id AND key=?')})"
+_JOB_QUEUES: Final = "SELECT id FROM queue WHERE is_job OR id=:queue"
+#: A queue that is deleted and created again starts without keys.
+_DELETED_QUEUES: Final = (
+    f"{sql.META_KEPT_KEYS} "
+    f"AND key<>'{sql.KEPT_KEYS}'||value||':'||(SELECT name FROM queue WHERE id=:queue)"
+)
+DEDUP_FIND_IN_JOB_QUEUES = (
+    f"SELECT d.seq FROM ({_JOB_QUEUES} UNION ALL {_DELETED_QUEUES}) q "
+    + lookup("dedup d", "d.queue=q.id AND d.key=:key AND d.expires>:now")
+)
+QUEUES_WITH_UNIQUE_KEY = f"SELECT q.id FROM ({_JOB_QUEUES}) q " + lookup(
+    "job_key k", "k.queue=q.id AND k.key=:key"
 )
 
 
@@ -102,7 +111,7 @@ class PutRows(Op, msgspec.Struct, eq=False):
         unique: dict[str, int] = {}  # the keys of earlier rows, which may not be inserted yet
         for position, row in enumerate(self.rows):
             known = None if row.dedup_key is None else self._original(tx.connection, row)
-            if known is None and (key := row.unique_key) is not None:
+            if known is None and (key := row.unique_key) and key != row.dedup_key:
                 if row.max_delay_ms is None:
                     known = unique.get(key) or job_queries.unique_holder(
                         tx.connection, self.queue, key, self.prefetched
@@ -139,9 +148,10 @@ class PutRows(Op, msgspec.Struct, eq=False):
         if key is None or key != row.unique_key:
             found = db.execute(DEDUP_FIND, (self.queue, key, now)).fetchall()
             return found[0][0] if found else None
-        for (queue,) in db.execute(KEY_QUEUES, (self.queue, key, key)).fetchall():
-            for (seq,) in db.execute(DEDUP_FIND, (queue, key, now)).fetchall():
-                return int(seq)
+        values = {"queue": self.queue, "key": key, "now": now}
+        if found := db.execute(DEDUP_FIND_IN_JOB_QUEUES, values).fetchall():
+            return int(max(found)[0])
+        for (queue,) in db.execute(QUEUES_WITH_UNIQUE_KEY, values).fetchall():
             if holder := job_queries.unique_holder(db, queue, key, self.prefetched):
                 return holder
         return None

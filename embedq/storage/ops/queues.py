@@ -8,10 +8,11 @@ import msgspec
 
 from embedq.policy import QueuePolicy
 from embedq.storage import dialect, statements as sql
-from embedq.storage.dialect import META_TEXT, RETURNING_ID, among_selected, greatest
+from embedq.storage.dialect import META_TEXT, RETURNING_ID, among_selected, exists, greatest
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.groups import DELETE_USAGE, delete_group
 from embedq.storage.ops.jobs import delete_jobs_of_queue
+from embedq.storage.read.job_cleanup import keeps_keys
 from embedq.storage.read.ranges import Range, encode_gaps
 from embedq.storage.read.scan import DEBOUNCED
 from embedq.storage.rows import QueueRow
@@ -79,6 +80,13 @@ class Pause(Op, msgspec.Struct):
 
 
 _MESSAGES = "FROM msg WHERE queue=? AND seq>? AND seq<=?"
+KEEP_KEYS = (
+    f"INSERT INTO meta(key,value) SELECT '{sql.KEPT_KEYS}'||id||':'||name,id FROM queue WHERE id=?"
+)
+FORGET_QUEUES_WITHOUT_KEYS = (
+    f"{sql.META_KEPT_KEYS.replace('SELECT value', 'DELETE')} "
+    f"AND NOT {exists('dedup WHERE queue=meta.value')}"
+)
 
 
 class DeleteQueue(Op, msgspec.Struct):
@@ -86,6 +94,8 @@ class DeleteQueue(Op, msgspec.Struct):
 
     The queue's id is not reused, because other processes may have cached it. The operation can be
     repeated. Result: `removed`, the number of deleted messages.
+
+    If it `keeps_keys`, its dedup keys remain until they expire, because its jobs may have moved.
     """
 
     queue: int
@@ -99,7 +109,12 @@ class DeleteQueue(Op, msgspec.Struct):
         for table in ("delivery", "step_run"):
             tx.execute(f"DELETE FROM {table} WHERE {of_queue}", window)
         self.removed = tx.execute(f"DELETE {_MESSAGES}", window).rowcount
-        for table in ("dead", "dedup", "stage", "sink", "job_key", "queue_history"):
+        if keeps_keys(tx.connection, self.queue):
+            tx.execute(KEEP_KEYS, (self.queue,))
+        tx.execute(FORGET_QUEUES_WITHOUT_KEYS)
+        if (self.queue,) not in tx.execute(sql.META_KEPT_KEYS).fetchall():
+            tx.execute("DELETE FROM dedup WHERE queue=?", (self.queue,))
+        for table in ("dead", "stage", "sink", "job_key", "queue_history"):
             tx.execute(f"DELETE FROM {table} WHERE queue=?", (self.queue,))
         for group in tx.catalogue.members.get(self.queue, {}).values():
             delete_group(tx, group.id)

@@ -28,6 +28,12 @@ def finished_in(db: Connection, queue: str, after: int, upto: int, limit: int) -
     return [seq for (seq,) in db.execute(query, (after, upto, queue, limit))]
 
 
+def keeps_keys(db: Connection, queue: int) -> bool:
+    """Return whether a queue may have idempotency keys, which are hashes and outlast it."""
+    query = "SELECT 1 FROM dedup WHERE queue=? AND length(key)=32 LIMIT 1"
+    return is_job_queue(db, queue) and db.execute(query, (queue,)).fetchone() is not None
+
+
 def is_job_queue(db: Connection, queue: int) -> bool:
     """Return whether the messages of a queue are jobs."""
     return db.execute("SELECT 1 FROM queue WHERE id=? AND is_job", (queue,)).fetchone() is not None

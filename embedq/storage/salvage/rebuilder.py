@@ -232,7 +232,9 @@ class Rebuilder:
             "SELECT queue FROM suspect WHERE NOT EXISTS (SELECT 1 FROM queue)"
         )
         known = {row[0] for row in self._execute("SELECT id FROM queue")}
-        for queue in sorted(({row[0] for row in wanted} | set(self._queue_names)) - known):
+        deleted = {x for key, x in self._meta.items() if key.startswith(statements.KEPT_KEYS)}
+        missing = ({row[0] for row in wanted} | set(self._queue_names)) - known - deleted
+        for queue in sorted(missing):
             name = self._queue_names.get(queue, f"recovered-{queue}")
             for suffix in ("", *(f"-{number}" for number in range(2, 100))):
                 added = self._execute(
