@@ -10,7 +10,7 @@ from typing import Any
 wsgi_app = "app:create_app()"
 workers = 2
 threads = 4
-graceful_timeout = 30  # more than the broker's grace (20 s) plus 5 s
+graceful_timeout = 35  # more than the broker's grace (20 s) plus 10 s
 
 
 def post_worker_init(worker: Any) -> None:

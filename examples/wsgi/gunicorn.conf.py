@@ -7,7 +7,7 @@ SIGHUP would then keep the old code.
 # ruff: noqa: ANN401  # gunicorn has no type annotations
 from typing import Any
 
-graceful_timeout = 30  # more than the broker's grace (20 s) plus 5 s
+graceful_timeout = 35  # more than the broker's grace (20 s) plus 10 s
 
 
 def post_worker_init(worker: Any) -> None:

@@ -225,7 +225,6 @@ def arguments_of(engine):
         "staged.name": [None, "a"], "tally.groups": [groups],
         "last_unsuccessful_wait.state": ["done", "timeout"],
         "accepts_correction.wait": waits, "plan.wait": waits, "has_winner.wait": waits,
-        "has_wrong_type.wait": waits,
         **{
             f"{name}.after": [(0, 0)] for name in ("delayed", "retrying", "expired", "window_end")
         },

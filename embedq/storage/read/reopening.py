@@ -125,16 +125,6 @@ def accepts_correction(db: Connection, seq: int, wait: WaitRecord) -> bool:
     return is_cause or can_reopen(db, seq, wait.id) or reopens(db, seq, wait.id)
 
 
-def has_wrong_type(db: Connection, seq: int, wait: WaitRecord) -> bool:
-    """Return whether a job has failed because it could not decode the signal that `wait` has."""
-    letter = _dead_letter(db, seq)
-    if letter is None or wait.has_failed:
-        return False
-    query = "SELECT 1 FROM job_signal WHERE seq=? AND name=? AND sent<=?"
-    is_uncorrected = db.execute(query, (seq, wait.signal, letter.died)).fetchall()
-    return bool(is_uncorrected) and any(x.id == wait.id for x in _causes(db, seq, letter).waits)
-
-
 def _dead_letter(db: Connection, seq: int) -> DeadRow | None:
     group = job_queries.failed_group(db, seq)
     return None if group is None else queries.dead_letter(db, seq, group)
