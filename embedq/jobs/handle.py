@@ -275,8 +275,7 @@ class JobHandle(Serializable, Generic[R]):
             value: Any value that can be encoded as JSON, such as a dataclass.
             dedup_key: Identifies the event. For 30 days, or the queue's `dedup_window` if that is
                 longer, a signal with the same name and key returns True and has no effect, also
-                after `continue_as` or the job's end. A signal with a new key replaces only a
-                value of the wrong type.
+                after `continue_as` or the job's end. A signal with a new key replaces no value.
 
         Returns:
             True once the signal is durable. False if the job has succeeded or was cancelled, the

@@ -253,8 +253,8 @@ class JobApi:
                 key = None
             outcome = actions.signal(backend, job_id, name, value, key)
             if outcome is SignalOutcome.KEY_REUSED:
-                detail = "this key was used with another value; use a new key"
-                raise Problem(422, detail, IDEMPOTENCY_KEY)
+                detail = "the job has received another value with this key; only if this is a"
+                raise Problem(422, f"{detail} different event, use a new key", IDEMPOTENCY_KEY)
             status = self._describe(job_id, self._find(job_id))
             return status | {"duplicate": outcome is not SignalOutcome.STORED} if key else status
 

@@ -659,6 +659,19 @@ def test_signal_with_a_new_key_can_repeat_the_value(shop, api):
     assert [each["duplicate"] for each in responses] == [False, True]
 
 
+def test_refusal_of_a_failed_job_says_how_to_correct_its_signal(broker, api):
+    broker.job(name="shop.typed")(lambda: embedq.wait_for("paid", int))
+    job_id = api.enqueue("shop.typed").json()["id"]
+    api.signal(job_id, "paid", "one", "event-1")
+    assert api.status(job_id, wait=20)["state"] == "failed"
+    refused = api.signal(job_id, "paid", 1, "event-2")
+    assert_problem(refused, 409)
+    assert "use that event's key" in refused.json()["detail"]
+    assert api.signal(job_id, "paid", 1, "event-1").json()["duplicate"] is False
+    broker.jobs.redrive([job_id])
+    assert api.status(job_id, wait=20)["result"] == 1
+
+
 def test_repeated_signal_can_have_its_members_in_another_order(api):
     job_id = api.enqueue("shop.approve").json()["id"]
     values = [{"id": "x", "of": [{"a": 1, "b": 2}]}, {"of": [{"b": 2, "a": 1}], "id": "x"}]

@@ -110,16 +110,22 @@ def test_no_event_replaces_another_while_the_job_is_failed(app, box, seed):
     assert shipped == received
 
 
-def test_new_key_corrects_only_a_value_of_the_wrong_type(app, box):
+@pytest.mark.parametrize("correction_key", ["first", None])
+def test_event_of_the_wrong_type_is_corrected_before_the_next_is_accepted(
+    app, box, correction_key
+):
     subscription, shipped = declare_subscription(app)
-    handle, accepted = subscription.enqueue(1, 3), []
-    for value in ("one", 1, 2):
-        accepted.append(handle.signal("paid", value, dedup_key=str(value)))
-        box.advance("1s")
-    assert accepted == [True, True, False]
-    app.jobs.redrive([handle.id])
+    handle = subscription.enqueue(1, 3)
+    assert handle.signal("paid", "one", dedup_key="first")
     box.run_until_idle()
-    assert shipped == [1]
+    assert not handle.signal("paid", 2, dedup_key="second")
+    assert handle.signal("paid", 1, dedup_key=correction_key)
+    app.jobs.redrive([handle.id])
+    for value, key in [(1, "first"), (2, "second")]:
+        box.run_until_idle()
+        assert handle.signal("paid", value, dedup_key=key)
+    box.run_until_idle()
+    assert shipped == [1, 2]
 
 
 @pytest.mark.slow

@@ -251,7 +251,8 @@ def signal(
         hint += f"; to repeat a wait that has timed out, redrive with --reopen {quote(name)} first"
     if state == "failed" and key is not None:
         problem += (
-            "; send it again after a redrive, or omit the key to replace a failed job's value"
+            "; the job has failed, so send a new event again after the redrive; only to correct "
+            "the event that the job has, use that event's key, or none if it had none"
         )
     if state in {"succeeded", "cancelled"}:
         problem, hint = f"its state is {state}", "only an unfinished or failed job accepts signals"

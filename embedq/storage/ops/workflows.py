@@ -231,8 +231,8 @@ class SaveSignal(Op, msgspec.Struct):
     """Store a signal and resume the job that waits for it.
 
     Result: `accepted`, whether the job has this signal now, or None if the job does not exist.
-    `is_stored` is False if the job had it before. A signal that `is_new_event` replaces only a
-    value of the wrong type, because the sender of that value does not send it again.
+    `is_stored` is False if the job had it before. A signal that `is_new_event` replaces no value,
+    because the sender of that value has had its confirmation and does not send it again.
     """
 
     seq: int
@@ -264,8 +264,8 @@ class SaveSignal(Op, msgspec.Struct):
         replaces = job.state == "failed" and all(
             reopening.accepts_correction(db, job.seq, each) for each in readers
         )
-        if replaces and self.is_new_event and stored is not None:
-            replaces = any(reopening.has_wrong_type(db, job.seq, each) for each in readers)
+        if self.is_new_event and stored is not None:
+            replaces = False
         is_late = wait is not None and not self._is_pending(wait)
         if not replaces and (stored is not None or is_late):
             self.accepted = without_marks(stored or b"") == without_marks(self.value)
