@@ -261,7 +261,13 @@ INTACT_IN_BOOT = "intact_in_boot"
 REMOVED_GROUP = "removed_group:"
 #: Prefix of the meta keys "<id>:<name>" that hold the id of a deleted queue whose keys remain.
 KEPT_KEYS = "deleted:keys:"
-META_KEPT_KEYS = f"SELECT value FROM meta WHERE key>'{KEPT_KEYS}' AND key<'deleted:keys;'"
+_KEPT_KEYS_ROWS = f"FROM meta WHERE key>'{KEPT_KEYS}' AND key<'deleted:keys;'"
+META_KEPT_KEYS = f"SELECT value {_KEPT_KEYS_ROWS}"
+META_KEEP_KEYS = (
+    f"INSERT INTO meta(key,value) SELECT '{KEPT_KEYS}'||id||':'||name,id FROM queue WHERE id=?"
+)
+#: Deletes the meta keys of the queues that have no dedup key left.
+META_PRUNE_KEPT_KEYS = f"DELETE {_KEPT_KEYS_ROWS} AND NOT {exists('dedup WHERE queue=meta.value')}"
 #: Prefix of the meta key that holds the seq up to which such a removal deletes no message.
 KEPT_BACKLOG = "removed_group_keeps:"
 #: The meta key for `ops.scan_starts`.

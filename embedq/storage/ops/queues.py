@@ -8,7 +8,7 @@ import msgspec
 
 from embedq.policy import QueuePolicy
 from embedq.storage import dialect, statements as sql
-from embedq.storage.dialect import META_TEXT, RETURNING_ID, among_selected, exists, greatest
+from embedq.storage.dialect import META_TEXT, RETURNING_ID, among_selected, greatest
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.groups import DELETE_USAGE, delete_group
 from embedq.storage.ops.jobs import delete_jobs_of_queue
@@ -80,13 +80,6 @@ class Pause(Op, msgspec.Struct):
 
 
 _MESSAGES = "FROM msg WHERE queue=? AND seq>? AND seq<=?"
-KEEP_KEYS = (
-    f"INSERT INTO meta(key,value) SELECT '{sql.KEPT_KEYS}'||id||':'||name,id FROM queue WHERE id=?"
-)
-FORGET_QUEUES_WITHOUT_KEYS = (
-    f"{sql.META_KEPT_KEYS.replace('SELECT value', 'DELETE')} "
-    f"AND NOT {exists('dedup WHERE queue=meta.value')}"
-)
 
 
 class DeleteQueue(Op, msgspec.Struct):
@@ -110,8 +103,8 @@ class DeleteQueue(Op, msgspec.Struct):
             tx.execute(f"DELETE FROM {table} WHERE {of_queue}", window)
         self.removed = tx.execute(f"DELETE {_MESSAGES}", window).rowcount
         if keeps_keys(tx.connection, self.queue):
-            tx.execute(KEEP_KEYS, (self.queue,))
-        tx.execute(FORGET_QUEUES_WITHOUT_KEYS)
+            tx.execute(sql.META_KEEP_KEYS, (self.queue,))
+        tx.execute(sql.META_PRUNE_KEPT_KEYS)
         if (self.queue,) not in tx.execute(sql.META_KEPT_KEYS).fetchall():
             tx.execute("DELETE FROM dedup WHERE queue=?", (self.queue,))
         for table in ("dead", "stage", "sink", "job_key", "queue_history"):
