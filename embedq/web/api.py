@@ -15,6 +15,7 @@ from http import HTTPStatus
 from importlib.resources import files
 from threading import Thread
 from typing import Any, Final
+from uuid import uuid4
 
 import msgspec
 from starlette.exceptions import HTTPException
@@ -75,6 +76,10 @@ _KEY_IGNORED: Final = (
     "the host runs an older version of embedq, which ignores the Idempotency-Key of a signal, so "
     "job %s can receive it again after continue_as; upgrade the host"
 )
+_MAY_HAVE_REPLACED: Final = (
+    "the failed job %s has accepted the signal %r, which replaces any earlier value; if each key "
+    "is a separate event, send signals with ?replace=false"
+)
 #: The part of a request that the `argument`, `what` or `limit` of an error refers to.
 _FIELDS: Final[dict[object, str]] = {
     **{name: name for name in (*NewJob.__struct_fields__, IDEMPOTENCY_KEY)},
@@ -126,9 +131,9 @@ class JobApi:
         if method == "POST" and self._policy.read_only:
             raise Problem(403, "this server is read-only, and accepts only GET requests")
         for name in request.query_params if request.scope["query_string"] else ():
-            if (handler, name) != ("status", "wait"):
-                detail = "only GET /jobs/ID has a query, wait; send other options in the body"
-                raise Problem(400, detail, name)
+            if (handler, name) not in {("status", "wait"), ("signal", "replace")}:
+                detail = "a query can have only wait for a status, or replace for a signal"
+                raise Problem(400, f"{detail}; send other options in the body", name)
         return await getattr(self, handler)(request, *match.groups())
 
     async def describe(self, request: Request) -> Document:
@@ -244,14 +249,22 @@ class JobApi:
     async def signal(self, request: Request, job_id: str, name: str) -> Document:
         """Send the body as a signal. An empty body means null."""
         value = bytes(await read_json(request, msgspec.Raw, b"null"))
+        given = request.query_params.getlist("replace") or ["true"]
+        if given not in (["true"], ["false"]):
+            raise Problem(400, "replace must be true or false", "replace")
+        replace = given == ["true"]
 
         def send() -> Document:
-            self._find(job_id)
+            has_failed = self._find(job_id).state == "failed"
             backend, key = self._backend(), request.headers.get(IDEMPOTENCY_KEY) or None
+            if key is None and not replace:  # Each such request is a new event.
+                key = uuid4().hex
             if key and not backend.supports(Feature.SIGNAL_KEYS):  # A refusal would lose it.
                 _log.warning(_KEY_IGNORED, job_id)
                 key = None
-            outcome = actions.signal(backend, job_id, name, value, key)
+            outcome = actions.signal(backend, job_id, name, value, key, replace=replace)
+            if replace and has_failed and outcome is SignalOutcome.STORED:
+                _log.warning(_MAY_HAVE_REPLACED, job_id, name)
             if outcome is SignalOutcome.KEY_REUSED:
                 detail = "the job has received another value with this key; only if this is a"
                 raise Problem(422, f"{detail} different event, use a new key", IDEMPOTENCY_KEY)

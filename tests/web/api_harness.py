@@ -57,9 +57,10 @@ class Api:
         assert response.status_code == 200, response.text
         return response.json()
 
-    def signal(self, job_id, name, value, key=None):
+    def signal(self, job_id, name, value, key=None, query=""):
         headers = {} if key is None else {"Idempotency-Key": key}
-        return self.request("POST", f"/jobs/{job_id}/signals/{name}", json=value, headers=headers)
+        path = f"/jobs/{job_id}/signals/{name}{query}"
+        return self.request("POST", path, json=value, headers=headers)
 
     def cancel(self, job_id, **body):
         return self.request("POST", f"/jobs/{job_id}/cancel", json=body or None)

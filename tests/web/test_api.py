@@ -664,12 +664,31 @@ def test_refusal_of_a_failed_job_says_how_to_correct_its_signal(broker, api):
     job_id = api.enqueue("shop.typed").json()["id"]
     api.signal(job_id, "paid", "one", "event-1")
     assert api.status(job_id, wait=20)["state"] == "failed"
-    refused = api.signal(job_id, "paid", 1, "event-2")
+    assert_problem(api.signal(job_id, "paid", 1, query="?replace=false"), 409)
+    refused = api.signal(job_id, "paid", 1, "event-2", "?replace=false")
     assert_problem(refused, 409)
     assert "use that event's key" in refused.json()["detail"]
-    assert api.signal(job_id, "paid", 1, "event-1").json()["duplicate"] is False
+    assert api.signal(job_id, "paid", 1, "event-1", "?replace=false").json()["duplicate"] is False
     broker.jobs.redrive([job_id])
     assert api.status(job_id, wait=20)["result"] == 1
+
+
+@pytest.mark.parametrize("query", ["", "?replace=true"])
+def test_client_with_a_new_key_for_each_request_can_correct_a_signal(broker, api, caplog, query):
+    broker.job(name="shop.typed")(lambda: embedq.wait_for("paid", int))
+    job_id = api.enqueue("shop.typed").json()["id"]
+    api.signal(job_id, "paid", "one", "request-1")
+    assert api.status(job_id, wait=20)["state"] == "failed"
+    assert api.signal(job_id, "paid", 1, "request-2", query).status_code == 200
+    assert "replace=false" in caplog.text
+    broker.jobs.redrive([job_id])
+    assert api.status(job_id, wait=20)["result"] == 1
+
+
+@pytest.mark.parametrize("value", ["no", "", "false&replace=true"])
+def test_invalid_replace_is_refused(api, value):
+    job_id = api.enqueue("shop.approve").json()["id"]
+    assert_problem(api.signal(job_id, "a", 1, query=f"?replace={value}"), 400, "replace")
 
 
 def test_repeated_signal_can_have_its_members_in_another_order(api):

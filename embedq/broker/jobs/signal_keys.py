@@ -46,6 +46,7 @@ class _SaveKeyedSignal(Op, msgspec.Struct):
     key: str
     queue: int
     expires: int
+    replace: bool
     outcome: SignalOutcome | None = None
 
     def execute(self, tx: Transaction) -> None:
@@ -57,8 +58,9 @@ class _SaveKeyedSignal(Op, msgspec.Struct):
         signal = self.signal
         if self._is_known(tx, signal.value):
             return SignalOutcome.REPEATED
-        signal.is_new_event = not self._is_known(tx, b"")
-        if not signal.is_new_event:
+        is_known = self._is_known(tx, b"")
+        signal.is_new_event = not (is_known or self.replace)
+        if is_known:
             # A failed job accepts a correction of the value that was sent with this key.
             stored = job.state == "failed" and get_signal(tx.connection, job.seq, signal.name)
             if not (stored and self._is_known(tx, stored)):
@@ -81,7 +83,9 @@ class _SaveKeyedSignal(Op, msgspec.Struct):
         return blake2b(content, digest_size=16, person=b"signal").hexdigest()
 
 
-def send_signal(engine: Core, seq: int, name: str, value: bytes, key: str) -> SignalOutcome | None:
+def send_signal(
+    engine: Core, seq: int, name: str, value: bytes, key: str, *, replace: bool
+) -> SignalOutcome | None:
     """Implement `Admin.job_signal_once`."""
     check_signal(name, value, engine.limits)
     now, read = engine.now_ms(), engine.reader.read
@@ -93,6 +97,7 @@ def send_signal(engine: Core, seq: int, name: str, value: bytes, key: str) -> Si
         f"{read(job_queries.first_seq, seq)} {key}",
         queue.id,
         now + max(_KEY_WINDOW_MS, queue.policy.dedup_window_ms),
+        replace,
     )
     outcome = commit_once(engine, StoreOnlyTask(op, len(value)), lambda: op.outcome)
     return None if outcome is None else SignalOutcome(outcome)

@@ -220,7 +220,13 @@ def _redacted(names: dict[int, list[str]], hide: Hide) -> list[str]:
 
 
 def signal(
-    backend: Backend, job_id: str, name: str, text: bytes, key: str | None = None
+    backend: Backend,
+    job_id: str,
+    name: str,
+    text: bytes,
+    key: str | None = None,
+    *,
+    replace: bool = True,
 ) -> SignalOutcome | None:
     """Send JSON text as a signal, and return the outcome if it has a key.
 
@@ -242,17 +248,17 @@ def signal(
     if key is None:
         if backend.admin.job_signal(seq, name, value):
             return None
-    elif outcome := backend.admin.job_signal_once(seq, name, value, key):
+    elif outcome := backend.admin.job_signal_once(seq, name, value, key, replace=replace):
         return outcome
     state = existing(backend.admin.job_get(seq), job_id).state
     problem = "its wait has already ended, or it has another value or a step with this name"
     hint = "a job accepts one value for each name of a wait_for(), until the wait times out"
     if state == "failed":
         hint += f"; to repeat a wait that has timed out, redrive with --reopen {quote(name)} first"
-    if state == "failed" and key is not None:
+    if state == "failed" and not replace:
         problem += (
             "; the job has failed, so send a new event again after the redrive; only to correct "
-            "the event that the job has, use that event's key, or none if it had none"
+            "the event that the job has, use that event's key or omit replace=false"
         )
     if state in {"succeeded", "cancelled"}:
         problem, hint = f"its state is {state}", "only an unfinished or failed job accepts signals"
