@@ -22,6 +22,7 @@ COMMITS = {
     "0.4.0": "cd9a76a83c0cb46dd276d0362d937160d7fcd0a6",
     "0.5.0": "c2a888fb6075896ef04400882e2cb66a3ac82976",
     "0.6.0": "2e2112ab9bd2d3fac84643bc881eb49ed2aedba2",
+    "0.7.0": "fb762e36ea445ca4a550e6fd39773459a1068de2",
 }
 #: Newest first, because CI runs only the first cases of a slow test.
 VERSIONS = list(reversed(COMMITS))
