@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple, NoReturn, TypeVar
 
 from embedq.app.broker import Broker
 from embedq.broker.dispositions import RELEASED, Disposition, Nack, Rejected, Released, Suspended
@@ -88,6 +88,7 @@ class InlineConsumer(Runner):
         self._is_fair = any(limit.fair for limit in spec.limits)
         rng = random.Random(0)  # noqa: S311 - reproducible retry jitter
         super().__init__(engine, self._group, spec, rng, broker.consumers.hooks)
+        self.stop_consumer = _raise  # otherwise the sandbox would repeat the call
 
     def raised(self, invocation: Invocation, error: BaseException) -> Settlements:
         """Keep the exception for the test to inspect."""
@@ -174,6 +175,10 @@ class InlineConsumer(Runner):
         outcome = _outcome(lease, disposition)
         message_id = self._engine.ids.encode(lease.seq)
         return Attempt(spec.queue, spec.group, message_id, body, lease.attempt, outcome, error)
+
+
+def _raise(error: Exception) -> NoReturn:
+    raise error
 
 
 def _ends_test(error: BaseException) -> bool:

@@ -7,6 +7,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
+from uuid import uuid4
 from weakref import WeakKeyDictionary
 
 from embedq.spark.sessions import is_connect
@@ -76,6 +77,21 @@ def _registry(session: Any, kind: str) -> Any:
 
 def _connect_view(name: str) -> Definition:
     return Definition(0, lambda _target: None, lambda target: target.catalog.dropTempView(name))
+
+
+def copy_connect_view(source: Any, target: Any, name: str) -> None:
+    """Copy a view between two Connect sessions, which have only global views in common."""
+    from pyspark.errors import AnalysisException  # noqa: PLC0415
+
+    database, transfer = source.conf.get("spark.sql.globalTempDatabase"), f"embedq_{uuid4().hex}"
+    quoted = "`" + name.replace("`", "``") + "`"
+    try:
+        source.table(quoted).createGlobalTempView(transfer)
+        target.table(f"`{database}`.{transfer}").createOrReplaceTempView(quoted)
+    except AnalysisException:  # a table that the view reads has been dropped
+        target.catalog.dropTempView(name)
+    finally:
+        source.catalog.dropGlobalTempView(transfer)
 
 
 def _view(session: Any, name: str) -> Definition | None:

@@ -6,85 +6,133 @@ would change the settings of another receives a copy of that session instead.
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Final, NoReturn
+import functools
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
 
-from embedq.errors import SparkFailed
-from embedq.spark import sessions, settings, stale_objects
+from embedq.spark import sessions
 from embedq.spark.consumers import state
-from embedq.spark.consumers.scope import Scope, entered
+from embedq.spark.consumers.inheritance import Factory, FactoryRecord, inherit
+from embedq.spark.consumers.scope import Scope, wrap_catalogs
 from embedq.spark.consumers.sharing import SharedSession
-from embedq.spark.sessions import SESSION_LOCK, is_alive
+from embedq.spark.sessions import is_alive
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
+    from pyspark.sql.conf import RuntimeConfig
 
-_log = logging.getLogger("embedq.spark")
-
-#: How often a factory may return a stopped session. The application may be replacing it.
-_MAX_STOPPED_SESSIONS: Final = 5
+_CACHED_FUNCTION: Final[type[Any]] = type(functools.cache(object))
 #: The sessions that factories have produced. `SESSION_LOCK` guards the list.
 _shared: list[SharedSession] = []
 
 
-class SessionUnavailable(Exception):
-    """The session factory raised or returned a stopped session."""
-
-
-def check_submit() -> None:
-    """Raise SparkFailed if this process has outlived its spark-submit."""
-    if settings.has_submit_exited():
-        raise SparkFailed(
-            "the JVM of spark-submit has exited, and this process cannot start another",
-            hint="run spark-submit again, for example from a process supervisor",
-        )
+def forget_file_listings(writer: SparkSession) -> None:
+    """Let the other sessions see what one session has written to their tables."""
+    for other in _shared:
+        if other.session is not writer:
+            other.forget_file_listings()
 
 
 def _shared_session(session: SparkSession) -> SharedSession:
-    if not any(each.session is session for each in _shared):
-        _shared.append(SharedSession(session))
-    return next(each for each in _shared if each.session is session)
+    for each in _shared:
+        if state.is_same(session, each.session):
+            return each
+    _shared.append(SharedSession(session))
+    return _shared[-1]
 
 
-class _FactoryCall(Scope):
+class FactoryCall(Scope):
     """One call of a factory, and the settings that it requests."""
 
-    def __init__(self, factory: Callable[[], SparkSession], *, is_isolated: bool) -> None:
+    def __init__(
+        self, factory: Factory, declared: Sequence[Factory], *, is_isolated: bool
+    ) -> None:
+        """Read the state before the call. `declared` has the factories of all handlers."""
         super().__init__(None)
+        #: Set if `getOrCreate()` has raised because the session could not be copied.
+        self.copy_error: Exception | None = None
         self._factory, self._is_isolated = factory, is_isolated
-        self._requested: set[str] = set()
+        self._record = FactoryRecord(factory)
+        self._other_factories = [each for each in declared if each != factory]
+        self._first_options: Mapping[str, str] = {}
         #: The settings of a session that the factory has started.
         self._initial: Mapping[str, str] = {}
-        _shared[:] = [each for each in _shared if each.factories and is_alive(each.session)]
+        in_use = {x for each in _shared if each.factories for x in (each, each.root)}
+        _shared[:] = [each for each in _shared if each in in_use and is_alive(each.session)]
         self._default = sessions.default_session()
         if self._default is not None:
             _shared_session(self._default)
         self._before = {each.session: state.read_settings(each.session) for each in _shared}
-        self._definitions = {each: each.definitions() for each in _shared if each.factories}
+        self._definitions = {each: each.definitions() for each in _shared}
+        earlier = [record for each in _shared for record in each.factories]
+        self._existing = {*self._before, *(used for each in earlier for used in each.used)}
+        self._record.cached = {each: {} for each in self._newly_cached()}
+        if self._other_factories:
+            wrap_catalogs()
 
-    def note_setting(self, key: str) -> None:
-        self._requested.add(key)
+    def note_setting(self, conf: RuntimeConfig, key: str) -> None:
+        """Record that the factory names a setting, even if it does not change the value."""
+        self._note_caches()
+        assigned = self._record.assigned
+        if key not in assigned:
+            assigned[key] = set()  # `finish` adds the last value
+        elif (value := conf.get(key, None)) is not None:
+            assigned[key].add(value)
+
+    def note_statement(self, session: SparkSession, statement: str) -> None:
+        """Record the setting that a statement names."""
+        if (key := state.named_setting(statement)) is not None:
+            self.note_setting(session.conf, key)
+
+    def _newly_cached(self) -> list[Factory]:
+        """Return the factories whose `functools.cache` is full, and not yet in the record."""
+        caches = [each for each in self._other_factories if isinstance(each, _CACHED_FUNCTION)]
+        full = [each for each in caches if each.cache_info().currsize]
+        return [each for each in full if each not in self._record.cached]
+
+    def _note_caches(self) -> None:
+        """Record the settings of a cached factory that this one has called, and may extend."""
+        if self.session is not None:
+            for each in self._newly_cached():
+                self._record.cached[each], _ = self._read_changes(self.session)
+
+    def _read_changes(self, session: SparkSession) -> tuple[state.Settings, state.Settings]:
+        """Return the settings that the call has named or changed, and the values it replaced."""
+        now = state.read_settings(session)
+        replaced = state.changed_settings(self._before.get(session, now), now)
+        keys = {*self._record.options, *self._record.assigned, *replaced}
+        return {key: now.get(key) for key in keys}, replaced
 
     def get_or_create(
         self, options: Mapping[str, str], original: Callable[[], SparkSession]
     ) -> SparkSession:
-        self._requested.update(options)
+        """Apply the options to a session on which no call needs other values."""
+        self._note_caches()
+        self._record.options.update(options)
         if self.session is None and self._default is not None and is_alive(self._default):
-            self.session = self._select(_shared_session(self._default), options)
+            try:
+                self.session = self._select(_shared_session(self._default), options)
+            except Exception as error:
+                self.copy_error = error
+                raise
             sessions.set_active(self.session)
         self.session = session = super().get_or_create(options, original)
         if session not in self._before:
             self._before[session] = state.read_settings(session)
             self._initial = options
-        return session
+        used = self._record.used
+        if not used or not state.is_same(session, used[-1]):
+            self._first_options = options
+            # If another factory returns the object from a cache, it identifies this call.
+            needs_alias = self._other_factories and session in self._existing
+            used.append(state.alias(session) if needs_alias else session)
+        return used[-1]
 
     def _select(self, default: SharedSession, options: state.Settings) -> SparkSession:
         """Return a session to which the options can be applied without affecting any call."""
         family = [] if self._is_isolated else [x for x in _shared if default in (x, x.origin)]
         for each in family:
-            if self._factory in each.factories:
+            if any(record.factory == self._factory for record in each.factories):
                 return each.session
         for each in family:
             if not each.conflicts_with(options):
@@ -93,114 +141,62 @@ class _FactoryCall(Scope):
 
     def _separate(self, shared: SharedSession) -> SharedSession:
         session = shared.blank_copy(is_isolated=self._is_isolated)
-        separate = SharedSession(session, None if self._is_isolated else shared.origin or shared)
+        separate = SharedSession(session, shared, is_isolated=self._is_isolated)
         self._before[session] = state.read_settings(session)
+        self._definitions[separate] = separate.definitions()
         _shared.append(separate)
         return separate
 
-    def finish(self, session: SparkSession) -> SharedSession:
-        """Return the session for the calls of the factory, which has returned `session`."""
-        shared, now = _shared_session(session), state.read_settings(session)
-        changes = state.changed_settings(self._before.get(session, now), now)
-        own = {key: now.get(key) for key in {*self._requested, *changes}}
-        if (definitions := self._definitions.get(shared)) is not None:
-            shared.keep_definitions(definitions)
+    def finish(self, returned: SparkSession, handler: str) -> SharedSession:
+        """Return the session for the calls of the factory, given its result."""
+        shared = _shared_session(returned)
+        session = shared.session
+        self._note_caches()
+        self._transfer_settings(shared)
+        named, replaced = self._read_changes(session)
+        earlier = [x for each in _shared if each.root is shared.root for x in each.factories]
+        kept = None if returned in self._record.used else returned
+        inherited = inherit(self._factory, named, earlier, kept)
+        self._complete_record(returned, {**inherited.settings, **named}, replaced)
         if session is self.session:
             defaults = sessions.defaults_of(session)
             shared.originals |= {key: defaults.get(key) for key in self._initial}
-        if shared.factories:  # the factory may have bypassed `_select` with `conf.set()`
-            state.write_settings(session, changes)
-            if self._is_isolated or shared.conflicts_with(own):
+            self._definitions.setdefault(shared, {})  # the factory has started the session
+        if (definitions := self._definitions.get(shared)) is not None:
+            shared.keep_definitions(definitions)
+        # The factory may have bypassed `_select` with `conf.set()` or a cached session.
+        if shared.factories or (inherited.settings and shared is shared.root):
+            state.write_settings(session, replaced)
+            if self._needs_copy(shared):
                 shared = self._separate(shared)
-                changes = {key: self._before[shared.session].get(key) for key in own}
-            state.write_settings(shared.session, own)
-        shared.originals = changes | shared.originals
-        shared.settings |= own
-        shared.factories.append(self._factory)
+                replaced = {key: self._before[shared.session].get(key) for key in named}
+            state.write_settings(shared.session, named)
+        shared.add_factory(self._record, inherited.settings, replaced)
+        inherited.warn(self._factory, handler, shared.session)
         return shared
 
+    def _transfer_settings(self, target: SharedSession) -> None:
+        """Repeat what the factory has set in a copy, if it returns the session of a variable."""
+        if self.session is None or self.session is target.session or not is_alive(self.session):
+            return
+        if _shared_session(self.session).root is target.root:
+            values, changed = self._read_changes(self.session)
+            _, changed_in_target = self._read_changes(target.session)
+            keys = {*self._record.options, *changed} - changed_in_target.keys()
+            state.write_settings(target.session, {key: values[key] for key in keys})
 
-class SessionProvider:
-    """Caches the result of the application's session factory until the session is lost."""
+    def _needs_copy(self, shared: SharedSession) -> bool:
+        if not shared.factories:  # inherited settings must not change the application's session
+            return True
+        return self._is_isolated or shared.conflicts_with(self._record.settings)
 
-    def __init__(self, factory: Callable[[], SparkSession], mode: str | None) -> None:
-        self._factory, self._mode = factory, mode
-        self._source: SharedSession | None = None
-        self._stopped_sessions = 0
-        self._warned: set[str] | None = set() if mode is None else None
-
-    def get(self) -> SharedSession:
-        """Return a live session for `use`, calling the factory if needed.
-
-        Raises:
-            SessionUnavailable: A later call may succeed.
-            SparkFailed: This process cannot get a session anymore.
-        """
-        source = self._source
-        if source is not None and is_alive(source.session):
-            return source
-        with SESSION_LOCK:
-            if self._source is None or self._source is source:  # no other thread has replaced it
-                self._source = self._create()
-            return self._source
-
-    def is_running(self) -> bool:
-        """Return whether the session that `get` last returned is alive."""
-        return self._source is not None and is_alive(self._source.session)
-
-    def _create(self) -> SharedSession:
-        sessions.discard_lost_session()
-        if self._source is not None and sessions.default_session() is None:
-            stale_objects.reset_functions()  # the JVM may have outlived their context
-        call = _FactoryCall(self._factory, is_isolated=self._mode == "isolated")
-        stale_objects.take_error()  # checking a lost session also raises it
-        try:
-            with entered(call):
-                session = self._factory()
-        except Exception as error:
-            check_submit()
-            if stale_objects.take_error() is not None:
-                self._reject_stopped_session()
-            text = f"{type(error).__name__}: {error}"
-            raise SessionUnavailable(f"the session factory failed: {text}") from error
-        if not is_alive(session):
-            self._reject_stopped_session()
-        self._stopped_sessions = 0
-        shared = call.finish(session)
-        if self._mode != "isolated":
-            return shared
-        if not state.can_copy(session):
-            raise SparkFailed(
-                'with Spark Connect, spark_session="isolated" requires PySpark 4.1 or later',
-                hint='upgrade PySpark and the server, or use spark_session="shared"',
-            )
-        return SharedSession(state.template(shared.session))
-
-    def _reject_stopped_session(self) -> NoReturn:
-        self._stopped_sessions += 1
-        text = "the session factory did not return a running session"
-        remedy = "it must call embedq.spark.session() or getOrCreate() each time"
-        if self._stopped_sessions >= _MAX_STOPPED_SESSIONS:
-            raise SparkFailed(text, hint=f"restart the process; to recover without that, {remedy}")
-        raise SessionUnavailable(f"{text}; {remedy}")
-
-    @contextmanager
-    def use(self, source: SharedSession, handler: str) -> Iterator[SparkSession]:
-        """Yield the session for one call of a handler."""
-        stack = ExitStack()
-        session = stack.enter_context(
-            state.isolated(source.session)
-            if self._mode == "isolated"
-            else source.use(handler, self._warned)
-        )
-        try:
-            yield session
-        finally:
-            try:
-                stack.close()
-                for other in _shared:
-                    if other.session is not session:
-                        other.forget_file_listings()
-            except Exception:  # noqa: BLE001 - the outcome of the call stands
-                if is_alive(source.session):
-                    _log.exception("cannot clean up the Spark session of %s", handler)
+    def _complete_record(
+        self, returned: SparkSession, settings: state.Settings, replaced: state.Settings
+    ) -> None:
+        record = self._record
+        record.settings = settings
+        record.used.append(returned)
+        record.created = [each for each in record.used if each not in self._existing]
+        record.initial = {key: self._first_options.get(key, old) for key, old in replaced.items()}
+        for key in record.assigned.keys() | (replaced.keys() - record.options.keys()):
+            record.assigned.setdefault(key, set()).add(settings[key])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import re
 import threading
 from collections import OrderedDict
 from collections.abc import Callable
@@ -15,7 +16,6 @@ from embedq.errors import SparkFailed, StaleLease
 from embedq.lifecycle import Reason
 from embedq.policy import matches_retry_on
 from embedq.spark import settings, stale_objects
-from embedq.spark.consumers.factories import SessionProvider, SessionUnavailable, check_submit
 from embedq.spark.consumers.monitor import (
     MONITOR,
     STOP_TIMEOUT_S,
@@ -25,6 +25,7 @@ from embedq.spark.consumers.monitor import (
     labels_for,
 )
 from embedq.spark.consumers.progress import ProgressWriter
+from embedq.spark.consumers.provider import SessionProvider, SessionUnavailable, check_submit
 from embedq.spark.consumers.scope import Scope, activated
 from embedq.spark.dependencies import require
 from embedq.spark.sessions import is_alive, is_connect
@@ -57,6 +58,12 @@ _SHUTDOWN_MESSAGES: Final = (
     "SparkContext has been shutdown",
     "Cannot call methods on a stopped SparkContext",
     "cancelled because SparkContext was shut down",
+)
+#: How py4j, the JVM and a Connect server report a method that is missing or forbidden. py4j's
+#: message "does not exist in the JVM" is not included, because a dead JVM also causes it.
+_MISSING_METHOD: Final = re.compile(
+    r"(Method|Constructor) \S+\(.*\) does not exist"
+    r"|(Py4JSecurityException|NoSuchMethodError|Method not found): [^\n\"]*"
 )
 _MAX_CHAIN_LENGTH: Final = 10
 
@@ -178,7 +185,7 @@ class SparkHarness:
         timeout, run.deadline = run.route.timeout, None
         with ExitStack() as stack:
             try:
-                source = self.sessions.get()
+                source = self.sessions.get(_describe(runner, run))
                 limit = _HANDLERS_PER_CORE * _cores(source.session)
                 if not _LIMITER.enter(limit, lambda: run.cancel_reason is not None or run.taken):
                     return runner.abandoned(run, "drain")
@@ -189,6 +196,8 @@ class SparkHarness:
             except SessionUnavailable as error:
                 return self._on_unavailable(runner, run, error)
             except Exception as error:
+                if (unsupported := _unsupported_build(error)) is not None:
+                    return _stop_consumer(runner, run, unsupported)
                 if self.sessions.is_running() and not is_session_lost(error):
                     raise
                 return self._on_unavailable(runner, run, error)
@@ -219,14 +228,18 @@ class SparkHarness:
         MONITOR.add(job)
         failure: BaseException | None = None
         value: object = None
+        has_started = False
         try:
             with job.track(), activated(scope, session):
+                has_started = True
                 value = handler()
         except BaseException as error:  # noqa: BLE001 - any exception fails the message
             failure = error
         finally:
             MONITOR.remove(job)
             self._local.session = None
+        if not has_started and failure and (unsupported := _unsupported_build(failure)):
+            return _stop_consumer(runner, run, unsupported)
         settlements = self._settle(runner, run, supervisor, value, failure)
         if not _settled(run):
             job.store_progress()
@@ -378,6 +391,17 @@ def _emit_job_event(runner: Runner, job: Job, event: str, **fields: object) -> N
 def _emit_spark_lost(runner: Runner, error: BaseException) -> None:
     info = describe_error(error)
     runner.emit("spark_lost", error=f"{info.type}: {info.message}"[:200])
+
+
+def _unsupported_build(error: BaseException) -> SparkFailed | None:
+    """Return the reason to stop if embedq's own code has failed for lack of a JVM method."""
+    if (match := _MISSING_METHOD.search(describe_error(error).message)) is None:
+        return None
+    return SparkFailed(
+        f"this Spark build lacks a method that embedq needs: {match[0]}",
+        hint="use a supported version of Apache Spark; if the build cannot clone a session, give "
+        'all handlers the same factory and spark_session="shared"',
+    )
 
 
 def is_session_lost(error: BaseException) -> bool:

@@ -3,7 +3,9 @@
 `getOrCreate()`, `getActiveSession()` and `RDD.toDF()` know one classic session per process, and
 PySpark has no extension point for them, so this module wraps them. Outside a call or a factory,
 they behave as before. Python does not record which call has started a thread or submitted a
-function to a thread pool, so those two methods are wrapped as well.
+function to a thread pool, so those methods are wrapped as well.
+
+The set of wrapped functions is closed. docs/reference/spark.md lists it.
 """
 
 # ruff: noqa: ANN401, PLC0415, SLF001
@@ -17,16 +19,19 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from contextvars import ContextVar
+from types import MethodType
 from typing import TYPE_CHECKING, Any, Final
 from uuid import uuid4
 
 from embedq.errors import UsageError
 from embedq.spark.consumers import state
+from embedq.spark.consumers.wrapping import wrap
 from embedq.spark.sessions import default_session, is_alive, is_connect
 from embedq.support.imports import imported_module
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
+    from pyspark.sql.conf import RuntimeConfig
 
 #: The local property through which an `InheritableThread` finds the scope of its parent.
 _PROPERTY: Final = "embedq.scope"
@@ -36,7 +41,8 @@ _USE_OWN_SESSION: Final = (
 )
 _CURRENT: Final[ContextVar[Scope | None]] = ContextVar("embedq.spark.scope", default=None)
 _inheritable: dict[str, Scope] = {}
-_wrapped: set[Callable[..., Any]] = set()
+#: Its attribute `label` is what the thread must call before its next command to the JVM.
+_pending = threading.local()
 
 
 class Scope:
@@ -71,8 +77,11 @@ class Scope:
         state.write_settings(session, options)
         return session
 
-    def note_setting(self, key: str) -> None:
-        """Record a call of `conf.set()`."""
+    def note_setting(self, conf: RuntimeConfig, key: str) -> None:
+        """Record that a setting is about to be assigned."""
+
+    def note_statement(self, session: SparkSession, statement: str) -> None:
+        """Record that an SQL statement is about to run."""
 
 
 def current_scope() -> Scope | None:
@@ -113,8 +122,9 @@ def _current(scope: Scope | None) -> Iterator[None]:
 @contextmanager
 def activated(scope: Scope, session: SparkSession) -> Iterator[None]:
     """Enter a handler's scope. With Connect, make its session the active one of this thread."""
-    _wrap(ThreadPoolExecutor, "submit", _submit)
-    _wrap(threading.Thread, "start", _start_thread)
+    wrap(ThreadPoolExecutor, "submit", _submit)
+    wrap(threading.Thread, "start", _start_thread)
+    wrap(threading.Timer, "start", _start_thread)  # OpenTelemetry gives it its own method
     if is_connect(session):
         thread = type(session)._active_session  # type: ignore[attr-defined]
         before, thread.session = getattr(thread, "session", None), session
@@ -138,60 +148,80 @@ def _wrap_entry_points() -> None:
     import pyspark
     from pyspark.sql import SparkSession, conf, session as classic
 
-    _wrap(SparkSession.Builder, "getOrCreate", _get_or_create)
-    _wrap(SparkSession, "getActiveSession", _get_active_session)
-    _wrap(conf.RuntimeConfig, "set", _set)
-    _wrap(SparkSession, "sql", _query)
-    _wrap(SparkSession, "table", _query)
+    wrap(SparkSession.Builder, "getOrCreate", _get_or_create)
+    wrap(SparkSession, "getActiveSession", _get_active_session, is_class_method=True)
+    wrap(conf.RuntimeConfig, "set", _set)
+    wrap(SparkSession, "sql", _sql)
+    wrap(SparkSession, "table", _query)
     if hasattr(pyspark, "SparkContext"):  # a Connect-only installation has none
-        _wrap(pyspark.SparkContext, "stop", _stop)
+        wrap(pyspark.SparkContext, "stop", _stop)
         if state.COPIES:  # otherwise each new session binds `toDF` to itself
             vars(classic)["_monkey_patch_RDD"] = lambda _session: None
             pyspark.RDD.toDF = _to_dataframe  # type: ignore[assignment,method-assign]
     if (connect := imported_module("pyspark.sql.connect.session")) is not None:
         from pyspark.sql.connect.catalog import Catalog
 
-        _wrap(connect.SparkSession.Builder, "getOrCreate", _get_or_create)
-        _wrap(connect.SparkSession, "stop", _stop)
-        _wrap(connect.SparkSession, "sql", _query)
-        _wrap(connect.SparkSession, "table", _query)
-        _wrap(connect.RuntimeConf, "set", _set)
-        _wrap(connect.DataFrame, "persist", state.record_persist)
-        _wrap(Catalog, "cacheTable", state.record_cache_table)
+        wrap(connect.SparkSession.Builder, "getOrCreate", _get_or_create)
+        wrap(connect.SparkSession, "stop", _stop)
+        wrap(connect.SparkSession, "sql", _sql)
+        wrap(connect.SparkSession, "table", _query)
+        wrap(connect.RuntimeConf, "set", _set)
+        wrap(connect.DataFrame, "persist", state.record_persist)
+        wrap(Catalog, "cacheTable", state.record_cache_table)
 
 
-def _wrap(cls: type, name: str, wrapper: Callable[..., Any]) -> None:
-    """Replace a method with `wrapper`, whose first argument is the original method."""
-    if getattr(member := vars(cls)[name], "__func__", member) in _wrapped:
-        return
-    original = getattr(member, "__func__", member)
-
-    @functools.wraps(original)
-    def method(*args: Any, **kwargs: Any) -> Any:
-        return wrapper(original, *args, **kwargs)
-
-    _wrapped.add(method)
-    setattr(cls, name, classmethod(method) if isinstance(member, classmethod) else method)
+def wrap_catalogs() -> None:
+    """Let a factory's scope notice that it selects the database that another has selected."""
+    for name in ("pyspark.sql.catalog", "pyspark.sql.connect.catalog"):
+        if (module := imported_module(name)) is not None:
+            wrap(module.Catalog, "setCurrentCatalog", _select_database)
+            wrap(module.Catalog, "setCurrentDatabase", _select_database)
 
 
 def _in_scope(scope: Scope, function: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
-    """Call a function on another thread than the handler's, and label its Spark jobs."""
-    with _current(scope), ExitStack() as stack:
+    """Call a function on another thread than the handler's, and label its Spark jobs.
+
+    With classic Spark, the labels cost dozens of round trips, so they wait for the function's
+    first use of the JVM. They are not kept for the thread's next function, because this one can
+    change them, and the next one can belong to the application.
+    """
+
+    def label() -> None:
         with suppress(Exception):  # the session has ended, and the function may not need it
             if scope.label is not None:
                 stack.enter_context(scope.label())
-        return function(*args, **named)
+
+    with _current(scope), ExitStack() as stack:
+        if scope.session is None or is_connect(scope.session):
+            label()
+        else:
+            from py4j.java_gateway import GatewayClient
+
+            wrap(GatewayClient, "send_command", _send_command)
+            _pending.label = label
+        try:
+            return function(*args, **named)
+        finally:
+            _pending.label = None
+
+
+def _send_command(original: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
+    if (label := getattr(_pending, "label", None)) is not None:
+        _pending.label = None
+        label()
+    return original(*args, **named)
 
 
 def _start_thread(original: Callable[..., None], thread: threading.Thread) -> None:
     if (scope := _python_scope()) is not None and scope.label is not None:
         run = thread.run
 
-        def run_in_scope() -> None:
+        def run_in_scope(_self: threading.Thread) -> None:
             vars(thread).pop("run", None)  # it is a reference cycle
             _in_scope(scope, run)
 
-        vars(thread)["run"] = run_in_scope
+        # It must be a method, because Sentry calls its function with the thread.
+        vars(thread)["run"] = MethodType(run_in_scope, thread)
     original(thread)
 
 
@@ -216,7 +246,16 @@ def _get_active_session(original: Callable[..., Any], cls: Any) -> Any:
         return scope.copy
     # `createDataFrame()` makes its session the active one of all threads.
     session = original(cls)
-    return cls._instantiatedSession if session in state.COPIES else session
+    if session in state.COPIES or state.is_same(session, cls._instantiatedSession):
+        return cls._instantiatedSession
+    return session
+
+
+def _sql(original: Callable[..., Any], session: Any, /, *args: Any, **named: Any) -> Any:
+    statement = args[0] if args else named.get("sqlQuery")
+    if (scope := _CURRENT.get()) is not None and isinstance(statement, str):
+        scope.note_statement(session, statement)
+    return _query(original, session, *args, **named)
 
 
 def _query(original: Callable[..., Any], session: Any, /, *args: Any, **named: Any) -> Any:
@@ -226,7 +265,7 @@ def _query(original: Callable[..., Any], session: Any, /, *args: Any, **named: A
         if session in state.RUNS:
             text = f"{scope.handler} has used the session of another isolated run"
             raise UsageError(f"{text}, which has that run's views", hint=_USE_OWN_SESSION)
-        if session is default_session():
+        if state.is_same(session, default_session()):
             _warn_about_original(scope.handler)
     return original(session, *args, **named)
 
@@ -245,10 +284,18 @@ def _to_dataframe(rdd: Any, schema: Any = None, sampleRatio: Any = None) -> Any:
     return SparkSession.active().createDataFrame(rdd, schema, sampleRatio)
 
 
-def _set(original: Callable[..., None], conf: object, key: str, value: object) -> None:
-    original(conf, key, value)
+def _set(original: Callable[..., None], conf: RuntimeConfig, key: str, value: object) -> None:
     if (scope := _CURRENT.get()) is not None:
-        scope.note_setting(key)
+        scope.note_setting(conf, key)
+    original(conf, key, value)
+
+
+def _select_database(
+    original: Callable[..., Any], catalog: Any, /, *args: Any, **named: Any
+) -> Any:
+    if (scope := _CURRENT.get()) is not None:
+        scope.note_setting(catalog._sparkSession.conf, state.DATABASE)
+    return original(catalog, *args, **named)
 
 
 def _stop(original: Callable[..., None], stopped: object) -> None:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cache
 from typing import TYPE_CHECKING, Any, cast
 
+from embedq.app.settings import TEST_DIRECTORY
 from embedq.spark.consumers import state
 from embedq.spark.consumers.definitions import (
     VIEW,
@@ -17,9 +19,11 @@ from embedq.spark.consumers.definitions import (
     HandlerChanges,
     Key,
     changed_keys,
+    copy_connect_view,
     read_definitions,
     redefine,
 )
+from embedq.spark.consumers.inheritance import FactoryRecord
 from embedq.spark.sessions import is_alive, is_connect
 from embedq.support.locks import new_rlock
 
@@ -46,13 +50,24 @@ class _Period:
 class SharedSession:
     """The session of factories whose settings agree.
 
-    If other settings were already in use, it is a copy of `origin`, with common definitions.
+    If other settings were already in use, or a handler is isolated, it is a copy of `parent`.
     """
 
-    def __init__(self, session: SparkSession, origin: SharedSession | None = None) -> None:
+    def __init__(
+        self,
+        session: SparkSession,
+        parent: SharedSession | None = None,
+        *,
+        is_isolated: bool = False,
+    ) -> None:
         self.session = session
-        self.origin = origin
-        self.factories: list[Callable[[], SparkSession]] = []
+        self._parent = parent
+        #: The session that is not a copy.
+        self.root: SharedSession = self if parent is None else parent.root
+        origin = None if parent is None or is_isolated else parent.origin or parent
+        #: The session with which a shared copy has common definitions.
+        self.origin: SharedSession | None = origin
+        self.factories: list[FactoryRecord] = []
         #: The settings of the factories.
         self.settings: dict[str, str | None] = {}
         #: The values that settings had before a factory or handler changed them.
@@ -65,6 +80,55 @@ class SharedSession:
         self._can_inspect = True
         self._has_had_calls = False
         self._common = {} if origin is None else read_definitions(session)
+        self._factory_definitions: dict[Key, Definition] = {}
+        #: The definitions that an isolated copy has from its parent, and the sandbox at that time.
+        self._copied = self.definitions() if is_isolated else None
+        self._sandbox = os.environ.get(TEST_DIRECTORY)
+
+    def add_factory(
+        self, record: FactoryRecord, inherited: state.Settings, replaced: state.Settings
+    ) -> None:
+        """Add a factory that has `replaced` some values, and apply those that it has inherited."""
+        # A running call may have changed a setting that was applied before.
+        if missing := dict(inherited.items() - self.settings.items()):
+            before = state.read_settings(self.session)
+            state.write_settings(self.session, missing)
+            self.originals = {key: before.get(key) for key in missing} | self.originals
+        self.originals = {**replaced, **self.originals}
+        self.settings |= record.settings
+        self.factories.append(record)
+
+    def follow_sandbox(self) -> None:
+        """In a new sandbox, give an isolated copy the definitions that the tests have changed."""
+        sandbox = os.environ.get(TEST_DIRECTORY)
+        if self._parent is None or sandbox == self._sandbox:
+            return
+        self._parent.follow_sandbox()
+        with self._lock:
+            self._exchange_definitions()
+            if self._copied is not None and sandbox != self._sandbox:
+                self._copied = self._update_definitions(self._parent, self._copied)
+            self._sandbox = sandbox
+
+    def _update_definitions(self, parent: SharedSession, before: Definitions) -> Definitions:
+        """Repeat the parent's changes, except those of factories, and return its definitions."""
+        source = parent.blank_copy(is_isolated=True)
+        try:
+            now, own = read_definitions(source), read_definitions(self.session)
+            # Spark Connect does not reveal that a view has been replaced.
+            keys = [*{*before, *now}] if is_connect(source) else changed_keys(before, now)
+            for key in keys:
+                latest = now.get(key) or before[key]
+                is_from_factory = latest == parent._factory_definitions.get(key)
+                if is_from_factory or key in self._factory_definitions:
+                    continue
+                if is_connect(source) and key in now:
+                    copy_connect_view(source, self.session, key[1])
+                else:
+                    redefine(self.session, own.get(key), now.get(key))
+            return now
+        finally:
+            state.close(source)
 
     def blank_copy(self, *, is_isolated: bool) -> SparkSession:
         """Return a copy without the settings of factories and handlers.
@@ -94,8 +158,11 @@ class SharedSession:
     def keep_definitions(self, before: Definitions) -> None:
         """Attribute the changes since `before` to a factory, even if calls were running."""
         with self._lock:
-            now = read_definitions(self.session)
+            if (now := self.definitions()) is None:
+                return
             for key in changed_keys(before, now):
+                if key in now:
+                    self._factory_definitions[key] = now[key]
                 self._handler_changes.forget(key)
                 if self._period is not None and (known := self._period.definitions) is not None:
                     known.pop(key, None)

@@ -8,6 +8,7 @@ Spark has no public API for most of this.
 from __future__ import annotations
 
 import atexit
+import re
 from collections.abc import Callable, Iterator, Mapping
 from concurrent import futures
 from contextlib import contextmanager, suppress
@@ -31,13 +32,14 @@ COPIES: Final[WeakSet[SparkSession]] = WeakSet()
 #: Those of them that `isolated` has yielded.
 RUNS: Final[WeakSet[SparkSession]] = WeakSet()
 #: The catalog and database that `USE` has selected. This module treats them as a setting.
-_DATABASE: Final = "current database"
+DATABASE: Final = "current database"
 #: These identify the application, and do not affect a query.
 _IGNORED: Final = frozenset({"spark.app.name", settings.MASTER, settings.REMOTE})
 #: Identifies an isolated run in the plans that it caches.
 _RUN: Final = "spark.embedq.run"
 _ARTIFACT_ISOLATION: Final = "spark.sql.artifact.isolation.enabled"
 _RELEASE_TIMEOUT_S: Final = 10
+_SQL_COMMENT: Final = re.compile(r"--[^\n]*|/\*.*?\*/", re.DOTALL)
 #: What the watched Connect sessions have cached. The server cannot list it.
 _persisted: WeakKeyDictionary[SparkSession, list[Any]] = WeakKeyDictionary()
 
@@ -45,6 +47,18 @@ _persisted: WeakKeyDictionary[SparkSession, list[Any]] = WeakKeyDictionary()
 def comparable(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings that can affect a query."""
     return {key: value for key, value in options.items() if key not in _IGNORED}
+
+
+def named_setting(statement: str) -> str | None:
+    """Return the setting that a `SET`, `RESET` or `USE` statement assigns, if any."""
+    text = _SQL_COMMENT.sub(" ", statement).strip()
+    if match := re.match(r"(?i)SET\s+`?([^\s=`]+)`?\s*=|RESET\s+`?([^\s;`]+)", text):
+        return match[1] or match[2]
+    if re.match(r"(?i)SET\s+TIME\s+ZONE\b", text):
+        return "spark.sql.session.timeZone"
+    if re.match(r"(?i)(USE|SET\s+CATALOG)\b", text):
+        return DATABASE
+    return None
 
 
 def read_settings(session: Any) -> dict[str, str]:
@@ -59,7 +73,7 @@ def read_settings(session: Any) -> dict[str, str]:
 def _read_database(session: SparkSession) -> dict[str, str]:
     with suppress(Exception):  # the catalog cannot be loaded, which the handler's queries report
         catalog = session.catalog.currentCatalog().replace("`", "``")
-        return {_DATABASE: f"`{catalog}`.{session.catalog.currentDatabase()}".removesuffix(".")}
+        return {DATABASE: f"`{catalog}`.{session.catalog.currentDatabase()}".removesuffix(".")}
     return {}
 
 
@@ -72,24 +86,24 @@ def write_settings(session: SparkSession, values: Settings) -> None:
     """Set or unset settings. Like `getOrCreate()`, skip those that are fixed at startup."""
     from pyspark.errors import AnalysisException
 
-    for key in values.keys() - {_DATABASE}:
+    for key in values.keys() - {DATABASE}:
         with suppress(AnalysisException):
             if (value := values[key]) is None:
                 session.conf.unset(key)
             else:
                 session.conf.set(key, value)
-    if (name := values.get(_DATABASE)) and name != effective_setting(session, _DATABASE):
+    if (name := values.get(DATABASE)) and name != effective_setting(session, DATABASE):
         session.sql(f"USE {name}")  # last, because the settings define the catalogs
 
 
 def is_modifiable(session: SparkSession, key: str) -> bool:
     """Return whether Spark defines a setting, and a session can change it."""
-    return key == _DATABASE or session.conf.isModifiable(key)
+    return key == DATABASE or session.conf.isModifiable(key)
 
 
 def effective_setting(session: SparkSession, key: str) -> str | None:
     """Return the value or default of a setting, or None if it has neither."""
-    if key == _DATABASE:
+    if key == DATABASE:
         return _read_database(session).get(key)
     return session.conf.get(key) if session.conf.isModifiable(key) else session.conf.get(key, None)
 
@@ -186,6 +200,22 @@ def copy(session: Any) -> SparkSession:
     write_settings(copied, _read_database(session))  # a clone lacks the selected catalog
     COPIES.add(copied)
     return copied
+
+
+def alias(session: SparkSession) -> SparkSession:
+    """Return a second Python object for a classic session, and otherwise `session`."""
+    if is_connect(session):  # the finalizer of a second object would close the connection
+        return session
+    second = object.__new__(type(session))
+    second.__dict__ = vars(session)
+    if session in COPIES:
+        COPIES.add(second)
+    return second
+
+
+def is_same(first: SparkSession | None, second: SparkSession | None) -> bool:
+    """Return whether both are the same session or an alias of it."""
+    return getattr(first, "__dict__", first) is getattr(second, "__dict__", second)
 
 
 def template(session: SparkSession) -> SparkSession:

@@ -1,0 +1,129 @@
+"""Determine the settings that a factory takes over from earlier calls of factories.
+
+A helper that caches its session, or configures it only once, applies its settings in the first
+call alone. The later calls that use it must have them too.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+from embedq.spark.consumers import state
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+
+Factory = Callable[[], "SparkSession"]
+
+_log = logging.getLogger("embedq.spark")
+_OVERWRITE_MODE: Final = "spark.sql.sources.partitionOverwriteMode"
+
+
+@dataclass
+class FactoryRecord:
+    """What one call of a factory has done."""
+
+    factory: Factory
+    #: The session objects that it has received from `getOrCreate()` or returned.
+    used: list[SparkSession] = field(default_factory=list)
+    #: Those of them that did not exist before the call.
+    created: list[SparkSession] = field(default_factory=list)
+    #: The options of its builders.
+    options: dict[str, str] = field(default_factory=dict)
+    #: All values that it has given to a setting without a builder.
+    assigned: dict[str, set[str | None]] = field(default_factory=dict)
+    #: The value after its first `getOrCreate()` of each setting that it has changed.
+    initial: state.Settings = field(default_factory=dict)
+    #: For a factory with `functools.cache`, what this call had set when that cache was full.
+    cached: dict[Factory, state.Settings] = field(default_factory=dict)
+    #: The settings of its handler.
+    settings: state.Settings = field(default_factory=dict)
+
+
+@dataclass
+class Inheritance:
+    """The settings that a call has not named, but that its factory may give a script."""
+
+    settings: dict[str, str | None] = field(default_factory=dict)
+    #: The possible values of the settings that are ambiguous.
+    candidates: dict[str, set[str | None]] = field(default_factory=lambda: defaultdict(set))
+
+    def add_candidates(self, values: state.Settings) -> None:
+        """Add one possible value for each of some settings."""
+        for key, value in values.items():
+            self.candidates[key].add(value)
+
+    def warn(self, factory: Factory, handler: str, session: SparkSession) -> None:
+        """Warn about each setting for which the factory may need another value than it has."""
+        actual = state.read_settings(session) if self.candidates else {}
+        for key, values in sorted(self.candidates.items()):
+            if values <= {actual.get(key)}:
+                continue
+            if key == _OVERWRITE_MODE and _is_dynamic(actual.get(key)):
+                choice = "dynamic overwrite, which keeps the other partitions"
+            elif key in self.settings:
+                choice = "the value of the cached session"
+            else:
+                choice = "the original value"
+            _log.warning(  # without the values, which can be credentials
+                "the Spark setting %r is ambiguous for %s: another session factory has set it, "
+                "possibly in a helper that %s also uses and that runs only once; its calls get "
+                "%s; pass the same function as spark= to these handlers, or set the value in "
+                "every call of each factory",
+                *(key, handler, getattr(factory, "__name__", "its factory"), choice),
+            )
+
+
+def inherit(
+    factory: Factory,
+    named: Mapping[str, object],
+    earlier: Sequence[FactoryRecord],
+    kept: SparkSession | None,
+) -> Inheritance:
+    """Return what a call inherits, apart from the settings that it has `named`.
+
+    `earlier` has the calls on the same session and its copies. `kept` is the result of the call,
+    unless it has received that object from `getOrCreate()`.
+    """
+    found = Inheritance()
+    if same := [each for each in earlier if each.factory == factory]:
+        found.settings.update(same[0].settings)
+    else:
+        if any(kept in each.created for each in earlier):
+            earlier = [each for each in earlier if kept in each.used]
+        for each in earlier:
+            _add_record(found, each, factory, kept)
+    if any(map(_is_dynamic, found.candidates.get(_OVERWRITE_MODE, ()))):
+        # A wrong static overwrite deletes all other partitions of a table.
+        found.candidates[_OVERWRITE_MODE].add(found.settings.get(_OVERWRITE_MODE))
+        found.settings[_OVERWRITE_MODE] = "dynamic"
+    for key in named:
+        found.settings.pop(key, None)
+        found.candidates.pop(key, None)
+    return found
+
+
+def _add_record(
+    found: Inheritance, record: FactoryRecord, factory: Factory, kept: SparkSession | None
+) -> None:
+    """Add what the call of another factory has, or may have, set on behalf of `factory`."""
+    for cache, settings in record.cached.items():
+        if cache is factory and kept is not None:
+            found.settings.update(settings)
+            return
+    for key, values in record.assigned.items():
+        found.candidates[key] |= values
+    if kept in record.created:
+        # The helper can have returned at any time after `getOrCreate()`.
+        found.settings.update(record.settings)
+        found.add_candidates(record.initial)
+    elif kept in record.used:
+        found.add_candidates({key: record.settings.get(key) for key in record.options})
+
+
+def _is_dynamic(mode: str | None) -> bool:
+    return mode is not None and mode.lower() == "dynamic"
