@@ -3,6 +3,7 @@
 import logging
 import tempfile
 from pathlib import Path
+from zoneinfo import ZoneInfo
 
 from pyspark.sql import SparkSession
 
@@ -40,7 +41,10 @@ def summarize(spark: SparkSession, path: str) -> dict[int, int]:
 )
 def nightly(spark: SparkSession) -> dict[int, int]:
     """Build the daily report."""
-    folder = home / f"orders-{current_job().scheduled_at:%Y-%m-%d}"
+    tick = current_job().scheduled_at  # in UTC, whose date can differ from the local one
+    if tick is None:
+        raise ValueError("this job has no tick; start it through its schedule")
+    folder = home / f"orders-{tick.astimezone(ZoneInfo('Europe/Paris')):%Y-%m-%d}"
     path = step("extract", extract, spark, str(folder))
     return step("summarize", summarize, spark, path)
 
